@@ -310,7 +310,7 @@ def _fetch_parts(
         probe = work_dir(directory, "0")
         shutil.rmtree(probe, ignore_errors=True)
         probe.mkdir()
-        model = look_up(name, revision, probe)
+        model = look_up(name, revision, probe, stock_for(directory))
         _remember_unfinished(name, directory)
         work = work_dir(directory, model.commit)
         if work.exists():

@@ -20,10 +20,11 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from pathlib import Path
 from typing import Any, BinaryIO
 
 import httpx2  # the HTTP library of huggingface_hub 2
@@ -233,12 +234,17 @@ class _Source:
 
 
 class RangeReader:
-    """Reads byte ranges of a repository's files. Thread-safe."""
+    """Reads byte ranges of a repository's files. Thread-safe.
+
+    Attributes:
+        copies: Local files with the content of the hub's, or its beginning. `read_into` uses them where it can.
+    """
 
     def __init__(self, name: str, commit: str, stop: threading.Event | None = None) -> None:
         """Create a reader of ``owner/name``, fixed to one ``commit``. It makes no requests once ``stop`` is set."""
         self.name = name
         self.commit = commit
+        self.copies: dict[str, Path] = {}
         self._stop = stop or threading.Event()
         self._sources: dict[str, _Source] = {}
         self._lock = threading.Lock()
@@ -255,6 +261,11 @@ class RangeReader:
             httpx2.HTTPError: The server is unreachable or keeps failing.
             OSError: The same, from a lower layer.
         """
+        if file in self.copies:
+            with suppress(OSError), self.copies[file].open("rb") as copy:
+                copy.seek(offset_bytes)
+                if copy.readinto(out) == len(out):
+                    return
         done = 0
 
         def read(source: _Source) -> None:

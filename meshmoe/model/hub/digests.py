@@ -25,17 +25,13 @@ from meshmoe.core.system import system
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.description import EmbeddingModel
 from meshmoe.model.formats.tensors import TensorFiles
-from meshmoe.model.gguf.files import GgufFiles
 from meshmoe.model.hub.client import RangeReader
-from meshmoe.model.hub.download import HEAD_BYTES, HubFile, HubModel, Progress, fetch, fill_config_tensors
+from meshmoe.model.hub.download import HubFile, HubModel, Progress, fetch, write_heads
 
 logger = logging.getLogger(__name__)
 
 _MODEL_BYTES_MIN = 1 << 30
 """A smaller model is hashed in about the time that opening it once more would take."""
-
-_LENGTH_BYTES = 8
-"""A safetensors file begins with the length of its header."""
 
 _POLL_S = 0.1
 
@@ -67,7 +63,7 @@ class _Follower:
         self._progress = progress
         self._stop = threading.Event()
         self._reader = RangeReader(model.name, model.commit, self._stop)
-        self._files = {file.local: file for file in model.files}
+        self._files = {file.name: file for file in model.files}
         self._descriptors: dict[str, int] = {}
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="meshmoe-follow")
         self._hashed: Future[Checkpoint] | None = None
@@ -123,33 +119,15 @@ class _Follower:
 
     def _open_heads(self) -> Checkpoint:
         """Open the model with the right headers and no weights."""
-        for name, file in self._files.items():
-            if self._model.is_gguf:
-                self._write_head(file, min(HEAD_BYTES, file.size_bytes))
-            elif name.endswith(".safetensors"):
-                length = bytearray(_LENGTH_BYTES)
-                self._read(name, 0, memoryview(length))
-                self._write_head(file, min(HEAD_BYTES, _LENGTH_BYTES + int.from_bytes(length, "little")))
-            else:
-                self._write_head(file, file.size_bytes)
-        if self._model.is_gguf:
-            fill_config_tensors(GgufFiles(tuple(self._heads / name for name in self._files)), self._read)
-        else:
+        write_heads(self._model, self._heads, self._read)
+        if not self._model.is_gguf:
             shutil.copyfile(self._directory / "config.json", self._heads / "config.json")
         return Checkpoint.open(self._model_in(self._heads))
 
-    def _write_head(self, file: HubFile, head_bytes: int) -> None:
-        head = bytearray(head_bytes)
-        self._read(file.local, 0, memoryview(head))
-        with (self._heads / file.local).open("wb") as out:
-            out.write(head)
-            out.flush()
-            system.extend(out.fileno(), file.size_bytes)
-
     def _read(self, name: str, offset_bytes: int, out: memoryview) -> None:
         """Read a range of a file from the disk if it has arrived, and otherwise from the hub."""
-        if system.read_into_at(self._descriptors[name], out, offset_bytes) < len(out):
-            self._reader.read_into(self._files[name].name, offset_bytes, out)
+        if system.read_into_at(self._descriptors[self._files[name].local], out, offset_bytes) < len(out):
+            self._reader.read_into(name, offset_bytes, out)
 
 
 class _GrowingTensors(TensorFiles):

@@ -70,7 +70,7 @@ Progress = Callable[[str, int, int], None]
 """Receives the current activity, the bytes done and the total bytes. May be called on any thread."""
 
 ReadRange = Callable[[str, int, memoryview], None]
-"""Fills a buffer from a model's file, given the file's local name and an offset in bytes."""
+"""Fills a buffer from a model's file, given the file's name and an offset in bytes."""
 
 _OnWeights = Callable[[dict["HubFile", Path]], None]
 
@@ -80,11 +80,14 @@ _SPARE_BYTES = 256 << 20
 HEAD_BYTES = 32 << 20
 """How much of each GGUF file is downloaded first. That is more than any header, most of which is the vocabulary."""
 
+_HEADER_BYTES_MAX = 100_000_000
+"""The largest safetensors header, which is also the limit of the safetensors library."""
+
 _HEADER_STEP_BYTES = 2 << 20
 """How much of a header is requested at a time, when no weights are needed."""
 
 _ASKED_MAX = 8
-"""The number of concurrent requests for file sizes."""
+"""The number of concurrent requests for file sizes and headers."""
 
 _WITHOUT_MTP = ("deepseek4", "glm5-next", "mimo2", "nemotron_h_moe", "step35")
 """GGUF architectures that are published with an MTP layer that `meshmoe.model.mtp` cannot build."""
@@ -509,25 +512,58 @@ def _check_gguf_heads(
     advance: Callable[[int], None],
 ) -> None:
     """Download the headers of a GGUF model, and refuse it if they show that it is not supported."""
-    heads = {}
     for file in model.files:
-        head = _current(file.local, directory, work)
+        begun = _current(file.local, directory, work)
         if file in missing:
-            head = _part(file, work, reader.commit)
-            with head.open("ab") as out:
+            begun = _part(file, work, reader.commit)
+            with begun.open("ab") as out:
                 reader.append_to(out, file.name, advance, HEAD_BYTES)
-        heads[file.local] = head, file
+        reader.copies[file.name] = begun
+    with tempfile.TemporaryDirectory(dir=work, prefix=".heads-") as made:
+        try:
+            write_heads(model, Path(made), reader.read_into)
+            _open(Path(made) / model.files[0].local)
+        except CheckpointError as error:
+            raise CheckpointError(str(error).replace(f"{made}{os.sep}", "")) from None
 
-    def read(name: str, offset_bytes: int, out: memoryview) -> None:
-        head, file = heads[name]
-        if offset_bytes + len(out) > head.stat().st_size:
-            reader.read_into(file.name, offset_bytes, out)
-            return
-        with head.open("rb") as begun:
-            begun.seek(offset_bytes)
-            begun.readinto(out)
 
-    _check_heads([(head, name, file.size_bytes) for name, (head, file) in heads.items()], work, read)
+def write_heads(model: HubModel, directory: Path, read: ReadRange) -> None:
+    """Write those of a model's files that a directory lacks, as sparse files without the weights.
+
+    All code that reads and checks headers can then treat them as complete files. ``read`` gets names on the hub.
+
+    Raises:
+        CheckpointError: A header is invalid.
+    """
+    with ThreadPoolExecutor(_ASKED_MAX) as pool:
+        list(pool.map(lambda file: _write_head(file, directory / file.local, read), model.files))
+    if model.is_gguf:
+        names = {file.local: file.name for file in model.files}
+        heads = GgufFiles(tuple(directory / name for name in names))
+        fill_config_tensors(heads, lambda name, offset_bytes, out: read(names[name], offset_bytes, out))
+
+
+def _write_head(file: HubFile, path: Path, read: ReadRange) -> None:
+    if path.is_file() and path.stat().st_size == file.size_bytes:
+        return
+    head_bytes = min(HEAD_BYTES, file.size_bytes)
+    if file.name.endswith(".safetensors"):
+        length = bytearray(8)
+        if file.size_bytes > len(length):
+            read(file.name, 0, memoryview(length))
+        head_bytes = len(length) + int.from_bytes(length, "little")
+        if not len(length) < head_bytes <= min(file.size_bytes, _HEADER_BYTES_MAX):
+            raise CheckpointError(f"{file.name} on the hub is not a safetensors file")
+    elif file.name in _SMALL_FILES:
+        head_bytes = file.size_bytes
+    head = bytearray(head_bytes)
+    read(file.name, 0, memoryview(head))
+    part = path.with_name(f".{path.name}.part")
+    with part.open("wb") as out:
+        out.write(head)
+        out.flush()
+        system.extend(out.fileno(), file.size_bytes)
+    system.replace(part, path)
 
 
 def fill_config_tensors(heads: GgufFiles, read: ReadRange) -> None:
@@ -616,29 +652,3 @@ def require_disk_space(name: str, directory: Path, needed_bytes: int, instead: s
             f"{format_size(free_bytes)} free: free some space, or choose another disk with `meshmoe model fetch --to`"
             f"{instead}"
         )
-
-
-def _check_heads(heads: Sequence[tuple[Path, str, int]], directory: Path, read: ReadRange | None = None) -> None:
-    """Check a GGUF model by its headers, before its weights are downloaded.
-
-    Args:
-        heads: For each shard in order, a file with its first bytes, its name, and its full size.
-        directory: Where to create temporary sparse files.
-        read: Reads the small tensors that the configuration depends on, which may come after the first bytes.
-
-    Raises:
-        CheckpointError: The model is not supported.
-    """
-    with tempfile.TemporaryDirectory(dir=directory, prefix=".heads-") as made:
-        for begun, name, size_bytes in heads:
-            with begun.open("rb") as file, (Path(made) / name).open("wb") as out:
-                out.write(file.read(HEAD_BYTES))
-                out.flush()
-                system.extend(out.fileno(), size_bytes)
-        try:
-            paths = tuple(Path(made) / name for _, name, _ in heads)
-            if read is not None:
-                fill_config_tensors(GgufFiles(paths), read)
-            _open(paths[0])
-        except CheckpointError as error:
-            raise CheckpointError(str(error).replace(f"{made}{os.sep}", "")) from None

@@ -55,14 +55,12 @@ from meshmoe.model.formats.tensors import TensorFiles, aligned_buffer, bytes_of
 from meshmoe.model.gguf.files import GgufFiles, small_files_of
 from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_client
 from meshmoe.model.hub.download import (
-    HEAD_BYTES,
-    HubFile,
     HubModel,
     Progress,
     fetch_one,
-    fill_config_tensors,
     require_disk_space,
     summed,
+    write_heads,
 )
 from meshmoe.model.layout import Layout
 from meshmoe.model.store.manifest import Manifest, check_layout, make_manifest
@@ -70,9 +68,6 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import DIGEST_BYTES, UnitName, new_digest
 
 T = TypeVar("T")
-
-_HEADER_BYTES_MAX = 100_000_000
-"""The largest header, which is also the limit of the safetensors library."""
 
 CHUNK_BYTES = 8 << 20
 WORKERS = 8
@@ -131,7 +126,8 @@ def work_dir(directory: Path, commit: str) -> Path:
 def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collection[ExpertId]]) -> WantedParts:
     """Download a model's small files and the headers of its weight files.
 
-    `look_up` must have put ``config.json`` and the index into ``work``, which is the model's `work_dir`.
+    `look_up` must have put ``config.json`` and the index into ``work``, which is the model's `work_dir`. A file
+    that is in the model's stock is read there instead of on the hub, now and later.
 
     Raises:
         CheckpointError: It is not a usable checkpoint, or the hub cannot be reached.
@@ -140,56 +136,28 @@ def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collec
     stop = threading.Event()
     use_patient_client(stop)
     reader = RangeReader(model.name, model.commit, stop)
-    heads = [file for file in model.files if model.is_gguf or file.name.endswith(".safetensors")]
     with translate_errors(model.name):
         for file in model.files:
-            if file not in heads and not (work / file.name).is_file():
+            path = work / file.local
+            if model.is_gguf or file.name.endswith(".safetensors"):
+                if (copy := model.stock.find(file.local, file.size_bytes, file.digest)) is not None:
+                    reader.copies[file.name] = copy
+            elif not (path.is_file() or model.stock.supply(path, file.size_bytes, file.digest)):
                 fetch_one(reader, file, work)
-        with ThreadPoolExecutor(WORKERS) as pool:
-            list(pool.map(lambda file: _fetch_head(reader, file, work), heads))
     try:
         with translate_errors(model.name):
+            write_heads(model, work, reader.read_into)
             remote = _open_remote(model, reader, work)
     except CheckpointError as error:
         raise CheckpointError(str(error).replace(f"{work}/", "")) from None
     return WantedParts(remote, frozenset(choose(remote.layout)), work, stop)
 
 
-def _fetch_head(reader: RangeReader, file: HubFile, work: Path) -> None:
-    """Create a sparse file of the right size that holds only the header.
-
-    All code that reads and checks headers can then treat it as a complete file.
-
-    Raises:
-        CheckpointError: The file on the hub is not a safetensors file.
-    """
-    path = work / file.local
-    head_bytes = HEAD_BYTES
-    if path.is_file() and path.stat().st_size == file.size_bytes:
-        return
-    if file.name.endswith(".safetensors"):
-        length = bytearray(8)
-        if file.size_bytes > len(length):
-            reader.read_into(file.name, 0, memoryview(length))
-        head_bytes = len(length) + int.from_bytes(length, "little")
-        if not len(length) < head_bytes <= min(file.size_bytes, _HEADER_BYTES_MAX):
-            raise CheckpointError(f"{file.name} on the hub is not a safetensors file")
-    part = path.with_name(f".{path.name}.part")
-    with part.open("wb") as out:
-        reader.append_to(out, file.name, lambda _: None, head_bytes)
-        out.flush()
-        system.extend(out.fileno(), file.size_bytes)
-    system.replace(part, path)
-
-
 def _open_remote(model: HubModel, reader: RangeReader, work: Path) -> Checkpoint:
     """Open a model whose headers are in ``work`` and whose weights stay on the hub."""
     heads = GgufFiles(tuple(work / file.local for file in model.files)) if model.is_gguf else MlxFiles(work)
     names = {file.local: file.name for file in model.files}
-    directory = work
-    if isinstance(heads, GgufFiles):
-        fill_config_tensors(heads, lambda name, offset_bytes, out: reader.read_into(names[name], offset_bytes, out))
-        directory = small_files_of(heads, work)
+    directory = small_files_of(heads, work) if isinstance(heads, GgufFiles) else work
     files = HubTensors(heads, reader, names)
     architecture = Architecture(load_config(directory), model.name)
     if isinstance(heads, MlxFiles):

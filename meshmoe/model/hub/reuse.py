@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -29,13 +30,13 @@ class Stock:
         self._may_link = may_link
         self._files: dict[str, list[Path]] = defaultdict(list)
         for path in files:
-            blob = _BLOB.fullmatch(path.resolve().name)
+            blob = _BLOB.fullmatch(Path(os.path.realpath(path)).name)
             digest = blob[1] if blob else written_digests(path.parent).get(path.name)
             self._files[digest or path.name].append(path)
 
     def supply(self, path: Path, size_bytes: int, digest: str) -> bool:
         """Put a file with this content at ``path``. Returns False if there is none. Raises as `put`."""
-        source = next(self._verified(path, size_bytes, digest), None)
+        source = self.find(path.name, size_bytes, digest)
         if source is None:
             return False
         part = path.with_name(f".{path.name}.{'0' * 16}.part")
@@ -48,11 +49,13 @@ class Stock:
         put(part, path, digest)
         return True
 
-    def _verified(self, path: Path, size_bytes: int, digest: str) -> Iterator[Path]:
-        for source in (*self._files[digest], *self._files[path.name]) if digest else ():
+    def find(self, name: str, size_bytes: int, digest: str) -> Path | None:
+        """Return a file with this content, which is read to verify it. ``name`` is what the hub calls it."""
+        for source in (*self._files[digest], *self._files[name]) if digest else ():
             with suppress(OSError):
                 if source.stat().st_size == size_bytes and file_digest(source, digest) == digest:
-                    yield source
+                    return source
+        return None
 
 
 def _link(part: Path, source: Path) -> bool:

@@ -37,8 +37,7 @@ def follow_small_models(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "caches"))
     monkeypatch.setattr(digests, "_MODEL_BYTES_MIN", 0)
     monkeypatch.setattr(digests, "_POLL_S", 0.005)
-    for module in (digests, download):
-        monkeypatch.setattr(module, "HEAD_BYTES", 100_000)
+    monkeypatch.setattr(download, "HEAD_BYTES", 100_000)
 
 
 def publish(hub: Hub, kind: str) -> None:
