@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -129,6 +129,8 @@ def remove(name: str, state: Path | None, force: bool = False) -> None:
         kept = "; other files in it were kept" if Path(removed.path).exists() else ""
         if removed.kept:
             kept = f"; kept {', '.join(removed.kept)}, which you have changed or put there"
+        if removed.shared_bytes:
+            kept += f"; {format_size(removed.shared_bytes)} stay on disk for another model with the same files"
         click.echo(f"deleted {format_size(removed.size_bytes)} ({removed.kind}) in {removed.path}{kept}")
 
 
@@ -191,8 +193,8 @@ def show_list(as_json: bool) -> None:
     for folder in found:
         click.echo(f"{folder.kind:8} {folder.name:{wide}} {format_size(folder.size_bytes):>10}  {folder.directory}")
         click.echo(f"{'':8} {folder.advice}")
-    total = format_size(sum(folder.size_bytes for folder in found))
-    free = format_size(sum(folder.size_bytes for folder in found if folder.can_be_freed))
+    total = format_size(folders_bytes(found))
+    free = format_size(folders_bytes(folder for folder in found if folder.can_be_freed))
     click.echo(f"{total} in all, of which {free} can be freed now; `meshmoe disk` shows the caches too")
 
 
@@ -229,8 +231,20 @@ def _directories(root: Path, pattern: str) -> list[Path]:
 
 def directory_bytes(directory: Path) -> int:
     """Return the size of all files under a directory."""
-    total_bytes = 0
-    for file in directory.rglob("*"):
+    return _files_bytes(directory.rglob("*"))
+
+
+def folders_bytes(some: Iterable[Folder]) -> int:
+    """Return the disk space of several folders, which may share files."""
+    return _files_bytes(path for folder in some for path in Path(folder.directory).rglob("*"))
+
+
+def _files_bytes(paths: Iterable[Path]) -> int:
+    """Add up the sizes of files. One that has several names counts once, where the file system shows that."""
+    sizes = {}
+    for path in paths:
         with suppress(FileNotFoundError):  # a running node renames and deletes experts
-            total_bytes += file.stat().st_size if file.is_file() else 0
-    return total_bytes
+            if path.is_file():
+                status = path.stat()
+                sizes[status.st_dev, status.st_ino or path] = status.st_size
+    return sum(sizes.values())

@@ -13,7 +13,7 @@ import click
 
 from meshmoe.cli.chat.files import chats_dir
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.model_admin import directory_bytes, folders, remove, remove_packed
+from meshmoe.cli.model_admin import directory_bytes, folders, folders_bytes, remove, remove_packed
 from meshmoe.cli.options import socket_option
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import PACKED, settings_path, storage_dir, storage_note, user_dir
@@ -102,12 +102,14 @@ def _running_node(socket_path: Path | None) -> str:
 
 
 def _show() -> None:
-    rows = [(one.size_bytes, _WEIGHTS[one.kind].format(one.name), one.directory) for one in folders()]
-    rows += [(one.size_bytes, one.what, str(one.place)) for one in _other_files()]
+    weights = list(folders())
+    others = [(one.size_bytes, one.what, str(one.place)) for one in _other_files()]
+    rows = [(one.size_bytes, _WEIGHTS[one.kind].format(one.name), one.directory) for one in weights] + others
+    total_bytes = folders_bytes(weights) + sum(row[0] for row in others)
     width = max((len(what) for _, what, _ in rows), default=0)
     for size_bytes, what, place in sorted(rows, reverse=True):
         click.echo(f"{format_size(size_bytes):>9}  {what:{width}}  {place}")
-    click.echo(f"{format_size(sum(row[0] for row in rows)):>9}  in all")
+    click.echo(f"{format_size(total_bytes):>9}  in all")
 
 
 def _other_files() -> Iterator[_Kept]:

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.model.hub import local
-from meshmoe.model.hub.names import COMMIT_CHARS_MIN, USUAL, HubName, is_mmproj
+from meshmoe.model.hub.names import COMMIT_CHARS_MIN, USUAL, HubName, is_mmproj, quantization_of
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES
 
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model", "tiktoken.model")
@@ -96,7 +96,7 @@ def unsure_files(snapshot: Path) -> tuple[str, ...]:
     if not local.has_safetensors(snapshot) and not local.has_pickle(snapshot):
         present = local.visible_files(snapshot)
         lacking = [] if any(map(is_mmproj, present)) or not any(map(is_mmproj, published or ())) else ["mmproj"]
-        is_usual = any(USUAL[0].lower() in name.lower() for name in present)
+        is_usual = any(quantization_of(name).lower() == USUAL[0].lower() for name in present)
         return (*lacking, *(() if is_usual else (USUAL[0],)))
     if published is not None:
         return ()

@@ -141,8 +141,12 @@ def _in_download(copy: Copy, tag: str) -> Copy | None:
     assert copy.hub_name is not None
     if copy.hub_name.tag.lower() == tag.lower():
         return copy
-    file = copy.ggufs[0] if copy.ggufs else ""
-    return copy if tag and tag.lower() in map(str.lower, (file, stem_of(file), quantization_of(file))) else None
+    return copy if copy.ggufs and _is_exact(tag, copy.ggufs[0]) else None
+
+
+def _is_exact(tag: str, file: str) -> bool:
+    """Return whether a tag names a GGUF file exactly, unlike ``Q4_K_M`` for ``UD-Q4_K_M``."""
+    return bool(tag) and tag.lower() in map(str.lower, (file, stem_of(file), quantization_of(file)))
 
 
 def _in_snapshot(copy: Copy, name: HubName) -> Iterator[Copy]:
@@ -158,6 +162,8 @@ def _in_snapshot(copy: Copy, name: HubName) -> Iterator[Copy]:
     if name.tag:
         tagged = str(HubName(name.repository, name.tag, name.revision))
         unsure = tuple(filter(is_mmproj, copy.unsure))
+        if not _is_exact(name.tag, file):
+            unsure += (f"a closer match for {name.tag}",)
         yield replace(copy, name=tagged, path=copy.directory / file, is_complete=True, unsure=unsure)
 
 

@@ -74,7 +74,10 @@ def list_copies(state: Path | None = None) -> list[Copy]:
 
 
 def downloads(models: Path) -> list[Copy]:
-    """List the downloads, given the directory that `remember` writes to. Those that a pointer leads to come first."""
+    """List the downloads, given the directory that `remember` writes to.
+
+    Whole models come before those with only some experts, and then those that a pointer leads to come first.
+    """
     roots = [models]
     with suppress(OSError, MeshmoeError):  # the drive of `storage` may be gone while a node runs
         roots += download_dirs()[:-1]
@@ -84,7 +87,7 @@ def downloads(models: Path) -> list[Copy]:
     own = []
     for path in (path for root in roots for path in sorted(root.glob("*"))):
         with suppress(OSError):
-            directory = path.resolve()
+            directory = Path(os.path.realpath(path))  # `Path.resolve` raises `RuntimeError` for a loop of links
             taken = {name.lower() for name, other in named if other == directory}
             names = list(local.read_record(directory))
             if not names and not taken and (origin := local.origin_of(directory)) is not None:
@@ -97,6 +100,7 @@ def downloads(models: Path) -> list[Copy]:
         with suppress(OSError, CheckpointError):
             if (parsed := parse_hub_name(name)) is not None:
                 found.append(_download(parsed, directory, pointer))
+    found.sort(key=lambda copy: os.path.exists(copy.directory / MANIFEST_NAME))  # noqa: PTH110 - it never raises
     return found + own
 
 

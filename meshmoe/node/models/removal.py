@@ -27,6 +27,7 @@ from meshmoe.model.store.unit_names import (
     MODEL_FILES,
     ORIGIN_FILE,
     STORE_FILES,
+    TRUNK_NAME,
     expert_files,
 )
 from meshmoe.native.packed_cache import packed_models
@@ -53,14 +54,16 @@ class Removed(msgspec.Struct, frozen=True):
     Attributes:
         kind: ``fetched``, ``peers`` or ``packed``, as in ``meshmoe model list``.
         path: The folder. It still exists if it has other files.
-        size_bytes: The size of the deleted files.
+        size_bytes: The disk space that has become free.
         kept: The names of the model's files that stay, because they are the user's or have been changed.
+        shared_bytes: The size of the deleted files whose content stays on disk, because another model links to it.
     """
 
     kind: Literal["fetched", "peers", "packed"]
     path: str
     size_bytes: int
     kept: tuple[str, ...] = ()
+    shared_bytes: int = 0
 
 
 # -- protecting a model ------------------------------------------------------------------------------------------------
@@ -129,7 +132,7 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
             for copy in copies:
                 _require_known_files(copy)
             doomed = [(copy, _files_of(copy)) for copy in copies]
-            removed = [_delete(copy, files) for copy, files in doomed]
+            removed = [_delete(copy, *files) for copy, files in doomed]
         for copy in copies:
             _tidy(copy)
     except OSError as error:
@@ -236,53 +239,63 @@ def _require_known_files(copy: Copy) -> None:
         )
 
 
-def _files_of(copy: Copy) -> list[Path]:
-    """List the files of a copy that no other model in its directory needs."""
+def _files_of(copy: Copy) -> tuple[list[Path], list[Path]]:
+    """List the files of a copy that no other model in its directory needs, and those of them that must stay.
+
+    A whole model may have been downloaded into the directory of a part, which then has both kinds of files. Large
+    files are read if they have been touched.
+    """
     directory = copy.directory
-    if _is_store(directory):
-        inner = [one for one in (*expert_files(directory), *directory.glob("tower/*")) if not one.parent.is_symlink()]
-        named = [*STORE_FILES, *([NAME_FILE] if copy.place == "peers" else [])]
-        outer = [directory / (name + ending) for name in named for ending in ("", ".part")]
-        return [*inner, *outer, directory / MANIFEST_NAME]  # the manifest last, so that a failed deletion can be redone
     if copy.hub_name is not None:
         ownership.adopt(directory, copy.hub_name, own_pointer(str(copy.hub_name), directory))
     record = local.read_record(directory)
     names = {*record.pop(str(copy.hub_name), ()), *ownership.written_digests(directory)}
     names -= {name for files in record.values() for name in files}
-    return [directory / name for name in sorted(names)]
+    files = [directory / name for name in sorted(names)]
+    stored = []
+    edited = []
+    if _is_store(directory) or all((directory / name).is_file() for name in (MANIFEST_NAME, TRUNK_NAME)):
+        stored = _store_files(copy)
+        edited = _users_files_in_store(directory) if copy.place != "peers" else []
+    files = [path for path in files if path not in stored] + stored
+    unsure = [path for path in files if path not in stored or path in edited]
+    return files, [path for path in unsure if os.path.lexists(path) and not ownership.is_ours(path)]
 
 
-def _users_files(copy: Copy, files: list[Path]) -> list[Path]:
-    """Select the files of a copy that must stay. Large ones are read if they have been touched."""
-    if not _is_store(copy.directory):
-        return [path for path in files if os.path.lexists(path) and not ownership.is_ours(path)]
-    if copy.place == "peers":
-        return []
+def _store_files(copy: Copy) -> list[Path]:
+    directory = copy.directory
+    inner = [one for one in (*expert_files(directory), *directory.glob("tower/*")) if not one.parent.is_symlink()]
+    named = [*STORE_FILES, *([NAME_FILE] if copy.place == "peers" else [])]
+    outer = [directory / (name + ending) for name in named for ending in ("", ".part")]
+    return [*inner, *outer, directory / MANIFEST_NAME]  # the manifest last, so that a failed deletion can be redone
+
+
+def _users_files_in_store(directory: Path) -> list[Path]:
+    """List the small files that a store does not have in its manifest, or with other content. Not all exist."""
     from meshmoe.model.store.manifest import decode_manifest  # imports torch
 
     try:
-        manifest = decode_manifest((copy.directory / MANIFEST_NAME).read_bytes())
+        manifest = decode_manifest((directory / MANIFEST_NAME).read_bytes())
     except WireError:
-        return [path for path in files if path.name in MODEL_FILES and path.exists()]
-    listed = {unit.path for unit in manifest.units()}
-    added = [path for path in files if path.name in MODEL_FILES - listed and path.exists()]
-    return [*added, *ownership.edited_in_store(copy.directory, manifest)]
+        return [directory / name for name in MODEL_FILES]
+    added = MODEL_FILES - {file.name for file in manifest.files}
+    return [*(directory / name for name in added), *ownership.edited_in_store(directory, manifest)]
 
 
-def _delete(copy: Copy, files: list[Path]) -> Removed:
-    kept = _users_files(copy, files)
+def _delete(copy: Copy, files: list[Path], kept: list[Path]) -> Removed:
     is_last = not local.read_record(copy.directory).keys() - {str(copy.hub_name)}
-    size_bytes = 0
+    deleted = []
     for path in [*files, *(local.partial_files(copy.directory) if is_last else ())]:
         if path not in kept and (path.is_symlink() or path.is_file()):
-            size_bytes += path.lstat().st_size
+            deleted.append(path.lstat())
             system.remove(path)
     ownership.forget(copy.directory, str(copy.hub_name), [path.name for path in files])
     return Removed(
         "peers" if copy.place == "peers" else "fetched",
         str(copy.directory),
-        size_bytes,
+        sum(status.st_size for status in deleted if status.st_nlink == 1),
         tuple(path.name for path in kept),
+        sum(status.st_size for status in deleted if status.st_nlink > 1),
     )
 
 
