@@ -240,6 +240,12 @@ class Checkpoint(WeightSource):
             self._files.read_runs_into(key, runs, 0, out)
         self._verify(UnitName.of_expert(expert), 0, pieces)
 
+    def evict_expert(self, expert: ExpertId) -> None:
+        """Drop an expert from the page cache, except for columns, whose pages also hold other slices."""
+        for key, runs, size_bytes in self._expert_segments(expert).parts:
+            if 0 < size_bytes <= runs.run_bytes:
+                self._files.evict(key, runs.begin, size_bytes)
+
     def _verify(self, unit: UnitName, offset_bytes: int, pieces: Sequence[memoryview]) -> None:
         entry = None if self._manifest is None else self._manifest.unit_entry(unit)
         if entry is not None and not self._checks.matches(unit, entry, offset_bytes, pieces):

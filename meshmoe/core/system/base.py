@@ -121,6 +121,10 @@ class System(ABC):
             for at in range(offset_bytes, offset_bytes + size_bytes, len(buffer)):
                 self.read_into_at(descriptor, buffer, at)
 
+    def evict(self, descriptor: int, offset_bytes: int, size_bytes: int) -> None:
+        """Drop part of a file from the page cache, where the system allows that. Never fails."""
+        return
+
     def write_at(self, descriptor: int, data: bytes | memoryview, offset_bytes: int) -> None:
         """Write all of ``data``, on any thread."""
         rest = memoryview(data).cast("B")

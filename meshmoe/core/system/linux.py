@@ -96,6 +96,10 @@ class Linux(Posix):
         with open(os.devnull, "wb") as nowhere:  # noqa: PTH123
             os.sendfile(nowhere.fileno(), descriptor, offset_bytes, size_bytes)  # copies nothing
 
+    def evict(self, descriptor: int, offset_bytes: int, size_bytes: int) -> None:
+        with suppress(OSError):
+            os.posix_fadvise(descriptor, offset_bytes, size_bytes, os.POSIX_FADV_DONTNEED)
+
     def device_read_bytes(self) -> int | None:
         return 512 * resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
 

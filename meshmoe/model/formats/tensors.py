@@ -374,6 +374,11 @@ class TensorFiles:
         else:
             target[:] = rows.reshape(-1)[within : within + len(out)]
 
+    def evict(self, key: str, offset_bytes: int, size_bytes: int) -> None:
+        """Drop part of a tensor from the page cache."""
+        place = self._places[key]
+        system.evict(place.descriptor, place.begin + offset_bytes, size_bytes)
+
     def _region(self, key: str, begin_bytes: int, size_bytes: int) -> NDArray[np.uint8]:
         """Memory-map part of a tensor for strided reads, which is faster than copying all of it."""
         place = self._places[key]

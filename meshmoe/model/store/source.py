@@ -74,6 +74,9 @@ class WeightSource(ABC):
         self.read_expert_into(expert, [unit[p.offset_bytes : p.offset_bytes + p.spec.size_bytes] for p in layer.pieces])
         return unit
 
+    def evict_expert(self, expert: ExpertId) -> None:  # noqa: B027
+        """Free the page cache that an expert's published bytes take, if they stay on disk but are not needed soon."""
+
     @abstractmethod
     def trunk_spec(self, key: str) -> TensorSpec:
         """Return the dtype and shape of a trunk tensor."""
