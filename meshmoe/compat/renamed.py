@@ -272,7 +272,11 @@ SPLIT: dict[str, tuple[str, ...]] = {
     ),
     "meshmoe.cli.views.status_summary": ("meshmoe.node.status.slowdowns",),
     "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter",),
-    "meshmoe.engine.scheduler.scheduler": ("meshmoe.engine.scheduler.chunk_rows", "meshmoe.engine.scheduler.prefill"),
+    "meshmoe.engine.scheduler.scheduler": (
+        "meshmoe.engine.scheduler.chunk_rows",
+        "meshmoe.engine.scheduler.prefill",
+        "meshmoe.engine.scheduler.step_planner",
+    ),
     "meshmoe.engine.scheduler.layer_server": ("meshmoe.engine.scheduler.remote_sequences",),
     "meshmoe.lab.emulation.links": ("meshmoe.lab.emulation.link_model",),
     "meshmoe.lab.bench.command": ("meshmoe.compat.retired.bench.commands",),

@@ -3,22 +3,11 @@
 A *worker* is a greenlet that loops: admit new requests, release finished ones, then schedule, run and postprocess one
 step. A *decode* step is one forward pass over the last token of every decoding request. A *prefill* step is one forward
 pass over a chunk of the pending prompts (`meshmoe.engine.scheduler.prefill`).
-
-Prefill and decode share the thread, and prefill yields after every layer (see `meshmoe.engine.runtime.job`). While
-requests decode, chunks are sized so that one layer takes no longer than a decode step, or `_CHUNK_BESIDE_S` if that is
-more. Otherwise chunks are large, because each reads nearly all experts. A large chunk waits between two layers for
-short prompts, and for up to `_LARGE_WAIT_S` for decode steps. On a GPU, requests that arrive together are all prefilled
-before any decodes.
+`meshmoe.engine.scheduler.step_planner` chooses the steps, and this module runs them.
 
 A GPU idles while Python runs, and the Python overhead of a step is a large part of a GPU pass. So when no other work
 is waiting, a decode step continues as a *burst* (multi-step scheduling): passes run back to back with only sampling
 between them for up to `BURST_S`, and then their tokens are emitted together.
-
-Concurrent requests are spread over routes, each with a *lane* (`meshmoe.engine.scheduler.lanes`). In a lane, one decode
-step and one prefill step compute at a time. While a worker waits for peers, another takes the idle requests, or the
-next chunk of the same prompt, which keeps a pipeline of nodes full. A request that is in a step is *busy*, and only
-further chunks of its prompt may be scheduled. A request that has the pipeline to itself also sends decode steps
-*ahead*, on draft tokens (`meshmoe.engine.scheduler.run_ahead`).
 
 KV blocks are allocated on demand. `meshmoe.engine.scheduler.block_account` decides which request gets them, and
 explains why some request can always advance.
@@ -34,7 +23,6 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from itertools import chain
 from time import perf_counter
 from typing import NamedTuple
@@ -49,72 +37,25 @@ from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.generation import GenerationEvent
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, NoBlocksError, Row
 from meshmoe.engine.remote_interface import PipelineError
-from meshmoe.engine.runtime.job import Job, Priority, Wakeup
+from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.sampling.sampler import Choice, Sampler
 from meshmoe.engine.scheduler.block_account import BlockAccount, draft_room
 from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.in_flight import Flight
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
-from meshmoe.engine.scheduler.lanes import Lane, Lanes
-from meshmoe.engine.scheduler.prefill import TOGETHER_S, PrefillPlanner
+from meshmoe.engine.scheduler.lanes import Lanes
 from meshmoe.engine.scheduler.request import Request
-from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
 from meshmoe.engine.scheduler.stall_watch import Activity, StallWatch
+from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
+from meshmoe.engine.scheduler.step_planner import WORKERS, StepPlanner
 from meshmoe.engine.scheduler.transfer_state import Phase
-from meshmoe.placement.cost.inputs import CHUNK_LAYER_S
-
-WORKERS = 4
-"""The number of workers for each lane, and therefore of its steps that can wait for peers at the same time."""
-
-_PREFILLS_BESIDE_MAX = 2
-"""Maximum number of prefill steps in flight while requests decode, so that a worker stays free for decoding."""
-
-_CHUNK_BESIDE_S = 0.004
-"""Seconds that one layer of a prefill chunk may take while requests decode, if a decode step is faster than this."""
-
-CHUNK_ALONE_S = 30.0
-"""Seconds that a whole prefill chunk may take when nothing decodes. Its client sees no progress meanwhile."""
-
-_LARGE_WAIT_S = 20.0
-"""How long a large chunk waits for decode steps before it gets half of the time. Other long prompts wait behind it."""
 
 BURST_S = 0.03
 _BURST_TOKENS_MAX = 15
 """Limits of a burst: the seconds that it may hold tokens back, and tokens per request (an event queue fits two)."""
 
 _log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True)
-class ScheduledStep:
-    """The work scheduled for one forward pass.
-
-    Attributes:
-        requests: The requests in the batch. All of them use the same pipelines and layers.
-        chunks: The number of prompt tokens to prefill for each request. Empty in a decode step.
-        allowed: The token budget that the prefill step had.
-        beside: Whether other requests decode during this prefill step.
-        ahead: The draft tokens of a decode step that follows others of the same request.
-    """
-
-    requests: Sequence[Request]
-    chunks: Sequence[int] = ()
-    allowed: int = 0
-    beside: bool = False
-    ahead: Sequence[int] = field(kw_only=True)
-
-    @property
-    def abandoned(self) -> bool:
-        """Whether all of the step's requests are cancelled, or have no use for it after a wrong draft or an error.
-
-        A step ahead that began after its predecessor had failed would put its draft tokens in that one's place.
-        """
-        return all(request.cancelled or request.flight.is_interrupted for request in self.requests)
-
-
-class _LargeStep(ScheduledStep):
-    """A prefill step that is sized for throughput, so that short prompts and decode steps go before it."""
 
 
 class _Output(NamedTuple):
@@ -135,42 +76,6 @@ class _Output(NamedTuple):
     began_s: float
 
 
-class _Worker:
-    """The state of one scheduler greenlet.
-
-    Attributes:
-        bell: Wakes the worker when there may be new work.
-        running: Whether the worker has a job on the compute thread.
-        step: Its current step, if any.
-        lane: The lane of its latest step.
-        began_s: The ``perf_counter()`` time at which that step was scheduled.
-        batch: The batch with which it runs forward passes.
-    """
-
-    def __init__(self) -> None:
-        self.bell = Wakeup()
-        self.running = False
-        self.step: ScheduledStep | None = None
-        self.lane: Lane | None = None
-        self.began_s = 0.0
-        self.batch: Batch | None = None
-
-    @property
-    def prefills(self) -> bool:
-        """Whether the current step is a prefill step."""
-        return self.step is not None and bool(self.step.chunks)
-
-    @property
-    def decodes(self) -> bool:
-        """Whether the current step is a decode step."""
-        return self.step is not None and not self.step.chunks
-
-    @property
-    def computing(self) -> bool:
-        """Whether the worker is in a forward pass and is not waiting for peers."""
-        return self.step is not None and self.batch is not None and not self.batch.waiting
-
-
 class Scheduler:
     """Batches a node's requests into forward passes, as the module docstring describes.
 
@@ -182,28 +87,34 @@ class Scheduler:
         self._compute = compute
         self._nursery = nursery
         backend.on_wait.append(self._on_batch_wait)
-        self._workers = [_Worker() for _ in range(WORKERS)]
         self._arrivals: deque[Request] = deque()
         self._requests: list[Request] = []
         """Admitted requests, oldest first."""
-        self._serving = self._turns = 0
-        self._lanes = Lanes(backend, self._requests)
+        self._serving = 0
+        self._turns = 0
         self._draft_lengths = backend.draft_lengths
-        self._stage_times = StageTimes()
         self.serves_peers: Callable[[], bool] = lambda: False
         """Returns whether peers' requests are using this node, and so probably the other nodes too."""
         self.computes_for_peers: Callable[[], bool] = lambda: False
         """Returns whether a peer's step holds KV blocks on this node right now."""
         self._transfers = KvTransfers(backend, compute, nursery, self.look)
         self._account = BlockAccount(backend.blocks, self._requests, self.look)
-        self._prefill = PrefillPlanner(backend, self._requests, self._account, self._transfers)
+        self._steps = StepPlanner(
+            backend,
+            compute.hub,
+            self._requests,
+            self._account,
+            self._transfers,
+            look=self.look,
+            has_other_work=lambda: bool(self._arrivals) or self.serves_peers(),
+        )
         self.stalls = StallWatch(backend.blocks, self._requests, self._activity, self.look)
         """Reports it if the scheduler makes no progress."""
         self._is_watched = False
 
     # -- on the compute thread ---------------------------------------------------------------------------------------
 
-    def _work(self, job: Job, worker: _Worker) -> None:
+    def _work(self, job: Job, worker: Worker) -> None:
         """Run a worker's loop until no requests are left."""
         worker.batch = self._backend.batch(job)
         try:
@@ -221,7 +132,7 @@ class Scheduler:
 
     def _on_batch_wait(self) -> None:
         """Wake the workers when a batch starts to wait, unless one request decodes alone: they would only delay it."""
-        for worker in self._workers:
+        for worker in self._steps.workers:
             if worker.step is not None and worker.step.ahead and worker.batch is not None and worker.batch.waiting:
                 worker.batch.peers.job.priority = Priority.DECODE  # Its result must interrupt the steps behind it.
         first = self._requests[0] if self._requests else None
@@ -229,40 +140,40 @@ class Scheduler:
             self.look()
 
     def _activity(self) -> Activity:
-        waits = any(one.batch is not None and one.batch.peers.awaited is not None for one in self._workers)
-        return Activity([one.step for one in self._workers if one.computing], waits or self.computes_for_peers())
+        waits = any(one.batch is not None and one.batch.peers.awaited is not None for one in self._steps.workers)
+        return Activity([one.step for one in self._steps.workers if one.computing], waits or self.computes_for_peers())
 
     def _admit_and_release(self) -> None:
         while self._arrivals:
             self._requests.append(self._arrivals.popleft())
-            self._lanes.assign(self._requests[-1])
+            self._steps.lanes.assign(self._requests[-1])
         ended = [
             r for r in self._requests if (r.cancelled or r.failure is not None or r.writer.finished) and not r.busy
         ]
         for request in ended:
             request.close()
             self._requests.remove(request)
-            self._lanes.remove(request)
+            self._steps.lanes.remove(request)
             # Signalled after the last events. A client that has those may cancel, and its blocks would go uncached.
             self._compute.hub.defer(trio.Event.set, request.done)
         if ended:
             self._account.reconsider()
             self._compute.hub.flush()
-        self._lanes.review()
+        self._steps.lanes.review()
         for request in self._requests:
             if request.transfer.phase is Phase.MOVING and not request.busy:
                 request.restart()
 
-    def _step(self, job: Job, worker: _Worker, batch: Batch) -> bool:
+    def _step(self, job: Job, worker: Worker, batch: Batch) -> bool:
         """Schedule, run and postprocess one step. Returns False if there was nothing to do."""
-        step = self._schedule()
+        step = self._steps.next_step()
         if step is None:
             return False
-        if self._lanes.is_spread:
+        if self._steps.lanes.is_spread:
             self.look()  # Other lanes may have work too.
         with self._in_flight(worker, batch, step):
-            self._pace_large_steps(worker.lane)
-            job.turn(self._priority(step))  # Others may run here.
+            self._steps.pace_large_steps(worker.lane)
+            job.turn(self._steps.priority(step))  # Others may run here.
             for output in self._run(batch, step):
                 if self._may_burst(output):
                     self._burst(batch, output)
@@ -271,130 +182,6 @@ class Scheduler:
             if step.requests[0].flight.state is Flight.STALE:
                 self._abandon_steps(None)
         return True
-
-    # -- schedule ----------------------------------------------------------------------------------------------------
-
-    def _schedule(self) -> ScheduledStep | None:
-        """Choose the next step. Returns None if there is no work, or if other workers are already doing it."""
-        return next(filter(None, map(self._next_in, self._lanes.in_use())), None)
-
-    def _next_in(self, lane: Lane) -> ScheduledStep | None:
-        """Choose a lane's next step, as `_schedule` does."""
-        workers = [one for one in self._workers if one.step is not None and one.lane is lane]
-        if len(workers) >= WORKERS:
-            return None
-        computing = [one.step for one in workers if one.step is not None and one.computing]
-        for step in computing:
-            if not step.chunks or (self._backend.gpu_only and not step.beside and not step.requests[0].pipelines):
-                return None  # Two steps at once would only delay each other.
-        decoding = [request for request in lane.requests if request.decoding]
-        prefill = None
-        if all(isinstance(step, _LargeStep) for step in computing) and len(decoding) < len(lane.requests):
-            prefill = self._next_prefill(lane, decoding, overtakes=bool(computing))
-        if (
-            prefill is None
-            and decoding
-            and any(one.prefills for one in workers)
-            and self._holds_back(lane, decoding[0])
-        ):
-            return None
-        return prefill or self._next_decode(lane, decoding) or self._next_ahead()
-
-    def _holds_back(self, lane: Lane, oldest: Request) -> bool:
-        """Return whether a lane's oldest decoding request should wait for prompts that have arrived with it."""
-        if not self._passes_through(oldest):
-            return self._prefill.goes_before_decode(oldest)
-        return perf_counter() - oldest.arrived_s + self._lanes.prefill_s(lane) < TOGETHER_S
-
-    def _next_prefill(self, lane: Lane, decoding: Sequence[Request], *, overtakes: bool) -> ScheduledStep | None:
-        """Fill a prefill step with prompt chunks, up to the token budget. It ``overtakes`` a large one in progress."""
-        self._compute.hub.flush()  # Deliver events first: starting a prompt may load a cached prefix from disk.
-        backend = self._backend
-        beside = bool(decoding) and not self._holds_back(lane, decoding[0])
-        prefills = sum(worker.prefills for worker in self._workers if worker.lane is lane)
-        if beside and prefills >= _PREFILLS_BESIDE_MAX:
-            return None
-        may_be_large = not beside and not overtakes and backend.pauses > 1 and backend.gpu is None
-        if beside:
-            limit_s = backend.pauses * max(_CHUNK_BESIDE_S, lane.decode_s)
-        else:
-            limit_s = min(CHUNK_ALONE_S, backend.pauses * CHUNK_LAYER_S) if may_be_large else CHUNK_LAYER_S
-        lane.chunk_rows.rows_max = backend.rows_max
-        allowed = lane.chunk_rows.within(limit_s, beside)
-        if not beside and backend.is_remote(backend.pipelines if lane.route is None else lane.route):
-            allowed = backend.rows_max  # This node's times say nothing about such a route.
-        chunks = self._prefill.chunks(allowed, beside=beside, among=lane.requests, overtakes=overtakes)
-        if not chunks:
-            return None
-        if beside:
-            self.look()  # Another worker decodes meanwhile.
-        is_large = may_be_large and sum(chunks.values()) > lane.chunk_rows.within(CHUNK_LAYER_S, False)
-        kind = _LargeStep if is_large else ScheduledStep
-        return kind(list(chunks), list(chunks.values()), allowed, beside, ahead=())
-
-    def _priority(self, step: ScheduledStep) -> Priority:
-        """Return a step's priority. One that only passes through this node must not leave its peers idle."""
-        if self._passes_through(step.requests[0]):
-            return Priority.PEER_PREFILL if step.chunks else Priority.PEER_DECODE
-        if isinstance(step, _LargeStep):
-            return Priority.LONG_PREFILL
-        return Priority.PREFILL if step.chunks or step.ahead else Priority.DECODE
-
-    def _pace_large_steps(self, lane: Lane | None) -> None:
-        """Give an overdue large chunk the priority of a small one, except while a short prompt overtakes it."""
-        prefills = [one for one in self._workers if one.lane is lane and one.prefills]
-        is_overtaken = any(one.computing and not isinstance(one.step, _LargeStep) for one in prefills)
-        for one in prefills:
-            batch = one.batch
-            if isinstance(one.step, _LargeStep) and batch is not None and batch.peers.job.priority >= Priority.PREFILL:
-                waited_s = perf_counter() - one.began_s - batch.computed_s - batch.peers.waited_s
-                is_due = waited_s > _LARGE_WAIT_S and not is_overtaken
-                self._compute.hub.reprioritize(batch.peers.job, Priority.PREFILL if is_due else Priority.LONG_PREFILL)
-
-    def _passes_through(self, request: Request) -> bool:
-        """Return whether peers compute all of a request's layers, while other lanes may keep this node busy."""
-        return self._lanes.is_spread and self._backend.is_remote(request.pipelines)
-
-    def _next_decode(self, lane: Lane, decoding: Sequence[Request]) -> ScheduledStep | None:
-        """Batch the decoding requests that are not busy, and that get a KV block if they need one."""
-        idle = [request for request in decoding if not request.busy and request.has_event_capacity]
-        ready = [request for request in idle if request.running and self._account.grant(request, 1)]
-        nodes_next = min(ready, key=lambda request: request.turn).nodes if ready else None
-        ready = [request for request in ready if request.nodes == nodes_next][:ROWS_MAX]
-        if not self._backend.steady:  # Without batch invariance, requests take turns.
-            ready = sorted(ready, key=lambda request: request.turn)[:1]
-        if ready and ready[0].pipelines:  # One micro-batch per node keeps all of them busy.
-            nodes = len({layers.node for pipeline in ready[0].pipelines for layers in pipeline})
-            if not self._passes_through(ready[0]):
-                nodes += 1
-            elif sum(one.decodes and one.lane is lane for one in self._workers) >= nodes:
-                return None  # A further step would only queue there, and read the same weights again.
-            ready = ready[: -(-len(decoding) // min(nodes, WORKERS))]
-        return ScheduledStep(ready, ahead=()) if ready else None
-
-    def _next_ahead(self) -> ScheduledStep | None:
-        """Draft a step that follows a single request's steps in flight."""
-        request = self._requests[0]
-        pace = self._pace()
-        if pace is None or not 0 < request.flight.count < pace.steps or self._account.spare() < 2:
-            return None
-
-        def has_result() -> bool:
-            return any(one.batch is not None and one.batch.peers.answered for one in self._workers)
-
-        tokens = request.draft_ahead(self._draft_lengths, pace, has_result)
-        return ScheduledStep([request], ahead=tokens) if tokens else None
-
-    def _pace(self) -> Pace | None:
-        """Return how far to run ahead. None unless one request has the pipeline to itself, and would gain."""
-        request = self._requests[0]
-        lengths = self._draft_lengths
-        if len(self._requests) > 1 or self._arrivals or not request.may_run_ahead or self.serves_peers():
-            return None
-        source = request.drafter.best_source(request.writer.ids, lengths)
-        if source is None:
-            return None
-        return self._stage_times.pace(request.pipelines, self._backend.link_s, lengths, source)
 
     # -- run ---------------------------------------------------------------------------------------------------------
 
@@ -409,7 +196,7 @@ class Scheduler:
             if len(step.requests) == 1 or isinstance(error, BatchAbandonedError | PipelineError):
                 raise
         else:
-            lane = self._lanes.of(step.requests[0])
+            lane = self._steps.lanes.of(step.requests[0])
             if step.chunks:
                 lane.chunk_rows.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
                 self._transfers.prefilled(sum(step.chunks), whole.began_s)
@@ -457,7 +244,7 @@ class Scheduler:
             at += wanted
         if not step.chunks and not step.ahead:  # A step ahead also waits for those before it.
             self._draft_lengths.took(at, batch.computed_s + batch.peers.waited_s)
-            self._stage_times.took(batch.computed_s, batch.computed_s + batch.peers.waited_s)
+            self._steps.stage_times.took(batch.computed_s, batch.computed_s + batch.peers.waited_s)
         if self._backend.mtp is None or all(request.mtp is None for request in requests):
             return _Output(step, sum(counts), logits, [None] * len(requests), began_s)
         hidden = torch.split(batch.outcome(), counts)
@@ -470,7 +257,7 @@ class Scheduler:
         """Return each request's last token, followed by the drafts for which the step and the KV cache have room."""
         rows = []
         taken = 0
-        pace = self._pace()
+        pace = self._steps.pace()
         spare = self._account.spare()
         for rest, request in zip(range(len(requests), 0, -1), requests, strict=True):
             most = min(ROWS_MAX - taken - rest, draft_room(request, spare))
@@ -550,12 +337,12 @@ class Scheduler:
     # -- failures ----------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _in_flight(self, worker: _Worker, batch: Batch, step: ScheduledStep) -> Iterator[None]:
+    def _in_flight(self, worker: Worker, batch: Batch, step: ScheduledStep) -> Iterator[None]:
         """Mark a step's requests busy. An error is handled once the request has no other step in flight."""
         lengths = [request.sequence.length for request in step.requests]
         batch.peers.abandoned = False
         worker.step = step
-        worker.lane = self._lanes.of(step.requests[0])
+        worker.lane = self._steps.lanes.of(step.requests[0])
         worker.began_s = perf_counter()
         self._turns += 1
         for request in step.requests:
@@ -584,10 +371,10 @@ class Scheduler:
 
     def _abandon_steps(self, _: None) -> None:
         """Abandon steps whose requests are all cancelled. On another thread, this could hit a worker's next step."""
-        for worker in self._workers:
+        for worker in self._steps.workers:
             if worker.batch is not None and worker.step is not None and worker.step.abandoned:
                 worker.batch.abandon()
-                if isinstance(worker.step, _LargeStep):  # It needs a turn to end, and to release its requests.
+                if isinstance(worker.step, LargeStep):  # It needs a turn to end, and to release its requests.
                     self._compute.hub.reprioritize(worker.batch.peers.job, Priority.DECODE)
 
     def _fail(self, request: Request, error: Exception) -> None:
@@ -596,7 +383,7 @@ class Scheduler:
             request.pipeline_failures += 1
             request.stats.retries += 1
             if not error.forgotten:
-                self._lanes.fail(request)
+                self._steps.lanes.fail(request)
             self._transfers.restart(request, forgotten=error.forgotten)
         elif not isinstance(error, NoBlocksError):  # A peer took blocks after the grant; the account sees that next.
             request.failure = error
@@ -615,8 +402,8 @@ class Scheduler:
         has_peers = bool(self._backend.pipelines) or self._backend.prefill_route is not None or routes > 1
         count = WORKERS * max(1, min(routes, self._serving)) if has_peers else min(WORKERS, self._serving)
         # A new list, because the compute thread may be reading the old one.
-        self._workers = self._workers + [_Worker() for _ in range(count - len(self._workers))]
-        for worker in self._workers[:count]:
+        self._steps.workers = self._steps.workers + [Worker() for _ in range(count - len(self._steps.workers))]
+        for worker in self._steps.workers[:count]:
             if not worker.running:
                 worker.running = True
                 self._nursery.start_soon(self._drive, worker)
@@ -647,7 +434,7 @@ class Scheduler:
 
     def look(self) -> None:
         """Wake the workers to check for new work. Safe on any thread."""
-        for worker in self._workers:
+        for worker in self._steps.workers:
             worker.bell.ring()
 
     async def _watch(self) -> None:
@@ -656,7 +443,7 @@ class Scheduler:
         finally:
             self._is_watched = False
 
-    async def _drive(self, worker: _Worker) -> None:
+    async def _drive(self, worker: Worker) -> None:
         """Keep a worker running as long as there are requests. An error outside a step fails all of them."""
         try:
             while self._arrivals or self._requests:
@@ -669,18 +456,18 @@ class Scheduler:
                 _log.exception("the scheduler failed")
             for request in (*self._requests, *self._arrivals):
                 request.failure = request.failure or error
-            if any(other.running for other in self._workers if other is not worker):
+            if any(other.running for other in self._steps.workers if other is not worker):
                 self.look()  # They release the requests, some of which may be in their steps.
             else:
                 self._compute.hub.tell(_discard, [*self._requests, *self._arrivals])
         finally:
             worker.running = False
-            if not any(other.running for other in self._workers):
+            if not any(other.running for other in self._steps.workers):
                 for request in (*self._requests, *self._arrivals):
                     request.failure = request.failure or ComputeError("the node is stopping; try another node")
                     request.done.set()
                 if self._requests:
-                    self._lanes = Lanes(self._backend, self._requests)
+                    self._steps.lanes = Lanes(self._backend, self._requests)
                 self._requests.clear()
                 self._arrivals.clear()
 

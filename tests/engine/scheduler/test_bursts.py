@@ -14,7 +14,8 @@ from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.native.backend import NativeBatch, ResidentExperts
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.sampling.sampler import Sampler
-from meshmoe.engine.scheduler import scheduler
+from meshmoe.engine.scheduler import prefill, scheduler
+from meshmoe.engine.scheduler.step_planner import StepPlanner
 from meshmoe.engine.speculative import AUTO, OFF
 from meshmoe.native.gpu import GpuError
 from tests.engine.backends.gpu.gpu_loading import loaded
@@ -35,7 +36,7 @@ def as_on_a_card(monkeypatch):
     steps, read = [], NativeBatch.read
     monkeypatch.setattr(Backend, "gpu_only", True)
     monkeypatch.setattr(scheduler, "BURST_S", math.inf)
-    monkeypatch.setattr(scheduler, "TOGETHER_S", math.inf)
+    monkeypatch.setattr(prefill, "TOGETHER_S", math.inf)
     monkeypatch.setattr(NativeBatch, "read", lambda batch, rows, *more: steps.append(rows) or read(batch, rows, *more))
     return steps
 
@@ -143,12 +144,12 @@ def test_a_token_that_cannot_be_chosen_ends_its_own_text_alone(qwen, monkeypatch
 
 
 def test_prompts_that_come_together_are_read_before_any_decodes(qwen, monkeypatch):
-    steps, schedule = as_on_a_card(monkeypatch), scheduler.Scheduler._schedule
+    steps, schedule = as_on_a_card(monkeypatch), StepPlanner.next_step
 
     def when_all_have_come(self):
         return schedule(self) if steps or len(self._requests) == 8 else None
 
-    monkeypatch.setattr(scheduler.Scheduler, "_schedule", when_all_have_come)
+    monkeypatch.setattr(StepPlanner, "next_step", when_all_have_come)
     written(*qwen, [LONG] * 8, 64)
     decodes = [rows[0].decode for rows in steps]
     assert decodes == sorted(decodes) and decodes.count(False) > 1

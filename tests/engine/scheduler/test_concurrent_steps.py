@@ -10,7 +10,8 @@ import trio
 
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
-from meshmoe.engine.scheduler import scheduler
+from meshmoe.engine.scheduler import step_planner
+from meshmoe.engine.scheduler.chunk_rows import ChunkRows
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset
 
@@ -32,7 +33,7 @@ class Steps:
         self.under_way = self.most = 0
         self.chunks: list[tuple[int, bool]] = []
         self.seconds: set[tuple[bool, float]] = set()
-        forward, within = Scheduler._forward, scheduler.ChunkRows.within
+        forward, within = Scheduler._forward, ChunkRows.within
 
         def counted(which, batch, step):
             self.under_way += 1
@@ -49,7 +50,7 @@ class Steps:
             return within(chunk_rows, seconds, beside)
 
         monkeypatch.setattr(Scheduler, "_forward", counted)
-        monkeypatch.setattr(scheduler.ChunkRows, "within", asked)
+        monkeypatch.setattr(ChunkRows, "within", asked)
 
 
 async def write_and_read(engine):
@@ -100,7 +101,7 @@ def test_prompts_are_read_beside_steps_that_write_one_at_a_time(monkeypatch, exp
     beside = [rows for rows, writing in steps.chunks if writing]
     assert sum(beside) > 100, "prompts were read beside writers"
     assert beside[0] < 20, "the first piece, of unknown cost, is short"
-    assert scheduler.CHUNK_ALONE_S not in {seconds for beside, seconds in steps.seconds if beside}
+    assert step_planner.CHUNK_ALONE_S not in {seconds for beside, seconds in steps.seconds if beside}
 
 
 @pytest.mark.slow
@@ -118,7 +119,7 @@ def test_where_steps_wait_for_peers_another_goes_on_meanwhile(monkeypatch, expec
 
     steps = Steps(monkeypatch)
     assert trio.run(main) == expected
-    assert 1 < steps.most <= scheduler.WORKERS
+    assert 1 < steps.most <= step_planner.WORKERS
 
 
 def test_a_step_that_is_stuck_does_not_keep_others_from_writing():

@@ -18,7 +18,7 @@ from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.runtime import job as job_module
-from meshmoe.engine.scheduler import scheduler as scheduler_module
+from meshmoe.engine.scheduler import step_planner
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.sim.engine import nodes as simulated
@@ -280,7 +280,7 @@ def test_a_cancelled_request_does_not_wait_for_the_responses_that_went_before_it
 
 
 def test_a_large_chunk_does_not_wait_for_all_of_a_long_response(on_a_mesh, large_chunk, monkeypatch):
-    monkeypatch.setattr(scheduler_module, "_LARGE_WAIT_S", 1.0)
+    monkeypatch.setattr(step_planner, "_LARGE_WAIT_S", 1.0)
 
     async def case(engine, _mesh):
         async def respond():
@@ -297,7 +297,7 @@ def test_a_large_chunk_does_not_wait_for_all_of_a_long_response(on_a_mesh, large
 
 
 def test_a_worker_that_has_computed_a_large_chunk_decodes_beside_the_next_prompt(on_a_mesh, large_chunk, monkeypatch):
-    monkeypatch.setattr(scheduler_module, "_LARGE_WAIT_S", math.inf)
+    monkeypatch.setattr(step_planner, "_LARGE_WAIT_S", math.inf)
     monkeypatch.setattr(job_module, "_LONG_PREFILL_SHARE", 1 / 8)
 
     async def case(engine, _mesh):

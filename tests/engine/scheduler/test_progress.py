@@ -15,6 +15,7 @@ from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.prefill import LEAD_TOKENS
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.scheduler.stall_watch import StalledError
+from meshmoe.engine.scheduler.step_planner import StepPlanner
 from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.sim.engine.models import load_kind
 from meshmoe.lab.sim.engine.network import Network
@@ -190,7 +191,7 @@ def test_an_error_outside_a_forward_pass_fails_the_requests_and_frees_their_bloc
                 clients.start_soon(doomed, seed)
             await trio.sleep(10)
             assert engine.backend.blocks.used_bytes
-            monkeypatch.setattr(Scheduler, "_next_decode", run_out_of_memory)
+            monkeypatch.setattr(StepPlanner, "_next_decode", run_out_of_memory)
         monkeypatch.undo()
         assert (await complete(engine, tokens(9, 8), max_tokens=3, ignore_eos=True)).finish.reason == "length"
         assert not engine.backend.blocks.used_bytes

@@ -14,6 +14,7 @@ from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.kvcache.blocks import LASTING_TOKENS, SNAPSHOT_TOKENS, NoBlocksError
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.scheduler.scheduler import Scheduler
+from meshmoe.engine.scheduler.step_planner import StepPlanner
 from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
@@ -189,7 +190,7 @@ def test_requests_whose_shared_steps_keep_failing_go_on_alone(model, monkeypatch
     prefix = tuple(IDS[: SNAPSHOT_TOKENS + 1])
     prompts = [(*prefix, *IDS[-40:]), (*prefix, *IDS[-90:-50])]
     forward = Scheduler._forward
-    schedule = Scheduler._schedule
+    schedule = StepPlanner.next_step
     failures = []
 
     def schedule_both(scheduler):
@@ -211,7 +212,7 @@ def test_requests_whose_shared_steps_keep_failing_go_on_alone(model, monkeypatch
 
             await complete(engine, prefix, max_tokens=1)
             with monkeypatch.context() as patch:
-                patch.setattr(Scheduler, "_schedule", schedule_both)
+                patch.setattr(StepPlanner, "next_step", schedule_both)
                 patch.setattr(Scheduler, "_forward", fail_when_shared)
                 async with trio.open_nursery() as nursery:
                     for prompt in prompts:

@@ -31,7 +31,7 @@ def running_requests(engine: Engine) -> list[Request]:
 
 def requests_in(engine: Engine, workspace: object) -> list[Request]:
     """Return the node's own requests whose rows are in a workspace of the C library."""
-    batches = (worker.batch for worker in engine._scheduler._workers if worker.batch is not None)
+    batches = (worker.batch for worker in engine._scheduler._steps.workers if worker.batch is not None)
     rows = [row for batch in batches if getattr(batch, "workspace", None) is workspace for row in batch.peers.rows]
     return [request for request in engine._running if any(row.stats is request.stats for row in rows)]
 
@@ -52,13 +52,13 @@ def prefill_route_stage(request: Request) -> str:
 
 def before_scheduling(engine: Engine, callback: Callable[[], None]) -> None:
     """Call ``callback`` on the compute thread whenever the scheduler chooses a step."""
-    schedule = engine._scheduler._schedule
+    schedule = engine._scheduler._steps.next_step
 
     def wrapper() -> Any:
         callback()
         return schedule()
 
-    vars(engine._scheduler)["_schedule"] = wrapper
+    vars(engine._scheduler._steps)["next_step"] = wrapper
 
 
 def leftovers(engine: Engine, client: Client, server: Server) -> dict[str, int]:

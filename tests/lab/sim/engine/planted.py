@@ -23,7 +23,7 @@ FAULTS = {
         "self._compute.hub.tell(self._abandon_steps, None)",
     ),
     "decode-into-full-queue": (
-        "engine/scheduler/scheduler.py",
+        "engine/scheduler/step_planner.py",
         "if not request.busy and request.has_event_capacity]",
         "if not request.busy]",
     ),

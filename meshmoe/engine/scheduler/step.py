@@ -1,0 +1,78 @@
+"""A step of the scheduler, and the worker that runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from meshmoe.engine.backends.base import Batch
+from meshmoe.engine.runtime.job import Wakeup
+from meshmoe.engine.scheduler.lanes import Lane
+from meshmoe.engine.scheduler.request import Request
+
+
+@dataclass(frozen=True)
+class ScheduledStep:
+    """The work scheduled for one forward pass.
+
+    Attributes:
+        requests: The requests in the batch. All of them use the same pipelines and layers.
+        chunks: The number of prompt tokens to prefill for each request. Empty in a decode step.
+        allowed: The token budget that the prefill step had.
+        beside: Whether other requests decode during this prefill step.
+        ahead: The draft tokens of a decode step that follows others of the same request.
+    """
+
+    requests: Sequence[Request]
+    chunks: Sequence[int] = ()
+    allowed: int = 0
+    beside: bool = False
+    ahead: Sequence[int] = field(kw_only=True)
+
+    @property
+    def abandoned(self) -> bool:
+        """Whether all of the step's requests are cancelled, or have no use for it after a wrong draft or an error.
+
+        A step ahead that began after its predecessor had failed would put its draft tokens in that one's place.
+        """
+        return all(request.cancelled or request.flight.is_interrupted for request in self.requests)
+
+
+class LargeStep(ScheduledStep):
+    """A prefill step that is sized for throughput, so that short prompts and decode steps go before it."""
+
+
+class Worker:
+    """The state of one scheduler greenlet.
+
+    Attributes:
+        bell: Wakes the worker when there may be new work.
+        running: Whether the worker has a job on the compute thread.
+        step: Its current step, if any.
+        lane: The lane of its latest step.
+        began_s: The ``perf_counter()`` time at which that step was scheduled.
+        batch: The batch with which it runs forward passes.
+    """
+
+    def __init__(self) -> None:
+        self.bell = Wakeup()
+        self.running = False
+        self.step: ScheduledStep | None = None
+        self.lane: Lane | None = None
+        self.began_s = 0.0
+        self.batch: Batch | None = None
+
+    @property
+    def prefills(self) -> bool:
+        """Whether the current step is a prefill step."""
+        return self.step is not None and bool(self.step.chunks)
+
+    @property
+    def decodes(self) -> bool:
+        """Whether the current step is a decode step."""
+        return self.step is not None and not self.step.chunks
+
+    @property
+    def computing(self) -> bool:
+        """Whether the worker is in a forward pass and is not waiting for peers."""
+        return self.step is not None and self.batch is not None and not self.batch.waiting

@@ -1,0 +1,211 @@
+"""Chooses the scheduler's next step, and its priority on the compute thread.
+
+Prefill and decode share the thread, and prefill yields after every layer (see `meshmoe.engine.runtime.job`). While
+requests decode, chunks are sized so that one layer takes no longer than a decode step, or `_CHUNK_BESIDE_S` if that is
+more. Otherwise chunks are large, because each reads nearly all experts. A large chunk waits between two layers for
+short prompts, and for up to `_LARGE_WAIT_S` for decode steps. On a GPU, requests that arrive together are all prefilled
+before any decodes.
+
+Concurrent requests are spread over routes, each with a *lane* (`meshmoe.engine.scheduler.lanes`). In a lane, one decode
+step and one prefill step compute at a time. While a worker waits for peers, another takes the idle requests, or the
+next chunk of the same prompt, which keeps a pipeline of nodes full. A request that is in a step is *busy*, and only
+further chunks of its prompt may be scheduled. A request that has the pipeline to itself also sends decode steps
+*ahead*, on draft tokens (`meshmoe.engine.scheduler.run_ahead`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from time import perf_counter
+
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.engine.runtime.job import JobLoop, Priority
+from meshmoe.engine.scheduler.block_account import BlockAccount
+from meshmoe.engine.scheduler.kv_transfers import KvTransfers
+from meshmoe.engine.scheduler.lanes import Lane, Lanes
+from meshmoe.engine.scheduler.prefill import TOGETHER_S, PrefillPlanner
+from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
+from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
+from meshmoe.placement.cost.inputs import CHUNK_LAYER_S
+
+WORKERS = 4
+"""The number of workers for each lane, and therefore of its steps that can wait for peers at the same time."""
+
+_PREFILLS_BESIDE_MAX = 2
+"""Maximum number of prefill steps in flight while requests decode, so that a worker stays free for decoding."""
+
+_CHUNK_BESIDE_S = 0.004
+"""Seconds that one layer of a prefill chunk may take while requests decode, if a decode step is faster than this."""
+
+CHUNK_ALONE_S = 30.0
+"""Seconds that a whole prefill chunk may take when nothing decodes. Its client sees no progress meanwhile."""
+
+_LARGE_WAIT_S = 20.0
+"""How long a large chunk waits for decode steps before it gets half of the time. Other long prompts wait behind it."""
+
+
+class StepPlanner:
+    """Chooses steps. It belongs to the compute thread.
+
+    Attributes:
+        workers: The scheduler's workers. The list is replaced and never changed, so any thread may read it.
+        lanes: The requests by their routes.
+        stage_times: The times of recent decode steps, which decide how far a request runs ahead.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        hub: JobLoop,
+        requests: Sequence[Request],
+        account: BlockAccount,
+        transfers: KvTransfers,
+        *,
+        look: Callable[[], None],
+        has_other_work: Callable[[], bool],
+    ) -> None:
+        """Create a planner whose workers are idle.
+
+        Args:
+            backend: Computes the steps.
+            hub: The loop of the compute thread.
+            requests: The scheduler's own list, oldest first.
+            account: Grants KV blocks.
+            transfers: Fetches cached prefixes.
+            look: Wakes the idle workers.
+            has_other_work: Returns whether requests wait for admission, or peers' requests use this node.
+        """
+        self._backend = backend
+        self._hub = hub
+        self._requests = requests
+        self._account = account
+        self._prefill = PrefillPlanner(backend, requests, account, transfers)
+        self._look = look
+        self._has_other_work = has_other_work
+        self.workers = [Worker() for _ in range(WORKERS)]
+        self.lanes = Lanes(backend, requests)
+        self.stage_times = StageTimes()
+
+    def next_step(self) -> ScheduledStep | None:
+        """Choose the next step. Returns None if there is no work, or if other workers are already doing it."""
+        return next(filter(None, map(self._next_in, self.lanes.in_use())), None)
+
+    def _next_in(self, lane: Lane) -> ScheduledStep | None:
+        """Choose a lane's next step, as `next_step` does."""
+        workers = [one for one in self.workers if one.step is not None and one.lane is lane]
+        if len(workers) >= WORKERS:
+            return None
+        computing = [one.step for one in workers if one.step is not None and one.computing]
+        for step in computing:
+            if not step.chunks or (self._backend.gpu_only and not step.beside and not step.requests[0].pipelines):
+                return None  # Two steps at once would only delay each other.
+        decoding = [request for request in lane.requests if request.decoding]
+        prefill = None
+        if all(isinstance(step, LargeStep) for step in computing) and len(decoding) < len(lane.requests):
+            prefill = self._next_prefill(lane, decoding, overtakes=bool(computing))
+        if (
+            prefill is None
+            and decoding
+            and any(one.prefills for one in workers)
+            and self._holds_back(lane, decoding[0])
+        ):
+            return None
+        return prefill or self._next_decode(lane, decoding) or self._next_ahead()
+
+    def _holds_back(self, lane: Lane, oldest: Request) -> bool:
+        """Return whether a lane's oldest decoding request should wait for prompts that have arrived with it."""
+        if not self._passes_through(oldest):
+            return self._prefill.goes_before_decode(oldest)
+        return perf_counter() - oldest.arrived_s + self.lanes.prefill_s(lane) < TOGETHER_S
+
+    def _next_prefill(self, lane: Lane, decoding: Sequence[Request], *, overtakes: bool) -> ScheduledStep | None:
+        """Fill a prefill step with prompt chunks, up to the token budget. It ``overtakes`` a large one in progress."""
+        self._hub.flush()  # Deliver events first: starting a prompt may load a cached prefix from disk.
+        backend = self._backend
+        beside = bool(decoding) and not self._holds_back(lane, decoding[0])
+        prefills = sum(worker.prefills for worker in self.workers if worker.lane is lane)
+        if beside and prefills >= _PREFILLS_BESIDE_MAX:
+            return None
+        may_be_large = not beside and not overtakes and backend.pauses > 1 and backend.gpu is None
+        if beside:
+            limit_s = backend.pauses * max(_CHUNK_BESIDE_S, lane.decode_s)
+        else:
+            limit_s = min(CHUNK_ALONE_S, backend.pauses * CHUNK_LAYER_S) if may_be_large else CHUNK_LAYER_S
+        lane.chunk_rows.rows_max = backend.rows_max
+        allowed = lane.chunk_rows.within(limit_s, beside)
+        if not beside and backend.is_remote(backend.pipelines if lane.route is None else lane.route):
+            allowed = backend.rows_max  # This node's times say nothing about such a route.
+        chunks = self._prefill.chunks(allowed, beside=beside, among=lane.requests, overtakes=overtakes)
+        if not chunks:
+            return None
+        if beside:
+            self._look()  # Another worker decodes meanwhile.
+        is_large = may_be_large and sum(chunks.values()) > lane.chunk_rows.within(CHUNK_LAYER_S, False)
+        kind = LargeStep if is_large else ScheduledStep
+        return kind(list(chunks), list(chunks.values()), allowed, beside, ahead=())
+
+    def priority(self, step: ScheduledStep) -> Priority:
+        """Return a step's priority. One that only passes through this node must not leave its peers idle."""
+        if self._passes_through(step.requests[0]):
+            return Priority.PEER_PREFILL if step.chunks else Priority.PEER_DECODE
+        if isinstance(step, LargeStep):
+            return Priority.LONG_PREFILL
+        return Priority.PREFILL if step.chunks or step.ahead else Priority.DECODE
+
+    def pace_large_steps(self, lane: Lane | None) -> None:
+        """Give an overdue large chunk the priority of a small one, except while a short prompt overtakes it."""
+        prefills = [one for one in self.workers if one.lane is lane and one.prefills]
+        is_overtaken = any(one.computing and not isinstance(one.step, LargeStep) for one in prefills)
+        for one in prefills:
+            batch = one.batch
+            if isinstance(one.step, LargeStep) and batch is not None and batch.peers.job.priority >= Priority.PREFILL:
+                waited_s = perf_counter() - one.began_s - batch.computed_s - batch.peers.waited_s
+                is_due = waited_s > _LARGE_WAIT_S and not is_overtaken
+                self._hub.reprioritize(batch.peers.job, Priority.PREFILL if is_due else Priority.LONG_PREFILL)
+
+    def _passes_through(self, request: Request) -> bool:
+        """Return whether peers compute all of a request's layers, while other lanes may keep this node busy."""
+        return self.lanes.is_spread and self._backend.is_remote(request.pipelines)
+
+    def _next_decode(self, lane: Lane, decoding: Sequence[Request]) -> ScheduledStep | None:
+        """Batch the decoding requests that are not busy, and that get a KV block if they need one."""
+        idle = [request for request in decoding if not request.busy and request.has_event_capacity]
+        ready = [request for request in idle if request.running and self._account.grant(request, 1)]
+        nodes_next = min(ready, key=lambda request: request.turn).nodes if ready else None
+        ready = [request for request in ready if request.nodes == nodes_next][:ROWS_MAX]
+        if not self._backend.steady:  # Without batch invariance, requests take turns.
+            ready = sorted(ready, key=lambda request: request.turn)[:1]
+        if ready and ready[0].pipelines:  # One micro-batch per node keeps all of them busy.
+            nodes = len({layers.node for pipeline in ready[0].pipelines for layers in pipeline})
+            if not self._passes_through(ready[0]):
+                nodes += 1
+            elif sum(one.decodes and one.lane is lane for one in self.workers) >= nodes:
+                return None  # A further step would only queue there, and read the same weights again.
+            ready = ready[: -(-len(decoding) // min(nodes, WORKERS))]
+        return ScheduledStep(ready, ahead=()) if ready else None
+
+    def _next_ahead(self) -> ScheduledStep | None:
+        """Draft a step that follows a single request's steps in flight."""
+        request = self._requests[0]
+        pace = self.pace()
+        if pace is None or not 0 < request.flight.count < pace.steps or self._account.spare() < 2:
+            return None
+
+        def has_result() -> bool:
+            return any(one.batch is not None and one.batch.peers.answered for one in self.workers)
+
+        tokens = request.draft_ahead(self._backend.draft_lengths, pace, has_result)
+        return ScheduledStep([request], ahead=tokens) if tokens else None
+
+    def pace(self) -> Pace | None:
+        """Return how far to run ahead. None unless one request has the pipeline to itself, and would gain."""
+        request = self._requests[0]
+        lengths = self._backend.draft_lengths
+        if len(self._requests) > 1 or not request.may_run_ahead or self._has_other_work():
+            return None
+        source = request.drafter.best_source(request.writer.ids, lengths)
+        if source is None:
+            return None
+        return self.stage_times.pace(request.pipelines, self._backend.link_s, lengths, source)
