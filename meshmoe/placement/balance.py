@@ -2,11 +2,13 @@
 
 The router offers a node its usual route, and *spare* routes that share no node with it or with each other. A request
 takes the one on which it would end first, behind the work that is already there. The balancer remembers which prefixes
-it has sent where, as SGLang's cache-aware router does, so a conversation stays with its KV cache.
+it has sent where, as SGLang's cache-aware router does, so a conversation stays with its KV cache. A prefix
+that a finished request has left can also be copied to another route, so requests with a common prompt spread too.
 """
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Generic, NamedTuple, TypeVar
@@ -26,11 +28,13 @@ class RouteSpeed(NamedTuple):
         prefill_s: The time per token of a prompt.
         token_s: The time of a decode step for one request.
         further_s: What each further request adds to that step.
+        copy_s: The time per token to copy a cached prefix from another route. It is infinite if that is impossible.
     """
 
     prefill_s: float
     token_s: float
     further_s: float
+    copy_s: float = math.inf
 
 
 class RouteLoad(NamedTuple):
@@ -52,14 +56,21 @@ class RouteOffer(NamedTuple):
     others: RouteLoad = RouteLoad()
 
 
+class RouteChoice(NamedTuple, Generic[_Route]):
+    """A request's route, and the tokens of its prompt that it is not expected to prefill there."""
+
+    route: _Route
+    cached_tokens: int
+
+
 class Balancer(Generic[_Route]):
     """Assigns one node's requests to routes."""
 
     def __init__(self, block_tokens: int) -> None:
         """``block_tokens`` is the number of tokens in a KV block."""
         self._block_tokens = block_tokens
-        self._sent: dict[_Route, OrderedDict[bytes, None]] = {}
-        """For each route, the digests of the blocks that it has been given, least recently used first."""
+        self._sent: dict[_Route, OrderedDict[bytes, bool]] = {}
+        """The digests of each route's blocks, least recently used first, each with whether it has been computed yet."""
 
     def choose(
         self,
@@ -68,11 +79,12 @@ class Balancer(Generic[_Route]):
         digests: Sequence[bytes],
         prompt_tokens: int,
         response_tokens: float,
-    ) -> _Route:
-        """Return the route for a new request.
+    ) -> RouteChoice[_Route]:
+        """Choose the route for a new request.
 
         Args:
-            offers: The routes that it can use. The first is the usual one, which any other must beat by the margin.
+            offers: The routes that it can use. The one with its longest prefix, or else the first, is kept unless
+                another beats it by the margin.
             loads: This node's own work on each route that has any.
             digests: Those of the full blocks of its prompt.
             prompt_tokens: The length of its prompt.
@@ -80,31 +92,37 @@ class Balancer(Generic[_Route]):
         """
         cached = {route: self.cached_tokens(route, digests) for route in offers}
         most_cached = max(cached.values())
+        computed = max(self.cached_tokens(route, digests, only_computed=True) for route in offers)
 
-        def time_s(route: _Route) -> float:
-            speed, others = offers[route]
-            own = loads.get(route, RouteLoad())
+        def time_s(choice: RouteChoice[_Route]) -> float:
+            speed, others = offers[choice.route]
+            own = loads.get(choice.route, RouteLoad())
+            copied = choice.cached_tokens - cached[choice.route]
+            copy_s = copied * speed.copy_s + SETTINGS.route_change_s if copied else 0.0
             # Tokens that another route has cached count twice, because computing them again also delays later requests.
-            tokens = prompt_tokens - cached[route] + most_cached - cached[route]
+            tokens = prompt_tokens - choice.cached_tokens + most_cached - choice.cached_tokens
             prefill_s = (others.prompt_tokens + own.prompt_tokens + tokens) * speed.prefill_s
-            return prefill_s + response_tokens * (speed.token_s + (others.requests + own.requests) * speed.further_s)
+            token_s = speed.token_s + (others.requests + own.requests) * speed.further_s
+            return copy_s + prefill_s + response_tokens * token_s
 
-        usual = next(iter(offers))
-        best = min(offers, key=time_s)
-        return best if SETTINGS.is_faster(time_s(best), time_s(usual)) else usual
+        in_place = [RouteChoice(route, tokens) for route, tokens in cached.items()]
+        with_copy = [RouteChoice(route, computed) for route, tokens in cached.items() if tokens < computed]
+        kept = max(in_place, key=lambda choice: choice.cached_tokens)
+        best = min(in_place + with_copy, key=time_s)
+        return best if SETTINGS.is_faster(time_s(best), time_s(kept)) else kept
 
-    def cached_tokens(self, route: _Route, digests: Sequence[bytes]) -> int:
-        """Return the length of the longest prefix that a route has been given."""
-        sent = self._sent.get(route, ())
-        blocks = next((at for at, digest in enumerate(digests) if digest not in sent), len(digests))
+    def cached_tokens(self, route: _Route, digests: Sequence[bytes], *, only_computed: bool = False) -> int:
+        """Return the length of the longest prefix that a route has been given, or that it has already computed."""
+        sent = self._sent.get(route, OrderedDict())
+        has = sent.get if only_computed else sent.__contains__
+        blocks = next((at for at, digest in enumerate(digests) if not has(digest)), len(digests))
         return blocks * self._block_tokens
 
-    def remember(self, route: _Route, digests: Sequence[bytes]) -> None:
+    def remember(self, route: _Route, digests: Sequence[bytes], *, is_computed: bool = False) -> None:
         """Record that a route has a prefix, or is about to compute it."""
         sent = self._sent.setdefault(route, OrderedDict())
         for digest in reversed(digests):  # A prefix is forgotten from its end.
-            sent[digest] = None
-            sent.move_to_end(digest)
+            sent[digest] = sent.pop(digest, False) or is_computed
         while len(sent) > _BLOCKS_MAX:
             sent.popitem(last=False)
 

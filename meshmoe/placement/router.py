@@ -141,6 +141,9 @@ class Router:
                 nodes for nodes in self.chunks if prompt.is_compute_bound(home, self._places(mesh, nodes)[self._is_moe])
             }
             self.speeds = {nodes: self._speed(mesh, costs, layer_s, nodes, tokens) for nodes in busy}
+            if len(busy) > 1:
+                copy_s = self._copy_s(mesh, busy)
+                self.speeds = {nodes: speed._replace(copy_s=copy_s) for nodes, speed in self.speeds.items()}
             long_chunks = self.chunks[for_prompts].rows(tokens) > CHUNK_ROWS
         at = route[self._is_moe]
         layers = np.arange(len(at))
@@ -215,6 +218,14 @@ class Router:
         further_s = float((unshared * model.top_k * mesh.expert_s[route[self._is_moe]]).sum())
         token_s = float(costs.head_s[home]) + time_of(route, home, mesh.hop_s, layer_s)
         return RouteSpeed(prefill_s, token_s, max(prefill_s, further_s))
+
+    def _copy_s(self, mesh: MeshCosts, routes: Sequence[Sequence[NodeId]]) -> float:
+        """Return the time to copy a token's KV cache between routes, over the slowest link between their nodes."""
+        assert mesh.prefill is not None
+        places = np.unique([self._places(mesh, nodes) for nodes in routes])
+        if not mesh.prefill.moves_kv[[mesh.nodes.index(self._node), *places]].all():
+            return np.inf
+        return float(mesh.model.kv_bytes * mesh.byte_s[np.ix_(places, places)].max())
 
     def _chunks(self, mesh: MeshCosts, prompt: PromptCosts, nodes: Sequence[NodeId]) -> ChunkChoice:
         home = mesh.nodes.index(self._node)

@@ -58,25 +58,40 @@ def test_noise_does_not_change_a_spare_route():
 
 def test_a_lone_request_takes_the_usual_route():
     nearly = {"usual": RouteOffer(SPEED), "spare": RouteOffer(SPEED._replace(token_s=0.098))}
-    assert Balancer(32).choose(nearly, {}, [], 10, 100) == "usual"
+    assert Balancer(32).choose(nearly, {}, [], 10, 100).route == "usual"
 
 
 def test_a_request_avoids_the_work_of_other_nodes():
     offers = TWO | {"usual": RouteOffer(SPEED, RouteLoad(1, 0))}
-    assert Balancer(32).choose(offers, {}, [], 10, 100) == "spare"
+    assert Balancer(32).choose(offers, {}, [], 10, 100).route == "spare"
 
 
 @given(blocks=st.integers(30, 2000), route=st.sampled_from(list(TWO)))
 def test_a_conversation_stays_with_its_cache_beside_another_request(blocks, route):
     balancer = Balancer(32)
     balancer.remember(route, digests("chat", blocks))
-    assert balancer.choose(TWO, {route: RouteLoad(1, 100)}, digests("chat", blocks + 1), 32 * blocks + 40, 100) == route
+    assert (
+        balancer.choose(TWO, {route: RouteLoad(1, 100)}, digests("chat", blocks + 1), 32 * blocks + 40, 100).route
+        == route
+    )
 
 
 def test_a_short_conversation_does_not_wait_for_a_long_prompt():
     balancer = Balancer(32)
     balancer.remember("usual", digests("chat", 4))
-    assert balancer.choose(TWO, {"usual": RouteLoad(1, 20_000)}, digests("chat", 5), 170, 100) == "spare"
+    assert balancer.choose(TWO, {"usual": RouteLoad(1, 20_000)}, digests("chat", 5), 170, 100).route == "spare"
+
+
+@pytest.mark.parametrize(
+    ("copy_s", "is_computed", "choice"),
+    [(1e-4, True, ("spare", 3200)), (1e-4, False, ("usual", 3200)), (0.1, True, ("usual", 3200))],
+    ids=["cached", "not computed yet", "slow link"],
+)
+def test_a_common_prefix_is_copied_to_an_idle_route_if_that_is_faster(copy_s, is_computed, choice):
+    balancer = Balancer(32)
+    balancer.remember("usual", digests("system", 100), is_computed=is_computed)
+    offers = dict.fromkeys(TWO, RouteOffer(SPEED._replace(copy_s=copy_s)))
+    assert balancer.choose(offers, {"usual": RouteLoad(2, 100)}, digests("system", 100), 3250, 100) == choice
 
 
 @pytest.mark.parametrize(("later", "cached"), [(16_000, 384), (16_384, 0)])

@@ -95,19 +95,21 @@ class Lanes:
             loads = {route: lane.load for route, lane in self._lanes.items()}
             digests = request.digests()
             response_tokens = min(request.writer.room, self._backend.response_tokens)
-            route = self._balancer.choose(usable, loads, digests, len(request.writer.ids), response_tokens)
-            request.spare_route = route
-            request.expected_cached_tokens = self._balancer.cached_tokens(route, digests)
+            choice = self._balancer.choose(usable, loads, digests, len(request.writer.ids), response_tokens)
+            request.spare_route = choice.route
+            request.expected_cached_tokens = choice.cached_tokens
             request.is_spread = any(one.spare_route is not None for one in self._requests)
             self._balancer.keep_only(offers)
-            self._balancer.remember(route, digests)
+            self._balancer.remember(choice.route, digests)
         self._lanes.setdefault(request.spare_route, Lane(request.spare_route)).requests.append(request)
 
     def remove(self, request: Request) -> None:
         """Take out a request that has ended, and remember where its conversation can continue."""
         self.of(request).requests.remove(request)
         if len(self._backend.route_offers) > 1:
-            self._balancer.remember(request.spare_route, request.digests())
+            self._balancer.remember(
+                request.spare_route, request.digests(), is_computed=request.stats.completion_tokens > 0
+            )
 
     def fail(self, request: Request) -> None:
         """Move a request whose pipeline has failed to the usual lane."""

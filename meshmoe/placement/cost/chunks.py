@@ -259,10 +259,15 @@ class PromptCosts:
         mesh = self._mesh
         most = int(mesh.rows_max[[home, *route]].min())
         if not mesh.has_gpu[route].any() or self._is_grouped(route):
-            layer_rows = CHUNK_LAYER_S / self._row_s[route].max()
+            layer_rows = CHUNK_LAYER_S * min(map(self._rows_per_s, set(route.tolist())))
             least = LONG_CHUNK_ROWS if self._waits_for_weights(home, route) else CHUNK_ROWS
             most = min(most, CPU_CHUNK_ROWS_MAX, max(least, int(layer_rows)))
         return [CHUNK_ROWS << doublings for doublings in range((most // CHUNK_ROWS).bit_length())] or [most]
+
+    def _rows_per_s(self, node: int) -> float:
+        """Return the speed of a node in one layer of a large chunk, together with any followers."""
+        members = next((group.members for group in self._costs.groups if group.members[0] == node), (node,))
+        return float((1 / self._row_s[list(members)]).sum())
 
     @cached_property
     def _row_s(self) -> Floats:

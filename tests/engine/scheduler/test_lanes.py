@@ -42,14 +42,16 @@ def tokens(seed, count):
     return tuple(Random(seed).choices(range(3, 259), k=count))
 
 
-def offer_routes(home, layers_s, row_share):
+def offer_routes(home, layers_s, row_share, moves_kv):
     """Give the home node the routes that the router finds for machines of these speeds."""
     backend = home.engine.backend
     layers = len(backend.sizes.moe)
-    model = ModelBytes(np.full((layers, 32), 25_000), trunk_bytes=50_000, row_bytes=128, top_k=2)
+    model = ModelBytes(np.full((layers, 32), 25_000), trunk_bytes=50_000, row_bytes=128, top_k=2, kv_bytes=1024)
     graph = nx.complete_graph(list(layers_s))
     for name, layer_s in layers_s.items():
-        graph.nodes[name][MACHINE_KEY] = Machine(10**9, layer_s / model.layer_bytes, row_share=row_share)
+        graph.nodes[name][MACHINE_KEY] = Machine(
+            10**9, layer_s / model.layer_bytes, row_share=row_share, moves_kv=moves_kv
+        )
     nx.set_edge_attributes(graph, 3e-4, "rtt_s")
     nx.set_edge_attributes(graph, 125e6, "rate_bytes_per_s")
     router = Router(home.node, backend.sizes.moe)
@@ -61,7 +63,7 @@ def offer_routes(home, layers_s, row_share):
 
 @pytest.fixture
 def on_a_mesh(monkeypatch):
-    def run(case, slower=(1,), device=CPU, kind="full attention"):
+    def run(case, slower=(1,), device=CPU, kind="full attention", moves_kv=True):
         """Return the result of ``case(home engine, mesh)`` on nodes that take so many times as long as the device."""
         layer_s, row_share = device
         monkeypatch.setattr(simulated, "_ROW_SHARE", row_share)
@@ -80,7 +82,7 @@ def on_a_mesh(monkeypatch):
                 nursery.start_soon(network.run)
                 for name, own_s in layers_s.items():
                     await nursery.start(simulated.Node(mesh, replace(machine, name=name, layer_s=own_s)).run)
-                offer_routes(mesh.members["n0"], layers_s, row_share)
+                offer_routes(mesh.members["n0"], layers_s, row_share, moves_kv)
                 with trio.fail_after(5000):
                     result = await case(mesh.members["n0"].engine, mesh)
                 nursery.cancel_scope.cancel()
@@ -117,6 +119,29 @@ def test_equal_nodes_serve_a_burst_nearly_as_many_times_as_fast(on_a_mesh, count
     assert alone_s / together_s >= 0.8 * count
 
 
+def test_requests_that_share_a_cached_prefix_are_spread_too(on_a_mesh):
+    system = tokens(0, 1024)
+
+    async def subagents(engine, _mesh):
+        await complete(engine, system + tokens(9, 40), max_tokens=1)
+        found = {}
+
+        async def one(seed):
+            result = await complete(engine, system + tokens(seed, 96), max_tokens=16, ignore_eos=True)
+            found[seed] = result.ids, result.logprobs, result.finish.stats.shared_tokens
+
+        began_s = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for seed in range(1, 7):
+                nursery.start_soon(one, seed)
+        return trio.current_time() - began_s, found
+
+    alone_s, expected = on_a_mesh(subagents)
+    together_s, found = on_a_mesh(subagents, [1, 1])
+    assert found == expected
+    assert alone_s / together_s >= 1.5
+
+
 @pytest.mark.parametrize("slower", [3, 10])
 def test_a_slow_node_never_makes_a_burst_take_longer(on_a_mesh, slower):
     alone_s, _ = on_a_mesh(burst_of(6))
@@ -146,7 +171,8 @@ def test_a_burst_has_one_nodes_tokens_although_a_spare_route_dies(on_a_mesh, kin
 
 
 @pytest.mark.slow
-def test_follow_up_turns_find_their_cache(on_a_mesh):
+@pytest.mark.parametrize("moves_kv", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_follow_up_turns_find_their_cache(on_a_mesh, moves_kv):
     hits = []
 
     async def converse(engine, seed):
@@ -161,14 +187,14 @@ def test_follow_up_turns_find_their_cache(on_a_mesh):
 
     async def case(engine, mesh):
         engine.backend.response_tokens = 12
-        for node in mesh.members.values():  # Otherwise, a copy of the cache would hide a wrong route.
-            node.engine.backend.remote_cache._source._offers = False
+        for node in mesh.members.values():  # A copy of the cache would hide a wrong route.
+            node.engine.backend.remote_cache._source._offers = moves_kv
         async with trio.open_nursery() as nursery:
             for seed in range(9):
                 nursery.start_soon(converse, engine, seed)
         return mesh.members["n0"].client.calls_by_peer
 
-    assert set(on_a_mesh(case, [1, 1, 1])) == {"n1", "n2"}
+    assert set(on_a_mesh(case, [1, 1, 1], moves_kv=moves_kv)) == {"n1", "n2"}
     assert sum(hits) > 0.9 * len(hits)
 
 
