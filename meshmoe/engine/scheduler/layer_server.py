@@ -2,8 +2,8 @@
 
 Like the workers of `meshmoe.engine.scheduler.scheduler`, these workers loop on the compute thread: batch the queued
 steps, run one forward pass over the layer range, and reply. Decode steps run before prefill steps. Only one prefill
-step computes at a time, but another may start while it waits for a remote expert. A large chunk ends after its current
-layer once its sequence is released.
+step computes at a time, but another may start while it waits for a remote expert. A large chunk lets small ones pass
+between its layers, and ends after its current layer once its sequence is released.
 """
 
 from __future__ import annotations
@@ -175,8 +175,10 @@ class LayerServer:
         """Return a step's priority. A CPU's large chunk yields to this node's decode steps, which would wait long."""
         if step.rows.decode:
             return Priority.PEER_DECODE
-        is_large = step.rows.size > ROWS_MAX and self._backend.gpu is None
-        return Priority.PREFILL if is_large else Priority.PEER_PREFILL
+        return Priority.PREFILL if self._is_large(step) else Priority.PEER_PREFILL
+
+    def _is_large(self, step: PeerStep) -> bool:
+        return step.rows.size > ROWS_MAX and self._backend.gpu is None
 
     def _schedule(self) -> list[PeerStep]:
         """Choose the next batch: the first runnable step, and later ones for the same layer range."""
@@ -192,7 +194,8 @@ class LayerServer:
             self._refuse(step, "a later step has replaced this one")
         waiting = self._queued()
         order = [step for step in waiting if step.rows.decode and self._busy.isdisjoint(_keys(step))]
-        if not order and all(batch.waiting for batch in self._prefills):
+        computing = [step for batch, step in self._prefills.items() if not batch.waiting]
+        if not order and all(map(self._is_large, computing)):
             order = [step for step in waiting if not step.rows.decode]
         passed = set(self._busy)
         """Sequences with an earlier step, which their later steps must not overtake."""
@@ -200,7 +203,8 @@ class LayerServer:
             first = group[0] if group else step
             keys = _keys(step)
             same = (step.begin, step.end) == (first.begin, first.end)
-            fits = not group or rows + step.rows.size <= ROWS_MAX
+            may_be_large = not group and (step.rows.decode or not computing)
+            fits = may_be_large or rows + step.rows.size <= ROWS_MAX
             if same and fits and passed.isdisjoint(keys):
                 group.append(step)
                 rows += step.rows.size

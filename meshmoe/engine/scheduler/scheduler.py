@@ -400,7 +400,9 @@ class Scheduler:
         self._serving += 1
         routes = len(self._backend.route_offers)
         has_peers = bool(self._backend.pipelines) or self._backend.prefill_route is not None or routes > 1
-        count = WORKERS * max(1, min(routes, self._serving)) if has_peers else min(WORKERS, self._serving)
+        count = min(WORKERS, self._serving)
+        if has_peers:  # A further request may need a worker that overtakes large chunks.
+            count = WORKERS * max(1, min(routes, self._serving)) + (self._serving > 1)
         # A new list, because the compute thread may be reading the old one.
         self._steps.workers = self._steps.workers + [Worker() for _ in range(count - len(self._steps.workers))]
         for worker in self._steps.workers[:count]:

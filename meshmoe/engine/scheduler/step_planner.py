@@ -31,7 +31,7 @@ from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
 from meshmoe.placement.cost.inputs import CHUNK_LAYER_S
 
 WORKERS = 4
-"""The number of workers for each lane, and therefore of its steps that can wait for peers at the same time."""
+"""The number of a lane's steps that can wait for peers at the same time. One more may overtake large chunks."""
 
 _PREFILLS_BESIDE_MAX = 2
 """Maximum number of prefill steps in flight while requests decode, so that a worker stays free for decoding."""
@@ -95,7 +95,9 @@ class StepPlanner:
     def _next_in(self, lane: Lane) -> ScheduledStep | None:
         """Choose a lane's next step, as `next_step` does."""
         workers = [one for one in self.workers if one.step is not None and one.lane is lane]
-        if len(workers) >= WORKERS:
+        is_full = len(workers) >= WORKERS
+        has_large_chunk = any(one.step is not None and sum(one.step.chunks) > ROWS_MAX for one in workers)
+        if is_full and (len(workers) > WORKERS or not has_large_chunk):
             return None
         computing = [one.step for one in workers if one.step is not None and one.computing]
         for step in computing:
@@ -104,7 +106,7 @@ class StepPlanner:
         decoding = [request for request in lane.requests if request.decoding]
         prefill = None
         if all(isinstance(step, LargeStep) for step in computing) and len(decoding) < len(lane.requests):
-            prefill = self._next_prefill(lane, decoding, overtakes=bool(computing))
+            prefill = self._next_prefill(lane, decoding, overtakes=is_full or bool(computing))
         if (
             prefill is None
             and decoding

@@ -367,6 +367,27 @@ def test_a_cancelled_request_leaves_a_peers_large_chunk_after_one_layer(on_a_mes
     assert not on_a_mesh(case, [1, 1], FAST_CPU)
 
 
+def test_a_short_request_overtakes_the_large_chunks_that_are_queued_on_a_peer(on_a_mesh):
+    async def case(engine, mesh):
+        backend = engine.backend
+        route = pipelines_of("n0", ["n1"] * len(backend.sizes.moe))
+        backend.route_offers = {}
+        mesh.members["n0"].client.take_pipelines(route)
+        backend.chunk_rows = {route: lambda _tokens: 320}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: complete(engine, tokens(0, 1500), max_tokens=1))
+            await trio.sleep(0.05)
+            began_s = trio.current_time()
+            await complete(engine, tokens(1, 8), max_tokens=2, ignore_eos=True)
+            nursery.cancel_scope.cancel()
+            return trio.current_time() - began_s, len(backend.sizes.moe)
+
+    took_s, layers = on_a_mesh(case, [1, 1], FAST_CPU)
+    layer_s, row_share = FAST_CPU
+    assert layers > 2
+    assert took_s < 2 * layer_s * (1 + 320 * row_share) + 3 * layers * layer_s
+
+
 def test_a_peers_own_tokens_wait_for_one_layer_of_a_large_chunk(on_a_mesh):
     async def case(engine, mesh):
         times_s = []
