@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import reduce
+from math import gcd
 from operator import or_
 from typing import Literal, NamedTuple
 
@@ -194,9 +195,9 @@ class Availability:
 
     def _short_bytes(self, nodes: Sequence[NodeView]) -> int:
         """Return the memory that some nodes lack to hold every expert once. Each can only hold whole experts."""
-        least_bytes = min(self._layer_bytes.values())
+        step_bytes = gcd(*self._layer_bytes.values())
         capacities = (view.info.capacity_bytes * 100 // view.info.compact_percent for view in nodes if view.info)
-        return max(0, self._total_bytes - sum(size - size % least_bytes for size in capacities))
+        return max(0, self._total_bytes - sum(size - size % step_bytes for size in capacities))
 
     # -- sets of experts ---------------------------------------------------------------------------------------------
 
