@@ -4,13 +4,14 @@ A *lane* has the requests of one route. The routes share no node, so the schedul
 of them compute at once. Wherever its layers run, a request is sampled and streamed by this node.
 
 A request stays in its lane, unless that route fails or is withdrawn, or a clearly faster one falls idle. It then joins
-the usual lane, and its KV cache follows as after any change of route (`meshmoe.engine.scheduler.kv_transfers`).
+the usual lane, and its KV cache follows as after any change of route (`meshmoe.engine.scheduler.kv_transfers`). When
+the usual route becomes a spare one during a burst, its requests stay on it.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from time import perf_counter
 
 from meshmoe.engine.backends.base import Backend
@@ -18,7 +19,7 @@ from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.scheduler.chunk_rows import ChunkRows
 from meshmoe.engine.scheduler.request import Request
-from meshmoe.placement.balance import Balancer, RouteLoad
+from meshmoe.placement.balance import Balancer, RouteLoad, RouteOffer
 from meshmoe.placement.settings import SETTINGS
 
 _AVOIDED_S = 60.0
@@ -61,17 +62,21 @@ class Lanes:
         self._requests = requests
         self.usual = Lane(None)
         self._lanes: dict[Route | None, Lane] = {None: self.usual}
-        self._balancer = Balancer[Route | None](BLOCK_TOKENS)
+        self._balancer = Balancer[Route](BLOCK_TOKENS)
+        self._offers: Mapping[Route | None, RouteOffer] = {}
+        self._usual_route: Route = ()
+        """The usual route when those offers were made."""
         self._avoided_until_s: dict[Route | None, float] = {}
 
     @property
     def is_spread(self) -> bool:
         """Whether any request is on a spare route."""
-        return len(self.usual.requests) < len(self._requests)
+        return len(self._lanes) > 1 and any(lane.requests for lane in self._lanes.values() if lane is not self.usual)
 
     def in_use(self) -> list[Lane]:
-        """Return the lanes that have requests. The usual one is last, so that peers get their work first."""
-        return [lane for lane in reversed(self._lanes.values()) if lane.requests]
+        """Return the lanes that have requests. This node's own route is last, so peers get their work first."""
+        lanes = [lane for lane in reversed(self._lanes.values()) if lane.requests]
+        return sorted(lanes, key=lambda lane: not self._actual(lane.route))
 
     def of(self, request: Request) -> Lane:
         """Return a request's lane."""
@@ -84,32 +89,31 @@ class Lanes:
 
     def assign(self, request: Request) -> None:
         """Choose the lane of a request that has just been added to the scheduler's list."""
-        offers = self._backend.route_offers
-        if len(offers) > 1:
+        self._take_offers()
+        if len(self._offers) > 1:
             now_s = perf_counter()
             usable = {
-                route: offer
-                for route, offer in offers.items()
+                self._actual(route): offer
+                for route, offer in self._offers.items()
                 if route is None or (request.can_take(route) and now_s >= self._avoided_until_s.get(route, 0.0))
             }
-            loads = {route: lane.load for route, lane in self._lanes.items()}
+            loads = {self._actual(route): lane.load for route, lane in self._lanes.items()}
             digests = request.digests()
             response_tokens = min(request.writer.room, self._backend.response_tokens)
             choice = self._balancer.choose(usable, loads, digests, len(request.writer.ids), response_tokens)
-            request.spare_route = choice.route
+            request.spare_route = None if choice.route == self._usual_route else choice.route
             request.expected_cached_tokens = choice.cached_tokens
             request.is_spread = any(one.spare_route is not None for one in self._requests)
-            self._balancer.keep_only(offers)
+            self._balancer.keep_only(dict.fromkeys(map(self._actual, self._offers)))
             self._balancer.remember(choice.route, digests)
         self._lanes.setdefault(request.spare_route, Lane(request.spare_route)).requests.append(request)
 
     def remove(self, request: Request) -> None:
         """Take out a request that has ended, and remember where its conversation can continue."""
         self.of(request).requests.remove(request)
-        if len(self._backend.route_offers) > 1:
-            self._balancer.remember(
-                request.spare_route, request.digests(), is_computed=request.stats.completion_tokens > 0
-            )
+        if len(self._offers) > 1:
+            is_computed = request.stats.completion_tokens > 0
+            self._balancer.remember(self._actual(request.spare_route), request.digests(), is_computed=is_computed)
 
     def fail(self, request: Request) -> None:
         """Move a request whose pipeline has failed to the usual lane."""
@@ -118,22 +122,42 @@ class Lanes:
             self._recall(request)
 
     def review(self) -> None:
-        """Empty the lanes of withdrawn routes, and give an idle usual lane a request from a clearly slower one."""
-        if len(self._lanes) == 1:
+        """Follow the router's offers, and give an idle usual lane a request from a clearly slower one."""
+        self._take_offers()
+        offers = self._offers
+        if self.usual.requests or len(self._lanes) == 1 or offers[None].others.requests:
             return
+        for lane in self.in_use():
+            is_slower = SETTINGS.peer_speed_trust * offers[lane.route].speed.token_s > offers[None].speed.token_s
+            if is_slower and lane.requests[0].decoding:
+                self._recall(lane.requests[0])
+                return
+
+    def _take_offers(self) -> None:
+        """Empty the lanes of withdrawn routes. A burst's requests stay on a usual route that has become a spare one."""
         offers = self._backend.route_offers
-        for route, lane in list(self._lanes.items())[1:]:
-            if route not in offers:
-                for request in lane.requests.copy():
-                    self._recall(request)
-                del self._lanes[route]
-                self._avoided_until_s.pop(route, None)
-            elif lane.requests and not self.usual.requests and not offers[None].others.requests:
-                is_slower = SETTINGS.peer_speed_trust * offers[route].speed.token_s > offers[None].speed.token_s
-                if is_slower and lane.requests[0].decoding:
-                    self._recall(lane.requests[0])
+        if offers is self._offers:
+            return
+        before = self._usual_route
+        self._offers = offers
+        self._usual_route = self._backend.pipelines
+        if before != self._usual_route and before in offers and self.is_spread:
+            lane = self._lanes.setdefault(before, Lane(before))
+            for request in [one for one in self.usual.requests if one.can_take(before)]:
+                self.usual.requests.remove(request)
+                request.spare_route = before
+                lane.requests.append(request)
+        for route in [route for route in self._lanes if route is not None and route not in offers]:
+            for request in self._lanes[route].requests.copy():
+                self._recall(request)
+            del self._lanes[route]
+            self._avoided_until_s.pop(route, None)
+
+    def _actual(self, route: Route | None) -> Route:
+        return self._usual_route if route is None else route
 
     def _recall(self, request: Request) -> None:
         self.of(request).requests.remove(request)
         request.spare_route = None
-        self.usual.requests = [one for one in self._requests if one.spare_route is None]
+        self.usual.requests.append(request)
+        self.usual.requests.sort(key=self._requests.index)

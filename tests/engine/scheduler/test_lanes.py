@@ -142,6 +142,26 @@ def test_requests_that_share_a_cached_prefix_are_spread_too(on_a_mesh):
     assert alone_s / together_s >= 1.5
 
 
+def test_a_burst_stays_spread_when_the_usual_route_and_a_spare_one_change_places(on_a_mesh):
+    burst = burst_of(4, 96, 60)
+
+    async def with_a_change(engine, mesh):
+        async def change():
+            await trio.sleep(1)
+            (_, usual), (route, spare) = engine.backend.route_offers.items()
+            mesh.members["n0"].client.take_pipelines(route)
+            engine.backend.route_offers = {None: spare, (): usual}
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(change)
+            return await burst(engine, mesh)
+
+    steady_s, expected = on_a_mesh(burst, [1, 1])
+    changed_s, found = on_a_mesh(with_a_change, [1, 1])
+    assert found == expected
+    assert changed_s < 1.2 * steady_s
+
+
 @pytest.mark.parametrize("slower", [3, 10])
 def test_a_slow_node_never_makes_a_burst_take_longer(on_a_mesh, slower):
     alone_s, _ = on_a_mesh(burst_of(6))
