@@ -46,7 +46,7 @@ class ModelShape:
         hidden_size: The size of a hidden state.
         expert_input_size: The size of an expert's input, which is smaller in a latent MoE.
         streams: The number of hidden states that a token has between layers: hyper-connections or attention residuals.
-        vocabulary_size: The number of token ids.
+        vocabulary_size: The number of token ids, without Inkling's padding, which has no logits.
         attention: The attention layers, in the model's order and once for each visit. Recurrent layers are not among
             them.
         recurrent_numbers: The size of a sequence's state in all layers of linear attention or of a state space model.
@@ -82,12 +82,13 @@ def model_shape(model: Any) -> ModelShape:
     for module in model.modules():
         if (shape := attention_shape(module, config)) is not None:
             attention += [shape] * (visits[module.layer_idx] if max(visits) > 1 else 1)
+    rows = int(model.get_input_embeddings().num_embeddings)
     return ModelShape(
         layer_count=int(config.num_hidden_layers),
         hidden_size=int(config.hidden_size),
         expert_input_size=int(getattr(config, "moe_latent_size", None) or config.hidden_size),
         streams=stream_count(config),
-        vocabulary_size=int(model.get_input_embeddings().num_embeddings),
+        vocabulary_size=min(rows, getattr(config, "unpadded_vocab_size", None) or rows),
         attention=tuple(attention),
         recurrent_numbers=sum(map(_recurrent_numbers, model.modules())),
         visits=visits,

@@ -290,7 +290,7 @@ def _escape_spaces(backend: Tokenizer, *, prefix: bool) -> None:
 
 def _byte_level(data: Metadata, name: str) -> Tokenizer:
     """Build a byte-level BPE tokenizer. Control and user-defined tokens are matched verbatim before pre-tokenizing."""
-    tokens = data.entries["tokenizer.ggml.tokens"]
+    tokens = data.entries["tokenizer.ggml.tokens"][: data.get("vocab_size_unpadded")]
     kinds = data.entries.get("tokenizer.ggml.token_type") or [1] * len(tokens)
     known = {token: number for number, token in enumerate(tokens)}
     # llama.cpp skips merges whose result is not a token.

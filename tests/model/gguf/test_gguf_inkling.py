@@ -38,7 +38,7 @@ def metadata_of(config):
     if architecture == "inkling2_loop":
         own |= {"loop.start": 2, "loop.end": 6, "loop.count": 3, "loop.gate_rank": 24, "loop.varying": False}
     prefixed = {f"{architecture}.{key}": value for key, value in own.items()}
-    return {"general.architecture": architecture, **prefixed, **byte_vocabulary(300), "tokenizer.ggml.pre": "inkling2"}
+    return {"general.architecture": architecture, **prefixed, **byte_vocabulary(320), "tokenizer.ggml.pre": "inkling2"}
 
 
 def taps_of(convolution):
@@ -188,6 +188,12 @@ def test_a_missing_tensor_is_refused(contents, name, tmp_path):
     path = rewrite_gguf(tmp_path / "model.gguf", metadata, {key: one for key, one in tensors.items() if key != name})
     with pytest.raises(CheckpointError, match=r"do not belong together|missing"):
         load_model(Checkpoint.open(path))
+
+
+def test_the_padding_is_not_in_the_vocabulary(contents, tmp_path):
+    """Grammars and penalties need a logit for every token."""
+    checkpoint = Checkpoint.open(rewrite_gguf(tmp_path / "model.gguf", *contents))
+    assert checkpoint.shape.vocabulary_size == len(load_tokenizer(checkpoint.directory)) == 300
 
 
 def test_a_word_with_a_token_of_its_own_needs_no_merges(contents, tmp_path):
