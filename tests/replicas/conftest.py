@@ -5,6 +5,13 @@ import pytest
 from tests.replicas.models import REPLICAS
 
 
+def pytest_collection_modifyitems(items):
+    """Leave out the comparisons that conda-forge's llama.cpp cannot make, because it predates Inkling 2."""
+    items[:] = [
+        item for item in items if "replicas/test_llama_cpp.py" not in item.nodeid or "[inkling" not in item.name
+    ]
+
+
 @pytest.fixture(scope="session", params=[pytest.param(key, marks=pytest.mark.xdist_group(key)) for key in REPLICAS])
 def replica(request):
     return REPLICAS[request.param]

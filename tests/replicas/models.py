@@ -5,8 +5,8 @@ published files. A replica has either the published size, or a few layers with a
 
 Write one at full size with ``python -m tests.replicas.models NAME DIRECTORY``.
 
-No package has Qwen3.5's or MiniMax's vocabulary, so those replicas pad Qwen2's and gpt-oss's. Qwen3.6 has Qwen3.5's
-template, MiniMax-M2.5 has M2's, and Gemma has the 31B model's.
+No package has the vocabulary of Qwen3.5, MiniMax or Inkling 2, so those replicas pad Qwen2's and gpt-oss's. Qwen3.6 has
+Qwen3.5's template, MiniMax-M2.5 has M2's, Gemma has the 31B model's, and Inkling-2-Mini has Inkling-2-Small's.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ class Replica:
         encoder: Returns the ``mmproj`` file, if there is one.
         assistant: Returns the MTP file, if there is one.
         shards: The number of files. The first of several has only the metadata.
+        reads_images: Whether meshmoe supports the encoder.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Replica:
     encoder: Callable[[Size], Contents] | None = None
     assistant: Callable[[], Contents] | None = None
     shards: int = 1
+    reads_images: bool = True
 
     @property
     def repository(self) -> str:
@@ -195,6 +197,74 @@ def _minimax(size):
     experts["exp_probs_b.bias"] = (size.experts,)
     shape = GgufShape("minimax-m2", size.layers, 200_064, 3072, settings, attention, {}, experts)
     return _quantized(shape, size.layers, "Q4_K_M")
+
+
+def _inkling_layer(experts, experts_kind, *, is_sliding):
+    hidden = 2304
+    rows = {"q": 3072, "k": 1024, "v": 1024, "gate": 3072, "sink_proj": 24, "rel": 384}
+    if not is_sliding:
+        rows |= {"k_conv_proj": 32, "v_conv_proj": 32}
+    layer = {f"attn_{name}": _matrix("Q8_0", count, hidden) for name, count in rows.items()}
+    norms = ["attn_norm"] if is_sliding else [f"attn_{name}_inp_norm" for name in "qkv"]
+    layer |= {name: _scale(hidden) for name in (*norms, "ffn_norm")}
+    channels = {"attn_k": 1024, "attn_v": 1024, "attn_post": hidden, "ffn_post": hidden}
+    layer |= {f"{name}_conv": _matrix("F32", count, 4, gain=0.5) for name, count in channels.items()}
+    return layer | {
+        "attn_q_clip": RandomTensor("F32", (24, 128), 0.3, 3.0),
+        "attn_rel_clip": RandomTensor("F32", (24, 16), 0.1, 1.0),
+        "attn_rel_bias": _matrix("F32", 1024, 16),
+        "attn_output": _matrix("Q8_0", hidden, 3072),
+        "attn_res_query": _matrix("F32", *([] if is_sliding else [3]), hidden),
+        "ffn_res_query": _matrix("F32", hidden),
+        "ffn_gate_inp": _matrix("F32", experts, hidden, gain=2.0),
+        "ffn_gate_up_exps": _matrix(experts_kind, experts, 2304, hidden),
+        "ffn_down_exps": _matrix(experts_kind, experts, hidden, 1152, gain=0.5),
+    }
+
+
+def _inkling(size):
+    """The middle half of the layers is looped, and the last sixth has experts in 8 bits."""
+    hidden = 2304
+    block = size.layers // 4
+    loop = range(block, 3 * block)
+    sliding = [(at + 1) % max(block, 2) != 0 for at in range(size.layers)]
+    settings = {
+        "block_count": size.layers, "context_length": 1_048_576, "embedding_length": hidden, "vocab_size": 201_024,
+        "vocab_size_unpadded": 200_058, "attention.head_count": 24, "attention.head_count_kv": 8,
+        "attention.key_length": 128, "attention.value_length": 128, "attention.key_length_swa": 128,
+        "attention.value_length_swa": 128, "attention.sliding_window": 1024,
+        "attention.sliding_window_pattern": sliding, "attention.layer_norm_rms_epsilon": 1e-6,
+        "attention.relative_length": 16, "attention.relative_extent": 1024, "attention.qk_clip": 22.627417,
+        "attention.relative_clip": 8.0, "attention.log_scale_floor": 8192, "attention.log_scale_alpha": 0.1,
+        "rope.dimension_count": 0, "shortconv.l_cache": 4, "attn_res.block_size": block, "expert_count": size.experts,
+        "expert_used_count": 8, "expert_feed_forward_length": 1152, "expert_weights_scale": 8.0,
+        "activation.situ_beta": 4.0, "activation.situ_linear_beta": 25.0, "final_logit_softcapping": 30.0,
+        "loop.start": loop.start, "loop.end": loop.stop, "loop.count": 3, "loop.gate_rank": 64, "loop.varying": False,
+    }  # fmt: skip
+    gates = {"loop_msg_query": _matrix("F32", 4, hidden)}
+    for name in ("q", "k", "v", "ffn"):
+        gates[f"loop_{name}_ctrl_down"] = _matrix("F32", 64, 2 * hidden)
+        gates |= {f"loop_{name}_ctrl_{gate}": _matrix("F32", hidden, 64) for gate in ("gain", "forget")}
+    tensors = {
+        "token_embd.weight": _matrix("Q8_0", 201_024, hidden),
+        "token_embd_norm.weight": _scale(hidden),
+        "output_res_query.weight": _matrix("F32", hidden),
+        "output_norm.weight": _scale(hidden),
+        "output.weight": _matrix("Q8_0", 201_024, hidden, gain=2.0),
+    }
+    for at, is_sliding in enumerate(sliding):
+        layer = _inkling_layer(size.experts, "IQ4_NL" if at < size.layers * 5 // 6 else "Q8_0", is_sliding=is_sliding)
+        tensors |= {f"blk.{at}.{name}.weight": one for name, one in (layer | (gates if at in loop else {})).items()}
+        tensors[f"blk.{at}.exp_probs_b.bias"] = _bias(size.experts)
+    del tensors["blk.0.attn_res_query.weight"]  # the first layer has only the embedding to read
+    return Contents({"general.architecture": "inkling2_loop", **_prefixed("inkling2_loop", settings)}, tensors)
+
+
+def _inkling_encoder(size):
+    """meshmoe does not support this encoder, so only its type and its size are the published ones."""
+    metadata = {"general.architecture": "clip", "general.type": "mmproj", "clip.has_vision_encoder": True}
+    tensors = {"v.patch_embd.weight": _matrix("BF16", size.encoder_layers, 1000, 1000)}
+    return Contents(metadata | {"clip.vision.projector_type": "inkling2v"}, tensors)
 
 
 def _gemma_base(architecture, sliding, hidden, width, **settings):
@@ -350,6 +420,16 @@ REPLICAS = {
         small=Size(6, 12, 1),
         encoder=_gemma_encoder,
         assistant=_gemma_assistant,
+    ),
+    "inkling": Replica(
+        name="ggml-org/Inkling-2-Mini-GGUF:IQ4_NL",
+        stem="Inkling-2-Mini-IQ4_NL",
+        vocabulary=vocabularies.inkling,
+        model=_inkling,
+        published=Size(24, 128, 321),
+        small=Size(4, 12, 1),
+        encoder=_inkling_encoder,
+        reads_images=False,
     ),
     "qwen3.6": Replica(
         name="unsloth/Qwen3.6-35B-A3B-GGUF:UD-Q4_K_M",

@@ -20,7 +20,8 @@ pytestmark = pytest.mark.replicas
 QUESTION = {"role": "user", "content": "How is the weather?"}
 CHAT = {"messages": [QUESTION], "max_tokens": 20, "seed": 1, "ignore_eos": True}
 CITY = {"type": "string", "enum": ["Oslo", "Lima"]}
-HARMONY_END = "200007"
+ENDS_OF_REASONING = {"gpt-oss": "200007", "Inkling": "200010"}
+"""The tokens that end reasoning, in the models that cannot turn it off."""
 
 WARNING = re.compile(r"^.*(?:\w+Warning: |Traceback|\[transformers\]).*$", re.MULTILINE)
 
@@ -41,13 +42,15 @@ def add_node(mesh, hub, name):
 
 
 def constrained(replica):
-    """Return the fields that make a model with random weights come to the point. gpt-oss must always reason."""
-    bias = {HARMONY_END: 100} if "gpt-oss" in replica.name else {}
+    """Return the fields that make a model with random weights come to the point."""
+    bias = {token: 100 for name, token in ENDS_OF_REASONING.items() if name in replica.name}
     return {"reasoning_effort": "none", "logit_bias": bias, "max_tokens": 200, "seed": 1}
 
 
 async def call_a_tool(node, replica):
-    request = {"messages": [QUESTION], "tools": [tool("weather", "Look up the weather.", city=CITY)]}
+    # Inkling's template is so short that the prompt would end before the first snapshot of its state.
+    description = "Look up the weather." + " Be quick." * (70 if "Inkling" in replica.name else 0)
+    request = {"messages": [QUESTION], "tools": [tool("weather", description, city=CITY)]}
     options = {"tool_choice": "required", "parallel_tool_calls": False, **constrained(replica)}
     first = await node.complete(request | options)
     (choice,) = first["choices"]
@@ -83,7 +86,7 @@ def about_an_image(color):
 async def show_an_image(node, replica, text_tokens):
     async with node.client(300) as client:
         answer = await client.post("/v1/chat/completions", json=about_an_image("skyblue"))
-    if replica.encoder is None:
+    if replica.encoder is None or not replica.reads_images:
         assert answer.status_code == 400
         assert "image" in answer.json()["error"]["message"]
     else:

@@ -1,7 +1,7 @@
 """The tokenizer metadata of the recommended models.
 
-Gemma's and gpt-oss's vocabularies are the published ones. No package has Qwen3.5's or MiniMax's, so those are Qwen2's
-and gpt-oss's, padded to the published size, with the model's own pre-tokenizer and its chat tokens at their own ids.
+Gemma's and gpt-oss's vocabularies are the published ones. The others are Qwen2's or gpt-oss's, padded to the
+published size, with the model's own pre-tokenizer and its chat tokens at their own ids.
 The templates are the model makers', from llama.cpp's tree. Quantizers sometimes edit them.
 """
 
@@ -23,6 +23,11 @@ _MINIMAX_CONTROL = {
     200_005: "<reponame>", 200_019: "]~b]", 200_020: "[e~[", 200_021: "]!d~[", 200_034: "]~!b[",
 }  # fmt: skip
 _MINIMAX_USER_DEFINED = ("<think>", "</think>", "<minimax:tool_call>", "</minimax:tool_call>")
+_INKLING_CONTROL = {
+    199_999: "endoftext", 200_000: "message_user", 200_001: "message_model", 200_002: "message_system",
+    200_003: "message_tool", 200_004: "content_text", 200_005: "content_image", 200_006: "content_model_end_sampling",
+    200_008: "content_thinking", 200_010: "end_message", 200_024: "content_xml", 200_049: "content_invoke_tool_json",
+}  # fmt: skip
 
 
 def gemma():
@@ -54,6 +59,14 @@ def minimax():
     roles = {"bos_token_id": 200_034, "eos_token_id": 200_020, "unknown_token_id": 200_021, "padding_token_id": 200_004}
     words = _byte_level(tokens, merges, added, 200_064)
     return _entries("MiniMax-M2", **words, **roles, pre="minimax-m2", add_bos_token=True)
+
+
+def inkling():
+    tokens, merges, _ = _o200k()
+    added = {number: (f"<|{name}|>", TokenType.CONTROL) for number, name in _INKLING_CONTROL.items()}
+    roles = {"eos_token_id": 200_006, "padding_token_id": 199_999, "add_bos_token": False}
+    words = _byte_level(tokens, merges, added, 201_024)
+    return _entries("thinkingmachines-Inkling-2-Small", **words, **roles, pre="inkling2")
 
 
 def _o200k():

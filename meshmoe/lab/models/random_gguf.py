@@ -35,6 +35,7 @@ _ALIGNMENT = 32
 _BLOCK_SCALES: dict[str, tuple[int, float, float]] = {
     "IQ2_XXS": (0, 53.0, 0.0),
     "IQ3_XXS": (0, 150.0, 0.0),
+    "IQ4_NL": (0, 67.0, 0.0),
     "Q1_0": (0, 1.0, 0.0),
     "Q2_0": (0, 1.22, 0.0),
     "Q4_0": (0, 4.6, 0.0),
