@@ -2,253 +2,16 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
-import shutil
-from contextlib import suppress
-from itertools import count
-from pathlib import Path
-from random import Random
-
 import pytest
-import trio
-from click.testing import CliRunner, Result
 
-from meshmoe.cli.main import cli
-from meshmoe.core.errors import CheckpointError
-from meshmoe.core.files import cache_dir, forget_settings
-from meshmoe.core.system import system
-from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.hub import local
-from meshmoe.node.arrival import Arrival
 from meshmoe.node.models.places import find_model, needs_download
-from meshmoe.node.paths import data_dir, state_dir
-from meshmoe.node.switch.driver import SwitchDriver
 from tests.model.hub.hub_commands import hub as hub
-from tests.model.hub.hub_support import COMMIT, REPO, Hub
-from tests.model.store.stores import small_gguf
-from tests.node.support import settings
+from tests.model.hub.hub_support import COMMIT, REPO
+from tests.model.hub.hub_user import GGUF, User, write
+from tests.model.hub.hub_user import published as published
+from tests.model.hub.hub_user import user as user
 from tests.variants import slow_except
-
-GGUF = "m-Q4_K_M.gguf"
-
-
-@pytest.fixture(scope="module")
-def published(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Path]]:
-    """Three revisions in each format. The last is only ever on another branch."""
-    root = tmp_path_factory.mktemp("published")
-    content = small_gguf(root / GGUF, "Q4_0", layers=1).read_bytes()
-    found: dict[str, list[Path]] = {"gguf": [], "safetensors": []}
-    for number in range(3):
-        found["gguf"].append(write(root / f"g{number}" / GGUF, content[:-100] + bytes([number]) + content[-99:]).parent)
-        shards = {"max_shard_bytes": 600_000} if number == 1 else {}
-        found["safetensors"].append(make_tiny_checkpoint("qwen3_moe", root / f"s{number}", seed=number, **shards))
-    return found
-
-
-def write(path: Path, content: bytes) -> Path:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(content)
-    return path
-
-
-def weights_of(path: Path) -> frozenset[bytes]:
-    files = [path] if path.is_file() else [*path.glob("*.gguf"), *path.glob("*.safetensors")]
-    return frozenset(file.read_bytes() for file in files)
-
-
-class Killed(BaseException):
-    pass
-
-
-class User:
-    """Each public method is one thing that a user does, and checks its outcome."""
-
-    def __init__(self, root: Path, hub: Hub, revisions: list[Path], monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-        for kind in ("STATE", "CACHE", "CONFIG"):
-            monkeypatch.setenv(f"XDG_{kind}_HOME", str(root / f"home-{kind}"))
-        monkeypatch.delenv("MESHMOE_SETTINGS")
-        monkeypatch.setenv("MESHMOE_SOCKET", str(root / "none.sock"))
-        monkeypatch.setenv("OLLAMA_MODELS", str(root / "ollama"))
-        self.root = root
-        self.hub = hub
-        self.rng = Random(seed)
-        self.revisions = revisions
-        self.names = [REPO, f"{REPO}:Q4_K_M"] if (revisions[0] / GGUF).exists() else [REPO]
-        self.roots = [data_dir() / "models"]
-        self.mine: dict[Path, bytes] = {}
-        """Every file that is not meshmoe's to change."""
-        self.edits: set[bytes] = set()
-        self.counter = count()
-        self.served: tuple[str, Path] | None = None
-        hub.directory = revisions[0]
-
-    def _run(self, *words: object) -> Result:
-        result = CliRunner().invoke(cli, list(map(str, words)))
-        assert result.exit_code in (0, 2, 3), result.output
-        assert "Traceback" not in result.output
-        return result
-
-    def _directories(self) -> list[Path]:
-        places = [*(one for root in self.roots for one in sorted(root.glob("*"))), *sorted(self.root.glob("to-*"))]
-        return [place for place in places if any(path.is_file() for path in place.glob("[!.]*"))]
-
-    def _available(self) -> set[bytes]:
-        """The weights in Hugging Face's cache, Ollama's store and the downloads that meshmoe can know of."""
-        pointed = {system.read_pointer(one) for root in self.roots for one in root.glob("*/*")}
-        known = [one for one in self._directories() if one in pointed or one.parent in self.roots]
-        downloads = [one for one in known if local.read_record(one)]
-        found = {content for one in (*downloads, *self.root.glob("cache/*/snapshots/*")) for content in weights_of(one)}
-        return found | {blob.read_bytes() for blob in self.root.glob("ollama/blobs/*")}
-
-    def pull(self, *options: object, name: str = "") -> Result:
-        name = name or self.rng.choice(self.names)
-        available = self._available()
-        self.hub.asked.clear()
-        result = self._run("model", "fetch", name, *options)
-        for file in self.hub.directory.iterdir():
-            assert not (file.read_bytes() in available and self.hub.gets(file.name)), f"{file.name} was fetched twice"
-        if result.exit_code:
-            assert any(path.name in result.stderr for path in self.mine), result.stderr
-        else:
-            assert weights_of(find_model(name)) == weights_of(self.hub.directory)
-        return result
-
-    def pull_to(self) -> None:
-        self.pull("--to", self.root / f"to-{self.rng.randrange(2)}")
-
-    def update(self) -> None:
-        self.hub.directory = self.revisions[self.hub.directory == self.revisions[0]]
-        self.pull()
-
-    def kill(self) -> None:
-        self.hub.directory = self.rng.choice(self.revisions[:2])
-        steps = count(self.rng.randrange(12), -1)
-        replace = system.replace
-
-        def die_before(source: Path, target: Path) -> None:
-            if next(steps) <= 0:
-                raise Killed
-            replace(source, target)
-
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(system, "replace", die_before)
-            CliRunner().invoke(cli, ["pull", self.rng.choice(self.names)])
-        for directory in self._directories():
-            local.finish_commit(directory)  # as any command does first
-
-    def edit(self, path: Path | None = None) -> None:
-        files = [file for one in self._directories() for file in sorted(one.glob("[!.]*"))]
-        if not (path or files):
-            return
-        path = path or self.rng.choice(files)
-        content = path.read_bytes()
-        if path.suffix in (".gguf", ".safetensors"):
-            content = content[:-200] + bytes([(content[-200] + 1 + next(self.counter)) % 256]) + content[-199:]
-        else:
-            content += b" "
-        if path.stat().st_nlink > 1:  # or the user would change the other models too
-            path.unlink()
-        self.mine[write(path, content)] = content
-        self.edits.add(content)
-
-    def bring_own_copy(self) -> None:
-        target = self.root / f"to-{self.rng.randrange(2)}"
-        for file in sorted(self.rng.choice(self.revisions[:2]).iterdir()):
-            if not (target / file.name).exists() and not local.read_record(target) and self.rng.random() < 0.8:
-                self.mine[write(target / file.name, file.read_bytes())] = file.read_bytes()
-
-    def move(self) -> None:
-        source = self.roots[0]
-        if len(self.roots) > 1 or not source.exists():
-            return
-        assert self._run("settings", "set", "storage", self.root / "big").exit_code == 0
-        before = [needs_download(name) for name in self.names]
-        target = self.root / "big/meshmoe/models"
-        shutil.copytree(source, target, symlinks=True)
-        shutil.rmtree(source)
-        self.roots.append(target)
-        moved = {path: target / path.relative_to(source) for path in self.mine if path.is_relative_to(source)}
-        self.mine = {moved.get(path, path): content for path, content in self.mine.items()}
-        assert [needs_download(name) for name in self.names] == before
-
-    def remove(self) -> Result:
-        return self._run("rm", self.rng.choice(self.names))
-
-    def clean(self) -> None:
-        assert self._run("disk", "--clean").exit_code == 0
-
-    def hf_download(self, branch: str = "") -> Path:
-        branch = branch or self.rng.choice(["main", "step1000"])
-        source = self.hub.directory if branch == "main" else self.revisions[2]
-        folder = self.root / "cache" / f"models--{REPO.replace('/', '--')}"
-        snapshot = folder / "snapshots" / (str(self.revisions.index(source)) * 40)
-        for file in source.iterdir():
-            self.mine[write(snapshot / file.name, file.read_bytes())] = file.read_bytes()
-        write(folder / "refs" / branch, snapshot.name.encode())
-        return snapshot
-
-    def ollama_pull(self) -> None:
-        for file in self.hub.directory.glob("*.gguf"):
-            digest = hashlib.sha256(file.read_bytes()).hexdigest()
-            self.mine[write(self.root / f"ollama/blobs/sha256-{digest}", file.read_bytes())] = file.read_bytes()
-            layers = [{"mediaType": "application/vnd.ollama.image.model", "digest": f"sha256:{digest}"}]
-            write(self.root / "ollama/manifests/ollama.com/library/m/latest", json.dumps({"layers": layers}).encode())
-
-    def join(self) -> None:
-        name = self.rng.choice(self.names)
-        if not needs_download(name):
-            with suppress(CheckpointError):
-                self._start(find_model(name))
-
-    def restart(self) -> None:
-        if self.served is None:
-            return
-        path = self.served[1]
-        moved = self.roots[-1] / path.relative_to(self.roots[0]) if path.is_relative_to(self.roots[0]) else path
-        try:
-            self._start(None)
-        except CheckpointError as error:
-            is_there = moved.is_dir() and local.read_record(moved)
-            assert not is_there or "cannot be used" in str(error), error
-
-    def _start(self, model: Path | None) -> None:
-        """Do what a lone node does until it has its model."""
-
-        async def start() -> None:
-            node = settings(self.root, "a", model, 1.0, state_dir=state_dir("a"), cache_dir=cache_dir())
-            switcher = SwitchDriver(node, lambda: None)
-            arrival = Arrival(node, switcher)
-            last = self.served and self.served[0]
-            await arrival.open_first_model(last, lambda *_: None, is_member=True, has_company=False)
-            await switcher.remember(arrival.own)
-            await switcher.save()
-            self.served = arrival.own.manifest.model_digest, arrival.own.path
-
-        trio.run(start)
-        self._require_main_branch(self.served[1])
-
-    def _require_main_branch(self, path: Path) -> None:
-        weights = weights_of(path)
-        assert weights
-        assert any(weights - self.edits <= weights_of(revision) for revision in self.revisions[:2]), path
-
-    def check(self) -> None:
-        for path, content in self.mine.items():
-            assert path.read_bytes() == content, path
-        for name in self.names:
-            if not needs_download(name):
-                self._require_main_branch(find_model(name))
-
-
-@pytest.fixture
-def user(tmp_path: Path, hub: Hub, published, monkeypatch: pytest.MonkeyPatch):
-    def make(kind: str, seed: int = 0) -> User:
-        return User(tmp_path.resolve(), hub, published[kind], monkeypatch, seed)
-
-    yield make
-    forget_settings()
-
 
 ACTIONS = [
     *(User.pull, User.pull, User.pull_to, User.update, User.kill, User.edit, User.bring_own_copy, User.move),
@@ -300,7 +63,7 @@ def test_a_download_of_an_earlier_release_is_shared_and_stays_deletable(user) ->
     (find_model(REPO) / local.WRITTEN_FILE).unlink()
     one.pull(name=f"{REPO}:Q4_K_M")
     assert (find_model(REPO) / GGUF).stat().st_nlink == 2
-    assert one._run("rm", *one.names).exit_code == 0
+    assert one.run("rm", *one.names).exit_code == 0
     assert not list(one.root.rglob("*.gguf"))
 
 
@@ -324,7 +87,7 @@ def test_a_cached_copy_without_its_stop_tokens_is_completed(user, caplog) -> Non
 
 def test_a_download_of_another_revision_is_not_the_main_branch(user) -> None:
     one = user("safetensors")
-    assert one._run("model", "fetch", REPO, "--revision", COMMIT).exit_code == 0
+    assert one.run("model", "fetch", REPO, "--revision", COMMIT).exit_code == 0
     assert needs_download(REPO)
     assert not needs_download(f"{REPO}@{COMMIT[:8]}")
 
@@ -340,7 +103,7 @@ def test_the_users_config_is_kept_in_a_directory_without_weights(user, options: 
 def test_a_manifest_replaces_only_a_manifest(user) -> None:
     one = user("safetensors")
     notes = write(one.root / "notes", b"mine")
-    assert "is not replaced" in one._run("model", "manifest", one.hub.directory, "--to", notes).stderr
+    assert "is not replaced" in one.run("model", "manifest", one.hub.directory, "--to", notes).stderr
     assert notes.read_bytes() == b"mine"
     for _ in range(2):
-        assert one._run("model", "manifest", one.hub.directory, "--to", one.root / "m").exit_code == 0
+        assert one.run("model", "manifest", one.hub.directory, "--to", one.root / "m").exit_code == 0

@@ -17,9 +17,9 @@ from meshmoe.core.units import format_size
 from meshmoe.model.checkpoint import Checkpoint
 from tests.model.hub.hub_commands import hub as hub
 from tests.model.hub.hub_support import REPO
-from tests.model.hub.test_hub_lifecycle import GGUF, User, weights_of, write
-from tests.model.hub.test_hub_lifecycle import published as published
-from tests.model.hub.test_hub_lifecycle import user as user
+from tests.model.hub.hub_user import GGUF, User, weights_of, write
+from tests.model.hub.hub_user import published as published
+from tests.model.hub.hub_user import user as user
 from tests.variants import slow_except
 
 NewUser = Callable[[str], User]
@@ -54,7 +54,7 @@ def test_files_of_one_name_in_two_folders_of_a_repository_stay_apart(user: NewUs
     one = user("gguf")
     contents = publish(one, {f"small/{GGUF}": 0, f"large/{GGUF}": 1})
     for path in contents:
-        assert one._run("pull", f"{REPO}:{path}").exit_code == 0
+        assert one.run("pull", f"{REPO}:{path}").exit_code == 0
     one.hub.asked.clear()
     for path, content in contents.items():
         assert weights_of(joined(f"{REPO}:{path}")) == {content}
@@ -107,7 +107,7 @@ def test_a_truncated_file_in_the_hubs_cache_is_not_taken_for_the_model(user: New
     snapshot = one.hf_download("main")
     file = max(snapshot.iterdir(), key=lambda path: path.stat().st_size)
     os.truncate(file, file.stat().st_size - 1000)
-    assert one._run("pull", REPO).exit_code == 0
+    assert one.run("pull", REPO).exit_code == 0
     assert weights_of(joined()) == weights_of(one.hub.directory)
 
 
@@ -117,7 +117,7 @@ def test_a_truncated_download_can_be_replaced_as_the_error_says(user: NewUser) -
     os.truncate(file, file.stat().st_size - 1000)
     with pytest.raises(CheckpointError, match=r"is truncated.*download it again"):
         joined()
-    assert f"{file} has been changed since its download, so it is not replaced: move" in one._run("pull", REPO).stderr
+    assert f"{file} has been changed since its download, so it is not replaced: move" in one.run("pull", REPO).stderr
     file.unlink()
     assert weights_of(joined()) == weights_of(one.hub.directory)
 
@@ -160,7 +160,7 @@ def test_updates_and_rm_leave_nothing_behind(user: NewUser, kind: str) -> None:
     one.join()
     one.hub.directory = one.revisions[1]
     one.pull(name=REPO)
-    assert one._run("rm", REPO).exit_code == 0
+    assert one.run("rm", REPO).exit_code == 0
     assert not list(one.roots[0].rglob("*"))
 
 
@@ -169,13 +169,13 @@ def test_weights_that_two_names_share_are_counted_once(user: NewUser) -> None:
     for name in one.names:
         one.pull(name=name)
     size = format_size((one.hub.directory / GGUF).stat().st_size)
-    assert f"{size} in all" in one._run("model", "list").output
-    assert f"{size}  in all" in one._run("disk").output
-    output = one._run("rm", REPO).output
+    assert f"{size} in all" in one.run("model", "list").output
+    assert f"{size}  in all" in one.run("disk").output
+    output = one.run("rm", REPO).output
     assert output.startswith("deleted 0 B")
     assert f"{size} stay on disk for another model" in output
     assert weights_of(joined(one.names[1])) == weights_of(one.hub.directory)
-    assert one._run("rm", one.names[1]).output.startswith(f"deleted {size}")
+    assert one.run("rm", one.names[1]).output.startswith(f"deleted {size}")
 
 
 def test_other_things_in_the_models_directory_are_ignored(user: NewUser) -> None:
@@ -192,23 +192,23 @@ def test_other_things_in_the_models_directory_are_ignored(user: NewUser) -> None
     (root / "org/loop").symlink_to(root / "org/loop")
     write(one.root / "cache/models--org--other/snapshots/x/a", b"").with_name("config.json").symlink_to("gone")
     (path / "loop").symlink_to(path / "loop")
-    assert one._run("model", "list").exit_code == 0
+    assert one.run("model", "list").exit_code == 0
     assert joined() == path
-    assert one._run("pull", f"{REPO}:Q4_K_M").exit_code == 0
-    assert one._run("disk", "--clean").exit_code == 0
-    assert one._run("rm", REPO).exit_code == 0
+    assert one.run("pull", f"{REPO}:Q4_K_M").exit_code == 0
+    assert one.run("disk", "--clean").exit_code == 0
+    assert one.run("rm", REPO).exit_code == 0
 
 
 def test_models_return_with_the_drive_of_storage(user: NewUser) -> None:
     one = user("gguf")
     drive = one.root / "drive"
     drive.mkdir()
-    assert one._run("settings", "set", "storage", drive).exit_code == 0
+    assert one.run("settings", "set", "storage", drive).exit_code == 0
     path = joined()
     drive.rename(one.root / "away")
     drive.mkdir()
     for words in (("pull", one.names[1]), ("disk", "--clean"), ("model", "list")):
-        assert "mount its drive" in one._run(*words).stderr
+        assert "mount its drive" in one.run(*words).stderr
     assert not list(drive.iterdir())
     drive.rmdir()
     (one.root / "away").rename(drive)
@@ -234,7 +234,7 @@ def test_a_model_outlives_the_blob_that_it_was_taken_from(user: NewUser, monkeyp
 def test_a_part_is_taken_from_a_copy_on_this_machine(user: NewUser, kind: str) -> None:
     one = user(kind)
     one.hf_download("main")
-    assert one._run("model", "fetch", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
+    assert one.run("model", "fetch", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
     assert not [path for method, path, _ in one.hub.asked if method == "GET" and "/resolve/" in path]
 
 
@@ -242,7 +242,7 @@ def test_a_part_is_taken_from_a_copy_on_this_machine(user: NewUser, kind: str) -
 def test_a_part_does_not_hide_the_whole_model(user: NewUser) -> None:
     one = user("safetensors")
     whole = joined()
-    assert one._run("model", "fetch", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
+    assert one.run("model", "fetch", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
     assert joined() == whole
 
 
@@ -250,8 +250,8 @@ def test_a_part_does_not_hide_the_whole_model(user: NewUser) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_whole_model_can_follow_a_part_and_rm_deletes_both(user: NewUser, kind: str) -> None:
     one = user(kind)
-    assert one._run("model", "fetch", REPO, "--part", "1/2").exit_code == 0
+    assert one.run("model", "fetch", REPO, "--part", "1/2").exit_code == 0
     one.pull(name=REPO)
     assert weights_of(joined()) == weights_of(one.hub.directory)
-    assert one._run("rm", REPO).exit_code == 0
+    assert one.run("rm", REPO).exit_code == 0
     assert not list(one.roots[0].rglob("*"))
