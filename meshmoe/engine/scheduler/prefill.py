@@ -15,6 +15,7 @@ size while other requests decode, and on a route that waits only for CPUs.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from time import perf_counter
 
@@ -60,7 +61,13 @@ class PrefillPlanner:
         )
 
     def chunks(
-        self, budget: int, *, beside: bool = False, among: Sequence[Request] | None = None, overtakes: bool = False
+        self,
+        budget: int,
+        *,
+        beside: bool = False,
+        among: Sequence[Request] | None = None,
+        overtakes: bool = False,
+        small_rows: float = math.inf,
     ) -> dict[Request, int]:
         """Return the number of tokens to prefill for each request of the next step, about ``budget`` in all.
 
@@ -69,6 +76,7 @@ class PrefillPlanner:
             beside: Whether other requests decode meanwhile.
             among: The requests of the step's lane, oldest first. The default is all.
             overtakes: Whether the step interrupts a large chunk, which only short prompts may do.
+            small_rows: The most rows of a step that a prompt shares with a much longer chunk, and so waits for.
         """
         requests = self._requests if among is None else among
         prompts = [request for request in requests if not request.decoding and request.has_event_capacity]
@@ -78,7 +86,9 @@ class PrefillPlanner:
         left = budget
         is_full = False
         for request in first if overtakes else (*first, *(one for one in prompts if one not in first)):
-            if left <= 0:
+            taken = sum(chunks.values())
+            rows = min(left, request.pending)
+            if left <= 0 or (0 < taken <= _SHORT_SHARE * rows and taken + rows > small_rows):
                 break
             if request.busy and not request.follows:
                 continue

@@ -15,6 +15,7 @@ further chunks of its prompt may be scheduled. A request that has the pipeline t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from time import perf_counter
 
@@ -139,13 +140,15 @@ class StepPlanner:
         allowed = lane.chunk_rows.within(limit_s, beside)
         if not beside and backend.is_remote(backend.pipelines if lane.route is None else lane.route):
             allowed = backend.rows_max  # This node's times say nothing about such a route.
-        chunks = self._prefill.chunks(allowed, beside=beside, among=lane.requests, overtakes=overtakes)
+        small_rows = lane.chunk_rows.within(CHUNK_LAYER_S, False) if may_be_large else math.inf
+        chunks = self._prefill.chunks(
+            allowed, beside=beside, among=lane.requests, overtakes=overtakes, small_rows=small_rows
+        )
         if not chunks:
             return None
         if beside:
             self._look()  # Another worker decodes meanwhile.
-        is_large = may_be_large and sum(chunks.values()) > lane.chunk_rows.within(CHUNK_LAYER_S, False)
-        kind = LargeStep if is_large else ScheduledStep
+        kind = LargeStep if sum(chunks.values()) > small_rows else ScheduledStep
         return kind(list(chunks), list(chunks.values()), allowed, beside, ahead=())
 
     def priority(self, step: ScheduledStep) -> Priority:

@@ -162,10 +162,12 @@ def test_a_burst_stays_spread_when_the_usual_route_and_a_spare_one_change_places
     assert changed_s < 1.2 * steady_s
 
 
-@pytest.mark.parametrize("slower", [3, 10])
-def test_a_slow_node_never_makes_a_burst_take_longer(on_a_mesh, slower):
-    alone_s, _ = on_a_mesh(burst_of(6))
-    together_s, _ = on_a_mesh(burst_of(6), [1, slower])
+# Where prefill and decode overlap, the order in which prompts start changes the time by a tenth, also on one node.
+@pytest.mark.parametrize(("slower", "prompt_tokens", "max_tokens"), [(3, 256, 1), (10, 256, 1), (10, 8, 24)])
+def test_a_slow_node_never_makes_a_burst_take_longer(on_a_mesh, slower, prompt_tokens, max_tokens):
+    case = burst_of(6, prompt_tokens, max_tokens)
+    alone_s, _ = on_a_mesh(case)
+    together_s, _ = on_a_mesh(case, [1, slower])
     assert together_s <= 1.01 * alone_s
 
 
@@ -273,6 +275,27 @@ def test_a_short_request_waits_for_one_layer_of_a_large_chunk_and_then_never(on_
     step_s = layers * FAST_CPU[0]
     assert first_s < 0.5 + 2 * step_s
     assert max(pauses_s) < 1.5 * step_s
+
+
+@pytest.mark.parametrize("lengths", [(8, 1200), (1200, 8)])
+def test_a_short_request_shares_no_large_chunk_with_a_prompt_that_arrives_with_it(on_a_mesh, lengths):
+    async def case(engine, _mesh):
+        await complete(engine, tokens(9, 300), max_tokens=1)  # The scheduler learns how large a chunk may be.
+        began_s = trio.current_time()
+        took_s = {}
+
+        async def one(length):
+            await complete(engine, tokens(length, length), max_tokens=1)
+            took_s[length] = trio.current_time() - began_s
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: complete(engine, tokens(7, 40), max_tokens=1))
+            for length in lengths:
+                await trio.sleep(0.01)
+                nursery.start_soon(one, length)
+        return took_s[8]
+
+    assert on_a_mesh(case, device=FAST_CPU) < 0.5
 
 
 def test_a_cancelled_request_leaves_a_large_chunk_after_one_layer(on_a_mesh, large_chunk):

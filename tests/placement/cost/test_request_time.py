@@ -8,12 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from meshmoe.placement.cost.chunks import PromptCosts
 from meshmoe.placement.cost.from_graph import capacities
-from meshmoe.placement.cost.groups import group_times, wired_team
+from meshmoe.placement.cost.groups import Group, group_times, wired_team
 from meshmoe.placement.cost.inputs import COMPACT_SLOWER, Wires
 from meshmoe.placement.cost.paging import miss_times, paged_shares
 from meshmoe.placement.cost.request_time import contributions, request_times
 from meshmoe.placement.cost.routing import balanced_routes
+from meshmoe.placement.cost.token_time import layer_costs
 from meshmoe.placement.router import Router
 from meshmoe.placement.search.plan import best_plan
 from tests.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
@@ -134,6 +136,15 @@ def test_chunks_grow_while_that_saves_reading_and_a_layer_stays_short(row_share,
     router = Router("a", WHOLE)
     routes = router.update(mesh_with(replace(machine(1.0), row_share=row_share)), holding(WHOLE), [])
     assert router.chunks[routes.decode].rows(8192) == rows
+
+
+def test_a_groups_chunks_are_larger_because_its_layers_are_shorter():
+    mesh = mesh_with(*[replace(machine(1.0), row_share=1.0)] * 2)
+    mesh = replace(mesh, wires=Wires(np.full((2, 2), 1e-5), np.full((2, 2), 1e-10), np.ones(2), 0.0))
+    alone = PromptCosts(mesh, layer_costs(mesh, holding(WHOLE, WHOLE), []), 8192)
+    grouped = PromptCosts(mesh, layer_costs(mesh, holding(WHOLE, WHOLE), [Group((0, 1), range(8))]), 8192)
+    route = np.zeros(8, np.int64)
+    assert [prompt.allowed(0, route)[-1].rows for prompt in (alone, grouped)] == [128, 256]
 
 
 def test_a_prompt_stays_where_its_kv_cache_would_take_too_long_to_move():
