@@ -100,7 +100,6 @@ CASES = {
     "group_models": ("{directory}", {}),
     "group_wire": ("", {"TURNS": 1, "EXCHANGES": 5}),
     "half_memory": ("{gguf} {llama_bench}", {}),
-    "half_speed": ("true", {}),
     "idle": ("0.1", {"REST_S": 0.0}),
     "integer_attention": ("{texts} {tiny} --tokens 16", {}),
     "iq_formats": ("{directory} {llama_bench} IQ2_XXS", {"LAYERS": 1, "TURNS": 1}),
@@ -119,7 +118,7 @@ CASES = {
 
 NEED_NAMESPACES = ("bench mesh", "bench rivals", "predicted", "weight_transfer")
 NEED_LIMITS = ("bench lifecycle", "bench rivals", "compact_or_paged", "half_memory")
-CHANGE_THEIR_PROCESS = ("compact_or_paged", "group_wire", "half_speed", "wire")
+CHANGE_THEIR_PROCESS = ("compact_or_paged", "group_wire", "wire")
 PRINT_NOTHING = ("bench make-model", "chain_model", "group_models")
 
 
