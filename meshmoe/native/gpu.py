@@ -18,6 +18,9 @@ Hyper-connections (``streams.h``) keep a token's streams on the GPU, in the CPU'
 whose experts are on other nodes. Qwen3.8-Flash-Next's n-gram table stays on disk: the host looks up a pass's rows and
 uploads them with it.
 
+Inkling 2's attention residuals (``streams.h``) have the CPU's layout too. After experts on other nodes, its layers
+return to the GPU for their last convolution, whose state is there. Its prompts take the attention kernel of decode.
+
 Sampling stays on the CPU, where grammars and penalties are. It skips most of the vocabulary, so it needs no kernel.
 
 Attention's long sums are exact in any order, so they run on float16 tensor cores. Prefill keeps scores and outputs in
@@ -66,7 +69,11 @@ PARTS = {
         *("average_keys_", "pool_keys_", "weigh_pooled_"),
     ),
     "RECURRENT": ("convolve_", "weigh_row_", "recur_", "end_recurrence_"),
-    "STREAMS": ("read_streams_", "norm_stream_", "gate_streams_", "write_streams_", "gate_ngram_", "add_ngrams_"),
+    "STREAMS": (
+        *("read_streams_", "norm_stream_", "gate_streams_", "write_streams_", "gate_ngram_", "add_ngrams_"),
+        *("mix_sums_", "gate_messages_", "write_sums_", "restart_loop_"),
+    ),
+    "RELATIVE": ("clip_heads_", "attend_relative_", "merge_relative_", "attend_relative_floats_"),
 }
 """Kernels that are compiled together."""
 
@@ -334,7 +341,8 @@ def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
         "JOIN": {"most": model.top_k, "dtype": model.dtype}
         | (_absent(layers, dense="dense.up.outputs") and _absent(layers, dense="per_layer.up.outputs"))
         | _absent(layers, share="dense_mix.outputs", added="experts_out.outputs")
-        | _absent(layers, experts_norm="experts_out_norm", out_norm="out_norm", only_sums="streams"),
+        | _absent(layers, experts_norm="experts_out_norm", out_norm="out_norm")
+        | (_absent(layers, only_sums="streams") and _absent(layers, only_sums="residuals")),
         "ROUTING": {"most": model.top_k, "fixed": 0}
         | _common([model], "router", "normalise", "groups")
         | _common(routed, "top_k", experts="expert_count")
@@ -382,9 +390,11 @@ def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable
             sources["PREFILL"] = (
                 sums + _prefill_macros(model, layers) + source_of(None, number, shared_bytes, ["PREFILL"])
             )
+        if any(layer.relative for layer in layers):
+            sources["RELATIVE"] = sums + source_of(None, number, shared_bytes, ["RELATIVE"])
     if any(layer.blocks or (layer.mixer == Mixer.LATENT and layer.window) for layer in layers):
         sources["SPARSE"] = source_of(None, number, parts=["SPARSE"])
-    if any(layer.streams for layer in layers):
+    if any(layer.streams or layer.residuals for layer in layers):
         sources["STREAMS"] = source_of(None, parts=["STREAMS"])
     states = {(one.head_dim, one.decay.outputs > one.heads) for one in layers if one.mixer == Mixer.RECURRENT}
     if len(states) > 1:
@@ -491,6 +501,12 @@ class GpuModel:
         found = int(library().meshmoe_gpu_run(self.address, byref(workspace), begin, end))
         self._check()
         return found
+
+    def join(self, workspace: Structure, layer: int) -> int:
+        """Run ``meshmoe_join`` for a layer whose state is on the GPU. Raises `GpuError`."""
+        done = int(library().meshmoe_gpu_join(self.address, byref(workspace), layer))
+        self._check()
+        return done
 
     def serve(self, workspace: Structure, layer: int, told: Iterable[object]) -> int:
         """Run ``meshmoe_serve`` on the GPU with ``told`` as its last arguments. Raises `GpuError`."""

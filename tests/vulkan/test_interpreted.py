@@ -76,6 +76,13 @@ def test_an_indexer(family, interpreter, tmp_path):
         assert different(model.native, pool, gpu, [[70], [1]]) == []
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_attention_residuals_and_relative_positions(dtype, interpreter, tmp_path):
+    model, pool = loaded("inkling2_loop_text", tmp_path, dtype=dtype)
+    with interpreted(interpreter) as gpu:
+        assert different(model.native, pool, gpu, [[34], [1, 2]]) == []
+
+
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_a_weight_format(scheme, interpreter):
     with interpreted(interpreter) as gpu:

@@ -268,6 +268,76 @@ INLINE_FN void place_latent(const GpuAttention &a) {
     }
 }
 
+/* -- a relative position bias: this mirrors ../source/attention/relative.h ----------------------------------------- */
+
+/* Store a vector that a warp holds in shared memory, shortened to the length `limit` and multiplied by `factor`. */
+INLINE_FN void store_clipped(const float *x, int n, float limit, float factor, float *to) {
+    __syncwarp();
+    const float both = clipping_factor(warp_sum_squares<8>(x, 0, n), limit, factor);
+    FOR_EACH_LANE (i, 0, n) {
+        to[i] = x[i] * both;
+    }
+    __syncwarp();
+}
+/* Clip and scale a query and its relative state, in place. */
+INLINE_FN void clip_query(const GpuRelative &g, int row, int head, float *x) {
+    const int d = g.of.head_dim;
+    const float factor = log_scale(g.of.rows[row].position, g.log_floor, g.log_alpha);
+    float *q = head_of(g.of, row, QUERY, head);
+    float *state = g.states + (int64_t)row * g.states_stride + head * g.size;
+    FOR_EACH_LANE (i, 0, d) {
+        x[i] = q[i] * g.q_scale[head * d + i];
+    }
+    store_clipped(x, d, g.qk_limit, factor / sqrtf((float)d), q);
+    FOR_EACH_LANE (i, 0, g.size) {
+        x[i] = state[i] * g.state_scale[head * g.size + i];
+    }
+    store_clipped(x, g.size, g.state_limit, factor, state);
+}
+/* Prepare eight heads (x) of a row (y) for place_head(): convolve keys and values, and clip queries and keys. */
+INLINE_FN void clip_heads(const GpuRelative &g) {
+    DYNAMIC_SMEM(smem);
+    grid_dependency_wait();
+    launch_dependents();
+    const GpuAttention &a = g.of;
+    const int d = a.head_dim;
+    const int h = (int)blockIdx.x * 8 + uniform(warp_index());
+    const int row = (int)blockIdx.y;
+    const int kv = (h - a.heads) % a.kv_heads;
+    float *x = (float *)(void *)smem + warp_index() * max_int(d, g.size);
+    if (h < a.heads) {
+        clip_query(g, row, h, x);
+    } else if (h < a.heads + a.kv_heads) {
+        FOR_EACH_LANE (i, 0, d) {
+            x[i] = convolved(g.keys, row, kv, kv * d + i);
+        }
+        store_clipped(x, d, g.qk_limit, 1.f, head_of(a, row, KEY, kv));
+    } else if (h < a.heads + 2 * a.kv_heads) {
+        FOR_EACH_LANE (i, 0, d) {
+            head_of(a, row, VALUE, kv)[i] = convolved(g.values, row, kv, kv * d + i);
+        }
+    }
+}
+/* Return the attention of one row, which has sinks of its own. */
+INLINE_FN GpuAttention with_sinks_of(const GpuRelative &g, int row) {
+    GpuAttention a = g.of;
+    a.sinks += (int64_t)row * g.sinks_stride;
+    return a;
+}
+/* Return a head's score for a position, plus `unit` times the bias. */
+INLINE_FN float biased_score(const GpuRelative &g, int row, int head, int position, float unit, float score) {
+    const int at = position - (g.of.rows[row].position - g.extent + 1);
+    if (at < 0) {
+        return score;
+    }
+    const float *state = g.states + (int64_t)row * g.states_stride + head * g.size;
+    float sum = 0;
+    for (int k = 0; k < g.size; k++) {
+        sum = fma_one(state[k], g.profiles[k * (g.extent + 2 * PANEL) + PANEL + at], sum);
+    }
+    return fma_one(sum, unit, score);
+}
+
 /* -- outputs ------------------------------------------------------------------------------------------------------- */
 
 /* Return the index of a head's first output, in `attn_out`. */

@@ -29,7 +29,8 @@ INLINE_FN float float_score(const GpuAttention &a, const GpuRow &row, int kv, in
     return sum_of(lanes);
 }
 
-INLINE_FN void attend_floats(const GpuAttention &a) {
+/* `adjust(score, position)` returns what the softmax takes. */
+template <class Adjust> INLINE_FN void attend_floats_with(const GpuAttention &a, Adjust adjust) {
     __shared__ float weights[CHUNK];
     __shared__ const float *values[CHUNK];
     __shared__ float warp_tops[CHUNK / 32];
@@ -51,8 +52,7 @@ INLINE_FN void attend_floats(const GpuAttention &a) {
         float score = -INFINITY;
         if (thread >= from && thread < till) {
             const int position = cached_position(row, begin + thread);
-            score = float_score(a, row, kv, position, q);
-            score = a.soft_cap > 0 ? capped(score, a.soft_cap) : score;
+            score = adjust(float_score(a, row, kv, position, q), position);
             values[thread] =
                 floats_at(a, row, true, kv, position) + position % PAGE * (a.latent ? a.head_dim : a.value_dim);
         }
@@ -99,4 +99,13 @@ INLINE_FN void attend_floats(const GpuAttention &a) {
             quantize_block(y, a.q8 + (output_at(a, r, head) + column) / BLOCK);
         }
     }
+}
+INLINE_FN void attend_floats(const GpuAttention &a) {
+    attend_floats_with(a, [&](float score, int) { return a.soft_cap > 0 ? capped(score, a.soft_cap) : score; });
+}
+INLINE_FN void attend_relative_floats(const GpuRelative &g) {
+    const int row = (int)blockIdx.y;
+    attend_floats_with(with_sinks_of(g, row), [&](float score, int position) {
+        return biased_score(g, row, (int)blockIdx.x, position, 1.f, score);
+    });
 }

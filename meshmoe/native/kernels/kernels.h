@@ -7,7 +7,7 @@
  *     half_products.h       their float16 products
  *     float_attention.h     unrounded attention, for a float32 KV cache
  *     sparse.h              top-k indexers for sparse attention
- *     streams.h             hyper-connections and n-gram embeddings
+ *     streams.h             hyper-connections, n-gram embeddings and attention residuals
  *     recurrent.h           linear attention and state space models
  *     matmul.h              quantized matrix multiplication for few rows, and the fast path for one row's experts
  *     prefill.h             matrix multiplication for many rows
@@ -107,6 +107,19 @@ KERNEL(256, gate_streams_, GpuStreams, gate_streams)
 KERNEL(256, write_streams_, GpuStreams, write_streams)
 KERNEL(256, gate_ngram_, GpuNgrams, gate_ngram)
 KERNEL(256, add_ngrams_, GpuNgrams, add_ngrams)
+KERNEL(256, mix_sums_, GpuSums, mix_sums)
+KERNEL(256, gate_messages_, GpuSums, gate_messages)
+KERNEL(256, write_sums_, GpuSums, write_sums)
+KERNEL(256, restart_loop_, GpuSums, restart_loop)
+#endif
+
+#if defined(RELATIVE_KERNELS)
+#include "decode_attention.h"
+#include "float_attention.h"
+KERNEL(256, clip_heads_, GpuRelative, clip_heads)
+KERNEL_OF(256, 2, attend_relative_, GpuRelative, attend_relative)
+KERNEL(256, merge_relative_, GpuRelative, merge_relative)
+KERNEL(256, attend_relative_floats_, GpuRelative, attend_relative_floats)
 #endif
 
 /* Kernels that handle matrices of several formats in one launch, as Q4_K_M needs. KINDS has a bit for each format. */

@@ -174,6 +174,8 @@ INLINE_FN void activate(const GpuActivation &a) {
     float y = 0;
     if (i < width && a.activation == UNGATED_SILU) {
         y = a.up[at] * sigmoid_of(a.up[at]);
+    } else if (i < width && a.activation == CAPPED_SILU) {
+        y = capped_silu(a.gate[at], a.up[at], a.limit, a.alpha);
     } else if (i < width) {
         y = apply_activation(a.activation, a.gate ? a.gate[at] : 0.f, a.up[at], a.limit, a.alpha);
     }
@@ -216,6 +218,17 @@ INLINE_FN float earlier_input(const GpuRing &ring, int row, int back, const int 
         return ring.inputs[which][(row - back) * ring.strides[which] + i];
     }
     return ring_slot(ring, own.state, own.position - back)[which * ring.widths[0] + i];
+}
+/* Return a row's output of a short convolution for channel i, which belongs to a head. */
+INLINE_FN float convolved(const GpuConvolution &c, int row, int head, int i) {
+    const int lags = min_int(c.taps, c.ring.rows[row].position + 1);
+    float y = earlier_input(c.ring, row, 0, 0, i);
+    NO_UNROLL
+    for (int lag = 0; lag < lags; lag++) {
+        const float added = c.dynamic ? c.dynamic[(int64_t)row * c.dynamic_stride + head * c.taps + lag] : 0.f;
+        y = fma_one(c.weights[lag * c.ring.widths[0] + i] + added, earlier_input(c.ring, row, lag, 0, i), y);
+    }
+    return y / sqrtf((float)((c.dynamic ? 2 : 1) * c.taps + 1));
 }
 /* Store the last tokens of the sequence that begins at a row (y) in its ring buffer, and in snapshots of it. A thread
  * takes one element (x) of every slot. They move as integers, because one may be a token's id. */

@@ -1,5 +1,5 @@
-/* Hyper-connections and n-gram embeddings on a GPU. They mirror ../source/blocks/hyper_connections.h and
- * ../source/blocks/ngrams.h. All kernels have 256 threads, and take one row (y). */
+/* Hyper-connections, n-gram embeddings and attention residuals on a GPU. They mirror hyper_connections.h, ngrams.h and
+ * residuals.h in ../source/blocks. All kernels have 256 threads, and take one row (y). */
 #pragma once
 #include "layer.h"
 
@@ -203,4 +203,108 @@ INLINE_FN void add_ngrams(const GpuNgrams &g) {
     }
     const float value = s.x[(int64_t)blockIdx.y * s.hidden + i % s.hidden];
     s.streams[stream_at(s, 0) + i] += fma_one(weights_of(s)[i / s.hidden], value, sum * sigmoid_of(sum));
+}
+
+/* -- attention residuals ------------------------------------------------------------------------------------------- */
+
+/* Return a row's k-th sum, or that of the loop's previous round. */
+INLINE_FN float *sum_at(const GpuSums &s, int k) { return s.sums + ((int64_t)blockIdx.y * s.count + k) * s.hidden; }
+INLINE_FN float *previous_at(const GpuSums &s, int k) {
+    return s.previous + ((int64_t)blockIdx.y * s.loop_blocks + k) * s.hidden;
+}
+/* Attend with one query to `count` consecutive vectors and to the one at index `last`. */
+INLINE_FN void attend_to_sums(const float *query, const float *sums, int count, int last, int n, float *to) {
+    __shared__ float shares[SUMS_MAX];
+    __shared__ float scores[SUMS_MAX];
+    const int thread = (int)threadIdx.x;
+    auto vector = [&](int k) { return sums + (k < count ? k : last) * n; };
+    NO_UNROLL
+    for (int k = uniform(warp_index()); k <= count; k += 8) {
+        const float factor = sum_norm_factor(warp_sum_squares<16>(vector(k), 0, n), n);
+        float lane = 0;
+#pragma unroll 8
+        for (int i = lane_of(); i < n; i += PANEL) {
+            lane = fma_one(query[i], vector(k)[i], lane);
+        }
+        const float score = sum_lanes(lane) * factor / sqrtf((float)n);
+        if (warp_lane() == 0) {
+            shares[k] = factor;
+            scores[k] = score;
+        }
+    }
+    __syncthreads();
+    if (thread <= count) {
+        float highest = -INFINITY;
+        float total = 0;
+        for (int k = 0; k <= count; k++) {
+            highest = scores[k] > highest ? scores[k] : highest;
+        }
+        for (int k = 0; k <= count; k++) {
+            total += exp_of(scores[k] - highest);
+        }
+        shares[thread] *= exp_of(scores[thread] - highest) / total;
+    }
+    __syncthreads();
+    for (int i = thread; i < n; i += 256) {
+        float y = 0;
+        for (int k = 0; k <= count; k++) {
+            y = fma_one(shares[k], vector(k)[i], y);
+        }
+        to[i] = y;
+    }
+}
+/* Mix a row's sums into x. With a message, two blocks (x) write the mix and the message to `pairs` instead. */
+INLINE_FN void mix_sums(const GpuSums &s) {
+    grid_dependency_wait();
+    launch_dependents();
+    const bool is_message = blockIdx.x == 1;
+    float *to = (s.message_query ? s.pairs : s.x) + ((int64_t)blockIdx.y * gridDim.x + blockIdx.x) * s.hidden;
+    if (!is_message && !s.query) {
+        for (int i = (int)threadIdx.x; i < s.hidden; i += 256) {
+            to[i] = sum_at(s, s.count - 1)[i];
+        }
+        return;
+    }
+    attend_to_sums(is_message ? s.message_query : s.query, is_message ? previous_at(s, 0) : sum_at(s, 0),
+                   is_message ? s.loop_blocks - 1 : s.block, (is_message ? s.loop_blocks : s.count) - 1, s.hidden, to);
+}
+/* x = (1 - tanh(forget)) mix + tanh(gain) message. */
+INLINE_FN void gate_messages(const GpuSums &s) {
+    grid_dependency_wait();
+    launch_dependents();
+    const int i = own_element();
+    if (i >= s.hidden) {
+        return;
+    }
+    const int64_t at = 2 * (int64_t)blockIdx.y * s.hidden + i;
+    const float kept = (1.f - tanh_of(s.gates[at])) * s.pairs[at];
+    s.x[(int64_t)blockIdx.y * s.hidden + i] = fma_one(tanh_of(s.gates[at + s.hidden]), s.pairs[at + s.hidden], kept);
+}
+/* Add the convolved outputs of one half of a layer to the partial sum, and round it. */
+INLINE_FN void write_sums(const GpuSums &s) {
+    grid_dependency_wait();
+    launch_dependents();
+    const int i = own_element();
+    if (i >= s.hidden) {
+        return;
+    }
+    float partial = sum_at(s, s.count - 1)[i];
+    if (s.block >= 0) {
+        sum_at(s, s.block)[i] = partial;
+        partial = 0;
+    }
+    sum_at(s, s.count - 1)[i] = rounded(s.dtype, partial + convolved(s.outputs, (int)blockIdx.y, 0, i));
+}
+/* Keep the block sums of the round that has ended, and go back to the loop's input. */
+INLINE_FN void restart_loop(const GpuSums &s) {
+    grid_dependency_wait();
+    launch_dependents();
+    const int i = own_element();
+    if (i >= s.hidden) {
+        return;
+    }
+    for (int k = 0; k < s.loop_blocks; k++) {
+        previous_at(s, k)[i] = sum_at(s, k + 1 < s.loop_blocks ? s.block + k + 1 : s.count - 1)[i];
+    }
+    sum_at(s, s.count - 1)[i] = sum_at(s, s.block)[i];
 }

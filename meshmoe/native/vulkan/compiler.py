@@ -68,7 +68,7 @@ def generalize(source: str) -> str:
         shapes = re.findall(r"X\((\d+), (\d+), (\d)\)", line[0])
         return _shapes_macro({bound(tuple(map(int, shape))) for shape in shapes})
 
-    if "PREFILL_KERNELS" in source or "DECODE_KERNELS" in source:  # both 16-bit types have the same KV records
+    if re.search("(PREFILL|DECODE|RELATIVE)_KERNELS", source):  # both 16-bit types have the same KV records
         source = source.replace(f"NUMBER {Kind.BF16:d}\n", f"NUMBER {Kind.F16:d}\n")
     return re.sub(r"#define HEAD_SHAPES.*\n", widen, re.sub(r"#define (KNOWN_|PLAIN_SUMS).*\n", "", source))
 
@@ -86,7 +86,7 @@ def _common_sources() -> Iterator[str]:
         yield mixed_source(kinds)
     for number in (Kind.F32, Kind.F16, Kind.BF16, Kind.Q8_0):
         yield source_of(None, number, parts=["SPARSE"])
-        yield source_of(None, number, SHARED_BYTES, ["DECODE"])
+        yield from (source_of(None, number, SHARED_BYTES, [part]) for part in ("DECODE", "RELATIVE"))
         if number == Kind.F32:
             continue
         for shapes in (*zip(_HEAD_SHAPES), _HEAD_SHAPES[2:4]):

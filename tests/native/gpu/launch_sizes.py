@@ -8,6 +8,8 @@ import numpy as np
 
 from meshmoe.engine.backends.native.compressed import CompressedTable, CompressorTable, ConnectionTable, StreamsTable
 from meshmoe.engine.backends.native.gated import BlocksTable
+from meshmoe.engine.backends.native.inkling.attention import RelativeTable
+from meshmoe.engine.backends.native.inkling.residuals import ResidualsTable
 from meshmoe.native.gpu import FUNCTIONS, DriverTable, GpuModel
 from meshmoe.native.library import (
     ROW,
@@ -28,9 +30,10 @@ STATIC_BYTES = {
     "read_streams_": 352,
     **dict.fromkeys(("route_", "tile_pairs_"), 4112),
     **dict.fromkeys(("pick_keys_", "pick_blocks_"), 9248),
-    "merge_chunks_": 32,
+    **dict.fromkeys(("merge_chunks_", "merge_relative_"), 32),
+    "mix_sums_": 512,
     "weigh_block_": 128,
-    "attend_floats_": 3104,
+    **dict.fromkeys(("attend_floats_", "attend_relative_floats_"), 3104),
     "top_k_": 512,
     "recur_": 32 << 10,
 }
@@ -153,6 +156,18 @@ class Sketch:
         if rank:
             connection = ConnectionTable(self._matrix(rank, wide), self._matrix(wide, rank), self._matrix(count, wide))
         self.layer.streams = self._address(StreamsTable(connection, connection, connection, count))
+        return self
+
+    def residuals(self):
+        """Add attention residuals, and to the attention a relative position bias."""
+        layer = self.layer
+        relative = RelativeTable(self._matrix(16 * layer.heads), self._matrix(layer.heads), size=16, extent=1024)
+        layer.relative = self._address(relative)
+        layer.residuals = self._address(ResidualsTable(visits=1))
+        layer.gate = layer.q
+        layer.tap_count = 4
+        self.model.sum_count = 3
+        self.model.block_layers = 1
         return self
 
     def recurrent(self, heads, kv_heads, head_dim, value_dim, norm_group):

@@ -21,6 +21,7 @@ MODELS = {
     "pooled keys and mixed streams": lambda kind: (
         Sketch(4096, kind).latent(64, 1536).indexer(32, 128).pooled(4).streams(4)
     ),
+    "Inkling-2-Mini": lambda kind: Sketch(2304, kind).attention(24, 8, 128).residuals().experts(128, 8, 1152),
     "Kimi-K2": lambda kind: Sketch(7168, kind).latent(64, 1536).experts(384, 8, 2048).dense(2048),
     "Granite-4.0-H-Small": lambda kind: Sketch(4096, kind).recurrent(128, 1, 128, 64, 8192).experts(72, 10, 768),
     "Llama-3-70B": lambda kind: Sketch(8192, kind).attention(64, 8, 128).experts(8, 8, 3584),
@@ -49,6 +50,7 @@ def test_published_shapes(shared_kib, compiled_kib):
             assert too_large(gpu) == {}, (name, kind)
             launched |= gpu.most_bytes.keys()
     without_dynamic_memory = {"scatter_row_", "give_row_", "add_narrow_", "cap_all_", "gate_ngram_", "add_ngrams_"}
+    without_dynamic_memory |= {"gate_messages_", "restart_loop_"}
     assert set(GENERAL) - launched == without_dynamic_memory
 
 

@@ -384,8 +384,7 @@ class NativeBatch(Batch):
         at = begin
         while True:
             self._yield_to_scheduler()
-            if self._memory is not self._engine.blocks.memory:
-                raise PipelineError("the GPU lost this request's KV cache", forgotten=True)
+            self._check_memory()
             residents = self._engine.residents
             try:
                 residents.expect(self._engine.gpu_shares)
@@ -409,6 +408,11 @@ class NativeBatch(Batch):
                 raise MemoryError
             at = found if found >= 0 else self._complete(-1 - found)
 
+    def _check_memory(self) -> None:
+        """Raise `PipelineError` if a GPU has failed while other work ran, so that the rows' addresses are void."""
+        if self._memory is not self._engine.blocks.memory:
+            raise PipelineError("the GPU lost this request's KV cache", forgotten=True)
+
     def _run(self, begin: int, end: int) -> int:
         """Call `ResidentExperts.run` with the best number of threads. Like it, this may stop before ``end``."""
         if any(self._columns.ahead) and not isinstance(self._memory, HostMemory):
@@ -427,10 +431,14 @@ class NativeBatch(Batch):
         self._lacked = True
         if direct is None or not direct.experts(self.peers, self._model.moe[at], partial(self._own_experts, at)):
             self._ask_experts(at)
-        tables = byref(self._engine.residents.model), byref(self.workspace)
-        if not library().meshmoe_join(*tables, at):
-            raise MemoryError
-        return int(locked_library().meshmoe_next_layer(*tables, at))
+        self._check_memory()
+        residents = self._engine.residents
+        try:
+            if not residents.join(self.workspace, at):
+                raise MemoryError
+        except GpuError as error:
+            self._engine.recover(error)
+        return int(locked_library().meshmoe_next_layer(byref(residents.model), byref(self.workspace), at))
 
     def _own_experts(self, at: int) -> None:
         began = perf_counter()
@@ -565,6 +573,10 @@ class ResidentExperts:
     def run_by(self) -> tuple[c_void_p, int]:
         """The C function behind `run`, and the address of its first argument."""
         return cast(library().meshmoe_run, c_void_p), addressof(self.model)
+
+    def join(self, workspace: WorkspaceTable, layer: int) -> int:
+        """Finish a layer whose experts' outputs are in place: see ``meshmoe_join``."""
+        return int(library().meshmoe_join(byref(self.model), byref(workspace), layer))
 
     def serve(self, workspace: WorkspaceTable, layer: int, told: Sequence[int]) -> int:
         """Compute experts for a peer. `told` holds the last arguments of ``meshmoe_serve``."""

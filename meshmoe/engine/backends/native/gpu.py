@@ -5,7 +5,7 @@ computes them at the same time. `GpuLayers` periodically swaps the least used ex
 evicts experts when other programs need VRAM. In a mesh, the layers that the routes give to this node come first.
 
 With several GPUs, each gets a range of layers in proportion to its memory, and hidden states pass between them through
-RAM. A model that fits on fewer GPUs leaves the others unused.
+RAM. A model that fits on fewer GPUs leaves the others unused, and so does one with looped layers.
 
 An integrated GPU's memory is the machine's RAM (unified memory). The CPU maps the weights from files, and releases each
 one's pages once the GPU has it, so only the GPU's copy stays in memory.
@@ -415,6 +415,12 @@ class GpuResidentExperts(ResidentExperts):
             self.rows_max = max(self.rows_max, min(GPU_ROWS_MAX, rows))
         return begin
 
+    def join(self, workspace: WorkspaceTable, layer: int) -> int:
+        """See `ResidentExperts.join`."""
+        one = next(one for one in self.gpus if layer in one.layers)
+        with blame(one.device):
+            return one.gpu.join(workspace, layer)
+
     def serve(self, workspace: WorkspaceTable, layer: int, told: Sequence[int]) -> int:
         """See `ResidentExperts.serve`."""
         self.refresh()
@@ -523,7 +529,7 @@ def on_gpus(
         GpuError: No GPU can be used, or they have too little memory.
     """
     while True:
-        shares = divide([max(devices, key=_free_bytes)] if model.shares_kv else devices, *needs)
+        shares = divide([max(devices, key=_free_bytes)] if model.shares_kv or model.loop else devices, *needs)
         left = partial(on_gpus, model, pool, needs=needs._replace(kv_bytes=shares.kv_bytes))
         try:
             if check is not None:

@@ -288,7 +288,6 @@ def _unsupported_on_gpus(table: ModelTable, layers: Sequence[LayerTable]) -> str
     pools_keys = any(layer.compressed for layer in latent)
     lacking = {
         "compressed attention": any(layer.mixer == Mixer.COMPRESSED for layer in layers),
-        "attention residuals": any(layer.residuals for layer in layers),
         "scalable softmax": any(layer.query_scales for layer in layers),
         "gated latent attention": any(layer.v.outputs for layer in latent),
         "hyper-connections that do not mix their streams": any(one.magnitude for one in streams),

@@ -18,18 +18,10 @@ static void clip_length(float *x, const float *scale, int n, float limit, float 
     for (int i = 0; scale && i < n; i++) {
         x[i] *= scale[i];
     }
-    const float ratio = limit / (sqrtf(sum_of_squares(x, 0, n)) + 1e-6f);
-    const float both = ratio < 1.f ? ratio * factor : factor;
+    const float both = clipping_factor(sum_of_squares(x, 0, n), limit, factor);
     for (int i = 0; i < n; i++) {
         x[i] *= both;
     }
-}
-/* Return the factor of a position's scores, which grows with the logarithm of the position beyond `log_floor`. */
-static float log_scale(const Relative *of, int position) {
-    if (!of->log_floor || position < of->log_floor) {
-        return 1.f;
-    }
-    return fma_one(of->log_alpha, log_of((float)(position + 1) / (float)of->log_floor), 1.f);
 }
 /* Clip and scale the queries and relative states, and store each row's key and value in the KV cache. */
 static void clip_and_store(void *what, int begin, int end) {
@@ -39,7 +31,7 @@ static void clip_and_store(void *what, int begin, int end) {
     const int d = l->head_dim;
     for (int64_t r = begin; r < end; r++) {
         const Row *row = s->b->rows + r;
-        const float factor = log_scale(of, row->position);
+        const float factor = log_scale(row->position, of->log_floor, of->log_alpha);
         float *states = s->b->decay + r * padded(of->states.outputs);
         for (int h = 0; h < l->heads; h++) {
             clip_length(s->b->q + (r * l->heads + h) * d, of->q_scale + h * d, d, of->qk_limit,

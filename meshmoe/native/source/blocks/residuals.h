@@ -10,9 +10,6 @@
 #pragma once
 #include "blocks/convolution.h"
 
-enum { SUMS_MAX = 64 }; /* the most vectors that a token has */
-#define SUM_NORM_EPS 1e-6f
-
 static float *sums_of_row(const Model *m, const Workspace *b, int64_t row) {
     return b->streams + row * m->sum_count * m->hidden;
 }
@@ -44,7 +41,7 @@ static void mix_sums(const float *query, const float *sums, int count, const flo
     float total = 0;
     for (int k = 0; k <= count; k++) {
         const float *sum = k < count ? sums + (int64_t)k * n : last;
-        factors[k] = 1.f / sqrtf(sum_of_squares(sum, 0, n) / (float)n + SUM_NORM_EPS);
+        factors[k] = sum_norm_factor(sum_of_squares(sum, 0, n), n);
         scores[k] = dot_in_lanes(query, sum, n) * factors[k] / sqrtf((float)n);
         highest = scores[k] > highest ? scores[k] : highest;
     }
@@ -106,14 +103,21 @@ static void gate_messages(void *what, int begin, int end) {
         }
     }
 }
+/* Return how many finished sums an input of layer `at` reads. A block's first layer finishes the previous block between
+ * its two halves. */
+static int finished_sums(const Model *m, int at, int input) {
+    return (at + m->block_layers - (input != INPUT_EXPERTS)) / m->block_layers;
+}
+/* Return whether a layer's queries, keys and values have the same input in a round of the loop. */
+static int has_one_input(const Layer *l, int visit) {
+    return !visit && l->residuals->inputs[INPUT_Q].norm == l->residuals->inputs[INPUT_K].norm;
+}
 /* Set x to one of a layer's inputs, before its norm. This overwrites `sum`, `attn_out`, `low_rank` and `q8`. */
 static void read_residuals(const LayerContext *s, int input) {
     const Model *m = s->m;
     Workspace *b = s->b;
     const LayerInput *of = s->l->residuals->inputs + input;
-    const int at = (int)(s->l - m->layers);
-    /* A block's first layer finishes the previous block between its two halves. */
-    const int blocks = (at + m->block_layers - (input != INPUT_EXPERTS)) / m->block_layers;
+    const int blocks = finished_sums(m, (int)(s->l - m->layers), input);
     MixTask task = {m, b, of->query, b->visit ? of->message_query : 0, blocks};
     parallel_for(b->threads, mix_rows, &task, b->count);
     if (task.message_query) {
@@ -180,18 +184,26 @@ static void restart_rows(void *what, int begin, int end) {
         memcpy(partial_sum(m, s->b, r), input, bytes);
     }
 }
-/* After the loop's last layer, begin the next round, or leave the loop. */
-static void end_round(const LayerContext *s) {
+/* Return the round that follows layer `at` in round `visit`. After the loop's last round it is 0. */
+static int next_visit(const Model *m, int at, int visit) {
+    return at + 1 == m->loop_end ? (visit + 1) % m->layers[at].residuals->visits : visit;
+}
+/* Return the layer that follows layer `at`, given the result of next_visit(). */
+static int next_layer(const Model *m, int at, int visit) {
+    return visit && at + 1 == m->loop_end ? m->loop_begin : at + 1;
+}
+/* Add the experts' outputs to the partial sums. After the loop's last layer, begin the next round or leave the loop. */
+static void finish_residuals(const LayerContext *s) {
     Workspace *b = s->b;
-    b->visit = (b->visit + 1) % s->l->residuals->visits;
-    if (b->visit) {
+    const int at = (int)(s->l - s->m->layers);
+    write_residuals(s, RING_EXPERTS);
+    b->visit = next_visit(s->m, at, b->visit);
+    if (next_layer(s->m, at, b->visit) != at + 1) {
         parallel_for(b->threads, restart_rows, (void *)s, b->count);
     }
 }
 /* Return the layer to run after layer `at` has been finished. */
-int meshmoe_next_layer(const Model *m, const Workspace *b, int at) {
-    return b->visit && at + 1 == m->loop_end ? m->loop_begin : at + 1;
-}
+int meshmoe_next_layer(const Model *m, const Workspace *b, int at) { return next_layer(m, at, b->visit); }
 
 /* -- before the first layer and after the last --------------------------------------------------------------------- */
 

@@ -302,6 +302,34 @@ typedef struct {
     int32_t slot_floats;
 } GpuRing;
 
+/* A short convolution of a ring's first input: see ../blocks/convolution.h. */
+typedef struct {
+    GpuRing ring;
+    const float *weights; /* [lag][channels] */
+    const float *dynamic; /* [rows][dynamic_stride]: [heads][taps]; may be null */
+    int32_t dynamic_stride;
+    int32_t taps;
+} GpuConvolution;
+
+/* Attention with a relative position bias: see ../attention/relative.h. `of.sinks` is [rows][sinks_stride]. */
+typedef struct {
+    GpuAttention of;
+    GpuConvolution keys; /* their outputs go to `of.k` and `of.v` */
+    GpuConvolution values;
+    float *states; /* [rows][states_stride] */
+    const float *q_scale;
+    const float *state_scale;
+    const float *profiles;
+    int32_t states_stride;
+    int32_t sinks_stride;
+    int32_t size;
+    int32_t extent;
+    int32_t log_floor;
+    float log_alpha;
+    float qk_limit;
+    float state_limit;
+} GpuRelative;
+
 typedef struct { /* the indexer's top-k selection for sparse attention */
     const GpuRow *rows;
     GpuRow *seen;          /* receives the rows as attention reads them */
@@ -450,6 +478,27 @@ typedef struct {
     int32_t size;
     int32_t tap_count;
 } GpuNgrams;
+
+/* Attention residuals: see ../blocks/residuals.h. */
+typedef struct {
+    float *sums;     /* [rows][count][hidden] */
+    float *previous; /* [rows][loop_blocks][hidden] */
+    float *x;        /* [rows][hidden]: a layer's input */
+    /* [rows][2][hidden], if there is a message: the input and the message, and the logits of their gates */
+    float *pairs;
+    const float *gates;
+    const float *query;
+    const float *message_query;
+    GpuConvolution outputs; /* of one half of a layer */
+    int32_t count;
+    int32_t hidden;
+    int32_t loop_blocks;
+    /* For mix_sums(), the number of finished sums. For write_sums(), the sum that it finishes, or -1. For
+     * restart_loop(), the loop's input. */
+    int32_t block;
+    int32_t dtype;
+    int32_t room;
+} GpuSums;
 
 typedef struct {
     float *q;

@@ -97,7 +97,8 @@ static int can_fuse(const Gpu *c, const GpuAttention *a) {
            greater_of(a->head_dim, a->value_dim) <= FUSED_DIM_MAX &&
            decode_least_bytes(c, a, 1) <= c->driver.shared_bytes;
 }
-static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
+/* With a relative position bias, `a` is that of `bias`. Otherwise `bias` is null. */
+static void attend_decode_gpu(Gpu *c, GpuAttention *a, const GpuRelative *bias, int last) {
     enum { PARTS_BYTES_MAX = 64 << 20 }; /* limits how many rows run at a time */
     enum { MERGE_THREAD_BYTES = 4 * 36 };
     const int all = last / CODE_CHUNK + 1;
@@ -127,13 +128,14 @@ static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
     a->parts = AT(float, PARTS_OF);
     const int fitting_warps = (int)(dynamic_smem_max(c) / (32 * MERGE_THREAD_BYTES));
     const int threads = 32 * least_of_two(least_of_two(8, fitting_warps), divide_up(a->chunks, 8));
+    const void *args = bias ? (const void *)bias : a;
     for (a->first_row = 0; a->first_row < a->row_count; a->first_row += at_once) {
         const int rows = least_of_two(at_once, a->row_count - a->first_row);
         expect_attention(c, a, (int64_t)parts * rows * DECODE_HEADS, last);
-        launch_kernel(c, ATTEND_DECODE, parts, a->chunks, rows, 256, smem_bytes, a);
+        launch_kernel(c, bias ? ATTEND_RELATIVE : ATTEND_DECODE, parts, a->chunks, rows, 256, smem_bytes, args);
         if (a->chunks > 1 || !a->fused) {
-            launch_kernel(c, MERGE_CHUNKS, divide_up(a->value_dim, 32), a->heads, rows, threads,
-                          MERGE_THREAD_BYTES * threads, a);
+            launch_kernel(c, bias ? MERGE_RELATIVE : MERGE_CHUNKS, divide_up(a->value_dim, 32), a->heads, rows, threads,
+                          MERGE_THREAD_BYTES * threads, args);
         }
     }
 }
@@ -147,6 +149,6 @@ static void attend_gpu(Gpu *c, const Workspace *b, GpuAttention *a, int last) {
     } else if (b->count > FEW_ROWS && !c->driver.few_registers && !gathers_heads) {
         attend_prefill_gpu(c, b, a, last);
     } else {
-        attend_decode_gpu(c, a, last);
+        attend_decode_gpu(c, a, 0, last);
     }
 }

@@ -8,6 +8,7 @@
  *     attention.h launches the attention kernels
  *     streams.h   launches hyper-connections and n-gram embeddings
  *     mixers.h    launches the layers that have attention or a recurrent state
+ *     residuals.h launches the layers that have attention residuals
  *     layer.h     launches the router, the experts and their sum
  *     experts.h   stores experts in GPU memory
  *     offload.h   computes the experts that are only in host memory
@@ -35,6 +36,7 @@ int64_t meshmoe_gpu_needed_shared_bytes(Gpu *c, int begin, int end) {
         a.latent = t->mixer == LATENT;
         update_max(&row_floats, 2 * padded(m->qk_norm == ALL_HEADS ? t->q.outputs : t->q_in.outputs));
         update_max(&most, place_smem(&a));
+        update_max(&most, t->relative ? clip_smem(t) : 0);
         update_max(&most, m->kv_dtype == F32 ? 0 : decode_least_bytes(c, &a, 0));
         update_max(&most, a.latent ? index_smem(t->decay.outputs, t->beta.outputs) : 0);
         if (t->blocks) {
@@ -46,7 +48,8 @@ int64_t meshmoe_gpu_needed_shared_bytes(Gpu *c, int begin, int end) {
     return most;
 }
 
-/* The hidden states that pass between layers: x, or the streams of hyper-connections. */
+/* The hidden states that pass between layers: x, the streams of hyper-connections, or the sums of attention
+ * residuals. */
 typedef struct {
     float *host;
     int use;
@@ -54,6 +57,9 @@ typedef struct {
     int64_t weights_bytes; /* of the weights that follow streams, which a layer needs until its end */
 } Between;
 static Between between_of(const Model *m, float *x, float *streams, int64_t rows) {
+    if (m->sum_count) {
+        return (Between){streams, STREAMS, 4 * rows * m->sum_count * m->hidden, 0};
+    }
     if (!count_streams(m)) {
         return (Between){x, IN_X, 4 * rows * padded(m->hidden), 0};
     }
@@ -122,6 +128,13 @@ static void reserve_gpu(Gpu *c, int rows) {
             update_max(&blocks, blocks_of((int)q));
             update_max(&blocks, blocks_of((int)low));
         }
+        if (l->residuals) {
+            update_max(&wide, 2 * greater_of(m->hidden, l->k.outputs));
+            update_max(&attn_out, 2 * hidden);
+            update_max(&low, padded(l->residuals->inputs->down.outputs));
+            update_max(&decay, padded(l->relative->states.outputs) + 2 * padded(l->relative->k_dynamic.outputs));
+            update_max(&beta, padded(l->heads));
+        }
         if (l->mixer != LATENT) {
             continue;
         }
@@ -132,6 +145,7 @@ static void reserve_gpu(Gpu *c, int rows) {
     }
     const Between between = between_of(m, 0, 0, r);
     room_for_use(c, between.use, between.bytes + between.weights_bytes);
+    room_for_use(c, LAYER_INPUTS, previous_sums_bytes(m, r));
     const int64_t q8 = sizeof(Q8Block), sizes[][2] = {{IN_X, 4 * r * hidden},
                                                       {SUM, 4 * r * hidden},
                                                       {NORMED, 4 * r * hidden},
@@ -245,7 +259,16 @@ static const int32_t *send_rows(Gpu *c, const Workspace *b) {
     }
     parallel_copy(b->threads, staged + x_at, x.host, x.bytes);
     transfer(c, 1, (GpuCopies){{{AT(void, IN_ROWS), staged, next}, {AT(void, x.use), staged + x_at, x.bytes}}});
+    if (b->visit) {
+        SEND(LAYER_INPUTS, b->layer_inputs, previous_sums_bytes(c->model, rows));
+    }
     return (const int32_t *)(uintptr_t)(there + (uint64_t)wanted_at);
+}
+/* If a call ends in a later round of a loop, download the previous round's sums. */
+static void fetch_previous_sums(Gpu *c, Workspace *b) {
+    if (b->visit && !c->error) {
+        FETCH(b->layer_inputs, LAYER_INPUTS, 0, previous_sums_bytes(c->model, b->count));
+    }
 }
 /* Compute the logits of the rows that ask for them. */
 static void compute_logits_gpu(Gpu *c, const int32_t *wanted, int count) {
@@ -294,12 +317,14 @@ static int forward_layers(Gpu *c, Workspace *b, int begin, int end, const int32_
     const int rows = b->count;
     int at = begin;
     int normed = 0;
-    for (; at < end && !c->error; at++) {
+    for (int done = 0; at < end && !c->error; done++, at = next_layer(m, at, b->visit)) {
         const Layer *t = c->layers + at;
-        if (at > begin && !recorded && b->stop && *b->stop) {
+        if (done && !recorded && b->stop && *b->stop) {
             break;
         }
-        if (t->mixer != NO_MIXER) {
+        if (t->residuals) {
+            residual_mixer_gpu(c, b, at);
+        } else if (t->mixer != NO_MIXER) {
             mixer_gpu(c, t, b, normed);
         }
         router_gpu(c, at, rows);
@@ -309,12 +334,18 @@ static int forward_layers(Gpu *c, Workspace *b, int begin, int end, const int32_
         if (t->moe < 0 || t->dense_norm) {
             feed_dense_gpu(c, t, rows);
         }
-        normed = at + 1 < end && !t->streams;
+        normed = at + 1 < end && !t->streams && !t->residuals;
         join_gpu(c, at, normed ? at + 1 : m->layer_count, rows);
+        if (t->residuals) {
+            finish_residuals_gpu(c, b, at);
+        }
     }
     if (at == m->layer_count && count) {
         if (count_streams(m)) {
             read_streams_gpu(c, c->layers + at - 1, &c->layers[at - 1].streams->end, rows);
+        }
+        if (m->sum_count) {
+            end_residuals_gpu(c, rows);
         }
         compute_logits_gpu(c, wanted, count);
     }
@@ -324,7 +355,7 @@ static int same(const Shape *a, const Shape *b) { return !memcmp(a, b, sizeof *a
 /* Like forward_layers(), but replays a CUDA graph if a pass of the same shape has run before. */
 static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
                               uint8_t *layer_back) {
-    int whole = c->driver.capture && b->count <= FEW_ROWS && !c->error;
+    int whole = c->driver.capture && b->count <= FEW_ROWS && !c->error && !b->visit && !is_within_loop(c->model, begin);
     for (int i = begin; i < end; i++) {
         whole &= c->model->layers[i].moe < 0 || c->there[i] == c->model->layers[i].expert_count;
     }
@@ -364,6 +395,7 @@ static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const in
     if (c->error || !graph) { /* either the other graphs take all of their memory, or this driver has no graphs */
         c->driver.capture = c->error == DRIVER_OUT_OF_MEMORY && drop_graphs(c) ? c->driver.capture : 0;
         c->error = 0;
+        b->visit = 0;
         return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
     }
     place->graph = graph;
@@ -385,6 +417,13 @@ static int64_t picks_between(const Model *m, Workspace *b, int at) {
                : 0;
 }
 
+/* Copy the experts that layer `at` has selected, from the downloaded routing of all layers. */
+static void keep_routing(const Model *m, Workspace *b, int at, const uint8_t *chosen) {
+    const int64_t picks = (int64_t)b->count * m->top_k;
+    if (m->layers[at].moe >= 0) {
+        memcpy(b->chosen + m->layers[at].moe * picks, chosen + 4 * m->layers[at].moe * picks, 4 * (size_t)picks);
+    }
+}
 /* The GPU version of meshmoe_run. */
 int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     enum { NO_MEMORY = -1000000 };
@@ -404,6 +443,7 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     if (begin == 0) {
         parallel_for(b->threads, embed_rows, &(LayerContext){m, 0, b, 0, 0}, rows);
         begin_streams(m, b);
+        begin_residuals(m, b);
     }
     reserve_gpu(c, rows);
     send_ngrams(c, b, begin, end);
@@ -425,6 +465,7 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
         SEND(PICKED, b->topk_indices, picks_bytes);
     }
     c->picks_gpu = 0;
+    const int first_visit = b->visit;
     int found = forward_with_graph(c, b, begin, end, wanted, count, layer_back);
     const int args = found == m->layer_count && count;
     const int at = found < 0 ? -1 - found : found;
@@ -447,23 +488,46 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     if (picks_bytes) {
         FETCH(b->topk_indices, PICKED, 0, picks_bytes);
     }
+    fetch_previous_sums(c, b);
     TRY(c->driver.wait(c->driver.stream));
     if (c->error) {
         return NO_MEMORY;
     }
     parallel_copy(b->threads, x.host, x_back, x.bytes);
-    for (int i = begin; i < end && i <= at; i++) { /* leave the routing of other layers unchanged */
-        if (m->layers[i].moe >= 0 && (i < at || found < 0)) {
-            memcpy(b->chosen + m->layers[i].moe * picks, chosen_back + 4 * m->layers[i].moe * picks, 4 * (size_t)picks);
-        }
+    for (int i = begin, visit = first_visit; i != at || visit != b->visit; i = next_layer(m, i, visit)) {
+        keep_routing(m, b, i, chosen_back); /* that of other layers stays unchanged */
+        visit = next_visit(m, i, visit);
     }
     if (args) {
         parallel_copy(count > 1 ? b->threads : 0, b->logits, logits_back, logit_bytes);
     }
     if (found < 0) {
+        keep_routing(m, b, at, chosen_back);
         memcpy(b->weights, layer_back, 4 * (size_t)picks);
     }
     return found;
+}
+
+/* The GPU version of meshmoe_join. The CPU does all of it, except what needs a sequence's state. */
+int meshmoe_gpu_join(Gpu *c, Workspace *b, int at) {
+    const Model *m = c->model;
+    if (!m->layers[at].residuals) {
+        return meshmoe_join(m, b, at);
+    }
+    fit_threads(b->threads, b->count);
+    parallel_for(b->threads, join_rows, &(LayerContext){m, m->layers + at, b, 0, 0}, b->count);
+    TRY(c->driver.enter(c->driver.context));
+    reserve_gpu(c, b->count);
+    send_rows(c, b);
+    if (c->error) {
+        return 0;
+    }
+    SEND(SUM, b->sum, 4 * (int64_t)b->count * m->hidden);
+    finish_residuals_gpu(c, b, at);
+    FETCH(b->streams, STREAMS, 0, between_of(m, 0, 0, b->count).bytes);
+    fetch_previous_sums(c, b);
+    TRY(c->driver.wait(c->driver.stream));
+    return !c->error;
 }
 
 /* The GPU version of meshmoe_serve, for layer `at`. Experts in GPU memory run on the GPU, and the rest concurrently on

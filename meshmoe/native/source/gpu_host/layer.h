@@ -1,6 +1,6 @@
 /* Launches the feed-forward half of a layer on a GPU: the router, the experts and their sum. */
 #pragma once
-#include "gpu_host/mixers.h"
+#include "gpu_host/residuals.h"
 
 /* The input of a layer's experts: the buffers that hold it, and its width. */
 typedef struct {
@@ -42,9 +42,9 @@ static int norms_for_router(const Model *m, const Layer *t) {
     return t->router_norm || t->post_norm || m->norm_kind == NO_NORM;
 }
 /* Whether one launch can compute UP, GATE, the activation and the quantized input of DOWN. */
-static int activates_at_once(const Expert *e) {
+static int activates_at_once(const Gpu *c, const Expert *e) {
     return e->gate.outputs && e->gate.kind == e->up.kind && takes_q8(&e->up) && takes_q8(&e->gate) &&
-           takes_q8(&e->down);
+           takes_q8(&e->down) && c->model->activation != CAPPED_SILU;
 }
 /* Return the shared memory that norm_and_score() needs for `rows` rows per block, in its full form or in the compact
  * one. Returns 0 if that form cannot run this layer. */
@@ -80,7 +80,7 @@ static GpuTopK top_k_of(Gpu *c, int at, int rows) {
     const int plain = m->groups <= 1 && (m->router == SIGMOID || (m->router <= SOFTMAX_OF_CHOSEN && !t->correction));
     if (rows > 1 || t->moe < 0 || !plain || !c->driver.launch_early || c->there[at] < t->expert_count ||
         t->expert_count > TOP_K_EXPERTS || t->top_k > 32 || t->router_norm || reads_own(m, t) ||
-        !activates_at_once(c->forms + at) || !scoring_smem(c, t, 1, 0)) {
+        !activates_at_once(c, c->forms + at) || !scoring_smem(c, t, 1, 0)) {
         return (GpuTopK){0};
     }
     room_for_use(c, RANKED, 2 * 4 * TOP_K_EXPERTS);
@@ -101,7 +101,7 @@ static void router_gpu(Gpu *c, int at, int rows) {
     GpuScoring s = {t->router_norm ? norm_of(c, t->router_norm, 0, F32)
                                    : norm_of(c, t->post_norm, t->post_norm_bias, m->dtype)};
     s.norm.kept = AT(float, RESIDUAL);
-    if (t->mixer != NO_MIXER && !t->streams) {
+    if (t->mixer != NO_MIXER && !t->streams && !t->residuals) {
         s.norm.sum = AT(float, SUM);
         s.norm.sum_norm = t->mixer_out_norm;
     }
@@ -155,7 +155,7 @@ static GpuTiling tiling_of(Gpu *c, int at, int rows, int pairs, int experts) {
     const int up = tile_rows(c, &e->up, each, panels);
     const int down = tile_rows(c, &e->down, each, panels);
     const int alike = up == down && (!e->gate.outputs || up == tile_rows(c, &e->gate, each, panels));
-    const int size = alike && (up < PREFILL_ROWS || (activates_at_once(e) && each > 24)) ? up : 16;
+    const int size = alike && (up < PREFILL_ROWS || (activates_at_once(c, e) && each > 24)) ? up : 16;
     const int count = least_of_two(pairs, experts + greater_of(0, pairs - experts) / size);
     room_for_use(c, TILES, count * ((int64_t)sizeof(GpuTile) + 8 * size));
     int32_t *from = (int32_t *)(void *)(AT(GpuTile, TILES) + count);
@@ -234,7 +234,7 @@ static void feed_gpu(Gpu *c, int at, GpuTiles tiles, int pairs) {
         all.inner_bytes = packed_bytes(e->down.kind);
         room_for_use(c, PACKED_INNER, tiles.count * all.inner_bytes * blocks_of(e->down.inputs));
         all.of[DOWN].packed = all.inner = AT(uint8_t, PACKED_INNER);
-    } else if (activates_at_once(e)) {
+    } else if (activates_at_once(c, e)) {
         all.inner = AT(uint8_t, Q8_INNER);
     }
     const int together = e->gate.outputs && e->gate.kind == e->up.kind;
@@ -263,7 +263,7 @@ static void feed_dense_gpu(Gpu *c, const Layer *t, int rows) {
         multiply_gpu(c, &gate, 1, rows);
     }
     GpuProducts all = products_of(c, &t->dense, (Given){NORMED, Q8, c->model->hidden}, DENSE);
-    if (rows <= FEW_ROWS && activates_at_once(&t->dense)) {
+    if (rows <= FEW_ROWS && activates_at_once(c, &t->dense)) {
         all.rows = rows;
         all.inner = AT(uint8_t, Q8_INNER);
         all.of[UP].stride = all.of[GATE].stride = blocks_of(c->model->hidden);
@@ -299,7 +299,8 @@ static void per_layer_gpu(Gpu *c, int at, int rows) {
     activate_gpu(c, &all, rows);
     multiply_gpu(c, all.of + DOWN, 1, rows);
 }
-/* Finish a layer. The next layer's first norm is fused into the same kernel. */
+/* Finish a layer. The next layer's first norm is fused into the same kernel. With attention residuals, the experts' sum
+ * is left in SUM instead. */
 static void join_gpu(Gpu *c, int at, int next, int rows) {
     const Model *m = c->model;
     const Layer *t = c->layers + at;
@@ -329,9 +330,11 @@ static void join_gpu(Gpu *c, int at, int next, int rows) {
     if (!n || n->mixer == NO_MIXER) {
         join.to.normed = 0;
     }
-    if (t->streams) {
+    if (t->streams || t->residuals) {
         join.only_sums = 1;
         join.to.x = AT(float, SUM);
+    }
+    if (t->streams) {
         launch_join(c, &join, rows);
         write_streams_gpu(c, t, rows, m->dtype);
         return;

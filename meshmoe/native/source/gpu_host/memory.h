@@ -122,6 +122,7 @@ typedef struct {
     float norms_eps;
     uint64_t norm;
     uint64_t norm_bias;
+    const float *head_query;
     Matrix head;
     uint64_t buffers[USES];
     int64_t sizes[USES];
@@ -277,6 +278,42 @@ static const Streams *keep_streams(Gpu *c, const Streams *f, int is_last) {
     }
     return there;
 }
+static const Relative *keep_relative(Gpu *c, const Layer *l) {
+    const Relative *f = l->relative;
+    Relative *there = copy_struct(c, f, sizeof *f);
+    if (there) {
+        there->states = keep_matrix(c, &f->states);
+        there->sinks = keep_matrix(c, &f->sinks);
+        there->k_dynamic = keep_matrix(c, &f->k_dynamic);
+        there->v_dynamic = keep_matrix(c, &f->v_dynamic);
+        there->k_taps = keep_floats(c, f->k_taps, (int64_t)l->tap_count * l->k.outputs);
+        there->v_taps = keep_floats(c, f->v_taps, (int64_t)l->tap_count * l->v.outputs);
+        there->q_scale = keep_floats(c, f->q_scale, l->q.outputs);
+        there->state_scale = keep_floats(c, f->state_scale, f->states.outputs);
+        there->profiles = keep_floats(c, f->profiles, (int64_t)f->size * (f->extent + 2 * PANEL));
+    }
+    return there;
+}
+static const Residuals *keep_residuals(Gpu *c, const Layer *l) {
+    const Residuals *f = l->residuals;
+    const int n = c->model->hidden;
+    Residuals *there = copy_struct(c, f, sizeof *f);
+    if (!there) {
+        return 0;
+    }
+    for (int i = 0; i < INPUTS; i++) {
+        const LayerInput *of = f->inputs + i;
+        there->inputs[i] = (LayerInput){.query = keep_floats(c, of->query, n),
+                                        .norm = keep_floats(c, of->norm, n),
+                                        .message_query = keep_floats(c, of->message_query, n),
+                                        .down = keep_matrix(c, &of->down),
+                                        .forget = keep_matrix(c, &of->forget),
+                                        .gain = keep_matrix(c, &of->gain)};
+    }
+    there->mixer_taps = keep_floats(c, f->mixer_taps, (int64_t)l->tap_count * n);
+    there->experts_taps = keep_floats(c, f->experts_taps, (int64_t)l->tap_count * n);
+    return there;
+}
 
 /* Drop all graphs, and return whether there was any. */
 static int drop_graphs(Gpu *c) {
@@ -313,6 +350,8 @@ void meshmoe_gpu_free(Gpu *c) {
         free((void *)c->layers[i].compressed);
         free(c->layers[i].streams ? (void *)c->layers[i].streams->ngrams : 0);
         free((void *)c->layers[i].streams);
+        free((void *)c->layers[i].relative);
+        free((void *)c->layers[i].residuals);
         free(c->experts[i]);
         free((void *)c->rest_layers[i].experts);
     }
@@ -338,6 +377,8 @@ void meshmoe_gpu_free(Gpu *c) {
     }
     free(c);
 }
+/* Whether both layer `at` and the one before it are looped. */
+static int is_within_loop(const Model *m, int at) { return at > m->loop_begin && at < m->loop_end; }
 /* Upload layers [begin, end) of a model's trunk to a GPU, with the head if they include the last layer. `kernels` and
  * `m` must outlive the result. `uploaded` is called after each layer, and with the layer count after the head. Returns
  * null on failure, and stores the driver's error code in `error`. */
@@ -362,6 +403,10 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
     c->rest.layers = c->rest_layers;
     c->norm = (uint64_t)(uintptr_t)keep_floats(c, m->norm, m->hidden);
     c->norm_bias = (uint64_t)(uintptr_t)keep_floats(c, m->norm_bias, m->hidden);
+    c->head_query = keep_floats(c, m->head_query, m->hidden);
+    if (is_within_loop(m, begin) || is_within_loop(m, end)) {
+        c->error = -2;
+    }
     if (end == m->layer_count) {
         c->head = keep_matrix(c, &m->head);
         c->kinds = 0;
@@ -380,6 +425,8 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
             t->blocks = 0;
             t->compressed = 0;
             t->streams = 0;
+            t->relative = 0;
+            t->residuals = 0;
             continue;
         }
         if (l->mixer <= LATENT && (l->head_dim % 4 || l->value_dim % 4)) {
@@ -437,6 +484,8 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         t->blocks = keep_blocks(c, l);
         t->compressed = keep_pooling(c, l->compressed);
         t->streams = keep_streams(c, l->streams, i == m->layer_count - 1);
+        t->relative = keep_relative(c, l);
+        t->residuals = keep_residuals(c, l);
         uploaded(i);
         if (l->moe < 0) {
             continue;

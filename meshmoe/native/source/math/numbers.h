@@ -13,6 +13,7 @@ enum { NORM_SILU, NORM_SIGMOID, SILU_NORM }; /* library.py's Gating: the order o
  * positions, counted from the start of the sequence. */
 enum { PAGE = 32, CHUNK = 256 };
 enum { STREAMS_MAX = 8 }; /* of hyper-connections */
+enum { SUMS_MAX = 64 };   /* the most vectors that a token has with attention residuals */
 
 /* Round to the nearest value of a dtype. */
 INLINE_FN float rounded(int dtype, float x) {
@@ -116,6 +117,20 @@ INLINE_FN float ngram_gate(float product, int n) {
         return sigmoid_of(size);
     }
     return sigmoid_of(alike < 0 ? -size : 0);
+}
+/* Return the factor that normalizes a sum of attention residuals, from the sum of its n squares. */
+INLINE_FN float sum_norm_factor(float squares, int n) { return 1.f / sqrtf(squares / (float)n + 1e-6f); }
+/* Return `factor` times what shortens a vector to the length `limit` if it is longer, from the sum of its squares. */
+INLINE_FN float clipping_factor(float squares, float limit, float factor) {
+    const float ratio = limit / (sqrtf(squares) + 1e-6f);
+    return ratio < 1.f ? ratio * factor : factor;
+}
+/* Return the factor of a position's scores, which grows with the logarithm of the position beyond `floor`, if any. */
+INLINE_FN float log_scale(int position, int floor, float alpha) {
+    if (!floor || position < floor) {
+        return 1.f;
+    }
+    return fma_one(alpha, log_of((float)(position + 1) / (float)floor), 1.f);
 }
 /* Soft-capping: cap tanh(x / cap). */
 INLINE_FN float capped(float x, float cap) { return cap * (2.f * sigmoid_of(2.f * x / cap) - 1.f); }

@@ -64,7 +64,9 @@ def test_tokens_that_all_are_seen_can_be_picked_later(gpu, tmp_path, monkeypatch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", ["glm_moe_dsa", "glm5_next_text", "llama4_text", "nemotron_3_super"])
+@pytest.mark.parametrize(
+    "family", ["glm_moe_dsa", "glm5_next_text", "llama4_text", "nemotron_3_super", "inkling2_loop_text"]
+)
 def test_peers_have_what_a_gpu_lacks(family, tmp_path, gpu):
     """What experts read, and what the next layer sees, come back to the box in between."""
     plain, pool = loaded(family, tmp_path, dtype=torch.float32)

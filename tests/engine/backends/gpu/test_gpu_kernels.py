@@ -15,11 +15,14 @@ from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares, fill, model_differences, resident_pool
 from meshmoe.lab.emulation.gpu import EmulatedGpu
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.gpu import GpuError, GpuModel
 from meshmoe.native.library import ThreadPool
 from tests.changed_models import make
 from tests.engine.backends.gpu.gpu_loading import loaded
 from tests.engine.backends.gpu.gpu_outputs import DECODE, different, outputs, small_model
-from tests.engine.batches import digests_of
+from tests.engine.batches import IDS, Bench, NoJob, digests_of
+from tests.model.inkling_models import inkling_model, save_inkling
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("g++") is None, reason="emulated cards need g++")]
 
@@ -83,6 +86,55 @@ def test_hyper_connections_and_pooled_keys_on_two_gpus(family, tmp_path):
     assert all(map(torch.equal, ours, outputs(ResidentExperts(model.native, pool), passes)))
 
 
+@pytest.mark.parametrize(
+    ("looped", "dtype", "options", "shared_kib"),
+    [
+        (True, torch.float32, {}, 99),
+        (True, torch.bfloat16, {"weights": "4bit"}, 99),
+        (False, torch.float16, {"kv_cache_type": "q8_0"}, 64),
+    ],
+)
+def test_attention_residuals_and_relative_positions(looped, dtype, options, shared_kib, tmp_path):
+    """Sequences pass the window, the bias's extent and the end of a chunk. The model without a loop takes two GPUs."""
+    checkpoint = Checkpoint.open(save_inkling(inkling_model(looped=looped), tmp_path))
+    model = load_model(checkpoint, dtype, "lean", **options)
+    pool = resident_pool(model, checkpoint)
+    passes = [[2, 41], [1, 1], [1, 1], [1, 1], [3, 1], *([] if looped else [[1, 84], [1, 3]])]
+    gpus = [card_of(4, shared_kib) for _ in range(1 if looped else 2)]
+    ours = outputs(GpuResidentExperts(model.native, pool, equal_shares(model.native, 1 << 30, *gpus)), passes)
+    assert all(map(torch.equal, ours, outputs(ResidentExperts(model.native, pool), passes)))
+
+
+def test_two_batches_take_turns_within_a_loop(tmp_path):
+    """One pauses after every visit, and the other then overwrites the GPU's buffers."""
+    model, pool = loaded("inkling2_loop_text", tmp_path)
+    bench = Bench(model, pool)
+    expected = bench.read(bench.engine.sequence(), IDS[:3])
+    residents = GpuResidentExperts(model.native, pool, equal_shares(model.native, 1 << 30, card_of(4, 99)))
+    engine = NativeBackend(residents, None, 16 << 20, bench.threads)
+    other = engine.batch(NoJob())
+    sequence = engine.sequence()
+    flag = torch.ones(1, dtype=torch.int32)
+
+    class Paused(NoJob):
+        stop = flag.data_ptr()
+
+        def checkpoint(self):
+            other.forward(bench.rows(sequence, [7]))
+
+    batch = engine.batch(Paused())
+    assert torch.equal(batch.forward(bench.rows(engine.sequence(), IDS[:3])), expected)
+    assert sequence.length == sum(model.native.visits)
+    batch.close()
+    other.close()
+
+
+def test_no_gpu_takes_part_of_a_loop(tmp_path):
+    model, _ = loaded("inkling2_loop_text", tmp_path)
+    with pytest.raises(GpuError, match="cannot take the model's trunk"):
+        GpuModel(card_of(4, 99), model.native.table, range(model.native.loop.start + 1))
+
+
 def test_prompts_with_keys_and_values_in_eight_bits(tmp_path):
     model = small_model(tmp_path, "MXFP4", 64, kv_cache_type="q8_0")
     assert different(*model, card_of(4, 99), [[70], [1], [40, 3]]) == []
@@ -116,7 +168,9 @@ def test_experts_that_move_to_free_places_keep_their_weights(tmp_path):
     assert all(map(torch.equal, outputs(residents, [[40]]), outputs(ResidentExperts(model, pool), [[40]])))
 
 
-@pytest.mark.parametrize("family", ["qwen3_5_moe_text", "kimi_linear", "lfm2_moe", "qwen4_exp_text"])
+@pytest.mark.parametrize(
+    "family", ["qwen3_5_moe_text", "kimi_linear", "lfm2_moe", "qwen4_exp_text", "inkling2_loop_text"]
+)
 def test_a_gpu_copies_states_within_a_pass(family, tmp_path, monkeypatch):
     monkeypatch.setattr("meshmoe.engine.kvcache.state.SNAPSHOT_TOKENS", 32)
     monkeypatch.setattr("meshmoe.engine.kvcache.state.LASTING_TOKENS", 64)

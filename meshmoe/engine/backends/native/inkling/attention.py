@@ -33,6 +33,7 @@ def read_relative(row: LayerTable, weights: TrunkWeights, config: Any, module: A
     if row.heads % row.kv_heads:
         raise ValueError(f"config.json has {row.heads} attention heads for {row.kv_heads} KV heads")
     row.head_dim = row.value_dim = size
+    row.values_normed = True
     row.window = module.sliding_window or 0
     row.q, row.k, row.v, row.o = (weights.matrix(getattr(module, f"{name}_proj").linear) for name in "qkvo")
     row.gate = weights.matrix(module.o_proj.gate_proj)
