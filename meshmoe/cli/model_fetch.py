@@ -177,6 +177,7 @@ def _choice(
         raise ConfigError("--name requires --capacity or --profile")
     if part is capacity is profile is None and not trunk_only:
         return None
+    import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
     from meshmoe.model.hub.parts import experts_of_part, experts_that_fit, parse_part
 
     if trunk_only:
