@@ -316,7 +316,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.remote.kv.pull": ("meshmoe.compat.retired.kv_pacer",),
     "meshmoe.node.drivers.group.driver": ("meshmoe.node.drivers.group.timing", "meshmoe.node.drivers.group.leading"),
     "meshmoe.node.paths": ("meshmoe.node.models.places", "meshmoe.compat.retired.model_files"),
-    "meshmoe.model.hub.download": ("meshmoe.compat.retired.hub_heads",),
+    "meshmoe.model.hub.download": ("meshmoe.compat.retired.store_files",),
     "meshmoe.model.hub.local": (
         "meshmoe.model.hub.ownership",
         "meshmoe.model.hub.cache",
