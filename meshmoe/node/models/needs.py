@@ -91,8 +91,10 @@ def placement_sizes(source: WeightSource, dtype: torch.dtype | None = None, roun
         vocabulary=shape.vocabulary_size,
         compact_share=needs.compact_bytes / needs.expert_bytes,
         kv_bytes=kv_bytes,
-        attention_bytes=attention_bytes / len(layers),
+        attention_bytes=attention_bytes / (len(layers) + sum(shape.visits) - shape.layer_count),
         recurrent_bytes=_STATE_NUMBER_BYTES * shape.recurrent_numbers / len(layers),
+        loop=shape.loop,
+        loop_visits=max(shape.visits),
     )
 
 

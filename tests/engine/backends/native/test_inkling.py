@@ -12,6 +12,7 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert
 from meshmoe.native.library import TAKEN_BACK
+from meshmoe.node.models.needs import placement_sizes
 from tests.engine.batches import IDS, Bench, NoJob, digests_of
 from tests.engine.support import pool_of
 from tests.model.inkling_models import LOOP, inkling_model, save_inkling
@@ -174,3 +175,8 @@ def test_a_loop_beyond_the_last_layer_is_refused(tmp_path):
     path.write_text(path.read_text().replace('"loop_layer_index_end": 6', '"loop_layer_index_end": 10'))
     with pytest.raises(CheckpointError, match="the loop over layers 2 to 10 is not within the model's 8 layers"):
         Checkpoint.open(directory)
+
+
+def test_the_planner_knows_the_loop(looped):
+    model = placement_sizes(looped[0])
+    assert (model.loop, model.loop_visits) == (LOOP, 3)
