@@ -274,7 +274,8 @@ class Arrival:
         with suppress(MeshmoeError, OSError):
             copy = find(welcome.model_origin, await trio.to_thread.run_sync(list_copies))
             if copy is not None and not await trio.to_thread.run_sync(is_store, copy.path):
-                return await open_model(copy.path, self._settings.cache_dir, lambda *_: None)
+                source = await open_model(copy.path, self._settings.cache_dir, lambda *_: None)
+                return source if source.has_encoder(welcome.encoder_digest) else None
         return None
 
     async def _start_alone(self) -> None:

@@ -74,6 +74,13 @@ class ModelSource:
     hub_name: str = ""
     share: tuple[ExpertId, ...] = ()
 
+    def has_encoder(self, digest: str | None) -> bool:
+        """Return whether its vision encoder and image settings are the mesh's. ``digest`` is None if that is unknown.
+
+        The model's digest covers neither, although they decide the answers about images.
+        """
+        return digest in (None, self.encoder_digest)
+
 
 async def open_checkpoint(
     directory: Path, cache_dir: Path, progress: Progress, settings: NodeSettings | None = None

@@ -384,7 +384,10 @@ class SwitchDriver:
         for path in await trio.to_thread.run_sync(self.paths_to_try, known) if known is not None else ():
             try:
                 source = await open_model(path, self._settings.cache_dir, lambda *_: None)
-                if source.manifest.model_digest == model.digest:
+                is_own = known is not None and path == Path(known.path)  # The user may edit the files they have named.
+                if source.manifest.model_digest == model.digest and (
+                    is_own or source.has_encoder(model.encoder_digest)
+                ):
                     return Candidate(source)
                 logger.info("%s holds other weights than %s", path, model.name)
             except (MeshmoeError, OSError) as error:
