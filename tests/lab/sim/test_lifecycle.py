@@ -105,8 +105,11 @@ def test_a_third_machine_disturbs_nothing_and_takes_over_after_a_crash(seed):
 def test_a_group_that_measures_slow_is_not_tried_again_soon(seed):
     home = Home(seed, machine(0.3), machine(0.3), bad_members=frozenset("b"))
     assert home.counts["slow groups"] == 1 and home.group == ()
-    plans, groups, _, _ = home.changes()
-    home.wait(330.0)
+    plans, _, _, _ = home.changes()
+    home.wait(150.0)  # The first verdict may have been a disturbance, so one more trial follows.
+    assert home.counts["slow groups"] == 2 and home.group == ()
+    groups = home.counts["groups"]
+    home.wait(300.0)
     assert home.counts["groups"] == groups
     assert home.counts["plans"] <= plans + 2, "both may still change to a pipeline, once"
 

@@ -153,10 +153,10 @@ def test_a_slowdown_that_comes_and_goes_sends_no_weights():
     mesh.settle()
     grouping = mesh.world.nodes["a"].grouping
     before = fetched(mesh, "b")
-    for _ in range(2):
+    for lasts_s, members in ((40.0, ("a", "b")), (120.0, ()), (120.0, ())):  # Plans ignore a short disturbance.
         mesh.world.truth.slowdowns["b"] = 12.0
-        mesh.wait(40.0)
-        assert grouping.members == ()
+        mesh.wait(lasts_s)
+        assert grouping.members == members
         mesh.world.truth.slowdowns.clear()
         mesh.wait(40.0)
         assert grouping.members == ("a", "b")

@@ -75,17 +75,18 @@ def test_a_trunk_alone_begins_a_mesh_that_a_whole_copy_completes(tmp_path, model
 
 
 @pytest.mark.slow
-def test_experts_that_no_disk_has_are_named(tmp_path, model):
-    """One part alone: requests that need the others fail and say which; nothing hangs."""
+def test_experts_that_no_disk_has_are_counted(tmp_path, model):
+    """One part alone: the status and a request both say what is missing, and nothing hangs."""
     part = part_of(model, tmp_path / "part", (1, 1, 2))
+    missing = "no running node has 12 experts of the model"
 
     async def main():
         async with open_test_mesh(tmp_path / "nodes") as mesh:
             node = await mesh.add("only", part, 1.0)
             with trio.fail_after(90):
-                while not node.status().serving.ready:
+                while missing not in node.status().serving.reason or len(node.worker.pool.experts()) < 12:
                     await trio.sleep(0.1)
-            with pytest.raises(MeshmoeError, match=r"expert \d+/\d+"), trio.fail_after(60):
+            with pytest.raises(MeshmoeError, match=missing), trio.fail_after(60):
                 await written(node, PROMPT, GREEDY)
             assert len(node.worker.pool.experts()) == len(node.worker.model.experts) // 2
 
