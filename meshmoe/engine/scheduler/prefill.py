@@ -90,7 +90,7 @@ class PrefillPlanner:
             rows = min(left, request.pending)
             if left <= 0 or (0 < taken <= _SHORT_SHARE * rows and taken + rows > small_rows):
                 break
-            if request.busy and not request.follows:
+            if request.busy and (overtakes or not request.follows):
                 continue
             if not request.busy and not request.sequence.reading:
                 # A long prompt that started before an older one would only be preempted by it.

@@ -95,7 +95,7 @@ class StepPlanner:
 
     def _next_in(self, lane: Lane) -> ScheduledStep | None:
         """Choose a lane's next step, as `next_step` does."""
-        workers = [one for one in self.workers if one.step is not None and one.lane is lane]
+        workers = [one for one in self.workers if self._works_in(one, lane)]
         is_full = len(workers) >= WORKERS
         has_large_chunk = any(one.step is not None and sum(one.step.chunks) > ROWS_MAX for one in workers)
         if is_full and (len(workers) > WORKERS or not has_large_chunk):
@@ -116,6 +116,11 @@ class StepPlanner:
         ):
             return None
         return prefill or self._next_decode(lane, decoding) or self._next_ahead()
+
+    def _works_in(self, worker: Worker, lane: Lane) -> bool:
+        """Return whether a worker's step belongs to a lane, or has a request that has moved there since it began."""
+        step = worker.step
+        return step is not None and (worker.lane is lane or any(self.lanes.of(one) is lane for one in step.requests))
 
     def _holds_back(self, lane: Lane, oldest: Request) -> bool:
         """Return whether a lane's oldest decoding request should wait for prompts that have arrived with it."""
