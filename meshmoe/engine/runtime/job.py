@@ -209,6 +209,11 @@ class Wakeup:
         self._rung = False
         self._job: Job | None = None
 
+    @property
+    def is_rung(self) -> bool:
+        """Whether the next `wait` would return immediately, without letting any other job run."""
+        return self._rung
+
     def ring(self) -> None:
         """Wake the waiting job, or make the next `wait` return immediately."""
         self._rung = True

@@ -124,6 +124,8 @@ class Scheduler:
                     return
                 if not self._step(job, worker, worker.batch):
                     job.priority = min(job.priority, Priority.PREFILL)  # It may be woken to decode beside a chunk.
+                    if worker.bell.is_rung:  # A preemption wakes this worker too, but the blocks may be in a step.
+                        job.turn(job.priority)
                     worker.bell.wait(job)
         finally:
             worker.batch.close()

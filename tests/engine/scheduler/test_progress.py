@@ -10,6 +10,7 @@ import trio
 from meshmoe.core.errors import OverloadedError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.engine import EngineLimits
+from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.scheduler import stall_watch
 from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.prefill import LEAD_TOKENS
@@ -174,6 +175,30 @@ def test_a_stall_is_logged_and_reported_and_fails_only_the_stuck_request(monkeyp
     on_a_node(case)
     (record,) = (one for one in caplog.records if one.levelno >= logging.ERROR)
     assert "200 of 200 KV blocks are available; requests: running with 0 of 7 tokens" in record.getMessage()
+
+
+def test_a_worker_that_keeps_waking_itself_lets_other_jobs_run(monkeypatch):
+    next_step = StepPlanner.next_step
+    tries = []
+    has_run = []
+    threads = []
+
+    def wait_for_another_job(planner):
+        if has_run or len(tries) == 1000:
+            return next_step(planner)
+        if not tries:
+            threads[0].submit(Priority.PEER_DECODE, has_run.append, ended=lambda _: None)
+        tries.append(None)
+        planner._look()
+        return None
+
+    async def case(engine, _nursery):
+        threads.append(engine.compute)
+        await complete(engine, tokens(0, 8), max_tokens=1)
+
+    monkeypatch.setattr(StepPlanner, "next_step", wait_for_another_job)
+    on_a_node(case)
+    assert 0 < len(tries) < 1000
 
 
 @pytest.mark.parametrize("requests", [1, 3])
