@@ -65,7 +65,8 @@ def _check_sizes(placed, model):
     """Placement has read from the headers what the engine has found in the loaded model."""
     assert placed.top_k == model.sizes.top_k
     assert placed.streams * placed.row_bytes == model.sizes.hidden * model.dtype.itemsize
-    assert placed.vocabulary == model.sizes.vocabulary
+    unpadded = getattr(model.trunk.config, "unpadded_vocab_size", None)  # Inkling has no logits for its padding.
+    assert placed.vocabulary == (unpadded or model.sizes.vocabulary)
     layers = () if model.native is None else model.native.layers
     if any(layer.mixer in (Mixer.LATENT, Mixer.COMPRESSED) or layer.blocks for layer in layers):
         assert 0 < placed.kv_bytes <= model.cache.token_bytes  # blocks also have padding and the indexers' keys
