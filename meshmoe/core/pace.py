@@ -21,7 +21,7 @@ _PERIOD_S_MAX = 3.0
 """The longest interval between the beginnings of two pieces, so that those in line stay within their timeout."""
 
 RECHECK_S = 0.2
-"""How soon the first piece in line notices that decoding has ended."""
+"""How soon a piece in line notices that decoding has ended, or that the first piece has stalled."""
 
 _PIECES_KEPT = 16
 
@@ -58,6 +58,7 @@ class Pace:
         self._byte_s: dict[Hashable, deque[float]] = {}
         self._ended_s = -math.inf
         self._cost_s = 0.0
+        self._stalled_s = math.inf
         self._line: dict[Hashable, tuple[_Share, _Wake]] = {}
         """The paced pieces, in order. The first one may be under way."""
 
@@ -66,15 +67,23 @@ class Pace:
         if share() >= 1:
             self.leave(piece)
             return 0.0
+        if now_s >= self._stalled_s:
+            self.leave(next(iter(self._line)))
         self._line.setdefault(piece, (share, wake))
         if piece != next(iter(self._line)):
-            return math.inf
-        return min(RECHECK_S, max(0.0, self.ready_s(share()) - now_s))
+            return RECHECK_S
+        if (left_s := self.ready_s(share()) - now_s) > 0:
+            return min(RECHECK_S, left_s)
+        # The pieces behind a stalled one would time out too, and be requested again faster than the line moves.
+        self._stalled_s = now_s + self._cost_s + _PERIOD_S_MAX
+        return 0.0
 
     def leave(self, piece: Hashable) -> None:
         """Take a piece out of the line, if it is there. If it was the first, wake the next."""
         was_first = piece == next(iter(self._line), None)
         self._line.pop(piece, None)
+        if was_first:
+            self._stalled_s = math.inf
         if was_first and self._line:
             _, wake = next(iter(self._line.values()))
             wake()

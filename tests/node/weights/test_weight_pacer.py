@@ -1,13 +1,21 @@
 """Background transfers take only a share of the time while either end decodes. The clock is virtual."""
 
+from random import Random
+from types import SimpleNamespace
+
 import pytest
 import trio
-from trio.testing import MockClock
+from trio.testing import MockClock, wait_all_tasks_blocked
 
-from meshmoe.core.pace import SHARE, SMALL_BYTES
+from meshmoe.core.errors import PeerError
+from meshmoe.core.pace import RECHECK_S, SHARE, SMALL_BYTES
+from meshmoe.custody.events import RequestPiece, Want
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.weights.pacing import WeightPacer
 from meshmoe.node.weights.transfer import CREDIT, PIECE_TIMEOUT_S
+from meshmoe.node.weights.unit_intake import ExpertIntake
+from meshmoe.transport.messages import CHUNK_BYTES
+from tests.custody.support import Alone, view
 
 PIECES = 40
 TRUNK = UnitName("trunk")
@@ -98,3 +106,94 @@ def test_a_piece_leaves_the_line_as_soon_as_a_request_waits_for_it():
 
     run(main)
     assert began_s == [1.5]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_piece_begins_before_its_timeout_whatever_happens_to_those_ahead(seed):
+    """The pieces ahead of it arrive, stall or are cancelled. Custody's timeout includes the time in line."""
+    rng = Random(seed)
+    pacer = pacer_of(decodes=True)
+
+    async def ahead(piece_s, cancelled_s):
+        with trio.move_on_after(cancelled_s):
+            async with pacer.piece("b", TRUNK, SMALL_BYTES):
+                await trio.sleep(piece_s)
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            for _ in range(CREDIT - 1):
+                nursery.start_soon(ahead, rng.choice([0, 0.5, 4, PIECE_TIMEOUT_S]), rng.choice([0, 0.5, 3, 100, 100]))
+                await wait_all_tasks_blocked()
+            with trio.fail_after(PIECE_TIMEOUT_S):
+                async with pacer.piece("a", TRUNK, SMALL_BYTES):
+                    await trio.lowlevel.checkpoint()
+
+    run(main)
+
+
+def test_the_line_dissolves_when_decoding_ends_even_if_its_first_piece_has_stalled():
+    pacer = WeightPacer()
+    pacer.should_yield = lambda _: trio.current_time() < 1.0
+
+    async def main():
+        with trio.fail_after(PIECE_TIMEOUT_S):
+            async with pacer.piece("silent", TRUNK, SMALL_BYTES), pacer.piece("a", TRUNK, SMALL_BYTES):
+                return trio.current_time()
+
+    assert 1.0 <= run(main) <= 1.0 + RECHECK_S
+
+
+def test_a_source_that_does_not_answer_does_not_keep_experts_from_arriving():
+    """Custody requests late pieces again, so the line would grow faster than it moves."""
+    count = 12
+    size_bytes = 2 * CHUNK_BYTES
+    node = Alone(count, capacity=10**6, on_disk=(), sizes=dict.fromkeys(range(count), size_bytes))
+    node.see(*(view(name, capacity=10**6, copies=range(count)) for name in ("silent", "working")))
+    node.feed(Want(tuple(node.experts)))
+    pacer = pacer_of(decodes=True)
+
+    async def fetch_piece(peer, unit, offset, total_bytes):
+        async with pacer.piece(peer, unit, CHUNK_BYTES):
+            if peer == "silent":
+                await trio.sleep(PIECE_TIMEOUT_S)
+                raise PeerError("no answer")
+            await trio.sleep(0.01)
+            return bytes(CHUNK_BYTES)
+
+    async def main():
+        files = SimpleNamespace(is_from_peers=False, source=SimpleNamespace(unit_bytes=lambda _: size_bytes))
+        intake = ExpertIntake(files, None, SimpleNamespace(transfers={}, fetch_piece=fetch_piece), None, node.feed)
+        requested = 0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(intake.run)
+            while trio.current_time() < 3 * PIECE_TIMEOUT_S:
+                await trio.sleep(0.5)
+                node.wait(0.5)
+                for request in node.of(RequestPiece)[requested:]:
+                    requested += 1
+                    intake.request(request)
+            nursery.cancel_scope.cancel()
+
+    run(main)
+    assert "silent" in {request.peer for request in node.of(RequestPiece)}
+    assert len(node.machine.resident) == count
+
+
+def test_a_slow_link_is_not_taken_for_a_stalled_source():
+    """Pieces that are requested together would wait for each other on the link, within their timeout."""
+    pacer = pacer_of(decodes=True)
+    began_s = []
+
+    async def fetch_one():
+        async with pacer.piece("a", TRUNK, SMALL_BYTES):
+            began_s.append(trio.current_time())
+            await trio.sleep(8.0)
+
+    async def main():
+        await fetch_one()
+        async with trio.open_nursery() as nursery:
+            for _ in range(2):
+                nursery.start_soon(fetch_one)
+
+    run(main)
+    assert began_s == [0.0, 8.0, 16.0]
