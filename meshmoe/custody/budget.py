@@ -1,11 +1,12 @@
-"""What a node tells its custody machine and its peers besides the plan: capacity, urgent needs and progress. No I/O."""
+"""What a node tells its custody machine and its peers: plans, capacity, urgent needs and progress. It does no I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 
-from meshmoe.core.ids import ExpertId
-from meshmoe.custody.events import Need, SetCapacity
+from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.custody.events import CustodyEvent, Need, Planned, SetCapacity, Want
+from meshmoe.custody.machine import CustodyMachine
 from meshmoe.custody.records import Memory
 
 _NEED_S = 30.0
@@ -102,3 +103,53 @@ class LoadingProgress:
             self.bytes_per_s = 0.0
         elif rate >= 0:
             self.bytes_per_s = 0.8 * (self.bytes_per_s or rate) + 0.2 * rate
+
+
+class CustodyInputs:
+    """The part of a node's custody driver that needs no I/O. The life-cycle simulator runs it too.
+
+    Attributes:
+        machine: The state machine that makes the decisions.
+        budget: The bytes of experts that this node may hold.
+        needs: The experts that requests have lately had to wait for.
+        loading: How far this node is with loading its plan.
+        wanted: The experts that placement wants resident here, most wanted first.
+    """
+
+    def __init__(self, machine: CustodyMachine, feed: Callable[[CustodyEvent], None], *, maps: bool) -> None:
+        """``feed`` queues an event for the new machine. ``maps`` is whether experts can be paged."""
+        memory = machine.context.memory
+        if maps:
+            memory.overdraft_bytes = int(OVERDRAFT_SHARE * memory.capacity_bytes)
+        self.machine = machine
+        self.budget = ExpertBudget(memory.capacity_bytes, machine.context.expert_bytes)
+        self.needs = NeededExperts()
+        self.loading = LoadingProgress()
+        self.wanted: tuple[ExpertId, ...] = ()
+        self._feed = feed
+        self._lacking: list[ExpertId] = []
+
+    @property
+    def has_needs(self) -> bool:
+        """Whether a request has lately had to wait for an expert."""
+        return bool(self.needs)
+
+    def take_plans(self, wants: tuple[ExpertId, ...], holders: Mapping[ExpertId, tuple[NodeId, ...]]) -> None:
+        """Make space for this node's plan, and have the machine follow it."""
+        self.wanted = wants
+        self._feed_all([*self.budget.plan(wants), Planned(holders), Want(wants)])
+
+    def take_needs(self, experts: Iterable[ExpertId], now_s: float) -> None:
+        """Have the machine load experts next, because a request cannot reach any holder of them."""
+        self._feed_all(self.needs.add(experts, now_s))
+
+    def keep_current(self, resident: Container[ExpertId], now_s: float) -> None:
+        """Expire the needs, and update the progress. Call it once per second."""
+        self._feed_all(self.needs.expire(now_s))
+        loaded_bytes = self.budget.size_of(expert for expert in self._lacking if expert in resident)
+        self._lacking = [expert for expert in self.wanted if expert not in resident]
+        self.loading.sample(self.budget.size_of(self._lacking) if self.machine.is_loading else 0, loaded_bytes)
+
+    def _feed_all(self, events: Iterable[CustodyEvent]) -> None:
+        for event in events:
+            self._feed(event)

@@ -167,8 +167,7 @@ class Worker:
         return self.kv is not None and (self.settings is None or self.settings.kv_sharing == "on")
 
     def _may_probe(self) -> bool:
-        matters = bool(self.placement.peers.serving()) or self.slowdown.factor > 1  # The status shows a slowdown.
-        return self.times is not None and matters and not self.placement.is_moving
+        return self.times is not None and self.placement.observer.may_probe(self.slowdown.factor)
 
     async def _calibrate(self) -> None:
         """Measure this machine's speeds, repeatedly at first."""

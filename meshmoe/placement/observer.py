@@ -112,6 +112,10 @@ class MeshObserver:
         holders = (self._view.nodes.get(name) for name in self._view.holders(arriving) if name != self._node)
         return any(holder is not None and not holder.suspect for holder in holders)
 
+    def may_probe(self, slowdown: float) -> bool:
+        """Return whether to probe this node's speed. Without peers, only the status needs it, to end a ``slowdown``."""
+        return (bool(self.trusted_peers()) or slowdown > 1) and not self.is_moving
+
     def planner_view(self, use: OwnUse, *, timing: bool) -> PlannerView:
         """Return a snapshot of the mesh. The arguments are the attributes of `PlannerView` that gossip lacks."""
         view = planner_view_of(self._node, self._model, dict(self._view.nodes), self._link, use)

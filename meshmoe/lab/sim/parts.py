@@ -423,6 +423,7 @@ class PlannerPart:
         self.planner = Planner(name, model, np.random.default_rng([generation, *name.encode()]), process.now_s, last)
         self._process = process
         self._node = node
+        self.on_follow: Callable[[Follow], None] = lambda _: self.follow()
         self._last = Follow((), {})
         self._alarm = Alarm(process, self.planner.next_deadline, lambda: self.feed(Wake()))
 
@@ -441,7 +442,7 @@ class PlannerPart:
                     self._node.publish_plan(plan)
                 case Follow():
                     self._last = effect
-                    self.follow()
+                    self.on_follow(effect)
         self._alarm.set()
 
     def follow(self) -> None:

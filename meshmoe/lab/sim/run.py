@@ -12,7 +12,6 @@ from typing import TypeVar
 import click
 
 from meshmoe.lab.sim import InvariantError, run_seed
-from meshmoe.lab.sim.lifecycle import run_lifecycle_seed
 
 _T = TypeVar("_T")
 
@@ -24,7 +23,12 @@ def run_sim(seed: int, count: int, jobs: int, verbose: bool, lifecycle: bool = F
     moves: list[int] = []
     failed: list[int] = []
     seeds = range(seed, seed + count)
-    results = seed_results(run_lifecycle_seed if lifecycle else run_seed, seeds, jobs, verbose=verbose)
+    run = run_seed
+    if lifecycle:
+        from meshmoe.lab.sim.lifecycle import run_lifecycle_seed  # Its nodes' drivers import torch.
+
+        run = run_lifecycle_seed
+    results = seed_results(run, seeds, jobs, verbose=verbose)
     for number, result in zip(seeds, results, strict=True):
         if isinstance(result, str):
             failed.append(number)

@@ -43,6 +43,7 @@ class PipelineRoutes:
 
     Attributes:
         router: Makes the decisions.
+        budget: Counts their CPU time.
         expected_s: Predicted seconds per token on the current route: estimated compute and link time, plus recently
             measured overhead. It is 0 until the first route is chosen.
         is_disk_in_doubt: Whether paging has cost far more than the disk's measured speed explains.
@@ -57,7 +58,7 @@ class PipelineRoutes:
         self._client = client
         tied = engine.model.native.tied if engine.model.native else ()
         self.router = Router(self._peers.node, engine.backend.sizes.moe, tied)
-        self._budget = PassBudget(engine.is_computing)
+        self.budget = PassBudget(engine.is_computing)
         self._overhead_s = _BESIDES_S
         self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
         self.expected_s = 0.0
@@ -67,7 +68,7 @@ class PipelineRoutes:
     async def run(self) -> None:
         """Work until cancelled."""
         while True:
-            await self._update()
+            await self.update()
             loads = (view.load for view in self._peers.serving().values() if view.load is not None)
             others = [work for load in loads for work in load.routed]
             self._backend.route_offers = offers_of(self._peers.node, self.router.speeds, others)
@@ -75,8 +76,9 @@ class PipelineRoutes:
                 await self._peers.wait_changed()
             await trio.sleep(_INTERVAL_S_MIN)
 
-    async def _update(self) -> None:
-        if self._budget.postpones(self._placement.mesh_state()):
+    async def update(self) -> None:
+        """Choose the routes again if there is news."""
+        if self.budget.postpones(self._placement.mesh_state()):
             return
         observer = self._placement.observer
         if not self._placement.serves or not observer.take_route_news(self._peers.rtt_s):
@@ -85,8 +87,8 @@ class PipelineRoutes:
         groups = observer.groups()
         own = self._peers.view.nodes[self._peers.node].info
         before = self.router.routes
-        mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self._budget)
-        routes = await self._budget.run(self.router.update, mesh, held, groups)
+        mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self.budget)
+        routes = await self.budget.run(self.router.update, mesh, held, groups)
         self._apply(before, routes)
         if mesh.prefill is not None:
             self._backend.response_tokens = mesh.prefill.response_tokens

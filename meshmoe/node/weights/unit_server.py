@@ -39,6 +39,19 @@ _READER_S = 5.0
 """A peer counts as fetching for this long after a piece, which is longer than it pauses."""
 
 
+class Readers:
+    """Counts the peers that fetch weights from this node."""
+
+    def __init__(self) -> None:
+        self._asked_s: dict[NodeId, float] = {}
+
+    def count(self, peer: NodeId, now_s: float, *, yields: bool) -> int:
+        """Record a peer's request, and return `UnitChunk.readers`. ``yields`` is whether its unit must yield here."""
+        self._asked_s = {name: at_s for name, at_s in self._asked_s.items() if at_s > now_s - _READER_S}
+        self._asked_s[peer] = now_s
+        return len(self._asked_s) if yields else 0
+
+
 class UnitServer:
     """Serves pieces of units.
 
@@ -56,7 +69,7 @@ class UnitServer:
         self.sent_bytes = 0
         self.mtp: SideUnit | None = None
         self.pacer = pacer or WeightPacer()
-        self._asked_s: dict[NodeId, float] = {}
+        self._readers = Readers()
         messenger.on(UnitRequest, self._accept)
 
     def offer(self, digest: str, source: WeightSource) -> None:
@@ -89,13 +102,6 @@ class UnitServer:
             self._serving[parcel.sender] += 1
             start_unless_closed(self._nursery, self._serve, parcel.sender, request, source, unit)
 
-    def _readers(self, peer: NodeId, unit: UnitName) -> int:
-        """Count a peer among those that fetch from this node, and return `UnitChunk.readers` for it."""
-        now_s = trio.current_time()
-        self._asked_s = {name: at_s for name, at_s in self._asked_s.items() if at_s > now_s - _READER_S}
-        self._asked_s[peer] = now_s
-        return len(self._asked_s) if self.pacer.should_yield(unit) else 0
-
     async def _serve(self, peer: NodeId, request: UnitRequest, source: WeightSource, unit: UnitName) -> None:
         try:
             mtp = self.mtp if unit.kind == "mtp" else None
@@ -103,7 +109,8 @@ class UnitServer:
             async with self._turns:
                 read = partial(source.read_verified, unit) if mtp is None else mtp.read
                 piece = await trio.to_thread.run_sync(read, request.offset, request.length)
-                chunk = UnitChunk(request.id, request.unit, request.offset, total_bytes, self._readers(peer, unit))
+                readers = self._readers.count(peer, trio.current_time(), yields=self.pacer.should_yield(unit))
+                chunk = UnitChunk(request.id, request.unit, request.offset, total_bytes, readers)
                 with trio.fail_after(_SEND_TIMEOUT_S):
                     self.sent_bytes += await self._messenger.send(peer, Lane.BULK, chunk, piece)
         except CheckpointError as error:  # deleted or damaged since it was looked up

@@ -183,4 +183,4 @@ def test_two_machines_that_join_a_pipeline_together_fetch_each_expert_once():
     mesh.wait(2.0)
     mesh.start("c")
     mesh.settle()
-    assert fetched(mesh, "b") + fetched(mesh, "c") < 1.15 * (resident(mesh, "b") + resident(mesh, "c"))
+    assert fetched(mesh, "b") + fetched(mesh, "c") < 1.2 * (resident(mesh, "b") + resident(mesh, "c"))

@@ -15,6 +15,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure import calibration, speed_watch
 from meshmoe.node.worker import Worker
+from meshmoe.placement.observer import MeshObserver
 from tests.engine.support import pool_of
 
 
@@ -51,7 +52,8 @@ def test_a_change_of_experts_neither_causes_nor_hides_a_slowdown(monkeypatch, co
 
 @pytest.mark.parametrize("factor", [1.0, 5.0])
 def test_a_node_without_peers_probes_only_until_it_has_recovered(factor):
-    placement = SimpleNamespace(peers=SimpleNamespace(serving=dict), is_moving=False)
+    view = SimpleNamespace(nodes={}, holders_version=0)
+    placement = SimpleNamespace(observer=MeshObserver("a", None, view, None, lambda: 0.0))
     worker = SimpleNamespace(times=object(), placement=placement, slowdown=SimpleNamespace(factor=factor))
     assert Worker._may_probe(worker) == (factor > 1)
 

@@ -16,7 +16,7 @@ import trio
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.system import system
-from meshmoe.custody.budget import OVERDRAFT_SHARE, ExpertBudget, LoadingProgress, NeededExperts
+from meshmoe.custody.budget import CustodyInputs
 from meshmoe.custody.context import DEFAULT as CUSTODY
 from meshmoe.custody.events import (
     AbandonUnit,
@@ -34,13 +34,11 @@ from meshmoe.custody.events import (
     OpenUnit,
     Persist,
     PieceArrived,
-    Planned,
     PublishClaims,
     Released,
     RequestPiece,
     StorePiece,
     ViewChanged,
-    Want,
 )
 from meshmoe.custody.machine import CustodyMachine, Move
 from meshmoe.custody.messages import CUSTODY_MESSAGES
@@ -80,16 +78,12 @@ def now_s() -> float:
     return system.uptime_s()
 
 
-class CustodyDriver:
+class CustodyDriver(CustodyInputs):
     """Connects a `CustodyMachine` to the network, the disk and the expert pool.
 
     Attributes:
-        machine: The state machine that makes the decisions.
         moves: Migrations in progress as of the last batch. This is a copy, as the machine may be running in its thread.
         stranded: Experts that other nodes should fetch from this node's disk; also a copy.
-        budget: The bytes of experts that this node may hold.
-        needs: The experts that requests have lately had to wait for.
-        loading: How far this node is with loading its plan.
         files: The experts' files.
         intake: Fetches, stores and loads the experts.
         reloader: Keeps each expert in the right form, and replaces damaged ones.
@@ -123,14 +117,10 @@ class CustodyDriver:
         sizes = {expert: model.expert_bytes[expert.layer] for expert in model.experts}
         digest = source.manifest.model_digest
         state = file.state_for(digest, node_run.node)
-        self.machine = CustodyMachine(CUSTODY, node_run, digest, sizes, pool.capacity_bytes, state, now_s())
-        if maps:
-            self.machine.context.memory.overdraft_bytes = int(OVERDRAFT_SHARE * pool.capacity_bytes)
+        machine = CustodyMachine(CUSTODY, node_run, digest, sizes, pool.capacity_bytes, state, now_s())
+        super().__init__(machine, self.feed, maps=maps)
         self.moves: list[Move] = []
         self.stranded: tuple[ExpertId, ...] = ()
-        self.budget = ExpertBudget(pool.capacity_bytes, sizes)
-        self.needs = NeededExperts()
-        self.loading = LoadingProgress()
         self.history = CustodyHistory(network.peers)
         self.leaving = HandOverWatch()
         self.settled = 0
@@ -151,11 +141,6 @@ class CustodyDriver:
             network.messenger.on(message_type, self._received)
 
     @property
-    def wanted(self) -> tuple[ExpertId, ...]:
-        """Experts that placement wants resident here, most wanted first."""
-        return self._planned.wants if self._planned is not None else ()
-
-    @property
     def on_disk(self) -> frozenset[ExpertId]:
         """Experts that are on this node's disk."""
         return self.intake.stored
@@ -169,31 +154,20 @@ class CustodyDriver:
         self._inbox.append(event)
         self._woken.set()
 
-    def _feed_all(self, events: Iterable[CustodyEvent]) -> None:
-        for event in events:
-            self.feed(event)
-
     def follow(self, planned: Follow) -> None:
         """Start moving weights according to the plans that the nodes have agreed on."""
         if planned != self._planned:
             self.settled = self.settled + 1
             self._planned = planned
-            self._feed_all(self.budget.plan(planned.wants))
+            self.take_plans(planned.wants, planned.holders)
             self._pool.capacity_bytes = self.budget.pool_bytes
             self.reloader.plan(planned.wants)
-            self.feed(Planned(planned.holders))
-            self.feed(Want(planned.wants))
             self._follows.set()
 
     def need(self, experts: Iterable[ExpertId]) -> None:
         """Load experts next, because a request cannot reach any holder of them. The node must be able to page."""
-        self._feed_all(self.needs.add(experts, trio.current_time()))
+        self.take_needs(experts, trio.current_time())
         self._network.pacer.queue.release_urgent()
-
-    @property
-    def has_needs(self) -> bool:
-        """Whether a request has lately had to wait for an expert."""
-        return bool(self.needs)
 
     def leave(self) -> None:
         """Start handing all experts over. `leaving` reports the progress."""
@@ -214,7 +188,7 @@ class CustodyDriver:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.intake.run)
             nursery.start_soon(self._follow_view)
-            nursery.start_soon(self._keep_current)
+            nursery.start_soon(self._each_second)
             nursery.start_soon(self.reloader.run, self.intake)
             await self._work()
 
@@ -256,16 +230,11 @@ class CustodyDriver:
                 self.feed(ViewChanged(others))
             await peers.wait_changed()
 
-    async def _keep_current(self) -> None:
-        """Once per second, expire the needs, and update the inventory and the progress."""
-        lacking: list[ExpertId] = []
+    async def _each_second(self) -> None:
         while True:
             await next_beat(1.0)
-            self._feed_all(self.needs.expire(trio.current_time()))
+            self.keep_current(self._pool, trio.current_time())
             self._inventory.update(self.on_disk)
-            loaded_bytes = self.budget.size_of(expert for expert in lacking if expert in self._pool)
-            lacking = [expert for expert in self.wanted if expert not in self._pool]
-            self.loading.sample(self.budget.size_of(lacking) if self.machine.is_loading else 0, loaded_bytes)
 
     def _carry_out(self, effect: CustodyEffect) -> None:
         match effect:

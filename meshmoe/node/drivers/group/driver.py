@@ -10,12 +10,10 @@ from collections.abc import Sequence
 from random import Random
 
 import trio
-from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
-from meshmoe.gossip.messages import Grouping
 from meshmoe.native.exchange import Exchange, cipher
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.drivers.group import timing
@@ -82,7 +80,6 @@ class GroupDriver:
     async def run(self) -> None:
         """Work until cancelled."""
         rng = Random(self._node)
-        observer = self._placement.observer
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._connector.run)
             nursery.start_soon(self._follow_view)
@@ -95,13 +92,7 @@ class GroupDriver:
                         self._leading.check_members()
                         if await self._timer.probe(self._connector, self._members()):
                             self._woken.set()
-                        self._publish()
-                        refreshes = self._engine.is_decoding() and self._leading.budget.allows_routine()
-                        if observer.take_group_news(self._following.exchange, decodes=refreshes):
-                            is_decided = await self._leading.decide()
-                            if not is_decided:
-                                observer.retry_group()
-                            self._publish()
+                        is_decided = await self._leading.take_turn(self._network.gossip.publish)
                     with trio.move_on_after(self._sleep_s() if is_decided else 0):
                         await self._woken.wait()
                     await trio.sleep(_INTERVAL_S_MIN * rng.uniform(1, 1.5))  # two busy nodes must not collide again
@@ -128,14 +119,6 @@ class GroupDriver:
 
     def _wake(self) -> None:
         self._woken.set()
-
-    def _publish(self) -> None:
-        blocks = self._engine.backend.blocks
-        leader = self._leading.leader
-        own = Grouping(self._timer.offers(), blocks.capacity * blocks.block_bytes, always=self._timer.always)
-        if leader is not None:
-            own = replace(own, members=leader.members, begin=leader.layers.start, end=leader.layers.stop)
-        self._network.gossip.publish(own)
 
     def _members(self) -> Sequence[str]:
         """Return the group that this node leads or follows in."""

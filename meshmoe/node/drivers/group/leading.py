@@ -7,12 +7,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import numpy as np
+from msgspec.structs import replace
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.engine import Engine
+from meshmoe.gossip.messages import Grouping
 from meshmoe.native.exchange import Exchange
 from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
 from meshmoe.node.drivers.group.following import Following
@@ -132,6 +134,26 @@ class Leading:
             self._ended_waited_s += leader.exchange.table.waited_ns / 1e9
             self._former_times = leader.step_times
             self._engine.lead(None)
+
+    async def take_turn(self, publish: Callable[[Grouping], None]) -> bool:
+        """Publish this node's links and group, and `decide` if there is news. Returns False as `decide` does."""
+        observer = self._placement.observer
+        publish(self._grouping())
+        refreshes = self._engine.is_decoding() and self.budget.allows_routine()
+        if not observer.take_group_news(self._following.exchange, decodes=refreshes):
+            return True
+        is_decided = await self.decide()
+        if not is_decided:
+            observer.retry_group()
+        publish(self._grouping())
+        return is_decided
+
+    def _grouping(self) -> Grouping:
+        blocks = self._engine.backend.blocks
+        own = Grouping(self._timer.offers(), blocks.capacity * blocks.block_bytes, always=self._timer.always)
+        if (leader := self.leader) is not None:
+            own = replace(own, members=leader.members, begin=leader.layers.start, end=leader.layers.stop)
+        return own
 
     async def decide(self) -> bool:
         """Form the group that this node should lead, if any. Returns False if that has to be tried again soon."""
