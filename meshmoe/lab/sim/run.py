@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import click
 
-from meshmoe.lab.sim import InvariantError, run_seed
+from meshmoe.lab.sim import InvariantError, Outcome, run_seed
 
 _T = TypeVar("_T")
 
@@ -23,7 +23,7 @@ def run_sim(seed: int, count: int, jobs: int, verbose: bool, lifecycle: bool = F
     moves: list[int] = []
     failed: list[int] = []
     seeds = range(seed, seed + count)
-    run = run_seed
+    run: Callable[..., Outcome] = run_seed
     if lifecycle:
         from meshmoe.lab.sim.lifecycle import run_lifecycle_seed  # Its nodes' drivers import torch.
 
