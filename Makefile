@@ -19,7 +19,7 @@ demo: .venv/runtime  ## Run a mesh of three processes on this machine, and compa
 test: .venv/dev  ## Run the default test suite on all cores
 	@$(BIN)/python -m pytest $(ALL_CORES) $(DEADLINE) $(SKIPS)
 
-slow: .venv/dev  ## Run the tests that take many seconds each; CI runs them within a time limit (OPTIONS=--time-limit=600)
+slow: .venv/dev  ## Run the tests that are slow or repeat others; CI runs them within a time limit (OPTIONS=--time-limit=600)
 	@$(BIN)/python -m pytest -m slow $(ALL_CORES) $(DEADLINE) $(SKIPS) $(OPTIONS)
 
 # These tests depend most on the order of events between threads and between nodes.

@@ -76,7 +76,7 @@ def generated(tmp_path_factory):
 
 
 @pytest.mark.parametrize("path", BODIES)
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 def test_a_default_acts_as_the_field_would_and_yields_to_it(generated, path):
     assert VALUES.keys() == {"system", "reasoning", *SAMPLING_DEFAULTS}
     draw = random.Random(path)

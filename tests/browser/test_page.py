@@ -468,6 +468,7 @@ def test_the_files_and_their_headers(url: str) -> None:
             assert httpx.get(f"{url}page/{file.name}").content == file.read_bytes()
 
 
+@pytest.mark.slow
 def test_a_phone_begins_with_the_chat_and_nothing_is_cut_off(url: str, opened: Opened) -> None:
     page = opened(url, viewport={"width": 390, "height": 780})
     expect(page.locator("#nodes tbody tr")).to_have_count(3)

@@ -3,6 +3,7 @@
 import io
 import re
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -68,6 +69,7 @@ def test_a_saved_chat_continues_with_its_settings_and_a_loaded_model_starts_anew
     assert len(served.service.requests) == 3
 
 
+@pytest.mark.slow
 def test_run_continues_a_saved_chat_by_its_name_and_flags_override_its_settings(served, invoke):
     served.service.text = "A net."
     served.service.once = True
@@ -83,6 +85,7 @@ def test_run_continues_a_saved_chat_by_its_name_and_flags_override_its_settings(
     assert (served.service.requests[1].sampling.top_k, served.service.requests[1].sampling.seed) == (3, 2)
 
 
+@pytest.mark.slow
 def test_a_plain_terminal_gets_no_escape_codes_and_an_error_on_its_own_line(served):
     served.service.fail_after = (12, ExpertUnavailableError("expert 3/17 is gone"))
     terminal = Terminal("run", TERM="dumb", COLUMNS="20")
@@ -98,6 +101,7 @@ def test_a_plain_terminal_gets_no_escape_codes_and_an_error_on_its_own_line(serv
     assert max(map(len, reply)) <= 20
 
 
+@pytest.mark.slow
 def test_the_up_key_brings_back_the_input_of_an_earlier_chat(served):
     for keys in (b"hello\r", b"\x1b[A\x1b[A\r"):
         terminal = Terminal("run", "--max-tokens", "1")

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from typing import Any
 
+import pytest
+
 from meshmoe.cli.logs import RepeatFilter
 
 PROGRAM = """
@@ -54,6 +56,7 @@ def test_json_lines() -> None:
     assert "ValueError: with\ntwo lines" in broke["traceback"]
 
 
+@pytest.mark.slow
 def test_a_pipe_gets_json_and_may_have_words() -> None:
     assert [json.loads(line)["node"] for line in run("auto")] == ["desk"] * 4
     human = run("human")

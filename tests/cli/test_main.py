@@ -185,6 +185,7 @@ def test_nothing_heavy_is_imported(module: str) -> None:
     assert done.stdout == "[]\n"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "flags",
     [("--model", "/nowhere"), ("--capacity", "much"), ("--links", "/nowhere.toml")],
@@ -198,6 +199,7 @@ def test_join_names_a_wrong_flag_before_it_imports_torch(flags: tuple[str, ...],
     assert flags[1] in done.stderr
 
 
+@pytest.mark.slow
 def test_join_begins_to_read_the_weights_before_it_imports_torch(tmp_path: Path) -> None:
     """An earlier import would leave the disk idle, and would bypass `meshmoe.model.quick_imports`."""
     words = ["join", "--no-discovery", "--listen", "127.0.0.1:0", "--socket", str(tmp_path / "s")]
@@ -226,6 +228,7 @@ def test_a_quick_command_runs_without_anything_heavy(arguments: tuple[str, ...])
     assert "Usage:" in done.stdout or "/nowhere/m.sock" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs GNU OpenMP")
 @pytest.mark.parametrize("setting", [{"OMP_PROC_BIND": "close"}, {"OMP_PLACES": "threads"}, {"GOMP_CPU_AFFINITY": "0"}])
 def test_openmp_settings_do_not_pin_all_threads_to_one_core(setting: dict[str, str]) -> None:

@@ -79,6 +79,7 @@ def test_the_join_command_has_all_that_a_second_node_needs(host, tmp_path):
         assert given["socket_path"] == socket.with_name("node3.sock")
 
 
+@pytest.mark.slow
 def test_what_is_to_be_tried_first_writes_good_text(invoke, tmp_path, monkeypatch):
     monkeypatch.setenv("MESHMOE_SOCKET", str(tmp_path / "m.sock"))
     _, *arguments = shlex.split(first_request("edge-12m", chats=False))

@@ -295,6 +295,7 @@ def test_text_that_stdout_cannot_encode(served: Served) -> None:
     assert b"?" in out
 
 
+@pytest.mark.slow
 def test_a_terminal_gets_no_control_characters_and_a_summary(served: Served) -> None:
     served.service.text = "a\x1b]0;title\x07b "
     count = len(tokenizer().encode(served.service.text))
@@ -307,6 +308,7 @@ def test_a_terminal_gets_no_control_characters_and_a_summary(served: Served) -> 
     assert b"round trips per token" in terminal.shown
 
 
+@pytest.mark.slow
 def test_a_terminal_shows_how_far_the_prompt_is(served: Served) -> None:
     served.service.reads, served.service.delay_s = (10, 2000), 0.05
     terminal = Terminal("run", "x", "--max-tokens", "4")
@@ -316,6 +318,7 @@ def test_a_terminal_shows_how_far_the_prompt_is(served: Served) -> None:
     assert shown[3].startswith(text_of(4).encode())
 
 
+@pytest.mark.slow
 def test_a_conversation_at_a_terminal(served: Served) -> None:
     served.service.delay_s = 0.02
     terminal = Terminal("run", "--chat")
@@ -347,6 +350,7 @@ def test_a_conversation_at_a_terminal(served: Served) -> None:
     assert prompts(served)[3].endswith("\nUser: /bye\n\n  indented\nAssistant:")
 
 
+@pytest.mark.slow
 def test_pasted_text_and_unknown_slash_words_reach_the_model_unchanged(served: Served, tmp_path: Path) -> None:
     code = '    def f():\n\t"""Add one."""'
     docstring = '"""A module."""\n/bye\n'
@@ -372,6 +376,7 @@ def test_pasted_text_and_unknown_slash_words_reach_the_model_unchanged(served: S
     assert [one["content"] for one in json.loads((tmp_path / "talk.json").read_text())[::2]] == [*messages.values()]
 
 
+@pytest.mark.slow
 def test_a_paste_is_one_message_even_if_the_terminal_does_not_mark_it(served: Served, tmp_path: Path) -> None:
     code = '\t"""A module."""\n\n/bye\n\tend'
     terminal = Terminal("run", "--max-tokens", "1", "--conversation", str(tmp_path / "talk.json"))
@@ -433,6 +438,7 @@ def test_a_node_that_is_still_downloading_is_not_missing(invoke: Invoke, tmp_pat
     assert not path.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [(), ("EDGE-12m:latest",)])
 def test_a_terminal_chats_without_a_prompt_or_with_a_models_name(served: Served, arguments: tuple[str, ...]) -> None:
     terminal = Terminal("run", *arguments, "--max-tokens", "2")
@@ -462,6 +468,7 @@ def test_only_a_terminal_gets_the_hint_about_chat(tmp_path: Path, invoke: Invoke
         assert first.prompt_ids == second.prompt_ids
 
 
+@pytest.mark.slow
 def test_what_is_piped_beside_a_prompt_comes_before_it(served: Served, tmp_path: Path) -> None:
     (tmp_path / "lines").write_text("1\n2\n")
     with (tmp_path / "lines").open() as lines:

@@ -43,6 +43,7 @@ def test_watching_sees_what_changes(served: Served) -> None:
     statuses.close()  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 def test_a_line_a_second_in_a_pipe(served: Served) -> None:
     process = start("status", "--watch")
     assert process.stdout is not None
@@ -53,6 +54,7 @@ def test_a_line_a_second_in_a_pipe(served: Served) -> None:
         assert "1 of 2 nodes  serving  0 active  0.0 tok/s  token p99 9.5 ms  2 moving" in line
 
 
+@pytest.mark.slow
 def test_json_lines(served: Served) -> None:
     process = start("status", "--watch", "--json")
     stdout = cast("IO[bytes]", process.stdout)
@@ -63,6 +65,7 @@ def test_json_lines(served: Served) -> None:
     assert msgspec.convert(first, NodeStatus).node == msgspec.convert(second, NodeStatus).node == "a"
 
 
+@pytest.mark.slow
 def test_on_a_terminal_in_place(served: Served) -> None:
     master, slave = pty.openpty()
     environment = {**os.environ, "TERM": "xterm-256color", "COLUMNS": "100", "LINES": "50"}

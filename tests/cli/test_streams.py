@@ -30,6 +30,7 @@ def log_to(stderr: int) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", LOG], stdout=subprocess.PIPE, stderr=stderr, text=True, check=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["gone", "full", "stuck"])
 def test_a_log_that_nobody_takes_holds_nothing_up(how: str) -> None:
     began_s = time.monotonic()
@@ -60,6 +61,7 @@ def test_output_on_a_full_disk_is_one_line() -> None:
     assert done.stderr == "meshmoe: standard output cannot be written: No space left on device\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [("--help",), ("join", "--help"), ("doctor", "--no-ports"), ("doctor", "--no-ports", "--json")]
 )
@@ -74,6 +76,7 @@ def test_a_reader_that_has_gone(command: tuple[str, ...]) -> None:
     assert (done.returncode, done.stderr) == (141, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", [">&-", "<&- >&-", "<&- >&- 2>&-"])
 def test_streams_that_are_closed_at_the_start(closed: str) -> None:
     done = meshmoe("--help", closed=closed)

@@ -182,6 +182,7 @@ assert len(set(ThreadPoolExecutor(4).map(load, range(4)))) == 1
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
+@pytest.mark.slow
 def test_a_package_that_is_gone_still_has_its_modules():
     program = """
 from meshmoe.node.instance import worker

@@ -46,6 +46,7 @@ def test_seeds_and_mutations(name, inputs):
         TARGETS[name](mutated(rng.choice(given_inputs), rng))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 @settings(max_examples=50, deadline=None)
 @given(data=st.binary(max_size=200))

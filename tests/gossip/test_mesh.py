@@ -42,6 +42,7 @@ def agreed(net):
 # -- figures ---------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_ten_nodes_keep_within_fifteen_kilobytes_a_second():
     net, nodes = talking_mesh(10, 1)
     shown = traffic(net, nodes, 30)
@@ -68,12 +69,14 @@ def test_a_hundred_nodes_keep_within_a_hundred_and_twenty_kilobytes_a_second():
     assert shown.stale_s < 1.5
 
 
+@pytest.mark.slow
 @seeds
 def test_an_urgent_change_takes_one_hop_in_a_small_mesh(seed):
     net, _ = talking_mesh(10, seed, model=EDGE, settle_s=3.0)
     assert spread(net, urgent=True)[-1] < 0.05
 
 
+@pytest.mark.slow
 @seeds
 def test_a_plain_change_waits_for_the_interval(seed):
     net, _ = talking_mesh(10, seed, model=EDGE, settle_s=3.0)
@@ -107,6 +110,7 @@ def test_a_newcomer_learns_everything(seed):
     assert net.run(2, until=lambda: all(n.gossip.view.holders(ExpertId(0, 9)) for n in net.active()))
 
 
+@pytest.mark.slow
 @seeds
 def test_who_left_or_died_holds_nothing(seed):
     net, nodes = small_mesh(seed, gossip=BRISK)
@@ -121,6 +125,7 @@ def test_who_left_or_died_holds_nothing(seed):
     assert agreed(net)
 
 
+@pytest.mark.slow
 @seeds
 def test_a_restarted_node_publishes_its_own_entries(seed):
     net, nodes = small_mesh(seed)
@@ -135,6 +140,7 @@ def test_a_restarted_node_publishes_its_own_entries(seed):
     assert agreed(net)
 
 
+@pytest.mark.slow
 @seeds
 def test_both_sides_of_a_partition_go_on_and_merge(seed):
     net, nodes = small_mesh(seed)
@@ -150,6 +156,7 @@ def test_both_sides_of_a_partition_go_on_and_merge(seed):
     assert all(len(node.gossip.view.holder_map()) == 12 for node in nodes)
 
 
+@pytest.mark.slow
 @seeds
 def test_who_stood_still_catches_up(seed):
     net, nodes = small_mesh(seed)
@@ -172,6 +179,7 @@ def test_a_pair_that_cannot_speak_hears_through_others(seed):
     assert net.run(10, until=lambda: bool(nodes[1].gossip.view.holders(ExpertId(0, 50))))
 
 
+@pytest.mark.slow
 def test_agreement_returns_after_heavy_loss():
     net, _ = talking_mesh(12, 3, loss=0.5, model=EDGE)
     net.network.weather = Weather()

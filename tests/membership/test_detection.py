@@ -6,10 +6,10 @@ Many more seeds: ``.venv/bin/python -m tests.benchmarks.network.membership``.
 import pytest
 
 from tests.benchmarks.network.membership import detect
-from tests.variants import slow_except
 
 
-@pytest.mark.parametrize("seed", slow_except(range(3), 0))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("n", [10, 20, 40])
 def test_a_death_is_known_to_all_within_ten_seconds(n, seed):
     run = detect(n, 0.0, seed, watch_s=5)
@@ -22,7 +22,8 @@ def test_a_death_is_known_to_all_of_a_hundred_within_ten_seconds():
     assert detect(100, 0.0, 1, watch_s=1, settle_s=4).last_s < 10
 
 
-@pytest.mark.parametrize("seed", slow_except(range(10), 0, 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
 def test_half_of_all_messages_lost_kills_none_of_ten(seed):
     run = detect(10, 0.5, seed)
     assert run.false_deaths == 0

@@ -49,6 +49,7 @@ def test_a_chain_of_acquaintances_is_enough(seed):
     assert net.run(5, until=net.converged)
 
 
+@pytest.mark.slow
 @seeds
 def test_a_quiet_mesh_suspects_nobody(seed):
     net = VirtualNet(seed)
@@ -123,6 +124,7 @@ def test_a_restart_at_the_same_place_needs_no_introduction(seed):
     assert net.run(15, until=net.converged)
 
 
+@pytest.mark.slow
 @seeds
 def test_a_partition_buries_and_healing_digs_up(seed):
     net = VirtualNet(seed)
@@ -221,6 +223,7 @@ def test_most_of_the_mesh_pauses(seed):
     assert [e for e in net.seen(MemberDead, since_s=woken_s) if e.node in names] == []
 
 
+@pytest.mark.slow
 @seeds
 def test_a_node_with_a_saturated_loop_buries_nobody(seed):
     """Its loop stands still for 0.9 s at a time, half of all time: its answers are late, its own clock is worthless."""
@@ -286,6 +289,7 @@ def test_nodes_that_left_and_came_back_to_each_other_are_found(seed):
     assert net.converged()
 
 
+@pytest.mark.slow
 @seeds
 def test_duplicated_and_reordered_messages_do_no_harm(seed):
     net = VirtualNet(seed, weather=Weather(delay_s=0.001, jitter_s=0.15, duplication=0.5))
@@ -295,6 +299,7 @@ def test_duplicated_and_reordered_messages_do_no_harm(seed):
     assert not net.seen(MemberDead, since_s=before_s)
 
 
+@pytest.mark.slow
 def test_the_gone_are_forgotten_and_do_not_come_back():
     config = replace(LAN, dead_retain_s=120.0, left_retain_s=60.0)
     net = VirtualNet(1, membership=config)
@@ -310,6 +315,7 @@ def test_the_gone_are_forgotten_and_do_not_come_back():
     assert not [e for kind in (MemberAlive, MemberSuspect, MemberDead) for e in net.seen(kind, since_s=forgotten_s)]
 
 
+@pytest.mark.slow
 @seeds
 def test_the_wan_preset_on_slow_and_shaky_links(seed):
     net = VirtualNet(seed, membership=WAN, weather=Weather(delay_s=0.1, jitter_s=0.1, loss=0.05))

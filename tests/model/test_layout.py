@@ -51,6 +51,7 @@ def test_units_are_the_raw_tensors(tiny, family):
         assert keys == sorted(keys)
 
 
+@pytest.mark.slow
 def test_trunk_bytes_are_the_trunks_tensors_in_order(tiny):
     directory = tiny("deepseek_v3", max_shard_bytes=100_000)
     checkpoint = Checkpoint.open(directory)
@@ -83,6 +84,7 @@ def test_a_converter_that_rearranges_is_noticed(tiny, monkeypatch):
     assert piece_places(checkpoint.architecture, checkpoint.layers[0]) is None
 
 
+@pytest.mark.slow
 def test_large_models_are_planned_quickly():
     config = tiny_config("qwen3_moe")
     config.num_hidden_layers, config.num_experts = 48, 128

@@ -52,6 +52,7 @@ def test_logits_are_the_stock_models(tiny, family):
     assert expected.std() > 0.01, "a model that says the same of everything tests nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["qwen3_moe", "gpt_oss", "deepseek_v3", "ernie4_5_moe", "dbrx"])
 def test_bfloat16_is_bitwise_the_stock_models_too(tiny, family):
     directory = tiny(family, dtype=torch.bfloat16)

@@ -104,6 +104,7 @@ def test_a_compact_matrix_has_the_size_of_its_file_and_the_same_bits(name):
         assert torch.equal(compact(x), pack(published)(x))
 
 
+@pytest.mark.slow_after(12)
 @pytest.mark.parametrize(("rounded", "compact"), [(None, False), (None, True), (Kind.Q4_0, False)])
 def test_several_threads_pack_the_same_bytes(published, rounded, compact, monkeypatch):
     monkeypatch.setattr("meshmoe.native.matrix._THREAD_BYTES_MIN", 1)

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 from meshmoe.gossip.messages import Plan
 from meshmoe.lab.plan.agreed import PlannedMesh
@@ -31,6 +32,7 @@ def added(mesh, name):
     return sum(len(change.adds) for _, node, change in mesh.changes if node == name)
 
 
+@pytest.mark.slow
 def test_a_node_fetches_only_what_it_keeps_and_a_third_moves_nothing_between_the_others():
     graph = wired(3)
     mesh = PlannedMesh(MODEL, graph)
@@ -52,6 +54,7 @@ def test_a_node_fetches_only_what_it_keeps_and_a_third_moves_nothing_between_the
     assert after.sum(axis=0).max() == 2, "its copies go to experts that had only one holder"
 
 
+@pytest.mark.slow
 def test_the_first_plan_waits_for_the_links_to_be_timed_but_not_for_ever():
     sight = PlannerView(wired(2), {}, {}, OwnUse(), whole=True, timing=True)
     patient, told = (Planner("n00", MODEL, np.random.default_rng(0), 0.0) for _ in range(2))
@@ -72,6 +75,7 @@ def test_measurements_that_keep_changing_do_not_postpone_planning():
     assert planner.next_deadline() < SETTINGS.calm_s + SETTINGS.turn_s
 
 
+@pytest.mark.slow
 def test_what_is_measured_while_weights_move_changes_no_plan():
     graph = wired(2)
     mesh = PlannedMesh(MODEL, graph)

@@ -22,6 +22,7 @@ def time_s(graph, held):
     return token_times(known, held).mean_s(known)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.0, 0.1])
 def test_a_mesh_that_forms_comes_to_rest_and_keeps_tokens_on_their_site(noise):
     graph = graph_of(MODEL, *MESHES["two sites of two"])
@@ -33,6 +34,7 @@ def test_a_mesh_that_forms_comes_to_rest_and_keeps_tokens_on_their_site(noise):
     assert set(at[:2].ravel()) <= {0, 1} and set(at[2:].ravel()) <= {2, 3}
 
 
+@pytest.mark.slow
 def test_death_return_and_a_newcomer():
     graph = graph_of(MODEL, "mini " * 4, [0.55] * 4, 0.3)
     names = list(graph)
@@ -135,6 +137,7 @@ def test_whoever_is_left_out_of_gossip_is_left_out_of_plans():
     assert mesh.planners[NodeId("n00")].version == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late_s", [0.0, 10.0, 60.0])
 def test_a_mesh_comes_back_from_a_power_cut_as_it_was(late_s):
     graph = graph_of(MODEL, "mini " * 3, [0.45] * 3, 0.3)

@@ -44,6 +44,7 @@ def fetched(mesh):
 # -- when to plan ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_new_workload_is_planned_for_within_a_minute():
     mesh = agreed(locality.MODEL, locality.graph_with())
     before = mesh.held()
@@ -167,6 +168,7 @@ def test_half_of_an_exchange_between_peers_moves_no_weights():
     assert reacts(**plans, lasts_s=60.0)
 
 
+@pytest.mark.slow
 def test_the_copies_of_a_rebooting_peer_are_not_replaced():
     peers = BACK, BACK, FRONT, FRONT
     assert not reacts(before=peers, meanwhile=peers[:-1], after=peers, lasts_s=10.0)
@@ -289,6 +291,7 @@ def test_decode_takes_the_route_of_long_prompts_if_it_is_as_fast_there(home):
         assert ("".join(routes.decode), routes.prefill) == ("bbbbaaaa", None)
 
 
+@pytest.mark.slow
 def test_long_prompts_get_their_own_route_only_for_a_clear_gain():
     held = timed.holding(timed.WHOLE, timed.WHOLE)
     gains = []
@@ -300,6 +303,7 @@ def test_long_prompts_get_their_own_route_only_for_a_clear_gain():
     assert min(gains) >= 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_model_outlives_the_only_node_that_stores_it(seed):
     machine = timed.machine(0.6)

@@ -21,7 +21,6 @@ from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineFailed,
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
 from tests.remote.pipelines import run_pipelines, slow
-from tests.variants import slow_except
 
 PROMPT = tuple(random.Random(4).choices(range(3, 200), k=300))
 
@@ -77,7 +76,7 @@ def run(tmp_path, model, case, **settings):
     trio.run(main)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 def test_all_layers_at_a_peer_and_two_requests_at_once(tmp_path, any_model):
     async def case(asker, holder, layers):
         expected, found = await written_alone(any_model, [PROMPT], [GREEDY, SEEDED]), {}
@@ -99,7 +98,8 @@ def test_all_layers_at_a_peer_and_two_requests_at_once(tmp_path, any_model):
     run(tmp_path, any_model, case)
 
 
-@pytest.mark.parametrize("fault", slow_except(["refused", "lost on the way", "no answer to this step"], "refused"))
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["refused", "lost on the way", "no answer to this step"])
 def test_steps_that_cannot_be_relayed_go_by_python(tmp_path, model, fault, monkeypatch):
     async def case(asker, holder, layers):
         (expected,) = await written_alone(model, [PROMPT], [GREEDY])
@@ -118,8 +118,9 @@ def test_steps_that_cannot_be_relayed_go_by_python(tmp_path, model, fault, monke
     run(tmp_path, model, case)
 
 
-@pytest.mark.parametrize("family", ["qwen3_moe", *slow("qwen3_next", "deepseek_v4")])
-@pytest.mark.parametrize("drafts", slow_except(["off", "3"], "3"))
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_next", "deepseek_v4"])
+@pytest.mark.parametrize("drafts", ["off", "3"])
 def test_texts_pass_the_ends_of_pages_without_a_refusal(tmp_path, tmp_path_factory, family, drafts):
     model, long = model_of(family, tmp_path_factory), msgspec.structs.replace(GREEDY, max_tokens=80)
 
@@ -236,7 +237,8 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", slow_except(WAYS, "one after the other"))
+@pytest.mark.slow
+@pytest.mark.parametrize("way", WAYS)
 def test_chunks_of_a_long_prompt_follow_each_other(tmp_path, either_model, way):
     model = either_model
     prompts = [PROMPT + PROMPT[:180], PROMPT[::-1]]

@@ -188,6 +188,7 @@ CASES = (
 )
 
 
+@pytest.mark.slow_after(1)
 @settings(max_examples=4, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(case=st.tuples(*CASES))
 def test_tokens_and_cached_blocks_do_not_depend_on_drafts(plain, case):
@@ -212,12 +213,14 @@ def test_several_steps_are_in_flight_unless_the_model_is_recurrent(plain):
     assert stats.accepted_tokens <= stats.drafted_tokens
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_a_step_that_fails_while_the_next_one_is_drafted(plain, seed):
     stats, _ = check_run(plain, seed, 0.5, 0.1, 1, Pace(2, 1, 0.0, 0.0))
     assert stats.retries > 0 or plain[0].cache.fixed_bytes  # A recurrent model drafts with no step in flight.
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_an_mtp_layer_drafts_ahead_too(tmp_path, seed):
     _, link = check_run(plain_run(make_with_mtp("glm4_moe", tmp_path)), seed, 0, 0, 1, Pace(3, 1, 0.0, 0.0))

@@ -44,6 +44,7 @@ def test_experts_of_a_peer(tmp_path, family, dtype):
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_peer_returns_rows_in_the_order_of_the_transformers_backend(tmp_path):
     """With short prompts, one expert often gets all rows of a call, ordered by the router's rank and not by token."""
     model = make_tiny_checkpoint("flex_olmo", tmp_path / "model")

@@ -114,6 +114,7 @@ def test_chats(served: httpx.Client, options: dict[str, Any], messages: Any) -> 
     check(served.post("/v1/chat/completions", json={"max_tokens": 3, **options, "messages": messages}))
 
 
+@pytest.mark.slow
 @ROUNDS
 @given(body=st.binary(max_size=60) | ANYTHING.map(lambda value: repr(value).encode("utf-8", "surrogatepass")))
 def test_no_json_at_all(served: httpx.Client, body: bytes) -> None:

@@ -120,6 +120,7 @@ def test_responses(held, service):
     assert sum(event.type == "response.created" for event in events) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reasoning", ["", "<think>Hm.</think>"])
 def test_messages_are_kept_alive_by_empty_deltas(held, service, reasoning):
     def is_empty(event):

@@ -234,6 +234,7 @@ def test_images_move_to_a_user_message_if_the_template_renders_them_nowhere_else
     assert prompt.text == "[user]Draw.[assistant]Here.[tool]Saved.[user]<1><2>"
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("path", "more"), [("/api/chat", {}), ("/v1/responses", {"truncation": "auto"})])
 def test_a_truncated_chat_keeps_its_prefix_for_several_turns(chatty: Served, path: str, more: dict[str, str]) -> None:
     chatty.service.context_tokens = 1024

@@ -40,6 +40,7 @@ def tokenizer_with(template):
     return tokenizer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "template",
     [ALTERNATES + CHATML, HOISTS_SYSTEM + CHATML, DROPS_REASONING],

@@ -55,7 +55,7 @@ VARIANTS = {
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 def test_tokens_are_those_of_transformers(variant, tmp_path):
     found = generated(make(tmp_path, *VARIANTS[variant]), "lean")
     ids, logprobs = greedy(stock_model(tmp_path), PROMPT)

@@ -14,7 +14,6 @@ from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.speculative import OFF
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset, until
-from tests.variants import slow_except
 
 PROMPTS = ("The history of the", "def read(self, path):\n", "37 + 48 =", "butter: ", "static int open(")
 GREEDY = {"max_tokens": 7, "logprobs": 3, "ignore_eos": True}
@@ -60,13 +59,10 @@ def run_whole(dtype, prompts):
     return trio.run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "share"),
-    slow_except(
-        [(torch.float32, 0.0), (torch.float32, 0.4), (torch.float32, 0.9), (torch.bfloat16, 0.4)],
-        (torch.float32, 0.0),
-        (torch.bfloat16, 0.4),
-    ),
+    [(torch.float32, 0.0), (torch.float32, 0.4), (torch.float32, 0.9), (torch.bfloat16, 0.4)],
 )
 def test_any_placement_any_load(dtype, share):
     model = edge(dtype)[1]

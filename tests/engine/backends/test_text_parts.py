@@ -18,7 +18,6 @@ from meshmoe.lab.models.tiny import tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.backends.multimodal_models import LATENT, SIGHT, TEXT, WHOLES, rope, saved
 from tests.engine.support import Scattered, complete, pool_of
-from tests.variants import slow_except
 
 PROMPTS = [tuple(random.Random(length).choices(range(3, 288), k=length)) for length in (90, 7)]
 
@@ -56,7 +55,8 @@ def check(model, directory, *, native):
         assert ids == whole[0, len(prompt) :].tolist()
 
 
-@pytest.mark.parametrize("name", slow_except(sorted(WHOLES), *sorted(WHOLES)[:1]))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", sorted(WHOLES))
 def test_the_text_part_of_a_model_that_sees(name, tmp_path):
     parts = type(AutoConfig.for_model(name)).sub_configs
     sight = {"vision_config": SIGHT} if "vision_config" in parts else {}
@@ -65,6 +65,7 @@ def test_the_text_part_of_a_model_that_sees(name, tmp_path):
     check(model, tmp_path, native=config.get_text_config().model_type in FAMILIES)
 
 
+@pytest.mark.slow
 def test_the_thinker_of_a_model_that_speaks(tmp_path):
     text = {**TEXT, "num_experts": 8, **rope(mrope_section=[4, 2, 2])}
     hearing = {"d_model": 32, "encoder_layers": 1, "encoder_attention_heads": 2, "encoder_ffn_dim": 32}
@@ -85,6 +86,7 @@ def test_a_text_model_that_is_listed_among_those_that_see(tmp_path):
     check(saved(tmp_path, config, AutoModelForImageTextToText), tmp_path, native=True)
 
 
+@pytest.mark.slow
 def test_names_of_the_whole_beside_the_configuration_of_the_part(tmp_path):
     """As pruned and merged descendants are saved."""
     config = AutoConfig.for_model("gemma4", **WHOLES["gemma4"], vision_config=SIGHT)
@@ -100,6 +102,7 @@ def test_experts_that_are_narrower_than_the_model(tmp_path):
     check(saved(tmp_path, config, AutoModelForCausalLM), tmp_path, native=True)
 
 
+@pytest.mark.slow
 def test_a_family_under_another_name(tmp_path):
     model = saved(tmp_path, tiny_config("deepseek_v3"), AutoModelForCausalLM)
     path = tmp_path / "config.json"

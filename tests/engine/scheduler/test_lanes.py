@@ -112,8 +112,9 @@ def burst_of(count, prompt_tokens=96, max_tokens=8):
     return case
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", [CPU, GPU], ids=["CPU", "GPU"])
-@pytest.mark.parametrize("count", [2, *(pytest.param(count, marks=pytest.mark.slow) for count in (3, 5, 8))])
+@pytest.mark.parametrize("count", [2, 3, 5, 8])
 def test_equal_nodes_serve_a_burst_nearly_as_many_times_as_fast(on_a_mesh, count, device):
     alone_s, expected = on_a_mesh(burst_of(4 * count, 512, 4), device=device)
     together_s, found = on_a_mesh(burst_of(4 * count, 512, 4), [1] * count, device)
@@ -165,6 +166,7 @@ def test_a_burst_stays_spread_when_the_usual_route_and_a_spare_one_change_places
 
 
 # Where prefill and decode overlap, the order in which prompts start changes the time by a tenth, also on one node.
+@pytest.mark.slow
 @pytest.mark.parametrize(("slower", "prompt_tokens", "max_tokens"), [(3, 256, 1), (10, 256, 1), (10, 8, 24)])
 def test_a_slow_node_never_makes_a_burst_take_longer(on_a_mesh, slower, prompt_tokens, max_tokens):
     case = burst_of(6, prompt_tokens, max_tokens)
@@ -173,6 +175,7 @@ def test_a_slow_node_never_makes_a_burst_take_longer(on_a_mesh, slower, prompt_t
     assert together_s <= 1.01 * alone_s
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("kind", ["full attention", pytest.param("linear attention", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("after_s", [0.3, 5.0], ids=["in a chunk", "later"])
 def test_a_burst_has_one_nodes_tokens_although_a_spare_route_dies(on_a_mesh, kind, after_s):

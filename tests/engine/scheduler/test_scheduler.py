@@ -64,6 +64,7 @@ def same(found, alone):
     return [(ids, logprobs) for ids, logprobs, _ in found] == [(ids, logprobs) for ids, logprobs, _ in alone]
 
 
+@pytest.mark.slow
 def test_all_at_once(alone):
     dtype, expected = alone
     found = together(dtype, EngineLimits(active_max=16, drafts=parse_draft_mode("off")))  # steps are counted
@@ -94,6 +95,7 @@ def test_requests_are_preempted_in_a_small_kv_cache(alone, monkeypatch):
     assert 0.5 * budget < max(most) <= budget
 
 
+@pytest.mark.slow
 def test_over_a_mesh(alone):
     dtype, expected = alone
     model, whole = edge(dtype)[1], edge_pool(dtype)

@@ -55,6 +55,7 @@ def read(bench, sequence, ids, **kind):
     return torch.cat([bench.read(sequence, ids[at : at + 250], **kind) for at in range(0, len(ids), 250)])
 
 
+@pytest.mark.slow
 def test_the_last_rows_can_be_taken_back(model):
     bench = Bench(*model)
     whole = read(bench, bench.engine.sequence(), IDS[:120])
@@ -94,6 +95,7 @@ def test_texts_that_begin_alike_go_on_from_a_snapshot(model):
     assert bench.engine.sequence().share(digests_of(ids)) == 2 * SNAPSHOT_TOKENS
 
 
+@pytest.mark.slow
 def test_long_texts_that_part_late(model):
     bench = Bench(*model)
     first, second = bench.engine.sequence(), bench.engine.sequence()
@@ -142,6 +144,7 @@ def test_a_pass_that_fails_halfway(model):
     assert tries
 
 
+@pytest.mark.slow
 def test_drafts_and_company_change_no_text(model):
     loaded, pool = model
     prompts = [tuple(IDS[:8] * 12), tuple(IDS[40:60] * 5), tuple(IDS[:300])]

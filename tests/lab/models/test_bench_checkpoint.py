@@ -54,6 +54,7 @@ class TinyFamily(FamilyShape):
         return tiny_config(self.family)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["qwen3_5_moe_text", "glm4_moe_lite"])
 def test_other_families(tmp_path, family):
     checkpoint = Checkpoint.open(make_bench_checkpoint(tmp_path, TinyFamily(family, 8)))
@@ -61,6 +62,7 @@ def test_other_families(tmp_path, family):
     assert load_model(checkpoint).native is not None
 
 
+@pytest.mark.slow
 def test_as_many_experts_as_are_asked_for():
     for name in ("qwen3.6-35b", "glm-4.7-flash"):
         shape = BENCH_SHAPES[name]

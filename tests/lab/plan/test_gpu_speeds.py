@@ -59,7 +59,7 @@ def predicted_tokens_per_s(name, on_gpu, rows):
 
 
 @pytest.mark.parametrize(("name", "on_gpu", "rows", "measured"), CELLS)
-@pytest.mark.slow_after(3)
+@pytest.mark.slow
 def test_the_prediction_for_an_h200_is_close_to_the_measurement(name, on_gpu, rows, measured):
     assert measured / 1.5 <= predicted_tokens_per_s(name, on_gpu, rows) <= 1.5 * measured
 

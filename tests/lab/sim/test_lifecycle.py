@@ -145,8 +145,8 @@ def test_a_reboot_moves_no_weights(seed):
     assert home.counts["plans"] == plans
 
 
-@seeds(0)
-@pytest.mark.parametrize("is_wired", [pytest.param(True, marks=pytest.mark.slow), False])
+@seeds()
+@pytest.mark.parametrize("is_wired", [True, False])
 def test_a_fast_machine_keeps_paging_beside_a_slow_one(seed, is_wired):
     home = Home(seed, machine(0.56, disk_slower=3), machine(0.56, slower=12), is_wired=is_wired, lengths=AGENT)
     assert home.counts["routes"] == 1, "its requests never left it, not even while the other was unmeasured"

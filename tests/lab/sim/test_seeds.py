@@ -36,6 +36,7 @@ def test_a_seed_repeats_itself_exactly():
     assert run_seed(6).messages != run_seed(5).messages
 
 
+@pytest.mark.slow
 def test_a_seed_repeats_itself_in_another_process():
     code = "from meshmoe.lab.sim import run_seed; run_seed(9, say=print)"
     logs = []
@@ -139,6 +140,7 @@ def test_planted_rule_is_found(rule, invariant):
 # -- the command ------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_command_reports_clean_seeds():
     result = CliRunner().invoke(sim, ["--seed", "0", "--count", "2"])
     assert result.exit_code == 0, result.output

@@ -23,7 +23,7 @@ from tests.variants import slow_except
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.slow_after(6)
+@pytest.mark.slow_after(3)
 def test_weights_mean_what_was_published(copied, kind):
     pack, config, scheme = KINDS[kind]
     directory = copied("qwen3_moe")

@@ -19,7 +19,8 @@ ACTIONS = [
 ]
 
 
-@pytest.mark.parametrize("seed", slow_except(range(8), 1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
 def test_random_sequences(user, seed: int) -> None:
     one = user(("gguf", "safetensors")[seed % 2], seed)
     for action in one.rng.choices(ACTIONS, k=8 if seed == 1 else 30):
@@ -47,6 +48,7 @@ def test_an_edited_download_survives_an_update_and_rm(user, release: str, edited
         assert [path.name for path in directory.iterdir()] == [edited]
 
 
+@pytest.mark.slow
 def test_weights_that_another_name_or_program_has_are_stored_once(user) -> None:
     one = user("gguf")
     one.ollama_pull()

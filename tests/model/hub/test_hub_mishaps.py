@@ -91,7 +91,8 @@ def test_a_cached_variant_is_used_if_the_hub_has_nothing_closer_or_is_down(user:
     assert not one.hub.gets("m-UD-Q4_K_M.gguf")
 
 
-@pytest.mark.parametrize("kind", slow_except(KINDS, "gguf"))
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_download_that_was_deleted_by_hand_is_fetched_again(user: NewUser, kind: str) -> None:
     one = user(kind)
     shutil.rmtree(joined())
@@ -111,6 +112,7 @@ def test_a_truncated_file_in_the_hubs_cache_is_not_taken_for_the_model(user: New
     assert weights_of(joined()) == weights_of(one.hub.directory)
 
 
+@pytest.mark.slow
 def test_a_truncated_download_can_be_replaced_as_the_error_says(user: NewUser) -> None:
     one = user("gguf")
     file = joined() / GGUF
@@ -164,6 +166,7 @@ def test_updates_and_rm_leave_nothing_behind(user: NewUser, kind: str) -> None:
     assert not list(one.roots[0].rglob("*"))
 
 
+@pytest.mark.slow
 def test_weights_that_two_names_share_are_counted_once(user: NewUser) -> None:
     one = user("gguf")
     for name in one.names:
@@ -178,6 +181,7 @@ def test_weights_that_two_names_share_are_counted_once(user: NewUser) -> None:
     assert one.run("rm", one.names[1]).output.startswith(f"deleted {size}")
 
 
+@pytest.mark.slow
 def test_other_things_in_the_models_directory_are_ignored(user: NewUser) -> None:
     one = user("gguf")
     path = joined()
@@ -199,6 +203,7 @@ def test_other_things_in_the_models_directory_are_ignored(user: NewUser) -> None
     assert one.run("rm", REPO).exit_code == 0
 
 
+@pytest.mark.slow
 def test_models_return_with_the_drive_of_storage(user: NewUser) -> None:
     one = user("gguf")
     drive = one.root / "drive"

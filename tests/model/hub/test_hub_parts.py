@@ -61,6 +61,7 @@ def check_units(store: PartialStore, whole: Checkpoint) -> None:
         assert store.read_expert_unit(expert) == whole.read_expert_unit(expert)
 
 
+@pytest.mark.slow
 def test_a_part_has_the_model_s_name_and_the_other_part_needs_no_second_reading(hub: Hub, tmp_path: Path) -> None:
     whole = Checkpoint.open(hub.directory)
     done = fetch(hub, tmp_path / "a", REPO, *HALF)

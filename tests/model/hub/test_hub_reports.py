@@ -102,6 +102,7 @@ def test_what_was_deleted_by_hand_is_downloaded_again(user, is_whole: bool) -> N
     one.pull()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_hidden_files_of_macos_are_not_taken_for_weights(user, kind: str) -> None:
     one = user(kind)

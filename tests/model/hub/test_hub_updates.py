@@ -52,6 +52,7 @@ def visible(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.glob("[!.]*")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["single sharded single", "Q4_0 Q4_K_M single Q4_0"])
 def test_an_update_leaves_only_the_new_revision(hub: Hub, revisions: dict[str, Path], order: str) -> None:
     for name in order.split():
@@ -130,6 +131,7 @@ def test_the_users_own_files_are_never_deleted(hub: Hub, revisions: dict[str, Pa
     assert visible(target) == visible(revisions["single"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edited", ["model.safetensors", "config.json", "chat_template.jinja"])
 def test_a_fine_tune_in_the_target_directory_is_not_replaced(hub, revisions, tmp_path, edited):
     hub.directory = revisions["single"]
@@ -219,6 +221,7 @@ def test_rope_factors_that_come_after_the_head_of_a_file(
     assert open_model(find_model(REPO)).config.rope_parameters["long_factor"] == factors.tolist()
 
 
+@pytest.mark.slow
 def test_another_spelling_is_the_same_download_and_other_programs_files_stay(hub, revisions, tmp_path):
     hub.directory, target = revisions["single"], tmp_path / "own"
     target.mkdir()

@@ -32,6 +32,7 @@ from tests.model.store.manifests import small_manifest
 from tests.variants import slow_except
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("family", slow_except(TINY_FAMILIES, *TINY_FAMILIES[::4]))
 def test_it_survives_the_wire_and_says_what_the_checkpoint_says(tiny, family):
     directory = tiny(family)
@@ -192,6 +193,7 @@ json_like = st.recursive(
 ).filter(lambda value: not isinstance(value, int) or -(2**63) <= value < 2**64)
 
 
+@pytest.mark.slow
 @given(st.lists(json_like, min_size=5, max_size=5))
 def test_structures_of_the_wrong_kind_are_refused(fields):
     try:

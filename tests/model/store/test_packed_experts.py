@@ -97,6 +97,7 @@ def test_an_expert_changes_between_its_two_forms(tmp_path):
     assert stored.files() == ["001-003.packed"]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("step", ["sync", "replace", "sync_directory"])
 def test_a_node_that_is_killed_halfway_loses_nothing(stored, tmp_path, monkeypatch, step):
     def killed(*_):

@@ -5,7 +5,6 @@ import pytest
 from meshmoe.native.gpu import GENERAL, GpuError
 from meshmoe.native.library import Kind, QkNorm
 from tests.native.gpu.launch_sizes import RecordingGpu, Sketch
-from tests.variants import slow_except
 
 MODELS = {
     "Qwen3-30B-A3B": lambda kind: Sketch(2048, kind).attention(32, 4, 128).experts(128, 8, 768),
@@ -39,7 +38,7 @@ def too_large(gpu):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("shared_kib", "compiled_kib"), slow_except(LIMITS, (32, 32)))
+@pytest.mark.parametrize(("shared_kib", "compiled_kib"), LIMITS)
 def test_published_shapes(shared_kib, compiled_kib):
     launched = set()
     for name, sketch_of in MODELS.items():
@@ -54,7 +53,8 @@ def test_published_shapes(shared_kib, compiled_kib):
     assert set(GENERAL) - launched == without_dynamic_memory
 
 
-@pytest.mark.parametrize(("shared_kib", "multiprocessors"), slow_except([(32, 4), (32, 96), (48, 132)], (32, 4)))
+@pytest.mark.slow
+@pytest.mark.parametrize(("shared_kib", "multiprocessors"), [(32, 4), (32, 96), (48, 132)])
 def test_every_weight_format(shared_kib, multiprocessors):
     gpu = RecordingGpu(shared_kib << 10, 32 << 10, multiprocessors)
     for kind in Kind:

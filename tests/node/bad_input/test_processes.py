@@ -12,6 +12,7 @@ import pytest
 from tests.node.bad_input.support import BOUND_S, Models, the_line
 
 
+@pytest.mark.slow
 @pytest.mark.mesh
 def test_a_whole_process(surroundings: Path, models: Models) -> None:
     flags = ("--name", "newcomer", "--listen", "127.0.0.1:0", "--threads", "1", "--capacity", "1KiB")

@@ -25,7 +25,7 @@ def test_no_family_is_left_out():
 
 
 @pytest.mark.parametrize("family", ALL_FAMILIES)
-@pytest.mark.slow_after(4)
+@pytest.mark.slow_after(1)
 def test_a_node_serves_what_transformers_computes(family, tmp_path, monkeypatch):
     monkeypatch.setattr(calibration, "MOMENTS", 1)
     directory = make_tiny_checkpoint(family, tmp_path / "model", irregular=True)

@@ -65,6 +65,7 @@ def test_a_text_begun_on_a_gpu_goes_on_without_one(tmp_path):
     assert text[: GREEDY.max_tokens] == alone
 
 
+@pytest.mark.slow
 def test_a_node_serves_once_its_gpu_is_ready(tmp_path):
     """With all experts there, and all kernels that texts need."""
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")

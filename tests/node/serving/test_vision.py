@@ -65,6 +65,7 @@ async def _read(vision: VisionService) -> PreparedImage:
     return look
 
 
+@pytest.mark.slow
 def test_only_the_latest_image_keeps_its_pixel_tensors(whole: Checkpoint) -> None:
     model = load_model(whole, torch.float32)
 

@@ -41,7 +41,8 @@ def outcome(model, graph, held):
     return groups, alone_s.min() / token_times(decode, held, groups).token_s.min()
 
 
-@pytest.mark.parametrize("count", [2, pytest.param(3, marks=pytest.mark.slow), pytest.param(4, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 3, 4])
 def test_modest_wired_cpus_share_all_layers_and_replicate_the_most_used_experts(count):
     graph = graph_of(MOE, [10e9] * count, GBE, 1.5 / count)
     held = settled(MOE, graph).held()
@@ -54,7 +55,7 @@ def test_modest_wired_cpus_share_all_layers_and_replicate_the_most_used_experts(
 
 
 @pytest.mark.parametrize(("model", "bytes_per_s", "link"), [(MOE, 10e9, WIFI), (DENSE, 10e9, WIFI), (MOE, 50e9, GBE)])
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 def test_no_group_where_the_link_is_slow_for_the_cpus(model, bytes_per_s, link):
     graph = graph_of(model, [bytes_per_s] * 2, link)
     held = settled(model, graph).held()
@@ -63,7 +64,7 @@ def test_no_group_where_the_link_is_slow_for_the_cpus(model, bytes_per_s, link):
 
 
 @pytest.mark.parametrize("speeds", [(10e9, 5e9), (5e9, 10e9)])
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 def test_a_dense_model_gains_from_a_member_at_half_speed(speeds):
     graph = graph_of(DENSE, speeds, GBE)
     groups, speedup = outcome(DENSE, graph, settled(DENSE, graph).held())
@@ -71,6 +72,7 @@ def test_a_dense_model_gains_from_a_member_at_half_speed(speeds):
     assert 1.2 < speedup < 1.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bytes_per_s", [75e6, 1e9])
 def test_a_group_that_barely_beats_the_faster_member_replaces_a_far_slower_pipeline(bytes_per_s):
     model = dataclasses.replace(DENSE, expert_bytes=DENSE.expert_bytes[:3])

@@ -21,6 +21,7 @@ def stays_home(demand, use=None):
     return bool((token_times(mesh, held).at == np.arange(3)[:, None]).all())
 
 
+@pytest.mark.slow
 def test_distinct_workloads_stay_at_home():
     assert stays_home(demand_of())
 
@@ -29,10 +30,12 @@ def test_workloads_that_use_all_experts_get_layer_ranges():
     assert not stays_home(demand_of(spread=48))
 
 
+@pytest.mark.slow
 def test_a_short_history_is_not_taken_for_a_distinct_workload():
     assert not stays_home(demand_of(tokens=8, spread=48))
 
 
+@pytest.mark.slow
 def test_long_prompts_keep_the_pipeline_if_their_chunks_would_wait():
     demand = {name: smoothed(rates, 0.05) for name, rates in demand_of().items()}
     assert stays_home(demand, OwnUse(prompt_rows=1.0))

@@ -55,6 +55,7 @@ def reference(directory, assistant, ids, ahead):
         yield output.logits[0, 0]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("form", "dtype", "error"),
     [("hf", torch.float16, 0.02), ("F32", torch.float32, 1e-4), ("Q8_0", torch.float32, 0.1)],

@@ -149,12 +149,13 @@ def qwen(tmp_path_factory):
 @pytest.mark.parametrize(
     ("size", "how"), [(2, {}), (8, {}), (3, {"layers": range(1, 3)}), (2, {"link": (1e-6, 0.0)}), (2, {"link": (1, 1)})]
 )
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 def test_any_range_of_layers_and_any_choice_of_what_to_divide(qwen, size, how):
     check(*qwen, size, **how)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
 def test_rows_can_be_divided_in_any_proportion(qwen, seed, monkeypatch):
     """Chunks hold parts of two prompts, and a member may own a single row."""
     monkeypatch.setattr("meshmoe.engine.backends.native.group._OWNED_ROWS_MIN", 1)
@@ -451,6 +452,7 @@ def looped(tmp_path_factory):
     return checkpoint, load_model(checkpoint, torch.bfloat16, decode="lean")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layers", [range(8), range(2, 6), range(1, 7)])
 def test_a_group_computes_the_loop_as_a_whole(looped, layers):
     check(*looped, 2, layers=layers)

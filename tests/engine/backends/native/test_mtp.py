@@ -182,7 +182,7 @@ def test_it_reads_a_whole_prompt_unless_that_would_hold_up_a_gpu(directory):
 
 
 @pytest.mark.parametrize("mode", ["1", "3", "auto"])
-@pytest.mark.slow_after(2)
+@pytest.mark.slow
 def test_no_text_depends_on_it(directory, mode):
     checkpoint = Checkpoint.open(directory)
     model = load_model(checkpoint, torch.bfloat16, mtp=True)

@@ -23,6 +23,7 @@ def test_capacity_is_the_redundancy_asked_for():
     assert (setting.fit["prose"][:50] != setting.judge["prose"][:50]).any()
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("redundancy", [1.0, 1.5])
 def test_ours_beats_the_published_on_text_it_has_not_seen(redundancy):
     cell = Cell("edge-12m", redundancy, "equal", "wan")
@@ -35,6 +36,7 @@ def test_ours_beats_the_published_on_text_it_has_not_seen(redundancy):
     assert score_tables([*others, ours]).count("\n| ") == 8
 
 
+@pytest.mark.slow
 def test_ours_beats_the_published_on_a_published_models_routing():
     cell = Cell("granite-3.1-1b-a400m", 1.0, "equal", "edge")
     *others, ours = score_cell(setting_of_cell(load_recorded(cell.trace), cell), cell)

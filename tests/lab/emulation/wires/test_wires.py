@@ -85,6 +85,7 @@ def test_delay_rate_who_is_linked_and_that_all_is_gone_afterwards(able):
         os.kill(owner, 0)
 
 
+@pytest.mark.slow
 def test_nothing_is_left_where_the_starter_is_killed(able, tmp_path):
     program = f"""
 import time
