@@ -4,6 +4,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from meshmoe.core.errors import CheckpointError, PeerError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -122,24 +123,37 @@ async def test_pieces_of_a_wrong_length_are_refused(checkpoint, store, monkeypat
             await client.fetch(store, TRUNK, lambda: (B,))
 
 
+@pytest.mark.parametrize("is_hub_faster", [True, False])
 @trio_test
-async def test_the_trunk_comes_from_the_hub_where_that_is_faster(checkpoint, store):
+async def test_the_trunk_comes_from_the_hub_where_that_is_faster(checkpoint, store, is_hub_faster):
+    offsets = []
+
     class Hub:
-        pace, offsets = TransferTimes(), []
+        pace = TransferTimes()
 
         async def read(self, unit, offset, length):
-            self.offsets.append(offset)
-            with self.pace.measured():
-                await trio.sleep(0.001)
+            offsets.append(offset)
             return checkpoint.read_unit(unit, offset, length)
 
-    def slowly(unit, offset, length):
-        trio.from_thread.run(trio.sleep, 0.05)
-        return checkpoint.read_unit(unit, offset, length)
-
-    peer = Disk(checkpoint, 0, slowly)
+    peer = Disk(checkpoint)
     async with client_of(b=peer) as client:
         client._hub = Hub()
+        client._hub.pace.expected_s = lambda: 0.001 if is_hub_faster else 1.0
+        client._pace.expected_s = lambda: 0.05
         await client.fetch(store, TRUNK, lambda: (B,))
     assert content(store) == checkpoint.read_unit(TRUNK, 0, checkpoint.unit_bytes(TRUNK))
-    assert len(Hub.offsets) > 2 * len(peer.offsets) > 0
+    assert (bool(offsets), bool(peer.offsets)) == (is_hub_faster, not is_hub_faster)
+
+
+def test_a_source_is_tried_with_one_piece_and_then_judged_by_its_time_and_its_queue():
+    async def main():
+        times = TransferTimes()
+        assert times.expected_s() == 0
+        with times.measured():
+            assert times.expected_s() == float("inf")
+            await trio.sleep(3.0)
+        assert times.expected_s() == 3.0
+        with times.measured():
+            assert times.expected_s() == 6.0
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
