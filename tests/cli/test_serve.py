@@ -138,7 +138,9 @@ async def found():
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored where the tests run in a shell's background
 beacon = Some(find_mesh=found)
 ask = lambda: find_peer(beacon, Console(), member=False)
-raise SystemExit(guarded(lambda: trio.run(ask, restrict_keyboard_interrupt_to_checkpoints=True)))
+code = guarded(lambda: trio.run(ask, restrict_keyboard_interrupt_to_checkpoints=True))
+signal.signal(signal.SIGINT, signal.SIG_IGN)  # a repeated signal would kill a process that is slow to exit
+raise SystemExit(code)
 """
 
 
