@@ -114,7 +114,8 @@ class MeshObserver:
 
     def may_probe(self, slowdown: float) -> bool:
         """Return whether to probe this node's speed. Without peers, only the status needs it, to end a ``slowdown``."""
-        return (bool(self.trusted_peers()) or slowdown > 1) and not self.is_moving
+        has_peers = any(name != self._node and _is_staying(view) for name, view in self._view.nodes.items())
+        return (has_peers or slowdown > 1) and not self.is_moving
 
     def planner_view(self, use: OwnUse, *, timing: bool) -> PlannerView:
         """Return a snapshot of the mesh. The arguments are the attributes of `PlannerView` that gossip lacks."""
@@ -166,8 +167,12 @@ class MeshObserver:
         self._group.inputs = None
 
 
+def _is_staying(view: NodeView) -> bool:
+    return view.info is not None and view.info.state != "leaving"
+
+
 def _is_trusted(view: NodeView) -> bool:
-    return view.info is not None and view.info.state != "leaving" and not view.suspect
+    return _is_staying(view) and not view.suspect
 
 
 def _may_group(view: NodeView) -> bool:

@@ -58,6 +58,13 @@ def test_a_node_without_peers_probes_only_until_it_has_recovered(factor):
     assert Worker._may_probe(worker) == (factor > 1)
 
 
+@pytest.mark.parametrize("state", ["serving", "leaving"])
+def test_a_node_keeps_probing_while_it_suspects_its_only_peer(state):
+    peer = SimpleNamespace(info=SimpleNamespace(state=state), load=None, suspect=True)
+    view = SimpleNamespace(nodes={"b": peer}, holders_version=0)
+    assert MeshObserver("a", None, view, None, lambda: 0.0).may_probe(1.0) == (state == "serving")
+
+
 def test_an_idle_node_is_measured_again_once_it_may_be(tmp_path, monkeypatch):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path))
     model = load_model(checkpoint)
