@@ -92,9 +92,16 @@ class Drivers:
         """That group's nodes."""
         return () if self.leader is None else self.leader.members
 
-    def decode(self, speedup: float) -> None:
-        """Let this node's group measure a second of decode steps that are so many times as fast as one node's."""
+    def decode(self, speedup: float, slow: Collection[NodeId]) -> None:
+        """Let this node's group measure a second of decode steps that are so many times as fast as one node's.
+
+        The ``slow`` members report that they did almost no work in that second, which is how a leader identifies them.
+        """
         if (leader := self.leader) is not None:
+            for member in slow:
+                report = leader.exchange.table.members[leader.members.index(member)]
+                report.work += 1
+                report.work_ns += 10**9
             for _ in range(_STEPS_PER_S):
                 leader.measure(1 / _STEPS_PER_S, speedup / _STEPS_PER_S, decode=True)
                 leader.time_step(1, 1 / speedup)

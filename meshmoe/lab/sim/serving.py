@@ -276,8 +276,8 @@ class ServingNode(SimNode):
 
     def _run_group(self) -> None:
         if self.decodes:
-            is_bad = not self.world.truth.bad_members.isdisjoint(self.grouping.members[1:])
-            self.grouping.decode((0.5 if is_bad else 1.5) / self.world.disturbance)
+            bad = self.world.truth.bad_members.intersection(self.grouping.members[1:])
+            self.grouping.decode((0.5 if bad else 1.5) / self.world.disturbance, bad)
         self.grouping.step()
 
     def _serve_requests(self) -> None:

@@ -132,6 +132,16 @@ def test_a_group_that_measures_slow_is_not_tried_again_soon(seed):
     assert home.counts["plans"] <= plans + 2, "both may still change to a pipeline, once"
 
 
+@pytest.mark.parametrize("bad", ["b", pytest.param("c", marks=pytest.mark.slow)])
+def test_a_slow_group_of_three_drops_the_member_that_is_slow(bad):
+    home = Household(Truth(dict.fromkeys("abc", machine(0.3)), frozenset("a"), bad_members=frozenset(bad)), seed=0)
+    home.wait(2.0)
+    home.start("b")
+    home.start("c")
+    home.wait(70.0)
+    assert re.findall(r"withdraws its link to (\w)", "\n".join(home.world.log)) == [bad]
+
+
 @seeds()
 def test_a_reboot_moves_no_weights(seed):
     home = Home(seed, *[machine(0.75)] * 3, is_wired=False)
