@@ -234,7 +234,7 @@ def test_a_seed_always_gives_the_same_outcome():
 
 
 @pytest.mark.parametrize("share", [0.33, pytest.param(0.65, marks=pytest.mark.slow)])
-def test_a_node_refuses_to_page_what_it_would_drop_again(share, monkeypatch):
+def test_plans_come_to_rest_when_memory_is_short_and_layers_loop(share, monkeypatch):
     """The model has Inkling-2-Mini's proportions, and the shares are those of machines with 8 GB and with 16 GB."""
     sizes = np.full((12, 16), 600_000)
     sizes[10:] = 1_130_000
@@ -242,7 +242,9 @@ def test_a_node_refuses_to_page_what_it_would_drop_again(share, monkeypatch):
     monkeypatch.setattr("meshmoe.lab.sim.lifecycle.MODEL", looped)
     home = Home(1, machine(share), machine(share), at_once=True, is_wired=False)
     home.wait(120.0)
-    assert home.counts["plans"] <= 8, "plans that undo each other would change every few seconds"
+    settled = home.changes()
+    home.wait(60.0)
+    assert home.changes() == settled
     assert len(set(home.routes.decode[3:9])) == 1
 
 
