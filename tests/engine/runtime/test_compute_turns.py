@@ -111,10 +111,13 @@ def test_a_long_lonely_run_does_not_count_against_its_class(monkeypatch):
 
 def test_a_computation_is_interrupted_when_another_job_needs_the_thread():
     async def main():
-        began, told = threading.Event(), []
+        submitted = threading.Event()
+        began = threading.Event()
+        told = []
 
         def work(job):
             stop = c_int32.from_address(job.stop)
+            submitted.wait(60)  # Submitting this job sets the flag too, possibly after the job has started.
             job.checkpoint()
             assert not stop.value
             began.set()
@@ -126,6 +129,8 @@ def test_a_computation_is_interrupted_when_another_job_needs_the_thread():
         async with open_compute(threads=1, jobs_max=2) as compute, trio.open_nursery() as nursery:
 
             async def tell():
+                await until(lambda: compute.live)
+                submitted.set()
                 await until(began.is_set)
                 compute.hub.tell(told.append, "something")
 
