@@ -7,6 +7,7 @@ import random
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import trio
@@ -16,11 +17,15 @@ from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.messages import Lane
 from meshmoe.lab.emulation.links import open_impaired_transport
 from meshmoe.transport.base import Parcel, QueueFullError, Transport
+from meshmoe.transport.zmq_options import DEFAULT_KNOBS
 from meshmoe.transport.zmq_transport import open_zmq_transport
 from tests.transport.memory import MemoryHub
 
 A, B, C = node_id("a"), node_id("b"), node_id("c")
 GIGABIT = LinkShape(rtt_s=0.3e-3, rate_bytes_per_s=125e6, jitter_s=0.1e-3)
+
+LENIENT_KNOBS = replace(DEFAULT_KNOBS, heartbeat_timeout_ms=60_000, heartbeat_ttl_ms=60_000, handshake_ms_max=60_000)
+"""Pings wait behind a full queue, so with the defaults a test that is two seconds late loses its connection."""
 
 
 def trio_test(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:
@@ -46,7 +51,7 @@ class Mesh:
 
     def open(self, node: NodeId, generation: int = 1, port: int = 0) -> AbstractAsyncContextManager[Transport]:
         if self.kind == "zmq":
-            return open_zmq_transport(node, generation, "127.0.0.1", port)
+            return open_zmq_transport(node, generation, "127.0.0.1", port, knobs=LENIENT_KNOBS)
         if self.kind == "memory":
             return self._hub.attach(node, generation, port)
         return self._open_impaired(node, generation, port)
@@ -89,7 +94,10 @@ QUIET_REFUSALS = 20
 
 
 async def fill(transport, peer, lane, frames, quiet_s=0.1):
-    """Post until the queue is full and stays so; returns how many parcels that took."""
+    """Post until the queue is full, and return how many parcels that took.
+
+    It is full until the caller's next checkpoint. After that, a late I/O thread may still make room.
+    """
     posted = refusals = 0
     while refusals < QUIET_REFUSALS:  # counted, not timed: no queue drains while the process stalls
         try:

@@ -24,6 +24,20 @@ def keyring(own: NodeId, *members: NodeId) -> Keyring:
     return made
 
 
+async def until_dropped(transport) -> None:
+    """Read the data lane until it has dropped a message. No parcel may come out of it meanwhile."""
+
+    async def read():
+        parcel = await transport.receive(Lane.DATA)
+        raise AssertionError(f"heard {contents(parcel)} as {parcel.sender}")
+
+    before = transport.bad_messages
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(read)
+        await until(lambda: transport.bad_messages > before)
+        nursery.cancel_scope.cancel()
+
+
 @trio_test
 async def test_members_talk_on_every_lane():
     async with (
@@ -80,9 +94,7 @@ async def test_a_key_that_goes_out_is_out_at_once_although_its_connection_stands
         ring.assign({B: KEYS[B].public})
         bad = b.bad_messages
         a.post(B, Lane.DATA, [b"2"])
-        with trio.move_on_after(0.5):
-            await b.receive(Lane.DATA)
-            raise AssertionError("it was heard")
+        await until_dropped(b)
         assert b.bad_messages == bad + 1
         await until(lambda: not a.connected(B, Lane.DATA))
 
@@ -111,10 +123,7 @@ async def test_nobody_takes_the_place_of_a_connection_whose_name_it_knows():
         raw.set(zmq.CURVE_SERVERKEY, KEYS[B].public)
         raw.connect(f"tcp://127.0.0.1:{b.endpoints.data_port}")
         raw.send(b"\x01from c")
-        with trio.move_on_after(0.7):
-            parcel = await b.receive(Lane.DATA)
-            raise AssertionError(f"heard {contents(parcel)} as {parcel.sender}")
-        assert b.bad_messages >= 1
+        await until_dropped(b)
         raw.close()
         context.term()
         parcel = None
@@ -151,14 +160,15 @@ async def test_a_banned_key_is_cut_off_until_its_time_is_over():
         a.connect(B, b.endpoints)
         a.post(B, Lane.DATA, [b"1"])
         await b.receive(Lane.DATA)
+        await until(lambda: a.connected(B, Lane.DATA))
         told = []
         ring.on_change(told.append)
-        ring.ban(KEYS[A].public.hex(), trio.current_time() + 2.0)
+        ring.ban(KEYS[A].public.hex(), trio.current_time() + 600)
         assert told == [A]
         a.post(B, Lane.DATA, [b"2"])
-        with trio.move_on_after(0.3):
-            await b.receive(Lane.DATA)
-            raise AssertionError("it was heard")
+        await until_dropped(b)
+        await until(lambda: not a.connected(B, Lane.DATA))
+        ring.ban(KEYS[A].public.hex(), trio.current_time() + 0.1)
         await until(lambda: a.connected(B, Lane.DATA))
         a.post(B, Lane.DATA, [b"3"])
         assert contents(await b.receive(Lane.DATA)) == [b"3"]

@@ -109,7 +109,9 @@ async def test_a_restarted_peer_is_heard_and_reached_at_once(mesh):
                 with trio.fail_after(30):
                     await post_until_taken(a, B, Lane.CONTROL, [b"welcome %d" % generation])
                     assert await receive_all(b, Lane.CONTROL, 1) == [[b"welcome %d" % generation]]
-                await until(lambda: a.reachable(B, Lane.DATA))
+                await until(lambda: all(a.connected(B, lane) for lane in Lane))  # or there is nothing to lose
+                assert a.reachable(B, Lane.DATA)
+            await until(lambda: not any(a.connected(B, lane) for lane in Lane))
             await until(lambda: not takes(a, B, Lane.DATA, [b"nobody there"]))
             assert not a.reachable(B, Lane.DATA)
 

@@ -11,6 +11,12 @@ from tests.transport.support import A, B, C, fill, receive_all, trio_test
 CHUNK = bytes(1 << 20)
 
 
+async def send_forever(transport):
+    """End up waiting for a peer that does not read, however late libzmq's thread makes room in the queue."""
+    while True:
+        await transport.send(B, Lane.BULK, [CHUNK])
+
+
 @trio_test
 async def test_a_peer_that_does_not_read_fills_its_queue_and_loses_nothing(mesh):
     async with mesh.pair() as (a, b):
@@ -167,7 +173,7 @@ async def test_closing_wakes_receivers_and_senders(mesh):
         for lane in Lane:
             nursery.start_soon(expect, trio.ClosedResourceError, a.receive, lane)
         for _ in range(3):
-            nursery.start_soon(expect, (UnreachableError, trio.ClosedResourceError), a.send, B, Lane.BULK, [CHUNK])
+            nursery.start_soon(expect, (UnreachableError, trio.ClosedResourceError), send_forever, a)
         await wait_all_tasks_blocked()
         assert outcomes == []
     assert len(outcomes) == 6
@@ -182,16 +188,15 @@ async def test_closing_wakes_receivers_and_senders(mesh):
 @trio_test
 async def test_disconnecting_wakes_senders_and_drops_the_queue(mesh):
     async with mesh.pair() as (a, b):
-        await fill(a, B, Lane.BULK, [CHUNK])
         async with trio.open_nursery() as nursery:
 
             async def refused():
                 with pytest.raises(UnreachableError):
-                    await a.send(B, Lane.BULK, [CHUNK])
+                    await send_forever(a)
 
             for _ in range(3):
                 nursery.start_soon(refused)
-            await wait_all_tasks_blocked()
+            await fill(a, B, Lane.BULK, [CHUNK])
             a.disconnect(B)
         assert a.stats(B).dropped_parcels >= 16
         a.connect(B, b.endpoints)

@@ -25,6 +25,7 @@ async def flood():
                 while True:
                     a.post(B, Lane.DATA, [bytes(10_000)])
                     await trio.lowlevel.checkpoint()
+            await until(lambda: a.stats(B).sent_parcels >= 64)  # the queue can fill before there is a connection
             await trio.sleep(0.5)
         await trio.sleep(BREAKS_S)
         sys.stdout.write(f"lives {(await b.receive(Lane.DATA)).sender}\n")

@@ -1,12 +1,12 @@
 """A peer that is stopped (SIGSTOP): its kernel still takes bytes, its process does not."""
 
+import json
 import os
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import pytest
 import trio
@@ -14,22 +14,21 @@ import trio
 from meshmoe.core.ids import node_id
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.transport.base import QueueFullError, UnreachableError
-from meshmoe.transport.zmq_options import DEFAULT_KNOBS
+from meshmoe.transport.zmq_options import DEFAULT_KNOBS, ZmqKnobs
 from meshmoe.transport.zmq_transport import open_zmq_transport
-from tests.transport.support import A, B, C, contents, free_port, receive_all, trio_test, until
+from tests.transport.support import LENIENT_KNOBS, A, B, C, contents, free_port, receive_all, trio_test, until
 
 PATIENT = node_id("patient")
 PATIENT_KNOBS = replace(DEFAULT_KNOBS, heartbeat_timeout_ms=4500)
 
 # Reads from every lane and answers the number of bytes to the sender's control lane.
 _PEER = """
-import sys, trio
+import json, sys, trio
 from contextlib import suppress
-from dataclasses import replace
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.ids import NodeId
 from meshmoe.transport.base import UnreachableError
-from meshmoe.transport.zmq_options import DEFAULT_KNOBS
+from meshmoe.transport.zmq_options import ZmqKnobs
 from meshmoe.transport.zmq_transport import open_zmq_transport
 
 async def serve(transport, lane):
@@ -39,7 +38,7 @@ async def serve(transport, lane):
             await transport.send(NodeId("a"), Lane.CONTROL, [b"%d" % sum(map(len, parcel.frames))])
 
 async def main():
-    knobs = replace(DEFAULT_KNOBS, heartbeat_ttl_ms=int(sys.argv[3]))
+    knobs = ZmqKnobs(**json.loads(sys.argv[3]))
     async with open_zmq_transport(NodeId("b"), 1, "127.0.0.1", int(sys.argv[1]), knobs=knobs) as transport:
         transport.connect(NodeId("a"), Endpoints("127.0.0.1", int(sys.argv[2])))
         async with trio.open_nursery() as nursery:
@@ -56,11 +55,13 @@ def port():
 
 
 class Peer:
-    def __init__(self, port: int, back: int, ttl_ms: int = DEFAULT_KNOBS.heartbeat_ttl_ms) -> None:
-        self.process = subprocess.Popen([sys.executable, "-c", _PEER, str(port), str(back), str(ttl_ms)])
+    def __init__(self, port: int, back: int, knobs: ZmqKnobs = LENIENT_KNOBS) -> None:
+        self.process = subprocess.Popen([sys.executable, "-c", _PEER, str(port), str(back), json.dumps(asdict(knobs))])
 
     def signal(self, number: int) -> None:
         os.kill(self.process.pid, number)
+        if number == signal.SIGSTOP:
+            os.waitpid(self.process.pid, os.WUNTRACED)  # its threads run on until the signal is delivered
 
     def __enter__(self):
         return self
@@ -77,33 +78,30 @@ async def test_a_frozen_peer_costs_bounded_memory_and_nobody_else(port):
         open_zmq_transport(C, 1) as c,
         open_zmq_transport(PATIENT, 1, knobs=PATIENT_KNOBS) as patient,
     ):
-        with Peer(port, a.endpoints.control_port, ttl_ms=0) as peer:  # it would tell all how long to be patient
+        knobs = replace(DEFAULT_KNOBS, heartbeat_ttl_ms=0)  # it would tell all how long to be patient
+        with Peer(port, a.endpoints.control_port, knobs) as peer:
             for transport in (a, patient):
                 transport.connect(B, Endpoints("127.0.0.1", port, port + 1, port + 2))
             a.connect(C, c.endpoints)
             await a.send(B, Lane.BULK, [b"1234"])
             assert contents(await a.receive(Lane.CONTROL)) == [b"4"]
-            await until(lambda: patient.reachable(B, Lane.BULK))
+            await until(lambda: patient.connected(B, Lane.BULK))
 
             peer.signal(signal.SIGSTOP)
-            frozen_s = time.monotonic()
-            taken, refusals = 0, set()
-            while time.monotonic() - frozen_s < 1.0:
-                try:
+            with pytest.raises(QueueFullError):  # without a checkpoint, so the heartbeat cannot come first
+                for _ in range(60):
                     a.post(B, Lane.BULK, [bytes(1 << 20)])
-                    taken += 1
-                except QueueFullError:
-                    refusals.add(QueueFullError)
-                    await trio.sleep(0.01)
-            assert refusals == {QueueFullError}
-            assert taken < 60
+            assert a.reachable(B, Lane.BULK)
             for lane in Lane:
                 a.post(C, lane, [b"alive"])
                 assert contents(await c.receive(lane)) == [b"alive"]
 
             # The heartbeat gives up on it within interval + timeout, and what waited is dropped.
-            assert a.reachable(B, Lane.BULK)
-            await until(lambda: not a.reachable(B, Lane.BULK), within_s=20)
+            while a.reachable(B, Lane.BULK):
+                with suppress(QueueFullError):
+                    a.post(B, Lane.BULK, [bytes(1 << 20)])
+                await trio.sleep(0.01)
+            assert a.stats(B).sent_parcels + a.stats(B).dropped_parcels < 60
             assert patient.reachable(B, Lane.BULK), "2 s by the heartbeat, not 5 as by a slower one, nor minutes by TCP"
             with pytest.raises(UnreachableError):
                 a.post(B, Lane.BULK, [b"x"])
@@ -122,7 +120,8 @@ async def test_a_frozen_peer_costs_bounded_memory_and_nobody_else(port):
 
 @trio_test
 async def test_a_short_freeze_loses_nothing(port):
-    async with open_zmq_transport(A, 1) as a:
+    """The freeze is short compared with the heartbeat's timeout, however late this process ends it."""
+    async with open_zmq_transport(A, 1, knobs=LENIENT_KNOBS) as a:
         with Peer(port, a.endpoints.control_port) as peer:
             a.connect(B, Endpoints("127.0.0.1", port, port + 1, port + 2))
             await a.send(B, Lane.DATA, [b"1234"])

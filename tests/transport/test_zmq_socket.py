@@ -13,7 +13,7 @@ from tests.transport.support import trio_test
 class Pair:
     """A DEALER at each end, so that both directions of the wrapper are exercised on one socket, too."""
 
-    def __init__(self, hwm: int = 1000, immediate: bool = False) -> None:
+    def __init__(self, hwm: int = 1000, immediate: bool = False, address: str = "tcp://127.0.0.1:*") -> None:
         self.context = zmq.Context()
         self.raw_a, self.raw_b = self.context.socket(zmq.DEALER), self.context.socket(zmq.DEALER)
         for raw in (self.raw_a, self.raw_b):
@@ -21,7 +21,7 @@ class Pair:
             raw.set(zmq.RCVHWM, hwm)
             raw.set(zmq.LINGER, 0)
         self.raw_a.set(zmq.IMMEDIATE, immediate)
-        self.raw_b.bind("tcp://127.0.0.1:*")
+        self.raw_b.bind(address)
         self.raw_a.connect(self.raw_b.get(zmq.LAST_ENDPOINT))
         self.a, self.b = ZmqSocket(self.raw_a), ZmqSocket(self.raw_b)
 
@@ -85,16 +85,16 @@ async def test_a_second_waiting_task_is_refused_and_the_first_undisturbed():
 
 @trio_test
 async def test_send_waits_while_the_queue_is_full_and_is_woken():
-    async with Pair(hwm=2) as pair:
+    """Within a process no I/O thread drains the queue, so it stays full until the other end reads."""
+    async with Pair(hwm=2, address="inproc://pair") as pair:
         chunk = bytes(1 << 20)
         sent = 0
         while pair.a.send_nowait([chunk]):
             sent += 1
-            await trio.sleep(0.002)
-        assert not pair.a.send_nowait([chunk])
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pair.a.send, [b"after all"])
             await wait_all_tasks_blocked()
+            assert nursery.child_tasks, "the send is still waiting"
             for _ in range(sent):
                 assert len((await pair.b.recv())[0]) == 1 << 20
             assert contents(await pair.b.recv()) == [b"after all"]

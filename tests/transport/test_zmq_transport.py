@@ -3,10 +3,12 @@
 import logging
 import socket
 import time
+from dataclasses import replace
 
 import pytest
 import trio
 import zmq
+from trio.testing import MockClock
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId
@@ -14,6 +16,7 @@ from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.transport import zmq_transport
 from meshmoe.transport.base import UnreachableError
 from meshmoe.transport.codec import FRAMES_MAX, PARCEL_BYTES_MAX, seal
+from meshmoe.transport.zmq_options import DEFAULT_KNOBS
 from meshmoe.transport.zmq_transport import open_zmq_transport
 from tests.transport.support import A, B, contents, fill, free_port, receive_all, trio_test, until
 
@@ -286,8 +289,9 @@ async def test_leaving_is_quick_whatever_state_peers_are_in():
 
 @trio_test
 async def test_a_farewell_gets_out():
+    knobs = replace(DEFAULT_KNOBS, farewell_ms=100 * DEFAULT_KNOBS.farewell_ms)  # libzmq's thread may be late
     async with open_zmq_transport(B, 1) as b:
-        async with open_zmq_transport(A, 1) as a:
+        async with open_zmq_transport(A, 1, knobs=knobs) as a:
             a.connect(B, b.endpoints)
             a.post(B, Lane.CONTROL, [b"hello"])
             await b.receive(Lane.CONTROL)
@@ -354,21 +358,32 @@ async def test_packets_are_small_enough_for_tunnels():
                 assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= 1220
 
 
-@trio_test
-async def test_a_single_broken_lane_is_reported(caplog, monkeypatch):
+def test_a_single_broken_lane_is_reported(caplog, monkeypatch):
+    """Once connected, it runs in virtual time, because a real stall would count as a standstill."""
     monkeypatch.setattr(zmq_transport, "LANE_ALONE_S", 0.05)
-    async with open_zmq_transport(A, 1) as a, open_zmq_transport(B, 1) as b:
-        a.connect(B, b.endpoints)
-        await until(lambda: a.connected(B, Lane.CONTROL))
+    clock = MockClock(rate=1)
+
+    async def break_lanes(a):
+        await trio.sleep(1)  # well past any standstill while connecting
         a._lost(B, Lane.DATA)
         await until(lambda: a._broke_alone[B] == 1)
         assert not caplog.records, "once is chance"
         for lane in (Lane.DATA, Lane.CONTROL, Lane.BULK):  # as after sleep
             a._lost(B, lane)
-        time.sleep(1.3)  # noqa: ASYNC251 - the process stands still
+        clock.jump(1.3)  # the process stands still
         a._lost(B, Lane.DATA)
         await until(lambda: a._control_lost_s[B] < a._awake_since_s)
         await trio.sleep(0.2)
         assert not caplog.records
         a._lost(B, Lane.DATA)
         await until(lambda: "the data lane to b has broken 2 times, while small messages pass" in caplog.text)
+
+    async def main():
+        async with open_zmq_transport(A, 1) as a, open_zmq_transport(B, 1) as b:
+            a.connect(B, b.endpoints)
+            await until(lambda: a.connected(B, Lane.CONTROL))
+            clock.rate = 0
+            clock.autojump_threshold = 0
+            await break_lanes(a)
+
+    trio.run(main, clock=clock)
