@@ -16,7 +16,7 @@ from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from tests.engine.support import complete, edge, edge_pool, pool_of
+from tests.engine.support import complete, edge, edge_pool, pool_of, until
 
 IDS = tuple(random.Random(1).choices(range(3, 288), k=400))
 
@@ -26,22 +26,28 @@ def shorter(monkeypatch):
     monkeypatch.setattr(disk_module, "LONG_BLOCKS", 8)
 
 
-def live(directory, *prompts, model=None, bytes_max=1 << 30, weights="m", files=None, salt=""):
-    """One life of an engine; returns tokens, and how many of the prompt had been read, of each answer."""
+def live(directory, *prompts, model=None, bytes_max=1 << 30, weights="m", files=0, salt="", done=lambda: True):
+    """Run an engine until it has saved ``files`` files and is ``done``; returns each answer and its cached tokens."""
     loaded, pool = model or (edge()[1], edge_pool())
+    saved = set()
+    touch = disk_module.KvFiles._touch
+
+    def noting(kv_files, used_ns):
+        """Setting the files' times is the last step of saving a sequence."""
+        touch(kv_files, used_ns)
+        saved.update(used_ns)
 
     async def main():
         disk = KvDisk(directory, weights, bytes_max) if directory is not None else None
         with trio.fail_after(120):
             async with open_engine(loaded, pool, limits=EngineLimits(kv_disk=disk)) as engine:
                 found = [await complete(engine, ids, salt, max_tokens=12) for ids in prompts]
-                before = None
-                while files is not None and ((now := written(directory)) != before or len(now) < files):
-                    before = now
-                    await trio.sleep(0.2)
+                await until(lambda: len(saved) >= files and done())
                 return [(one.ids, one.finish.stats.shared_tokens) for one in found]
 
-    return trio.run(main)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(disk_module.KvFiles, "_touch", noting)
+        return trio.run(main)
 
 
 def written(directory):
@@ -99,7 +105,7 @@ def test_a_full_disk_ends_the_keeping_with_one_line(tmp_path, monkeypatch, caplo
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(disk_module.RecordFormat, "encode", full)
-    live(tmp_path, IDS, IDS[::-1])
+    live(tmp_path, IDS, IDS[::-1], done=lambda: caplog.messages)
     assert not any(path.is_file() for path in tmp_path.rglob("*"))
     (line,) = caplog.messages
     assert line == f"stopped saving the KV cache in {tmp_path}: No space left on device"
@@ -109,7 +115,7 @@ def test_the_newest_text_stays_within_the_bound(tmp_path):
     others = tuple(reversed(IDS))
     live(tmp_path, IDS, files=12)
     size_bytes = sum(path.stat().st_size for path in written(tmp_path))
-    live(tmp_path, others, bytes_max=size_bytes * 3 // 2, files=14)
+    live(tmp_path, others, bytes_max=size_bytes * 3 // 2, files=12)
     assert sum(path.stat().st_size for path in written(tmp_path)) <= size_bytes * 3 // 2
     assert live(tmp_path, others)[0][1] == 384
 
@@ -118,5 +124,5 @@ def test_an_older_text_loses_its_end_and_keeps_its_beginning(tmp_path):
     live(tmp_path, IDS, files=12)
     file_bytes = written(tmp_path)[0].stat().st_size
     # The 24th file finds no room, so the disk is cleared to nine tenths of the bound: four files go.
-    live(tmp_path, IDS[::-1], bytes_max=23 * file_bytes, files=20)
+    live(tmp_path, IDS[::-1], bytes_max=23 * file_bytes, files=12)
     assert live(tmp_path, IDS)[0][1] >= 8 * BLOCK_TOKENS

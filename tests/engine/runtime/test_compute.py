@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 
 import pytest
 import torch
@@ -23,6 +22,7 @@ def test_runs_on_one_thread_without_gradients():
     async def main():
         async with open_compute(threads=1, jobs_max=10) as compute:
             seen = []
+            thread = await compute.run(Priority.DECODE, lambda job: threading.current_thread())
 
             def work(job, value):
                 seen.append((threading.current_thread().name, torch.is_grad_enabled(), torch.get_num_threads()))
@@ -31,14 +31,10 @@ def test_runs_on_one_thread_without_gradients():
             assert await compute.run(Priority.DECODE, work, 21) == 42
             assert seen == [("meshmoe-compute", False, 1)]
             assert compute.live == 0
-        assert not any(t.name == "meshmoe-compute" and t.is_alive() for t in settle(threading.enumerate))
+        thread.join(60)
+        assert not thread.is_alive()
 
     trio.run(main)
-
-
-def settle(fn):
-    time.sleep(0.05)
-    return fn()
 
 
 def test_an_error_goes_to_its_caller_and_the_thread_continues():

@@ -59,19 +59,23 @@ def test_cancellation_leaves_nothing(where):
                 del thing
 
         def block(job):
+            state["blocked"] = True
             state["gate"].wait(60)
 
         async with open_compute(threads=1, jobs_max=50) as compute, trio.open_nursery() as nursery:
             if where == "queued":
                 nursery.start_soon(compute.run, Priority.PEER_DECODE, block)
+                await until(lambda: state.get("blocked"))
             with trio.CancelScope() as scope:
                 async with trio.open_nursery() as inner:
                     inner.start_soon(lambda thing: compute.run(Priority.DECODE, work, thing, nursery=inner), held)
                     del held
                     if where == "queued":
-                        await trio.sleep(0.05)
-                        state["gate"].set()
+                        await until(lambda: compute.live == 2)
                         inner.cancel_scope.cancel()
+                        with trio.CancelScope(shield=True):
+                            await trio.testing.wait_all_tasks_blocked()
+                        state["gate"].set()
                     else:
                         await until(lambda: state["remote"] if where == "parked" else state.get("started"))
                         scope.cancel()

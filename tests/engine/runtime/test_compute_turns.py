@@ -51,11 +51,13 @@ def test_urgent_work_goes_first_and_equals_take_turns():
 def test_a_checkpoint_lets_only_urgent_work_in():
     async def main():
         order = []
+        waiting = threading.Event()
         ready = threading.Event()
 
         def prefill(job, name):
             for layer in range(3):
                 if layer == 1 and name == "a":
+                    waiting.set()
                     ready.wait(60)
                 order.append(f"{name}{layer}")
                 job.checkpoint()
@@ -63,7 +65,7 @@ def test_a_checkpoint_lets_only_urgent_work_in():
         async with open_compute(threads=1, jobs_max=50) as compute, trio.open_nursery() as nursery:
             for name in "ab":
                 nursery.start_soon(compute.run, Priority.PREFILL, prefill, name)
-                await until(lambda: order)
+                await until(waiting.is_set)
             nursery.start_soon(compute.run, Priority.PEER_DECODE, lambda job: order.append("peer"))
             await trio.testing.wait_all_tasks_blocked()
             ready.set()

@@ -143,15 +143,17 @@ def test_where_steps_wait_for_peers_another_goes_on_meanwhile(monkeypatch, expec
 
 def test_a_step_that_is_stuck_does_not_keep_others_from_writing():
     model, whole = edge()[1], edge_pool()
-    slow, free = WRITERS[0], trio.Event()
+    slow = WRITERS[0]
+    stuck = trio.Event()
+    free = trio.Event()
     here = subset(whole, [expert for expert in model.experts if expert.layer])
 
     class Stuck(Scattered):
         """Answers, once asked by the first writer's step, when the others have ended."""
 
         async def compute(self, call):
-            if call.decode and not self.calls:
-                self.calls.append(call)
+            if call.decode and not stuck.is_set():
+                stuck.set()
                 await free.wait()
             return await super().compute(call)
 
@@ -160,8 +162,7 @@ def test_a_step_that_is_stuck_does_not_keep_others_from_writing():
             with trio.fail_after(60):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(partial(complete, engine, slow, max_tokens=40))
-                    while not engine.stats().tokens_written:
-                        await trio.sleep(0.001)
+                    await stuck.wait()
                     await complete(engine, WRITERS[1], max_tokens=40)
                     free.set()
 
