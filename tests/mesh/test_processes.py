@@ -104,7 +104,11 @@ def test_the_openai_client_streams_a_chat(mesh):
     ) as client:
         model = client.models.list().data[0].id
         chunks = client.chat.completions.create(
-            model=model, messages=[{"role": "user", "content": "What is a server?"}], max_tokens=12, stream=True
+            model=model,
+            messages=[{"role": "user", "content": "What is a server?"}],
+            max_tokens=12,
+            temperature=0,
+            stream=True,
         )
         pieces = [chunk.choices[0].delta.content or "" for chunk in chunks if chunk.choices]
     assert len(pieces) > 1 and "".join(pieces).strip()
@@ -115,6 +119,7 @@ def test_curl_streams_a_chat(mesh):
         "model": "default",
         "stream": True,
         "max_tokens": 8,
+        "temperature": 0,
         "messages": [{"role": "user", "content": "What is a server?"}],
     }
     socket_path = str(mesh.nodes["desk"].socket_path)

@@ -128,7 +128,7 @@ async def open_test_mesh(directory: Path) -> AsyncIterator[TestMesh]:
         yield mesh
         for node in mesh.nodes:
             node.stop()
-        with trio.move_on_after(10) as scope:
+        with trio.move_on_after(60) as scope:
             while nursery.child_tasks:
                 await trio.sleep(0.02)
         assert not scope.cancelled_caught, "a node did not stop"

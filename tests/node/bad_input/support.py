@@ -19,7 +19,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.token import JoinToken, Ticket, parse_peer
 from meshmoe.node.node import Node
 from meshmoe.node.settings import NodeSettings
-from tests.node.support import make_node
+from tests.node.support import is_on_its_way, make_node
 
 BOUND_S = 90.0
 """For any of these commands to end; on an idle machine each takes less than a second."""
@@ -88,6 +88,8 @@ class Mesh:
         nursery.start_soon(node.run)
         with trio.fail_after(BOUND_S):
             await node.ready.wait()
+            while is_on_its_way(node):
+                await trio.sleep(0.01)
         return node
 
     def others_of_first(self) -> dict[str, str]:
@@ -126,12 +128,6 @@ def the_line(stderr: str, exit_code: int | None, expected_code: int) -> str:
     assert line.startswith("meshmoe: ")
     assert "internal error" not in line
     return line.removeprefix("meshmoe: ")
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as closed:
-        port: int = closed.getsockname()[1]
-        return port
 
 
 def three_free_ports() -> int:

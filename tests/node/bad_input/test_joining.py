@@ -6,6 +6,7 @@ import errno
 import os
 import re
 import socket
+import time
 from pathlib import Path
 from typing import Any
 
@@ -14,19 +15,20 @@ import trio
 
 from meshmoe.core.errors import PeerError
 from meshmoe.node import handshake
-from meshmoe.node.cluster import reachability
+from meshmoe.node.cluster import membership_driver, reachability
 from meshmoe.node.weights.transfer import UnitClient
-from tests.node.bad_input.support import Fails, Mesh, Models, free_port, three_free_ports, word_for
+from tests.node.bad_input.support import BOUND_S, Fails, Mesh, Models, three_free_ports, word_for
 
 
 def test_nothing_listens_there(fails: Fails) -> None:
-    port = free_port()
+    port = three_free_ports()
     line = fails("--peer", f"127.0.0.1:{port}", code=5)
     assert line == f"cannot join: nothing listens on 127.0.0.1:{port}: is `meshmoe join` running there?"
 
 
 def test_every_address_is_announced(fails: Fails) -> None:
-    ports = free_port(), free_port()
+    first = three_free_ports()
+    ports = first, first + 1
     line = fails("--peer", f"127.0.0.1:{ports[0]}", "--peer", f"127.0.0.1:{ports[1]}", code=5)
     assert all(f"127.0.0.1:{port}: " in line for port in ports)
 
@@ -138,9 +140,15 @@ def test_what_the_mesh_does_not_round(
 
 
 @pytest.mark.parametrize("name", ["first", "second"])
-def test_a_name_that_is_taken(fails: Fails, models: Models, mesh: Mesh, name: str) -> None:
+def test_a_name_that_is_taken(
+    fails: Fails, models: Models, mesh: Mesh, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(membership_driver, "ANSWER_S", BOUND_S)  # a late owner would lose its name
     line = fails("--model", models.good, "--peer", mesh.word, "--name", name, code=5)
     assert line == f"{mesh.address} refused: a node named {name} is in the mesh already: choose another with --name"
+    deadline_s = time.monotonic() + BOUND_S
+    while mesh.others_of_first()["second"] in ("joining", "suspect") and time.monotonic() < deadline_s:
+        time.sleep(0.02)
     assert mesh.others_of_first()["second"] == "alive"
 
 

@@ -56,7 +56,7 @@ def test_socket_in_use(fails: Fails, models: Models, mesh: Mesh) -> None:
     with httpx.Client(
         transport=httpx.HTTPTransport(verify=NO_TLS, uds=str(mesh.socket_path)), base_url="http://node"
     ) as client:
-        assert client.get("/health").status_code == 200
+        assert client.get("/health", timeout=BOUND_S).status_code == 200
 
 
 def test_socket_path_of_something_else(fails: Fails, models: Models, tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_port_and_socket_are_reported(surroundings: Path, models: Models, monkey
             time.sleep(0.02)
         try:
             (address,) = re.findall(r"API: (http://127\.0\.0\.1:[1-9]\d*/v1)\n", said.getvalue())
-            answers.append(httpx.get(f"{address}/models"))
+            answers.append(httpx.get(f"{address}/models", timeout=BOUND_S))
         finally:
             os.kill(os.getpid(), signal.SIGINT)
 

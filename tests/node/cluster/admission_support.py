@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from contextlib import asynccontextmanager, suppress
+from unittest.mock import patch
 
 import trio
 
 from meshmoe.core.errors import JoinError, PeerError, cause
 from meshmoe.core.ids import NodeId
+from meshmoe.node import handshake
 from meshmoe.node.node import Node
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring
@@ -26,6 +28,12 @@ async def refused(mesh, name, model, contact, **changes) -> str:
     node = make_node(settings(mesh.directory, name, model, 0.5, peers=(contact,), **changes))
     with trio.fail_after(150):
         return await reason_of_end(node)
+
+
+async def unanswered(mesh, name, model, contact, **changes) -> str:
+    """Like `refused`, but give up early. Use it only where no answer can come, since a real one may be late."""
+    with patch.object(handshake, "ANSWER_TIMEOUT_S", 1.5):
+        return await refused(mesh, name, model, contact, **changes)
 
 
 async def reason_of_end(node: Node) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import shutil
 import stat
 import time
+from collections import defaultdict
+from contextlib import suppress
 
 import pytest
 import trio
@@ -17,12 +19,13 @@ from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import parse_peer
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.node import handshake
+from meshmoe.node.cluster import membership_driver
 from meshmoe.node.cluster.security import Security
 from meshmoe.node.node import Node
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.messages import CallCancel
 from meshmoe.transport.zmq_transport import open_zmq_transport
-from tests.node.cluster.admission_support import impostor, present, reason_of_end, refused, until
+from tests.node.cluster.admission_support import impostor, present, reason_of_end, refused, unanswered, until
 from tests.node.support import READY_TIMEOUT_S, make_node, open_test_mesh, settings
 
 
@@ -31,12 +34,9 @@ def model(tmp_path_factory):
     return make_tiny_checkpoint("qwen3_moe", tmp_path_factory.mktemp("admission") / "model")
 
 
-@pytest.fixture(autouse=True)
-def short_wait(monkeypatch):
-    monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.5)
+def test_a_copy_of_a_running_node_is_refused_and_does_no_harm(tmp_path, model, monkeypatch):
+    monkeypatch.setattr(membership_driver, "ANSWER_S", READY_TIMEOUT_S)  # a late owner would lose its key
 
-
-def test_a_copy_of_a_running_node_is_refused_and_does_no_harm(tmp_path, model):
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
@@ -114,8 +114,8 @@ def test_strangers_are_refused_and_nobody_hears_of_them(tmp_path, model):
             )
             # Somebody in the middle, who has a key of its own: the newcomer talks to nobody but the token's key.
             other_key = new_key_pair().public
-            assert "no node answered" in await refused(mesh, "d", model, contact._replace(key=other_key))
-            assert "no node answered" in await refused(mesh, "e", model, contact, insecure=True)
+            assert "no node answered" in await unanswered(mesh, "d", model, contact._replace(key=other_key))
+            assert "no node answered" in await unanswered(mesh, "e", model, contact, insecure=True)
             assert present(first) == set()
             assert set(first.security.member_list.records) == {"first"}
 
@@ -141,7 +141,6 @@ def test_expired_and_revoked_tokens_admit_nobody(tmp_path, model, monkeypatch):
             assert "its token has expired" in await refused(mesh, "b", model, short)
             monkeypatch.undo()
             stretched = short._replace(ticket=type(short.ticket)(short.ticket.token, 0, short.ticket.secret))
-            monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.5)
             assert "its proof is not one of this mesh" in await refused(mesh, "c", model, stretched)
 
     trio.run(main)
@@ -179,23 +178,28 @@ def test_no_member_speaks_as_another(tmp_path, model):
             first = await mesh.add("first", model, 1.0)
             second = await mesh.add("second", model, 1.0)
             third = await mesh.add("third", model, 1.0)
-            heard = []
+            heard = defaultdict(set)
             handlers = first.network.messenger._handlers
             known = handlers[CallCancel]
-            handlers[CallCancel] = lambda parcel, decoded: (heard.append(parcel.sender), known(parcel, decoded))
-            for keys, name, expected in (
-                (second.security.keyring.own, "second", ["second"]),
-                (second.security.keyring.own, "third", []),
-                (new_key_pair(), "third", []),
+
+            def note(parcel, decoded):
+                heard[decoded.message.id].add(parcel.sender)
+                known(parcel, decoded)
+
+            handlers[CallCancel] = note
+            for number, keys, name in (
+                (1, second.security.keyring.own, "second"),
+                (2, second.security.keyring.own, "third"),
+                (3, new_key_pair(), "third"),
             ):
-                heard.clear()
                 async with impostor(first, keys, name) as post:
                     for _ in range(10):
-                        post(Lane.DATA, CallCancel(id=1))
-                        post(Lane.CONTROL, CallCancel(id=1))
+                        post(Lane.DATA, CallCancel(id=number))
+                        post(Lane.CONTROL, CallCancel(id=number))
                         await trio.sleep(0.05)
-                    assert set(heard) == set(expected), name
+                    await until(lambda: heard[1])
             await trio.sleep(1.0)
+            assert (heard[1], heard[2], heard[3]) == ({"second"}, set(), set())
             assert present(first) == {"second", "third"}, "the real ones are still heard"
             assert third.status().peers
 
@@ -301,9 +305,10 @@ def test_nothing_travels_in_the_clear(tmp_path, model):
                     upstream = await trio.open_tcp_stream("127.0.0.1", first.network.endpoints.control_port)
 
                     async def copy(source, sink):
-                        async for data in source:
-                            seen.extend(data)
-                            await sink.send_all(data)
+                        with suppress(trio.BrokenResourceError):  # one end may close while the other still sends
+                            async for data in source:
+                                seen.extend(data)
+                                await sink.send_all(data)
 
                     async with trio.open_nursery() as both:
                         both.start_soon(copy, stream, upstream)
@@ -315,8 +320,7 @@ def test_nothing_travels_in_the_clear(tmp_path, model):
                 async with open_zmq_transport(NodeId("spoken-of"), 1, keyring=keyring) as transport:
                     transport.connect(NodeId("first"), Endpoints("127.0.0.1", port))
                     transport.post(NodeId("first"), Lane.CONTROL, [b"needle in a haystack"])
-                    await until(lambda: len(seen) > 500)
-                    await trio.sleep(0.3)
+                    await until(lambda: first.network.messenger.faults["bad_message"])  # the needle has arrived
                 assert b"CURVE" in seen
                 assert b"needle" not in seen and b"spoken-of" not in seen
                 await _replay(bytes(seen), first)

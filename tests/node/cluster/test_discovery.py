@@ -45,6 +45,9 @@ def test_a_mesh_is_found_and_forgotten() -> None:
             async with AsyncExitStack() as inner:
                 member = await beacon_of(inner, "a")
                 await member.announce(7337, "edge-12m", "d" * 40, needs_token=True)
+                with trio.fail_after(60):
+                    while not newcomer.members():
+                        await trio.sleep(0.02)
                 found = await newcomer.find_mesh()
                 assert found is not None
                 assert (found.node, found.address, found.model) == ("a", "127.0.0.1:7337", "edge-12m")

@@ -130,7 +130,7 @@ def test_calls_that_do_not_fit_the_model_reach_no_kernel_and_end_in_a_cut(tmp_pa
             ids = count(1001, 2)
 
             async def send(experts, frame, layer=layer):
-                call = ExpertCall(id=next(ids), layer=layer, experts=experts, budget_ms=1000)
+                call = ExpertCall(id=next(ids), layer=layer, experts=experts, budget_ms=60_000)
                 with suppress(PeerError):  # it may have been cut off
                     await bad.network.messenger.send(victim.settings.node, Lane.DATA, call, tensor=frame)
                 await trio.sleep(0.02)

@@ -19,13 +19,12 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import parse_peer
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.node import handshake
 from meshmoe.node.node import Node
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.messages import CallCancel
 from meshmoe.transport.zmq_transport import open_zmq_transport
-from tests.node.cluster.admission_support import present, refused, until
+from tests.node.cluster.admission_support import present, refused, unanswered, until
 from tests.node.support import open_test_mesh
 from tests.variants import slow_except
 
@@ -56,11 +55,6 @@ def flip(at: int, every: int = 1 << 30) -> Change:
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
     return make_tiny_checkpoint("qwen3_moe", tmp_path_factory.mktemp("middle") / "model")
-
-
-@pytest.fixture(autouse=True)
-def short_wait(monkeypatch):
-    monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.5)
 
 
 class Proxy:
@@ -127,7 +121,7 @@ def test_who_joins_through_a_proxy_joins_only_if_it_changes_nothing(tmp_path, mo
             port = first.network.endpoints.control_port
             for name, (upward, downward) in changes.items():
                 async with in_the_middle(port, upward, downward) as proxy:
-                    words = await refused(mesh, f"by-{name}", model, contact_by(first, proxy.port))
+                    words = await unanswered(mesh, f"by-{name}", model, contact_by(first, proxy.port))
                     assert proxy.connections, name
                 assert "no node answered" in words, (name, words)
                 assert present(first) == set(), name
@@ -159,7 +153,9 @@ def test_what_a_member_says_arrives_as_it_was_said_or_not_at_all(tmp_path, model
                 open_zmq_transport(NodeId("second"), 1 << 60, keyring=keyring) as transport,
             ):
                 transport.connect(NodeId("first"), Endpoints("127.0.0.1", proxy.port))
-                for number in range(200):
+                transport.post(NodeId("first"), Lane.CONTROL, CODEC.encode(CallCancel(id=0)))
+                await until(lambda: heard)  # what comes before the first change passes
+                for number in range(1, 200):
                     with suppress(PeerError):  # its connection has just been broken
                         transport.post(NodeId("first"), Lane.CONTROL, CODEC.encode(CallCancel(id=number)))
                     await trio.sleep(0.01)
@@ -169,7 +165,6 @@ def test_what_a_member_says_arrives_as_it_was_said_or_not_at_all(tmp_path, model
             assert heard == sorted(set(heard)), "in order, and none twice"
             assert set(heard) <= set(range(200))
             assert (len(heard) < 200) is damaged
-            assert heard, "some passed before the first change"
             assert dict(first.status().faults_by_peer) == bad_before, "nothing damaged was taken for a message"
 
     trio.run(main)
@@ -205,11 +200,11 @@ def test_somebody_with_keys_of_its_own_in_the_middle_hears_nothing(tmp_path, mod
 
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(pass_on)
-                    words = await refused(mesh, "newcomer", model, contact_by(first, port))
                     # One that believes the key in the middle would be overheard: the attack itself works.
                     misled = contact_by(first, port)._replace(key=keys.public)
-                    await refused(mesh, "misled", model, misled)
-                    assert overheard, "who does not check the key talks to whoever is there"
+                    nursery.start_soon(refused, mesh, "misled", model, misled)
+                    await until(lambda: overheard)
+                    words = await unanswered(mesh, "newcomer", model, contact_by(first, port))
                     nursery.cancel_scope.cancel()
             finally:
                 front.close()

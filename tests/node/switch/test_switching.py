@@ -132,8 +132,12 @@ def test_a_mesh_switches_and_frees_the_old_model(tmp_path: Path, models: dict[st
                 tokenized.generate(request)
             del running, tokenized, late
             gc.collect()
-            assert [ref() for ref in old] == [None, None]
-            assert (b.security.key, a.join_token(), a.status().switch.stage) == (key, token, "held")
+            with trio.fail_after(60):
+                while any(ref() is not None for ref in old):  # a worker thread may still be returning from its job
+                    await trio.sleep(0.05)
+                    gc.collect()
+            await until(lambda: a.status().switch.stage == "held")
+            assert (b.security.key, a.join_token()) == (key, token)
             assert await a.switcher.use(models["m2"]) == ("m2", False)
 
     trio.run(main)
