@@ -6,7 +6,7 @@ import functools
 import random
 import socket
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -119,3 +119,25 @@ async def until(condition: Callable[[], bool], within_s: float = 30.0) -> None:
     with trio.fail_after(within_s):
         while not condition():
             await trio.sleep(0.005)
+
+
+HOLE = "127.0.0.9"
+
+
+@contextmanager
+def black_hole(*ports: int):
+    """Let `HOLE` neither answer nor refuse on some ports. Linux drops connection attempts while a backlog is full."""
+    with ExitStack() as stack:
+        for port in ports:
+            stack.enter_context(socket.create_server((HOLE, port), backlog=0))
+            stack.enter_context(socket.create_connection((HOLE, port)))
+        yield
+
+
+def resolve_no_names(monkeypatch) -> None:
+    """Fail every lookup of a peer's name, without asking a name server."""
+
+    async def lookup(*_, **__):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(trio.socket, "getaddrinfo", lookup)

@@ -13,10 +13,7 @@ from meshmoe.transport import zmq_dialling
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.zmq_dialling import address_of
 from meshmoe.transport.zmq_transport import open_zmq_transport
-from tests.transport.support import A, B, contents, trio_test, until
-
-HOLE = "192.0.2.1"
-"""Kept free for documentation: nobody answers, and nobody refuses."""
+from tests.transport.support import HOLE, A, B, black_hole, contents, resolve_no_names, trio_test, until
 
 
 def under(endpoints: Endpoints, *hosts: str) -> Endpoints:
@@ -26,22 +23,24 @@ def under(endpoints: Endpoints, *hosts: str) -> Endpoints:
 
 @pytest.mark.parametrize("hosts", [(HOLE, "127.0.0.1"), ("127.0.0.2", HOLE), ("no-such-host.invalid", "127.0.0.1")])
 @trio_test
-async def test_whatever_address_works_is_found_and_kept(hosts):
-    async with open_zmq_transport(A, 1, "0.0.0.0") as a, open_zmq_transport(B, 1) as b:
-        b.connect(A, under(a.endpoints, *hosts))
-        for lane in Lane:
-            b.post(A, lane, [b"waits until there is a connection"])
-            with trio.fail_after(60):
-                assert contents(await a.receive(lane)) == [b"waits until there is a connection"]
-        await until(lambda: b.connected(A, Lane.CONTROL))  # told a moment after the parcels have gone
-        works = next(host for host in hosts if host.startswith("127."))
-        assert b.address_of(A) == f"{works}:{a.endpoints.control_port}"
-        b.connect(A, under(a.endpoints, *reversed(hosts)))
-        assert b.connected(A, Lane.CONTROL), "the same addresses in another order change nothing"
-        b.connect(A, under(a.endpoints, works, "198.51.100.1"))
-        assert b.connected(A, Lane.CONTROL), "nor does one more, such as that of a tunnel"
-        b.connect(A, under(a.endpoints, "198.51.100.1"))
-        assert not b.connected(A, Lane.CONTROL), "it has moved"
+async def test_whatever_address_works_is_found_and_kept(hosts, monkeypatch):
+    resolve_no_names(monkeypatch)
+    works = next(host for host in hosts if host.startswith("127.") and host != HOLE)
+    async with open_zmq_transport(A, 1, works) as a, open_zmq_transport(B, 1) as b:
+        with black_hole(*(a.endpoints.port(lane) for lane in Lane)):
+            b.connect(A, under(a.endpoints, *hosts))
+            for lane in Lane:
+                b.post(A, lane, [b"waits until there is a connection"])
+                with trio.fail_after(60):
+                    assert contents(await a.receive(lane)) == [b"waits until there is a connection"]
+            await until(lambda: b.connected(A, Lane.CONTROL))  # told a moment after the parcels have gone
+            assert b.address_of(A) == f"{works}:{a.endpoints.control_port}"
+            b.connect(A, under(a.endpoints, *reversed(hosts)))
+            assert b.connected(A, Lane.CONTROL), "the same addresses in another order change nothing"
+            b.connect(A, under(a.endpoints, works, "127.0.0.8"))
+            assert b.connected(A, Lane.CONTROL), "nor does one more, such as that of a tunnel"
+            b.connect(A, under(a.endpoints, "127.0.0.8"))
+            assert not b.connected(A, Lane.CONTROL), "it has moved"
 
 
 @trio_test

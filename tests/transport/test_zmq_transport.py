@@ -18,7 +18,19 @@ from meshmoe.transport.base import UnreachableError
 from meshmoe.transport.codec import FRAMES_MAX, PARCEL_BYTES_MAX, seal
 from meshmoe.transport.zmq_options import DEFAULT_KNOBS
 from meshmoe.transport.zmq_transport import open_zmq_transport
-from tests.transport.support import A, B, contents, fill, free_port, receive_all, trio_test, until
+from tests.transport.support import (
+    HOLE,
+    A,
+    B,
+    black_hole,
+    contents,
+    fill,
+    free_port,
+    receive_all,
+    resolve_no_names,
+    trio_test,
+    until,
+)
 
 
 @trio_test
@@ -89,7 +101,8 @@ async def test_hostile_hosts_are_refused(host):
 
 
 @trio_test
-async def test_names_that_do_not_resolve_hurt_nobody():
+async def test_names_that_do_not_resolve_hurt_nobody(monkeypatch):
+    resolve_no_names(monkeypatch)
     async with open_zmq_transport(A, 1) as a:
         a.connect(B, Endpoints("no-such-host.invalid", 1, 2, 3))
         a.post(B, Lane.CONTROL, [b"x"])
@@ -271,20 +284,20 @@ async def test_replies_to_the_dealer_are_bounded():
 @trio_test
 async def test_leaving_is_quick_whatever_state_peers_are_in():
     """A peer that reads nothing, one that never answers, one that is not there, one at a black-hole address."""
-    mute = socket.create_server(("127.0.0.1", 0))
-    async with open_zmq_transport(B, 1) as b:
-        async with open_zmq_transport(A, 1) as a:
-            a.connect(B, b.endpoints)
-            a.connect(NodeId("mute"), Endpoints("127.0.0.1", *[mute.getsockname()[1]] * 3))
-            a.connect(NodeId("gone"), Endpoints("127.0.0.1", 1, 2, 3))
-            a.connect(NodeId("hole"), Endpoints("192.0.2.1", 1, 2, 3))
-            await fill(a, B, Lane.BULK, [bytes(1 << 20)])
-            for peer in ("mute", "gone", "hole"):
-                await fill(a, NodeId(peer), Lane.BULK, [bytes(1 << 20)], quiet_s=0.01)
-                a.post(NodeId(peer), Lane.CONTROL, [b"x"])
-            start_s = time.perf_counter()
-        assert time.perf_counter() - start_s < 30.0
-    mute.close()
+    port = free_port()
+    with socket.create_server(("127.0.0.1", 0)) as mute, black_hole(port):
+        async with open_zmq_transport(B, 1) as b:
+            async with open_zmq_transport(A, 1) as a:
+                a.connect(B, b.endpoints)
+                a.connect(NodeId("mute"), Endpoints("127.0.0.1", *[mute.getsockname()[1]] * 3))
+                a.connect(NodeId("gone"), Endpoints("127.0.0.1", 1, 2, 3))
+                a.connect(NodeId("hole"), Endpoints(HOLE, port, port, port))
+                await fill(a, B, Lane.BULK, [bytes(1 << 20)])
+                for peer in ("mute", "gone", "hole"):
+                    await fill(a, NodeId(peer), Lane.BULK, [bytes(1 << 20)], quiet_s=0.01)
+                    a.post(NodeId(peer), Lane.CONTROL, [b"x"])
+                start_s = time.perf_counter()
+            assert time.perf_counter() - start_s < 30.0
 
 
 @trio_test
