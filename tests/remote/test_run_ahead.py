@@ -69,6 +69,7 @@ class UnreliableLink:
         self.token, self.sent = trio.lowlevel.current_trio_token(), trio.Event()
         self.sent.set()
         self.fail_last = lambda: None
+        self.may_reply = lambda: True
 
     def fail_at_random(self):
         """Fail the newest step at once. A real drafter takes long enough for that to happen while it drafts."""
@@ -117,6 +118,8 @@ class UnreliableLink:
         sent.set()
         await arrived.wait()
         await trio.sleep(self.rng.choice((0, 0.001, 0.003)))
+        while not self.may_reply():
+            await trio.sleep(0.001)
         found = results[0]
         if isinstance(found, LayerOutput):
             found = found._replace(hidden=found.hidden[list(rows.wanted)])
@@ -148,7 +151,8 @@ def check_blocks(blocks, plain_blocks):
     return len(blocks._published)
 
 
-def check_run(plain, seed, right, trouble, begin, pace):
+def check_run(plain, seed, right, trouble, begin, pace, *, slow_link=False):
+    """With ``slow_link``, no reply arrives before the home node has sent every step that it can."""
     model, pool, tokens, plain_blocks = plain
     text, rng, layers = [*PROMPT, *(token for token, _ in tokens)], random.Random(seed), len(model.sizes.moe)
     limits = EngineLimits(drafts=AUTO, kv_cache_bytes=8 << 20)
@@ -160,6 +164,8 @@ def check_run(plain, seed, right, trouble, begin, pace):
             nursery = await stack.enter_async_context(trio.open_nursery())
             link = UnreliableLink(peer, [(LayerRange(PEER, begin, layers - seed % 2),)], nursery, rng, trouble)
             async with open_engine(model, pool, limits=limits, remote_layers=link) as home:
+                if slow_link:
+                    link.may_reply = lambda: home.compute.hub.idle and home.compute.hub._inbox.empty()
                 if home.backend.mtp is None:
                     home.backend.draft_model = Guesser(text, model.vocabulary_size, right, rng)
                     home.backend.draft_model.meanwhile = link.fail_at_random
@@ -203,7 +209,7 @@ def test_many_more_runs(plain, case):
 
 
 def test_several_steps_are_in_flight_unless_the_model_is_recurrent(plain):
-    stats, link = check_run(plain, 0, 0.85, 0, 1, Pace(3, 2, 0.0, 0.0))
+    stats, link = check_run(plain, 0, 0.85, 0, 1, Pace(3, 2, 0.0, 0.0), slow_link=True)
     if plain[0].cache.fixed_bytes:
         assert (link.most, link.abandoned) == (1, 0)
     else:
@@ -216,14 +222,15 @@ def test_several_steps_are_in_flight_unless_the_model_is_recurrent(plain):
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_a_step_that_fails_while_the_next_one_is_drafted(plain, seed):
-    stats, _ = check_run(plain, seed, 0.5, 0.1, 1, Pace(2, 1, 0.0, 0.0))
+    stats, _ = check_run(plain, seed, 0.5, 0.1, 1, Pace(2, 1, 0.0, 0.0), slow_link=True)
     assert stats.retries > 0 or plain[0].cache.fixed_bytes  # A recurrent model drafts with no step in flight.
 
 
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(2))
 def test_an_mtp_layer_drafts_ahead_too(tmp_path, seed):
-    _, link = check_run(plain_run(make_with_mtp("glm4_moe", tmp_path)), seed, 0, 0, 1, Pace(3, 1, 0.0, 0.0))
+    plain = plain_run(make_with_mtp("glm4_moe", tmp_path))
+    _, link = check_run(plain, seed, 0, 0, 1, Pace(3, 1, 0.0, 0.0), slow_link=True)
     assert link.most > 1
 
 
