@@ -8,6 +8,7 @@ from functools import cache
 from typing import Any
 
 import trio
+import trio.testing
 
 from meshmoe.engine.generation import (
     FinishEvent,
@@ -98,6 +99,11 @@ class ScriptedService:
         if self.not_ready is not None:
             raise self.not_ready
 
+    async def hold(self, events_given: int) -> None:
+        """Wait while `stays_at` allows no further event."""
+        while self.stays_at is not None and events_given >= self.stays_at:
+            await trio.sleep(0.01)
+
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
         self.requests.append(request)
@@ -116,6 +122,7 @@ class ScriptedService:
         async def steps() -> AsyncIterator[LeaveProgress]:
             for remaining in (3, 2, 1, 0):
                 await trio.sleep(self.delay_s)
+                await self.hold(3 - remaining)
                 if self.leave_error is not None and remaining == 1:
                     raise self.leave_error
                 yield LeaveProgress(remaining, 3, f"{remaining} experts to hand over")
@@ -240,8 +247,7 @@ class _Events:
     async def __anext__(self) -> GenerationEvent:
         if self._count % self._service.together == 0:
             await trio.sleep(self._service.delay_s)
-        while self._service.stays_at is not None and self._given >= self._service.stays_at:
-            await trio.sleep(0.01)
+        await self._service.hold(self._given)
         self._given += 1
         if self._reads:
             return PromptProgressEvent(
@@ -249,6 +255,8 @@ class _Events:
             )
         fail_after = self._service.fail_after
         if fail_after is not None and self._count >= fail_after[0]:
+            if self._service.delay_s:  # Whatever was due during the delay is sent first, however late the loop is.
+                await trio.testing.wait_all_tasks_blocked()
             raise fail_after[1]
         if self._finished:
             raise StopAsyncIteration

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import queue
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -34,6 +36,7 @@ class Served:
         opened: Callable[[], AbstractAsyncContextManager[Any]] = nullcontext,
         api_key: str | None = None,
         origins: tuple[str, ...] = (),
+        clock: trio.abc.Clock | None = None,
         **options: Any,
     ) -> None:
         self.service = service
@@ -42,6 +45,7 @@ class Served:
         self.error: BaseException | None = None
         self._http = http
         self._opened = opened
+        self._clock = clock
         self._options = {"api_key": api_key, "origins": origins, **options}
         self._started: queue.Queue[Any] = queue.Queue()
         self._thread = threading.Thread(target=self._run)
@@ -50,7 +54,7 @@ class Served:
 
     def _run(self) -> None:
         try:
-            trio.run(self._main)
+            trio.run(self._main, clock=self._clock)
         except BaseException as group:
             self.error = cause(group)
             self._started.put(self.error)
@@ -121,3 +125,16 @@ class Served:
 def events(response: httpx.Response) -> list[str]:
     """The data of a response's server-sent events."""
     return [line.removeprefix("data: ") for line in response.iter_lines() if line.startswith("data: ")]
+
+
+def raw_request(served: Served, body: dict[str, Any]) -> socket.socket:
+    raw = socket.socket(socket.AF_UNIX)
+    raw.settimeout(30)
+    raw.connect(str(served.path))
+    return send_request(raw, body)
+
+
+def send_request(raw: socket.socket, body: dict[str, Any]) -> socket.socket:
+    data = json.dumps(body).encode()
+    raw.sendall(b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(data) + data)
+    return raw

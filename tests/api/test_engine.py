@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from typing import Annotated, Any, Literal
 
 import httpx
@@ -19,7 +20,7 @@ from meshmoe.client.answer import NO_TLS
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, SamplingParams, TokenEvent
 from tests.api.chatting import CHATML
 from tests.api.engine_service import EngineService, engine_service
-from tests.api.serving import Served, events
+from tests.api.serving import Served, events, raw_request
 
 PROMPTS = (
     "The mesh is",
@@ -147,18 +148,22 @@ def tokens_written(served: Served) -> int:
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_going_away_frees_the_engine(served: Served, stream: bool) -> None:
+def test_going_away_frees_the_engine(served: Served, stream: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    generate = EngineService.generate
+
+    @asynccontextmanager
+    async def unread(service: EngineService, request: GenerationRequest) -> AsyncIterator[Any]:
+        """Leave the events unread, so that the request cannot end before its client has gone."""
+        async with generate(service, request) as generated:
+            await anext(aiter(generated))
+            await trio.sleep_forever()
+            yield generated
+
+    monkeypatch.setattr(EngineService, "generate", unread)
     body = {"prompt": "The mesh", "max_tokens": 2000, "ignore_eos": True, "n": 3, "stream": stream}
     before = tokens_written(served)
-    with (
-        served.client() as client,
-        pytest.raises(httpx.ReadTimeout),
-        client.stream("POST", "/v1/completions", json=body, timeout=1.5) as response,
-    ):
-        for count, _ in enumerate(response.iter_lines()):
-            if count > 4:
-                assert active(served) == 3
-                raise httpx.ReadTimeout("enough")
+    with raw_request(served, body):
+        served.wait_until(lambda: active(served) == 3)
     served.wait_until(lambda: active(served) == 0)
     assert tokens_written(served) - before < 3 * body["max_tokens"]
 

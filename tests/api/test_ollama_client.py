@@ -142,9 +142,12 @@ def test_a_base_model_goes_on_with_a_text(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(answer, "HEADERS_S_MAX", 0.01)
     monkeypatch.setattr(answer, "SILENCE_S_MAX", 0.02)
     service = ScriptedService()
-    service.delay_s = 0.1
+    service.stays_at = 0
     with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0)) as served:
-        pieces = list(client_of(served).generate("default", "hello", options={"num_predict": 3}, stream=True))
+        stream = client_of(served).generate("default", "hello", options={"num_predict": 3}, stream=True)
+        pieces = [next(stream)]
+        service.stays_at = None
+        pieces += stream
     assert "".join(piece.response for piece in pieces) == tokenizer().decode(tokenizer().encode(TEXT)[:3])
     assert not pieces[0].response, "said while nothing came, in lines that every client can read"
     assert pieces[-1].eval_count == 3

@@ -256,10 +256,12 @@ def test_a_conversation_goes_on_after_a_reload(opened: Opened, tmp_path: Path) -
         expect(page.locator(".thought")).to_be_hidden()
         page.locator(".reasoning summary").click()
         expect(page.locator(".thought")).to_have_text("What was it?")
+        expect(page.locator(".after")).not_to_be_empty()  # The response has ended.
         page.reload()
         expect(page.locator(".answer em")).to_have_text("net")
         send(page, "Is it large?")
         expect(page.locator(".answer").nth(1)).to_have_text("No.")
+        expect(page.locator("#send")).to_be_visible()
         before = served.service.prompt()
         assert "What is a mesh?" in before
         assert "A *net*." in before

@@ -71,10 +71,12 @@ def test_a_full_disk_and_a_wrong_clock(
 
 
 def test_ports_that_cannot_be_reached() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))  # It stays bound, so no other process can take the port.
         port = listener.getsockname()[1]
+        assert closed_ports(f"127.0.0.1:{port}") == [port]
+        listener.listen()
         assert closed_ports(f"127.0.0.1:{port}") == []
-    assert closed_ports(f"127.0.0.1:{port}") == [port]
 
 
 def test_large_packets_that_get_lost() -> None:

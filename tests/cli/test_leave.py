@@ -41,7 +41,7 @@ def test_no_node_has_capacity(served: Served, invoke: Invoke) -> None:
 
 
 def test_the_node_dies(served: Served) -> None:
-    served.service.delay_s = 0.7
+    served.service.stays_at = 1
     with start("leave") as process:
         assert process.stdout is not None
         process.stdout.readline()

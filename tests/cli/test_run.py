@@ -282,7 +282,7 @@ def test_the_node_dies_half_way(served: Served) -> None:
     with start("run", "hello", "--max-tokens", "400") as process:
         assert process.stdout is not None
         process.stdout.read(3)
-        served.stop()
+        assert served.stops_at_once()
         _, err = process.communicate(timeout=30)
     assert (process.returncode, err) == (1, b"meshmoe: this node is stopping\n")
 

@@ -35,11 +35,7 @@ def test_watching_sees_what_changes(served: Served) -> None:
     statuses = watched(NodeClient(served.path))
     assert next(statuses).faults["timeouts"] == 2
     served.service.faults["timeouts"] = 3
-    for _ in range(40):
-        if next(statuses).faults["timeouts"] == 3:
-            break
-    else:
-        raise AssertionError("the change was not told")
+    served.wait_until(lambda: next(statuses).faults["timeouts"] == 3)
     statuses.close()  # type: ignore[attr-defined]
 
 

@@ -73,7 +73,7 @@ def test_pieces(mesh: Mesh) -> None:
 
 
 def test_closing_a_stream_ends_the_writing(mesh: Mesh, served: Served, service: ScriptedService) -> None:
-    service.delay_s = 0.01
+    service.stays_at = 20
     with mesh.stream("The mesh", max_tokens=400) as stream:
         for _ in stream:
             break
@@ -158,7 +158,7 @@ async def use_it_all(service: ScriptedService, mesh: AsyncMesh) -> None:
         assert (await mesh.status()).node == "a"
         with pytest.raises(RequestError, match="temperature"):
             await mesh.complete("x", temperature=-1)
-        service.delay_s = 0.01
+        service.stays_at = 20
         async with mesh.stream("The mesh", max_tokens=400) as stream:
             async for _ in stream:
                 break

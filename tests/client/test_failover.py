@@ -38,6 +38,13 @@ TOKENS = tokenizer().encode(TEXT)[:8]
 Pair = tuple[Served, Served]
 
 
+@pytest.fixture(autouse=True)
+def patient_learning(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client would skip the list of other nodes if a busy machine delayed it."""
+    for module in ("failover", "mesh"):
+        monkeypatch.setattr(f"meshmoe.client.{module}.LEARN_S_MAX", 60.0)
+
+
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
     with (

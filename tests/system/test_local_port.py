@@ -140,7 +140,8 @@ def test_ctrl_c_interrupts_a_client_that_waits_and_so_does_its_timeout(path, cli
         threads.append(threading.Thread(target=stay_silent, args=[forever]))
         threads[-1].start()
         if client == "python":
-            with httpx.Client(transport=socket_transport(path), timeout=None if forever else 0.2) as http:
+            timeout = httpx.Timeout(60, read=None if forever else 0.2)  # The handshake must not time out.
+            with httpx.Client(transport=socket_transport(path), timeout=timeout) as http:
                 http.get("http://node/")
         elif forever:
             list(NodeClient(path).post_events("/", None))

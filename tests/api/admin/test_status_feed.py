@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import socket
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -97,11 +98,14 @@ def test_many_watchers_share_one_status(served: Served) -> None:
         streams = [named_events(response) for response in responses]
         for stream in streams:
             assert next(stream)[0] == "status"
+        began_s = time.monotonic()
         made = served.service.statuses
         for _ in range(4):
             for stream in streams:
                 next(stream)
-        assert served.service.statuses - made < 20  # not 200
+        made = served.service.statuses - made
+        intervals = (time.monotonic() - began_s) / mesh.INTERVAL_S
+        assert made < 16 + intervals  # not 50 per interval
         for response in responses:
             response.close()
     served.wait_until(lambda: not served.service.active)

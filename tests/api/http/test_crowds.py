@@ -8,6 +8,7 @@ import time
 from contextlib import closing, suppress
 
 import pytest
+from trio.testing import MockClock
 
 from meshmoe.api.http import middleware, server
 from tests.api.scripted import ScriptedService
@@ -51,12 +52,13 @@ def test_a_crowd_that_says_nothing_keeps_nobody_out(service: ScriptedService, tm
             one.close()
 
 
-def test_heads_that_drip_in_do_not_keep_others_waiting(service: ScriptedService, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(server, "KEEP_ALIVE_S", 1.0)
-    with Served(service, tmp_path / "m.sock") as served:
+def test_heads_that_drip_in_do_not_keep_others_waiting(service: ScriptedService, tmp_path) -> None:
+    clock = MockClock()
+    with Served(service, tmp_path / "m.sock", clock=clock) as served:
         slow = [connect(served.path, b"GET /health HTTP/1.1\r\nHost: localh") for _ in range(50)]
-        with served.client() as client:  # It gives up after 30 s. Serving them one by one would take 50 s.
+        with served.client() as client:  # The clock stands still, so none of them has been cut off yet.
             assert client.get("/health").status_code == 200
+        served.call(lambda: setattr(clock, "rate", 1000))
         for one in slow[:5]:  # the time for a head is over: cut off, whether or not a byte drips in
             data = one.recv(4096)
             while data:
@@ -90,5 +92,6 @@ def test_heads_that_are_too_much_end_in_an_error(service, tmp_path, monkeypatch,
                 while data := client.recv(4096):
                     answer += data
         assert answer.startswith(b"HTTP/1.1 %d " % status), answer
+        monkeypatch.undo()  # The short limits must not hit a request that is merely late.
         with served.client() as http:
             assert http.get("/health").status_code == 200

@@ -12,9 +12,10 @@ from typing import Any
 
 import httpx
 import pytest
+from trio.testing import MockClock
 
 from meshmoe.api.http import middleware, server
-from tests.api.serving import Served, events
+from tests.api.serving import Served, events, raw_request, send_request
 
 ENDLESS = {"prompt": "x", "max_tokens": 100_000, "stream": True}
 
@@ -22,19 +23,6 @@ ENDLESS = {"prompt": "x", "max_tokens": 100_000, "stream": True}
 @pytest.fixture(autouse=True)
 def long_context(served: Served) -> None:
     served.service.context_tokens = 1 << 20
-
-
-def raw_request(served: Served, body: dict[str, Any]) -> socket.socket:
-    raw = socket.socket(socket.AF_UNIX)
-    raw.settimeout(30)
-    raw.connect(str(served.path))
-    return send_request(raw, body)
-
-
-def send_request(raw: socket.socket, body: dict[str, Any]) -> socket.socket:
-    data = json.dumps(body).encode()
-    raw.sendall(b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(data) + data)
-    return raw
 
 
 def test_leaving_a_stream_cancels_it(served: Served) -> None:
@@ -127,13 +115,16 @@ def test_a_slow_body_is_given_up(served: Served, monkeypatch: pytest.MonkeyPatch
         assert b" 408" in raw.recv(65536).splitlines()[0]
 
 
-def test_a_slow_head_is_given_up(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_head_is_given_up(served: Served) -> None:
     served.stop()
-    monkeypatch.setattr(server, "KEEP_ALIVE_S", 0.2)
-    with Served(served.service, served.path) as again, socket.socket(socket.AF_UNIX) as raw:
+    clock = MockClock()
+    with Served(served.service, served.path, clock=clock) as again, socket.socket(socket.AF_UNIX) as raw:
         raw.settimeout(30)
         raw.connect(str(again.path))
         raw.sendall(b"POST /v1/compl")
+        with again.client() as client:  # Once this is answered, the server has read the earlier connection too.
+            client.get("/health")
+        again.call(partial(setattr, clock, "rate", 1000))
         assert raw.recv(65536) == b""
 
 
@@ -155,24 +146,15 @@ def test_a_client_that_does_not_read_blocks_only_itself(served: Served) -> None:
 def test_a_client_that_does_not_read_is_cut_off(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "WRITE_S_MAX", 0.3)
     with raw_request(served, ENDLESS):
-        served.wait_until(lambda: served.service.active == 1)
+        served.wait_until(lambda: served.service.started == 1)
         served.wait_until(lambda: served.service.active == 0, timeout_s=20)  # of 30 s otherwise
 
 
 def test_stop_ends_open_streams_with_an_error(served: Served) -> None:
     served.service.stays_at = 20
-    lines: list[str] = []
-
-    def listen() -> None:
-        with served.client() as client, client.stream("POST", "/v1/completions", json=ENDLESS) as response:
-            lines.extend(events(response))
-
-    listener = threading.Thread(target=listen)
-    listener.start()
-    served.wait_until(lambda: served.service.active == 1)
-    time.sleep(0.1)
-    assert served.stops_at_once()
-    listener.join(30)
+    with served.client() as client, client.stream("POST", "/v1/completions", json=ENDLESS) as response:
+        assert served.stops_at_once()
+        lines = events(response)
     assert json.loads(lines[-1])["error"]["message"] == "this node is stopping"
     assert served.service.active == 0
     assert not served.path.exists()

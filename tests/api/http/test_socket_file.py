@@ -68,10 +68,13 @@ def test_made_again_where_it_was_deleted(tmp_path: Path, monkeypatch: pytest.Mon
         with socket.socket(socket.AF_UNIX) as probe:
             return probe.connect_ex(str(path)) == 0
 
+    def delete() -> None:
+        path.unlink()
+        path.parent.rmdir()
+
     with Served(ScriptedService(), path) as served:
         for _ in range(3):
-            path.unlink()
-            path.parent.rmdir()
+            served.call(delete)  # From another thread, the server could recreate the file between the two steps.
             served.wait_until(listens)
             with served.client() as client:
                 assert client.get("/health").status_code == 200

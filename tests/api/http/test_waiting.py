@@ -38,11 +38,12 @@ def test_headers_at_once_then_empty_chunks_until_there_is_more(served: Served, p
 
 
 def test_a_keep_alive_reports_that_it_has_no_tokens(served: Served) -> None:
-    served.service.delay_s = 0.1
-    with served.client() as client:
-        response = client.post(PATHS[0], json={**ASKED, "meshmoe": {"token_ids": True}})
-    choices = [json.loads(line)["choices"][0] for line in events(response)[:-1]]
-    assert {"token_ids": []} in [choice.get("meshmoe") for choice in choices[:-1]]
+    served.service.stays_at = 0
+    body = {**ASKED, "meshmoe": {"token_ids": True}}
+    with served.client() as client, client.stream("POST", PATHS[0], json=body) as response:
+        lines = list(islice(filter(None, response.iter_lines()), 2))
+    (choice,) = json.loads(lines[-1].removeprefix("data: "))["choices"]
+    assert choice["meshmoe"] == {"token_ids": []}
 
 
 def test_what_is_refused_at_once_keeps_its_status(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:

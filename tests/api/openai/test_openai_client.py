@@ -129,13 +129,15 @@ def test_closing_a_stream_cancels_it(client: openai.OpenAI, served: Served) -> N
 
 
 def test_ten_at_once(served: Served) -> None:
-    served.service.delay_s = 0.005
+    served.service.stays_at = 1
 
     async def one(client: openai.AsyncOpenAI, count: int) -> str:
         text = ""
         stream = await client.chat.completions.create(
             model="edge-12m", messages=[{"role": "user", "content": "x"}], max_tokens=count, stream=True
         )
+        if served.service.active == 10:
+            served.service.stays_at = None
         async for chunk in stream:
             text += chunk.choices[0].delta.content or ""
         return text

@@ -5,6 +5,8 @@ import os
 import re
 import shutil
 import sys
+import time
+from contextlib import suppress
 
 import psutil
 import pytest
@@ -79,8 +81,13 @@ def test_a_crash_and_a_hang_stop_no_other_step_but_the_time_limit_does(monkeypat
         "summary: TIMED OUT: hangs, also hangs",
         "summary: not run: late",
     ]
-    _, alive = psutil.wait_procs(children, timeout=1)
-    assert len(children) == 2 and all(child.status() == psutil.STATUS_ZOMBIE for child in alive)
+    assert len(children) == 2
+    deadline_s = time.monotonic() + 30
+    for child in children:
+        with suppress(psutil.NoSuchProcess):
+            while child.status() != psutil.STATUS_ZOMBIE:
+                assert time.monotonic() < deadline_s
+                time.sleep(0.01)
 
 
 def test_an_output_that_cannot_be_written_is_named(tmp_path):

@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 import trio
-import trio.testing
 
 from meshmoe.core.errors import PeerError
 from meshmoe.lab.bench.meshes import links
+from tests.steady_clock import SteadyClock
 
 
 def test_a_link_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,7 +33,7 @@ def test_a_link_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
             nursery.cancel_scope.cancel()
         return figures
 
-    figures = trio.run(main)
+    figures = trio.run(main, clock=SteadyClock())
     assert 0 < figures.rtt_ms <= figures.rtt_p99_ms
     assert figures.rtt_ms < 1000
     # Loopback moves gigabytes a second; a rate in wrong units would be a thousand times off.
@@ -49,7 +49,8 @@ def test_the_end_of_a_flood_is_reported(monkeypatch: pytest.MonkeyPatch) -> None
         ports: list[int] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(links.serve_links, "127.0.0.1", 0, ports.append)
-            await trio.testing.wait_all_tasks_blocked()
+            while not ports:
+                await trio.sleep(0.001)
             async with await trio.open_tcp_stream("127.0.0.1", ports[0]) as stream:
                 await stream.send_all(b"g")
                 with trio.fail_after(30):

@@ -27,6 +27,7 @@ from meshmoe.lab.bench.meshes.contest import Contestant, drafting_ways
 from meshmoe.lab.bench.openai_stream import ServerAddress, StreamedAnswer, parse_server
 from meshmoe.lab.bench.turns import OPENINGS, characters_for, long_text, short_prompt
 from meshmoe.lab.local_mesh import LocalNode
+from tests.steady_clock import SteadyClock
 
 REPORT = {
     "decode_steps": 4,
@@ -85,7 +86,7 @@ def run(answer, requests, beside=None):
             nursery.cancel_scope.cancel()
         return scripted, outcome
 
-    return trio.run(main)
+    return trio.run(main, clock=SteadyClock())
 
 
 async def our_answer(stream, body):

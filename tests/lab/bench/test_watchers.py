@@ -19,7 +19,9 @@ def test_people_look_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
         assert served.addresses is not None
         assert served.addresses.http is not None
         async with looking_on(served.path, served.addresses.http, 5, 2) as watched:
-            await trio.sleep(0.5)
+            with trio.move_on_after(60):
+                while watched.events < 7 * 3:
+                    await trio.sleep(0.01)
         return watched
 
     with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0)) as served:

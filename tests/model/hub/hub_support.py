@@ -122,7 +122,7 @@ def handler_of(hub: Hub) -> type[BaseHTTPRequestHandler]:
             if "Authorization" in self.headers:
                 hub.keys.append((self.headers["Host"], self.headers["Authorization"]))
             if hub.silent_s:
-                time.sleep(hub.silent_s.pop(0))
+                hub.released.wait(hub.silent_s.pop(0))
             if hub.refusals:
                 status, later = hub.refusals.pop(0)
                 self._send(status, b"later", body, {"Retry-After": later} if later else {})
@@ -228,6 +228,7 @@ def open_hub(repository: Path, name: str = REPO) -> Iterator[Hub]:
     try:
         yield made
     finally:
+        made.released.set()
         server.shutdown()
         server.server_close()
         thread.join()
@@ -257,6 +258,14 @@ def fetching(hub: Hub, target: Path, name: str = REPO, *options: str) -> Running
     """The same, without importing everything again."""
     said = target.parent / "said"
     return fork(arguments(target, name, *options), environment(hub, target), [said, said])
+
+
+def wait_for_bytes(directory: Path, pattern: str) -> None:
+    """Wait until a matching file has content. What the hub has sent may not have reached the client's disk yet."""
+    deadline_s = time.monotonic() + 60
+    while not any(path.stat().st_size for path in directory.rglob(pattern)):
+        assert time.monotonic() < deadline_s, f"no {pattern} in {directory}"
+        time.sleep(0.01)
 
 
 def fetch(hub: Hub, target: Path, name: str = REPO, *options: str) -> subprocess.CompletedProcess[str]:

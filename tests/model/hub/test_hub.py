@@ -10,11 +10,11 @@ import signal
 import socket
 import socketserver
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import httpx2
 import pytest
 
 from meshmoe.core.errors import CheckpointError
@@ -22,7 +22,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.hub.client import PatientClient, RangeReader
 from tests.model.hub.hub_in_process import in_this_process
-from tests.model.hub.hub_support import COMMIT, REPO, Hub, fetch, fetching, open_hub
+from tests.model.hub.hub_support import COMMIT, REPO, Hub, fetch, fetching, open_hub, wait_for_bytes
 
 LARGE = "vocab.txt"
 
@@ -136,7 +136,8 @@ def test_goes_on_where_it_was_killed(hub: Hub, tmp_path: Path) -> None:
     hub.stall_after_bytes = 11 << 20
     process = fetching(hub, target)
     assert hub.stalled.wait(100)
-    time.sleep(0.5)  # for what was sent to arrive on its disk
+    wait_for_bytes(target, f".{LARGE}.*.part")
+    wait_for_bytes(target, "tokenizer.json")
     process.send_signal(signal.SIGKILL)
     process.wait()
     hub.stall_after_bytes = None
@@ -273,17 +274,28 @@ def test_a_hub_that_lists_only_file_names(hub: Hub, repository: Path, tmp_path: 
     assert len(hub.gets(LARGE)) == 2
 
 
-def test_a_hub_that_has_to_get_a_file_itself_is_given_more_time_with_each_try(hub: Hub) -> None:
-    hub.silent_s = [0.7, 0.7]
+def test_a_hub_that_has_to_get_a_file_itself_is_given_more_time_with_each_try(
+    hub: Hub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts_s = []
+    handle = httpx2.HTTPTransport.handle_request
+
+    def time_out_twice(transport: httpx2.HTTPTransport, request: httpx2.Request) -> httpx2.Response:
+        timeouts_s.append(request.extensions["timeout"]["read"])
+        if len(timeouts_s) <= 2:
+            raise httpx2.ReadTimeout("timed out", request=request)
+        return handle(transport, request)
+
+    monkeypatch.setattr(httpx2.HTTPTransport, "handle_request", time_out_twice)
     with PatientClient(threading.Event()) as client:
-        answer = client.get(f"{hub.url}/api/models/{REPO}", timeout=0.25)
+        answer = client.get(f"{hub.url}/api/models/{REPO}", timeout=30)
     assert answer.json()["id"] == REPO
-    assert len(hub.asked) == 3
+    assert timeouts_s == [30, 60, 120]
 
 
 def test_a_hub_that_never_answers_is_given_up(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshmoe.model.hub.client.FIRST_BYTE_S_MAX", 0.3)
-    hub.silent_s = [1.0, 1.0]
+    hub.silent_s = [60.0, 60.0]
     with PatientClient(threading.Event()) as client, pytest.raises(CheckpointError, match="has not answered"):
         client.get(f"{hub.url}/api/models/{REPO}", timeout=0.1)
 

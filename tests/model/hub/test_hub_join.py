@@ -20,7 +20,7 @@ from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.weights.hub_units import TransferTimes, open_hub_units
 from tests.forked import fork
 from tests.model.hub.hub_in_process import in_this_process
-from tests.model.hub.hub_support import COMMIT, REPO, Hub, environment, open_hub
+from tests.model.hub.hub_support import COMMIT, REPO, Hub, environment, open_hub, wait_for_bytes
 
 
 def join(hub: Hub, root: Path, name: str = REPO, *others: str) -> tuple[Running, Path]:
@@ -51,6 +51,7 @@ def test_a_model_is_fetched_then_served_and_an_interrupted_fetch_goes_on(tmp_pat
         hub.stall_after_bytes = 600_000
         process, said = join(hub, tmp_path / "box")
         assert hub.stalled.wait(100)
+        wait_for_bytes(tmp_path / "box", ".model.safetensors.*.part")
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == 130
         assert "the same command resumes the download" in said.read_text()
