@@ -170,7 +170,10 @@ def check_run(plain, seed, right, trouble, begin, pace, *, slow_link=False):
                     home.backend.draft_model = Guesser(text, model.vocabulary_size, right, rng)
                     home.backend.draft_model.meanwhile = link.fail_at_random
                 with trio.fail_after(120):
-                    return await ask(home, PROMPT, SAMPLING), link, (home.backend.blocks, peer.backend.blocks)
+                    try:
+                        return await ask(home, PROMPT, SAMPLING), link, (home.backend.blocks, peer.backend.blocks)
+                    finally:
+                        link.may_reply = lambda: True  # A stopped engine is never idle.
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(StageTimes, "pace", lambda *_: pace)
