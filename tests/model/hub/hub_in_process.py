@@ -10,3 +10,5 @@ from tests.model.hub.hub_support import Hub
 def in_this_process(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     template = hub.url + "/{repo_id}/resolve/{revision}/{filename}"
     monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", template)
+    # As the commands do. With telemetry on, the library makes a request to the real hub.
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
