@@ -284,21 +284,14 @@ def test_chunks_of_a_long_prompt_follow_each_other(tmp_path, either_model, way):
 def test_a_sequence_that_the_peer_has_forgotten_is_prefilled_again(tmp_path, any_model):
     async def case(asker, holder, layers):
         (expected,) = await written_alone(any_model, [PROMPT], [GREEDY])
-        remembered, forgotten = holder.worker.server.engine.backend.blocks, 0
-
-        async def forget():
-            nonlocal forgotten
-            while True:
-                await trio.sleep(0.002)
-                holder.worker.server.engine.compute.hub.tell(lambda _: remembered.reclaim(), None)
-                forgotten += 1
+        remembered = holder.worker.server.engine.backend.blocks
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(forget)
-            with trio.move_on_after(0.3):
-                await written(asker, PROMPT, GREEDY)
+            nursery.start_soon(written, asker, PROMPT, GREEDY)
+            for _ in range(100):
+                await trio.sleep(0.002)
+                holder.worker.server.engine.compute.hub.tell(lambda _: remembered.reclaim(), None)
             nursery.cancel_scope.cancel()
-        assert forgotten
         assert await written(asker, PROMPT, GREEDY) == expected
 
     run(tmp_path, any_model, case)
