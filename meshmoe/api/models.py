@@ -93,7 +93,7 @@ async def _use(request: Request, kind: ModelKind) -> Any:
     selection = selection_of(request)
     registry = registry_of(request)
     if selection.kind != kind:
-        fitting = sorted({model.name for model in registry.status() if model.kind == kind})
+        fitting = registry.names_of(kind)
         fitting = [registry.mesh.model_name, *fitting] if kind == "generate" else fitting
         advice = f"use {', '.join(fitting)}" if fitting else "download one with `meshmoe model fetch OWNER/NAME`"
         what = f"{selection.name} is a model for {_PURPOSE[selection.kind]}, not for {_PURPOSE[kind]}"

@@ -37,6 +37,11 @@ def stored_bitmaps(view: NodeView) -> LayerBitmaps:
     return held_bitmaps(view) if view.stored is None else view.stored.experts
 
 
+def is_serving(view: NodeView) -> bool:
+    """Return whether a node can be relied on to answer."""
+    return view.info is not None and view.info.state == "serving" and not view.suspect
+
+
 class Roster:
     """One node's records of the other members.
 
@@ -57,6 +62,22 @@ class Roster:
     def absent(self, views: Views) -> list[MemberRecord]:
         """Return the members that are not running, by name."""
         return [record for record in self._not_running(views) if record.standing is not Standing.FORGOTTEN]
+
+    def only_models(self, views: Views) -> dict[NodeId, list[str]]:
+        """Return, for each member that has any, the names of its local models that no other serving node has.
+
+        For a running member, they are what switching it off would cost. For an absent one, they are what is missing.
+        """
+        had = {NodeId(record.node): set(record.models or ()) for record in self.absent(views)}
+        had |= {node: {model.name for model in view.models} for node, view in views.items()}
+        serving = [node for node, view in views.items() if is_serving(view)]
+        only = {node: names.difference(*(had[one] for one in serving if one != node)) for node, names in had.items()}
+        return {node: sorted(names) for node, names in only.items() if names}
+
+    def unavailable(self, views: Views) -> list[MemberRecord]:
+        """Return the members that take no requests now: the absent ones, and those that are starting or leaving."""
+        serving = {node: view for node, view in views.items() if view.info and view.info.state == "serving"}
+        return self.absent(serving)
 
     def has_forgotten(self, node: NodeId, generation: int) -> bool:
         """Return whether a run of a node has been forgotten."""
@@ -84,9 +105,12 @@ class Roster:
             self._put(replace(record, standing=Standing.LEFT))
 
     def forget_leavers(self, views: Views) -> None:
-        """Forget the members that have left. Call it while the nodes that stay hold every expert."""
+        """Forget the members that have left, unless they have a local model that is missing now.
+
+        Call it while the nodes that stay hold every expert.
+        """
         for record in self.absent(views):
-            if record.standing is Standing.LEFT:
+            if record.standing is Standing.LEFT and record.node not in self.only_models(views):
                 self.forget(NodeId(record.node), record.generation, record.seen_s)
 
     def forget(self, node: NodeId, generation: int, now_s: float) -> None:
@@ -96,15 +120,22 @@ class Roster:
         self._put(MemberRecord(node, generation, Standing.FORGOTTEN, int(now_s)))
 
     def news(self, views: Views) -> Absent:
-        """Return the entry to gossip. If not all records fit, it has those that were seen last."""
+        """Return the entry to gossip. If not all records fit, it has those that were seen last.
+
+        Local models take only the room that is left, so that they never displace the record of another's experts.
+        """
+        records = sorted(self._not_running(views), key=lambda record: -record.seen_s)
         free_bytes = VALUE_BYTES_MAX - 4
-        kept = []
-        for record in sorted(self._not_running(views), key=lambda record: -record.seen_s):
+        kept: dict[str, MemberRecord] = {}
+        sizes: dict[str, int] = {}
+        for record in [*(replace(record, models=None) for record in records), *records]:
             size_bytes = len(msgspec.msgpack.encode(record))
-            if size_bytes <= free_bytes:
-                free_bytes -= size_bytes
-                kept.append(record)
-        return Absent(tuple(kept))
+            more_bytes = size_bytes - sizes.get(record.node, 0)
+            if more_bytes <= free_bytes:
+                free_bytes -= more_bytes
+                kept[record.node] = record
+                sizes[record.node] = size_bytes
+        return Absent(tuple(kept.values()))
 
     def _not_running(self, views: Views) -> list[MemberRecord]:
         return [self.records[node] for node in sorted(self.records.keys() - views.keys()) if self._is_admitted(node)]
@@ -118,9 +149,8 @@ class Roster:
         record = MemberRecord(view.node, view.generation, Standing.MEMBER, now_s, address, info.model_digest)
         if info.state != "starting":
             experts = () if info.stores_model else stored_bitmaps(view)
-            self._put(
-                replace(record, capacity_bytes=info.capacity_bytes, stores_model=info.stores_model, experts=experts)
-            )
+            record = replace(record, capacity_bytes=info.capacity_bytes, stores_model=info.stores_model)
+            self._put(replace(record, experts=experts, models={model.name: model.kind for model in view.models}))
         elif known is not None and known.standing is not Standing.FORGOTTEN:  # It has not looked at its disk yet.
             self._put(replace(known, generation=view.generation, standing=Standing.MEMBER, seen_s=now_s))
 
@@ -129,8 +159,13 @@ class Roster:
         if node == self._me or node in views or now_s - record.seen_s >= FORGET_AFTER_S:
             return
         known = self.records.get(node)
-        if known is None or _order(record) > _order(known):
+        if known is None:
             self._put(record)
+            return
+        earlier, later = sorted([record, known], key=_order)
+        if later.models is None and later.standing is not Standing.FORGOTTEN:
+            later = replace(later, models=earlier.models)
+        self._put(later)
 
     def _put(self, record: MemberRecord) -> None:
         known = self.records.get(NodeId(record.node))

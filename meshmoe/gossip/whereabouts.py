@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -53,6 +53,8 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
         capacity_bytes: Its memory for experts.
         stores_model: Whether it has all experts on its disk.
         experts: Otherwise, those that it has.
+        models: The kind of each of its local models, by name. None if the record has come through an older node, or
+            through a gossip entry without room for them.
     """
 
     node: NodeName
@@ -64,6 +66,7 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
     capacity_bytes: ByteCount = 0
     stores_model: bool = False
     experts: LayerBitmaps = ()
+    models: dict[ShortText, Literal["generate", "embed", "rerank"]] | None = None
 
 
 class Absent(msgspec.Struct, frozen=True, array_like=True):

@@ -594,7 +594,7 @@ class Node(MeshModel):
             model_warning=self.switcher.model_warning(),
         )
         if self.network is not None:
-            status = with_network(status, self.network, self.worker)
+            status = with_network(status, self.network, self.worker, self.models.only_models())
             if self.worker is not None:
                 status = with_worker(status, self.network, self.worker, problem)
         status.slowdowns = find_slowdowns(status)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 
 import trio
@@ -26,7 +26,6 @@ from meshmoe.node.status.schema import (
     CustodyStatus,
     GpuStatus,
     LinkStatus,
-    LocalModelStatus,
     MigrationEndStatus,
     MigrationStatus,
     ModelStatus,
@@ -74,15 +73,17 @@ def model_status(source: ModelSource, worker: Worker | None) -> ModelStatus:
 # -- the mesh --------------------------------------------------------------------------------------------------------
 
 
-def with_network(status: NodeStatus, network: Network, worker: Worker | None) -> NodeStatus:
-    """Add the fields that are available as soon as the node is listening."""
+def with_network(
+    status: NodeStatus, network: Network, worker: Worker | None, only_models: Mapping[NodeId, list[str]] | None = None
+) -> NodeStatus:
+    """Add the fields that are available as soon as the node is listening. See `ModelRegistry.only_models`."""
     incoming = [
         TransferStatus(what=str(one.unit), source=one.peer, done_bytes=one.done_bytes, total_bytes=one.total_bytes)
         for one in network.unit_client.transfers.values()
     ]
     return replace(
         status,
-        peers=_peers(status, network, worker),
+        peers=_peers(status, network, worker, only_models or {}),
         links=_links(network),
         waits=_waits(network, worker),
         transfers=status.transfers + incoming,
@@ -105,7 +106,9 @@ def _waits(network: Network, worker: Worker | None) -> list[WaitStatus]:
     ]
 
 
-def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[PeerStatus]:
+def _peers(
+    status: NodeStatus, network: Network, worker: Worker | None, only_models: Mapping[NodeId, list[str]]
+) -> list[PeerStatus]:
     """List all known nodes: this one first, then the others by name."""
     own = network.gossip.view.nodes.get(network.peers.node)
     me = PeerStatus(
@@ -125,7 +128,8 @@ def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[
         peers.append(_peer(network, members[name]) if name in members else _absent_peer(absent[name]))
         if name in absent:
             peers[-1].last_seen_s = absent[name].seen_s
-    _add_only_models(peers, status.local_models)
+    for peer in peers:
+        peer.only_models = only_models.get(NodeId(peer.node), [])
     if worker is not None:
         planner = worker.placement.planner
         for peer in peers:
@@ -152,12 +156,6 @@ def _absent_peer(record: MemberRecord) -> PeerStatus:
         held_bytes=0,
         experts_held=0,
     )
-
-
-def _add_only_models(peers: list[PeerStatus], models: list[LocalModelStatus]) -> None:
-    copies = Counter(model.name for model in models)
-    for peer in peers:
-        peer.only_models = [model.name for model in models if model.node == peer.node and copies[model.name] == 1]
 
 
 def _add_contribution(peer: PeerStatus, found: Contributions | None) -> None:
@@ -241,7 +239,8 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
     planner = worker.placement.planner
     lost = custody.availability.lost(view.nodes, OwnState(custody.on_disk, network.peers.lost))
     absent_total, needs = custody.availability.needs(view.nodes, custody.on_disk)
-    effects = custody.availability.switch_off(view.nodes, _slowdowns_without(network.peers.node, worker))
+    only_models = {NodeId(peer.node): peer.only_models for peer in status.peers}
+    effects = custody.availability.switch_off(view.nodes, _slowdowns_without(network.peers.node, worker), only_models)
     for peer in status.peers:
         peer.needed_experts = needs.get(peer.node, 0)
         if (effect := effects.get(NodeId(peer.node))) is not None:

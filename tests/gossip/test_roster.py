@@ -2,12 +2,16 @@
 
 from itertools import permutations
 
+from hypothesis import example, given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import Endpoints
-from meshmoe.gossip.messages import NodeInfo, pack, unpack
+from meshmoe.gossip.messages import LocalModelInfo, NodeInfo, pack, unpack
 from meshmoe.gossip.roster import FORGET_AFTER_S, Roster
 from meshmoe.gossip.store import NodeView
-from meshmoe.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.gossip.whereabouts import Absent, Stored, layer_bitmaps
 
 SOME = layer_bitmaps([ExpertId(0, 1), ExpertId(2, 9)])
 
@@ -80,3 +84,52 @@ def test_the_latest_records_are_gossiped_if_not_all_fit():
         roster.observe(view(f"n{number}", experts=(b"\xff" * 32,) * 60), number)
     news = unpack("absent", pack(roster.news({})))
     assert [record.node for record in news.members] == ["n19", "n18", "n17"]
+
+
+def having(node, names, **changes):
+    return view(node, models=tuple(LocalModelInfo(name, "embed", 1, 1, "0" * 16) for name in names), **changes)
+
+
+@given(
+    had=st.lists(st.sets(st.sampled_from("xyz")), min_size=3, max_size=3),
+    fates=st.lists(st.sampled_from(["serves", "suspect", "fails", "leaves"]), min_size=3, max_size=3),
+)
+@example(had=[{"x"}, set(), set()], fates=["leaves", "serves", "serves"])
+def test_every_local_model_is_served_or_has_a_known_holder(had, fates):
+    models = dict(zip("bcd", had, strict=True))
+    roster = Roster("a")
+    views = {}
+    for (node, names), fate in zip(models.items(), fates, strict=True):
+        roster.observe(having(node, names), 100)
+        if fate == "leaves":
+            roster.note_leave(node)
+        elif fate != "fails":
+            views |= having(node, names, suspect=fate == "suspect")
+    roster.forget_leavers(views)
+    newcomer = Roster("e")
+    newcomer.observe(view("peer", absent=unpack("absent", pack(roster.news(views)))), 200)
+    serving = [node for node, fate in zip(models, fates, strict=True) if fate == "serves"]
+    for one in (roster, Roster("a", roster.records.values()), newcomer):
+        only = one.only_models(views)
+        for node, names in models.items():
+            elsewhere = {name for other in serving if other != node for name in models[other]}
+            assert only.get(node, []) == sorted(names - elsewhere)
+
+
+def test_models_outlast_a_record_that_has_come_through_an_older_node():
+    for is_older_first in (False, True):
+        (record,) = knowing("a", having("b", ["x"])).records.values()
+        records = [record, replace(record, seen_s=150, models=None)]
+        roster = Roster("c")
+        for one in reversed(records) if is_older_first else records:
+            roster.observe(view("peer", absent=Absent((one,))), 200)
+        assert (roster.records["b"].seen_s, roster.only_models({})) == (150, {"b": ["x"]})
+
+
+def test_many_models_displace_no_record_from_gossip():
+    roster = Roster("a")
+    for node in "bcdefg":
+        roster.observe(having(node, [f"{node}{number:40}" for number in range(80)]), 100)
+    members = unpack("absent", pack(roster.news({}))).members
+    assert [record.experts for record in members] == [SOME] * 6
+    assert 0 < sum(record.models is not None for record in members) < 6

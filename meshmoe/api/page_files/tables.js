@@ -48,11 +48,17 @@ function nodeRow(status, peer, index, picked, onPick) {
 function absence(status, peer) {
   if (!peer.last_seen_s) return [];
   const needed = peer.needed_experts ? `, has ${peer.needed_experts} missing ${partWord(status)}s` : "";
+  const models = peer.only_models?.length ? `, has the only copy of ${peer.only_models.join(", ")}` : "";
   const seen = ago(Math.max(0, Date.now() / 1000 - peer.last_seen_s));
-  return [element("span", { text: ` last seen ${seen}${needed}`, className: "muted detail" })];
+  return [element("span", { text: ` last seen ${seen}${needed}${models}`, className: "muted detail" })];
 }
 
-const COSTS = { nothing: ["no effect", ""], speed: ["slower", "word-warn"], service: ["no service", "word-bad"] };
+const COSTS = {
+  nothing: ["no effect", ""],
+  speed: ["slower", "word-warn"],
+  models: ["fewer models", "word-bad"],
+  service: ["no service", "word-bad"],
+};
 
 /** Say what switching a node off would cost. `showIndispensable` has the advice. */
 function switchOff(peer) {

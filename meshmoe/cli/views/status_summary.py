@@ -32,7 +32,12 @@ WIDTH_CHARS = 80
 
 STATE_STYLES = {"alive": "green", "suspect": "yellow", "joining": "cyan", "dead": "red", "left": "dim"}
 
-_SWITCH_OFF = {"nothing": ("no effect", ""), "speed": ("slower", "yellow"), "service": ("no service", "red")}
+_SWITCH_OFF = {
+    "nothing": ("no effect", ""),
+    "speed": ("slower", "yellow"),
+    "models": ("fewer models", "red"),
+    "service": ("no service", "red"),
+}
 """The text and style of the column IF OFF."""
 
 Row = dict[str, Text]
@@ -132,14 +137,16 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
 
 def _absent(status: NodeStatus) -> str:
     """Say when each absent member was last seen, and what needs it. Empty if there is none."""
-    absent = sorted(
-        (peer for peer in status.peers if peer.last_seen_s is not None), key=lambda one: -one.needed_experts
-    )
+    absent = [peer for peer in status.peers if peer.last_seen_s is not None]
+    absent.sort(key=lambda peer: (-peer.needed_experts, -len(peer.only_models)))
     described = []
     for peer in absent[:_ABSENT_SHOWN_MAX]:
         age = format_age(time.time() - (peer.last_seen_s or 0))
-        need = f", has {plural(peer.needed_experts, status.part)} that the mesh needs" if peer.needed_experts else ""
-        described.append(f"{peer.node}, last seen {age}{need}")
+        needed = [f"{plural(peer.needed_experts, status.part)} that the mesh needs"] if peer.needed_experts else []
+        if peer.only_models:
+            needed.append(f"the only copy of {in_words(peer.only_models)}")
+        has = f", has {', and '.join(needed)}" if needed else ""
+        described.append(f"{peer.node}, last seen {age}{has}")
     if len(absent) > len(described):
         described.append(f"{len(absent) - len(described)} more")
     return f"{'; '.join(described)}. If one is gone for good: `meshmoe forget NODE`" if absent else ""
@@ -155,7 +162,8 @@ def _indispensable(status: NodeStatus) -> Iterator[str]:
     elif needed:
         others = in_words([peer.node for peer in needed[1:]])
         yield f"{needed[0].node}: {needed[0].switch_off_note}. The mesh also needs {others}"
-    if hosts := [f"{peer.node} for {in_words(peer.only_models)}" for peer in status.peers if peer.only_models]:
+    running = [peer for peer in status.peers if peer.switch_off]
+    if hosts := [f"{peer.node} for {in_words(peer.only_models)}" for peer in running if peer.only_models]:
         yield f"{'; '.join(hosts)}, which no other node has"
 
 

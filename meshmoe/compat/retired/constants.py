@@ -4,6 +4,7 @@ from typing import Any
 
 CONSTANTS: dict[str, dict[str, float]] = {
     "meshmoe.model.hub.parts": {"HEADER_BYTES_MAX": 100_000_000},
+    "meshmoe.node.local.registry": {"REMEMBERED_S": 300.0},
     "meshmoe.node.measure.calibration": {"LOOK_S": 0.25, "MOVING_S_MAX": 600.0},
     "meshmoe.node.drivers.group.leading": {"STILL_S_MAX": 3.0, "MOVING_GAIN": 2.0, "RETRY_MOVES": 50},
     "meshmoe.node.drivers.group.timing": {"FAILED_S": 1.0, "SLOWER_S": 120.0},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
@@ -13,8 +14,10 @@ import trio
 from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
+from meshmoe.core.units import format_age
 from meshmoe.gossip.messages import LocalModelInfo, LocalModels
 from meshmoe.gossip.store import NodeView
+from meshmoe.gossip.whereabouts import MemberRecord
 from meshmoe.model.embedding.description import ModelKind
 from meshmoe.model.hub.names import HubName, parse_hub_name
 from meshmoe.node.cluster.network import Network
@@ -29,6 +32,7 @@ from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, unuse
 from meshmoe.node.serving.requests import Meters
 from meshmoe.node.serving.waiting import POLL_S, WaitQueue
 from meshmoe.node.settings import NodeSettings
+from meshmoe.node.status.availability import last_seen
 from meshmoe.node.status.schema import LocalModelStatus
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.worker import Worker
@@ -37,9 +41,6 @@ from meshmoe.transport.messages import RequestHead
 
 _SCAN_INTERVAL_S = 5.0
 """How often the disk is searched for models to announce. A request for an unknown name searches at once."""
-
-_REMEMBERED_S = 300.0
-"""How long the models of a peer that has become unavailable get a retryable error, and not "no such model"."""
 
 
 class Host(Protocol):
@@ -101,7 +102,6 @@ class ModelRegistry:
         self._scanned: dict[str, CatalogEntry] = {}
         self._scanning = trio.Lock()
         self._reading = trio.CapacityLimiter(1)
-        self._last_seen: dict[NodeId, tuple[float, Sequence[LocalModelInfo]]] = {}
         self._resolved = "", Path()
         """The path of the mesh's model, as given and with links resolved."""
 
@@ -140,6 +140,8 @@ class ModelRegistry:
             self._scanned = await trio.to_thread.run_sync(self._catalog.scan, abandon_on_cancel=True)
         self.residency.keep_only(self._own().values())
         self.announce()
+        if self._node.network is not None:  # A member that has been listed must be remembered, however soon it fails.
+            self._node.network.roster.observe()
 
     # -- names -------------------------------------------------------------------------------------------------------
 
@@ -174,12 +176,42 @@ class ModelRegistry:
             found.setdefault(model.name, []).append((view.node, model))
         return found
 
-    def _unavailable(self) -> dict[str, NodeId]:
-        """Return, by model name, the peers that offered a model until they recently died, left or restarted."""
-        serving = self._serving_peers()
-        since_s = trio.current_time() - _REMEMBERED_S
-        self._last_seen = {node: seen for node, seen in self._last_seen.items() if seen[0] > since_s}
-        return {one.name: node for node, (_, had) in self._last_seen.items() if node not in serving for one in had}
+    def _unavailable(self) -> dict[str, list[MemberRecord]]:
+        """Return, by model name, the members that have a local model but take no requests now."""
+        found: dict[str, list[MemberRecord]] = {}
+        if (network := self._node.network) is not None:
+            taken = self.mesh_names()
+            for record in network.peers.roster.unavailable(network.gossip.view.nodes):
+                for name in record.models or ():
+                    if not is_among(name, taken):
+                        found.setdefault(name, []).append(record)
+        return found
+
+    def _absence(self, name: str, holders: Sequence[MemberRecord]) -> NotReadyError:
+        """Build the refusal for a model that only unavailable members have."""
+        assert self._node.network is not None
+        if running := [record.node for record in holders if record.node in self._node.network.gossip.view.nodes]:
+            return NotReadyError(f"{name} is on node {running[0]}, which is unavailable now: try again in a moment")
+        age = format_age(time.time() - holders[0].seen_s)
+        where = f"node {holders[0].node}, which is unavailable (last seen {age})"
+        if len(holders) > 1:
+            where = f"nodes {last_seen(holders, time.time())}, which are unavailable"
+        return NotReadyError(f"{name} is on {where}: start {'one of them' if len(holders) > 1 else holders[0].node}")
+
+    def only_models(self) -> dict[NodeId, list[str]]:
+        """Return, for each running or absent member that has any, its local models that no other serving node has."""
+        if (network := self._node.network) is None:
+            return {}
+        taken = self.mesh_names()
+        found = network.peers.roster.only_models(network.gossip.view.nodes)
+        found = {node: [name for name in names if not is_among(name, taken)] for node, names in found.items()}
+        return {node: names for node, names in found.items() if names}
+
+    def names_of(self, kind: ModelKind) -> list[str]:
+        """Return the names of all members' local models of one kind, including those of absent members."""
+        names = {model.name for model in self.status() if model.kind == kind}
+        away = self._unavailable().items()
+        return sorted(names | {name for name, holders in away if (holders[0].models or {}).get(name) == kind})
 
     def _serving_peers(self) -> dict[NodeId, NodeView]:
         views = self._node.network.peers.serving() if self._node.network is not None else {}
@@ -220,10 +252,10 @@ class ModelRegistry:
         groups = [self.mesh_names(), own, {*theirs, *away}]
         match = best_match(name, groups) or self._match_former(name, groups)
         if match is None:
-            raise not_found(name, self.mesh.model_name, {*own, *theirs})
+            raise not_found(name, self.mesh.model_name, {*own, *theirs, *away})
         group, found = match
         if group == 2 and found not in theirs:
-            raise NotReadyError(f"{found} is on node {away[found]}, which is unavailable now: try again in a moment")
+            raise self._absence(found, away[found])
         if group == 0:
             return Selection(self.mesh.model_name)
         entry = own.get(found)
@@ -350,7 +382,6 @@ class ModelRegistry:
         """Publish this node's local models if they have changed. Peers use them only while this node is serving."""
         if (network := self._node.network) is None:
             return
-        self._last_seen |= {node: (trio.current_time(), view.models) for node, view in self._serving_peers().items()}
         announced = LocalModels.of(self._describe_own())
         if announced.models != network.gossip.view.nodes[network.peers.node].models:
             network.gossip.publish(announced)

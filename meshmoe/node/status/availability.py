@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import ExpertId, NodeId, in_words
 from meshmoe.core.units import format_age, format_size
-from meshmoe.gossip.roster import Roster, Views, held_bitmaps, stored_bitmaps
+from meshmoe.gossip.roster import Roster, Views, held_bitmaps, is_serving, stored_bitmaps
 from meshmoe.gossip.store import NodeView
 from meshmoe.gossip.whereabouts import LayerBitmaps, MemberRecord, layer_bitmaps
 
@@ -43,9 +43,12 @@ class OwnState(NamedTuple):
 
 
 class SwitchOff(NamedTuple):
-    """What switching a node off would cost, and why. If it is the ``service``, the note says what would change that."""
+    """What switching a node off would cost, and why. If it is the ``service``, the note says what would change that.
 
-    cost: Literal["nothing", "speed", "service"]
+    ``models`` means that the mesh's model would still be served, but some local models would not.
+    """
+
+    cost: Literal["nothing", "speed", "models", "service"]
     note: str = ""
 
 
@@ -116,7 +119,7 @@ class Availability:
 
     def is_self_sufficient(self, views: Views) -> bool:
         """Return whether the nodes that are not leaving hold every expert."""
-        return not self._lacking({view.node: view for view in views.values() if _is_serving(view)})
+        return not self._lacking({view.node: view for view in views.values() if is_serving(view)})
 
     def _can_restore(self, lacking: int, views: Views, on_disk: frozenset[ExpertId]) -> bool:
         """Return whether this node can get all of some experts. Custody fetches none from a peer's partial store."""
@@ -130,7 +133,7 @@ class Availability:
         has = {record.node: nowhere & self._had(record) for record in absent}
         left = _union(has.values())
         count = self._count(left.bit_count())
-        described = _described([record for record in absent if has[record.node]], now_s)
+        described = last_seen([record for record in absent if has[record.node]], now_s)
         if enough := [node for node in has if has[node] == left]:
             advice = " or ".join(enough[:_NAMED_MAX])
         else:
@@ -144,7 +147,7 @@ class Availability:
     def _shortage(self, lacking: int, missing_bytes: int, absent: Sequence[MemberRecord], now_s: float) -> str:
         advice = "start another node, or raise --capacity"
         if helpful := [record for record in absent if record.capacity_bytes]:
-            advice = f"start {_described(helpful, now_s)}, or raise --capacity"
+            advice = f"start {last_seen(helpful, now_s)}, or raise --capacity"
         return (
             f"the mesh cannot hold the whole model: {format_size(missing_bytes)} ({missing_bytes} bytes) of "
             f"capacity are missing, and no node holds {lacking.bit_count()} {self._part}s; {advice}"
@@ -152,12 +155,18 @@ class Availability:
 
     # -- without a node ----------------------------------------------------------------------------------------------
 
-    def switch_off(self, views: Views, slowdowns: Mapping[NodeId, float]) -> dict[NodeId, SwitchOff]:
+    def switch_off(
+        self,
+        views: Views,
+        slowdowns: Mapping[NodeId, float],
+        only_models: Mapping[NodeId, Sequence[str]] | None = None,
+    ) -> dict[NodeId, SwitchOff]:
         """Predict the effect of cutting each running node's power. Empty if the mesh cannot serve with all of them.
 
         ``slowdowns`` has the nodes without which placement expects requests to take longer, each with the factor.
+        ``only_models`` has each node's local models that no other node has.
         """
-        serving = [view for view in views.values() if _is_serving(view)]
+        serving = [view for view in views.values() if is_serving(view)]
         if self._obstacle(serving):
             return {}
         held = {view.node: self._bits(held_bitmaps(view)) for view in serving}
@@ -167,6 +176,8 @@ class Availability:
             alone = held.get(node, 0) & ~_union(held[view.node] for view in rest)
             if obstacle := self._obstacle(rest):
                 found[node] = SwitchOff("service", obstacle)
+            elif only_models and only_models.get(node):
+                found[node] = SwitchOff("models", f"no other node has {in_words(only_models[node])}")
             elif short_bytes := self._short_bytes(rest) if node in held else 0:
                 found[node] = SwitchOff("speed", f"the others would page {format_size(short_bytes)} from disk")
             elif node in slowdowns:
@@ -249,10 +260,6 @@ def _union(sets: Iterable[int]) -> int:
     return reduce(or_, sets, 0)
 
 
-def _is_serving(view: NodeView) -> bool:
-    return view.info is not None and view.info.state == "serving" and not view.suspect
-
-
 def _may_have_more(view: NodeView) -> bool:
     """Return whether a node may have experts on its disk that it has not reported."""
     if view.info is None or view.info.state == "starting":
@@ -260,7 +267,8 @@ def _may_have_more(view: NodeView) -> bool:
     return view.stored is None and view.load is not None and view.load.loading_bytes > 0
 
 
-def _described(records: Sequence[MemberRecord], now_s: float) -> str:
+def last_seen(records: Sequence[MemberRecord], now_s: float) -> str:
+    """Name some absent members, each with the time since it last answered."""
     described = [f"{record.node} (last seen {format_age(now_s - record.seen_s)})" for record in records[:_NAMED_MAX]]
     if len(records) > _NAMED_MAX:
         described.append(f"{len(records) - _NAMED_MAX} others")

@@ -66,10 +66,10 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         standby: Why it computes nothing for other nodes; empty if it does.
         last_seen_s: For an absent member, the Unix time at which it last answered; otherwise None.
         needed_experts: For an absent member, the number of its experts that no running node has.
-        switch_off: What cutting its power now would cost: ``nothing``, ``speed`` or the ``service``. Empty if it is
-            absent, or if the mesh cannot serve anyway.
+        switch_off: What cutting its power now would cost: ``nothing``, ``speed``, some local ``models``, or the
+            ``service`` of the mesh's model. Empty if it is absent, or if the mesh cannot serve anyway.
         switch_off_note: Why, and for ``service`` what would change that.
-        only_models: The local models that no other running node has.
+        only_models: Its local models that no other running node has. For an absent member, they are unavailable.
     """
 
     node: str
