@@ -282,12 +282,12 @@ def _speedup_min(mesh: MeshCosts, members: Sequence[int]) -> float:
     That is a pipeline of the members, or the leader alone with the rest of the model on its disk.
     """
     leader = members[0]
-    top_k = mesh.model.top_k
-    layer_s = float(mesh.trunk_s[leader] + top_k * mesh.expert_s[leader])
+    reads = mesh.model.mean_reads
+    layer_s = float(mesh.trunk_s[leader] + reads * mesh.expert_s[leader])
     other_s = pipeline_s(mesh, members)
     if mesh.can_page[leader]:
         whole = np.zeros((len(mesh.nodes), *mesh.model.exists.shape), bool)
         whole[leader] = mesh.model.exists
-        paging_s = top_k * float(miss_times(mesh, whole, paged_shares(mesh, whole))[leader].mean())
+        paging_s = reads * float(miss_times(mesh, whole, paged_shares(mesh, whole))[leader].mean())
         other_s = min(other_s, layer_s + paging_s)
-    return min(1.0, (layer_s + top_k * float(mean_miss_times(mesh)[leader])) / other_s)
+    return min(1.0, (layer_s + reads * float(mean_miss_times(mesh)[leader])) / other_s)

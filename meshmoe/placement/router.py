@@ -214,8 +214,8 @@ class Router:
         model = mesh.model
         prefill_s = self.chunks[nodes].token_s(tokens)
         # A batch reads the trunk once, and those experts of a further request that no other one calls.
-        unshared = 1 - model.top_k / model.exists.sum(axis=1)
-        further_s = float((unshared * model.top_k * mesh.expert_s[route[self._is_moe]]).sum())
+        unshared = 1 - model.layer_top_k / model.exists.sum(axis=1)
+        further_s = float((unshared * model.layer_reads * mesh.expert_s[route[self._is_moe]]).sum())
         token_s = float(costs.head_s[home]) + time_of(route, home, mesh.hop_s, layer_s)
         return RouteSpeed(prefill_s, token_s, max(prefill_s, further_s))
 

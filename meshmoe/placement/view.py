@@ -148,7 +148,7 @@ def planner_view_of(
     graph: nx.Graph[NodeId] = nx.Graph()
     for name, view in serving.items():
         assert view.info is not None
-        rows_per_s = float(demand[name].sum()) / (model.top_k * len(model.expert_bytes))
+        rows_per_s = float(demand[name].sum()) / int(model.layer_top_k.sum())
         machine = _machine(model, view.info, usual)
         graph.add_node(name, **{MACHINE_KEY: _with_load(machine, view.load or Load(0, 0), rows_per_s)})
     measured = {name: link(name) for name in views if name != me}

@@ -350,7 +350,7 @@ def _of_home(mesh: MeshCosts, held: Mask, times: TokenTimes, home: int) -> tuple
         asks[led] = False
         group_bytes += 2 * led.sum() * exchanged_bytes(mesh.model, len(members))
     legs = int((hops[:-1] & (places[:-2] == home)).sum())
-    hit = float((there & (at == home)[:, None, None]).mean())
+    hit = float((there & (at == home)[:, None, None])[calls >= 0].mean())
     wire_bytes = group_bytes + mesh.model.row_bytes * (hops.sum() + 2 * asks.mean(axis=1).sum())
     rounds = legs + asks.mean(axis=1).sum()
     return float(times.token_s[home]), float(np.quantile(every_s, 0.99)), float(rounds), hit, float(wire_bytes)

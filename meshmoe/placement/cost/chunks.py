@@ -180,7 +180,7 @@ def _chunk_costs(mesh: MeshCosts, costs: LayerCosts, calls: Floats, prompt_token
     disk_s = chunk_miss_times(mesh, costs.held, costs.paged, rows)
     sent_s = rows * (np.minimum(1.0, calls) + calls) * model.row_bytes * mesh.byte_s[:, None]
     is_asked = 1 - (1 - np.minimum(1.0, calls)) ** rows
-    asked_s = calls / model.top_k * (experts_s + disk_s).T
+    asked_s = calls / model.layer_top_k[:, None] * (experts_s + disk_s).T
     layer_s = trunk_s[:, None] + (asked_s + sent_s + is_asked * mesh.ask_s[:, None]).max(axis=3)
     asked_s[:, nodes, :, nodes] = 0.0
     for members, layers in costs.groups:

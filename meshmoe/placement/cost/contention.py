@@ -57,7 +57,7 @@ class Queues(NamedTuple):
 def queues(mesh: MeshCosts, choices: RouteChoices, *, has_groups: bool = False) -> Queues:
     """Let all nodes choose their routes. With ``has_groups`` none avoids a queue, which would hold up its group."""
     nodes = len(mesh.nodes)
-    work_s = mesh.trunk_s + mesh.model.top_k * mesh.expert_s
+    work_s = mesh.trunk_s + mesh.model.mean_reads * mesh.expert_s
     # A GPU's memory goes to the layers that it computes, so those are its fastest.
     work_s = np.where(mesh.has_gpu, np.minimum(work_s, choices.layer_s.min(axis=(0, 2))), work_s)
     begins = mesh.model.begins
@@ -91,7 +91,7 @@ def _work_per_token(mesh: MeshCosts) -> float:
     if mesh.prefill is None:
         return 1.0
     row = row_times(mesh)
-    decode_s = mesh.trunk_s + mesh.model.top_k * mesh.expert_s
+    decode_s = mesh.trunk_s + mesh.model.mean_reads * mesh.expert_s
     return 1 + mesh.prefill.rows * float(np.mean((row.trunk_s + row.experts_s.mean(axis=1)) / decode_s))
 
 

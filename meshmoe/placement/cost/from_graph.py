@@ -35,6 +35,9 @@ from meshmoe.placement.cost.inputs import (
 )
 from meshmoe.placement.cost.routing_sample import uniform_calls
 
+_DENSE_CALLS = 2
+"""The sample's tokens in a dense model, where all tokens are alike. `MeshCosts.hit_shares` needs two."""
+
 
 def mesh_of(
     model: ModelBytes,
@@ -68,6 +71,8 @@ def mesh_of(
     memory_bytes = _stretched_memory(model, machines)
     capacity_bytes, _ = capacities(model, memory_bytes, np.isfinite(disk_s), read_s + disk_s)
     sample = uniform_calls(model) if calls is None or not len(calls) else calls[-CALLS_MAX:].astype(np.int16)
+    if model.is_dense:
+        sample = uniform_calls(model)[:_DENSE_CALLS]
     has_gpu = each("has_gpu") > 0
     fast_s = np.minimum(read_s, each("gpu_s"))
     row_s = np.where(has_gpu, each("gpu_s"), read_s) * each("row_share")

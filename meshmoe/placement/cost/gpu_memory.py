@@ -96,7 +96,7 @@ def _pooled(
 
 def _token_s(mesh: MeshCosts, parts: Floats, shares: Floats) -> float:
     """Estimate the mean time of a token and its share of the prompt. Nodes hold ``parts`` of the layers."""
-    experts_s = mesh.model.top_k * expert_times(mesh, shares)
+    experts_s = mesh.model.layer_reads * expert_times(mesh, shares)
     trunk_s = mesh.trunk_s
     hop_s = mesh.hop_s
     if mesh.prefill is not None:

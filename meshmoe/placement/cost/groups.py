@@ -50,7 +50,7 @@ class Group(NamedTuple):
 
 def exchanged_bytes(model: ModelBytes, members: int) -> float:
     """Return what each member of a group sends per row and layer of a decode step."""
-    return model.row_bytes * (model.top_k + _TRUNK_ROWS) * (members - 1) / members
+    return model.row_bytes * (float(model.layer_top_k.mean()) + _TRUNK_ROWS) * (members - 1) / members
 
 
 def exchanges_s(mesh: MeshCosts, members: Sequence[int], rows: float = 1.0) -> float:
@@ -85,11 +85,12 @@ def _shared_s(alone_s: Floats) -> float:
 def _prefill_bytes(model: ModelBytes, members: int) -> tuple[float, float]:
     """Return the most that each member sends per prefill row and layer, for the trunk and of the experts' outputs."""
     hidden_bytes = model.row_bytes * (members - 1) / members
+    outputs_bytes = float(model.layer_top_k.mean()) * hidden_bytes
     if model.streams > 1:  # Its rows have no owners, so its chunks are divided like decode steps.
-        return _TRUNK_ROWS * hidden_bytes, model.top_k * hidden_bytes
+        return _TRUNK_ROWS * hidden_bytes, outputs_bytes
     # A recurrent mixer is divided like that too. Its results take the place of the keys and values.
     trunk_rows = _OWNED_TRUNK_ROWS + (_TRUNK_ROWS - 1 if model.recurrent_bytes else 0)
-    return trunk_rows * hidden_bytes, model.top_k * hidden_bytes / members
+    return trunk_rows * hidden_bytes, outputs_bytes / members
 
 
 def _byte_s(mesh: MeshCosts, members: Sequence[int]) -> float:
@@ -118,7 +119,7 @@ def _sole_holder_s(mesh: MeshCosts, held: Mask, members: Sequence[int], row: Com
     own = held[list(members)]
     called = mesh.prompt_calls.mean(axis=0)
     calls = ((own & (own.sum(axis=0) == 1)) * called).sum(axis=2)
-    longest_s: Floats = (calls / mesh.model.top_k * row.experts_s[list(members)]).max(axis=0)
+    longest_s: Floats = (calls / mesh.model.layer_top_k * row.experts_s[list(members)]).max(axis=0)
     return longest_s
 
 
@@ -141,7 +142,7 @@ def group_times(mesh: MeshCosts, held: Mask, members: Sequence[int]) -> Floats:
     miss_s = miss_times(mesh, held, paged_shares(mesh, held))[list(members)].T  # [layer, member]
     busy_s += (holds & (calls[..., None] >= 0)).sum(axis=2) * miss_s[:, None]
     covered = (own.any(axis=0) | ~mesh.model.exists).all(axis=1)
-    return np.where(covered, trunk_s + busy_s.max(axis=2).mean(axis=1), np.inf)
+    return np.where(covered, trunk_s + mesh.model.expert_scale * busy_s.max(axis=2).mean(axis=1), np.inf)
 
 
 def _head_s(mesh: MeshCosts, members: Sequence[int]) -> float:
@@ -167,7 +168,7 @@ def speed_up(mesh: MeshCosts, held: Mask, layer_s: Floats, groups: Sequence[Grou
 
 def pipeline_s(mesh: MeshCosts, members: Sequence[int]) -> float:
     """Return the mean time per layer if these nodes formed a pipeline, in which the fastest take all that they can."""
-    alone_s = (mesh.trunk_s + mesh.model.top_k * (mesh.expert_s + mean_miss_times(mesh)))[list(members)]
+    alone_s = (mesh.trunk_s + mesh.model.mean_reads * (mesh.expert_s + mean_miss_times(mesh)))[list(members)]
     held_bytes = np.minimum(
         np.cumsum(1 + mesh.capacity_bytes[list(members)][alone_s.argsort()]), mesh.model.total_bytes
     )

@@ -91,7 +91,7 @@ class ModelBytes:
         expert_bytes: ``[layers, experts]``, with 0 where a layer has fewer experts than others.
         trunk_bytes: The bytes of one layer that every token reads: attention, router and shared experts.
         row_bytes: The size of one token's input to an expert.
-        top_k: The number of experts that a token calls per layer.
+        top_k: The number of experts that a token calls in a layer that has so many; see `layer_top_k`.
         head_bytes: The bytes that the home node reads once per token.
         streams: The number of hidden states that a token has between layers (hyper-connections).
         vocabulary: The number of logits per token.
@@ -142,9 +142,36 @@ class ModelBytes:
         return float(self.expert_bytes[self.exists].mean())
 
     @property
+    def layer_top_k(self) -> Ints:
+        """For each layer, the number of experts that a token calls. Dense layers differ in their number of slices."""
+        counts: Ints = np.minimum(self.top_k, self.exists.sum(axis=1))
+        return counts
+
+    @property
+    def is_dense(self) -> bool:
+        """Whether every token calls all experts."""
+        return self.top_k >= self.expert_bytes.shape[1]
+
+    @property
+    def expert_scale(self) -> Floats:
+        """For each layer, its experts' size relative to `mean_expert_bytes`, to which all times per expert refer."""
+        scale: Floats = self.expert_bytes.sum(axis=1) / self.exists.sum(axis=1) / self.mean_expert_bytes
+        return scale
+
+    @property
+    def layer_reads(self) -> Floats:
+        """For each layer, what a token reads of its experts, counted in experts of the mean size."""
+        return self.layer_top_k * self.expert_scale
+
+    @property
+    def mean_reads(self) -> float:
+        """The mean of `layer_reads`. It equals ``top_k`` if all layers are alike."""
+        return float(self.layer_reads.mean())
+
+    @property
     def layer_bytes(self) -> float:
-        """The bytes that a token reads in one layer."""
-        return self.trunk_bytes + self.top_k * self.mean_expert_bytes
+        """The bytes that a token reads in a mean layer."""
+        return self.trunk_bytes + self.mean_reads * self.mean_expert_bytes
 
     def prefill_bytes(self, prompt_tokens: float) -> float:
         """Return the bytes of weights that take as long as a layer does for a row in the middle of a prompt."""
@@ -461,7 +488,7 @@ class MeshCosts:
                 if np.count_nonzero(self.demand.sum(axis=(1, 2))) > 1
                 else everyone[None]
             )
-        calls: Floats = self.model.top_k * rates / rates.sum(axis=2, keepdims=True)
+        calls: Floats = self.model.layer_top_k[:, None] * rates / rates.sum(axis=2, keepdims=True)
         return calls
 
     @cached_property

@@ -57,7 +57,7 @@ def chunk_miss_times(mesh: MeshCosts, held: Mask, paged: Floats, rows: float) ->
     for node in np.flatnonzero(paged.any(axis=1)).tolist():
         on_disk = math.ceil(paged[node] @ held[node].sum(axis=1))
         wait_s[node] = mesh.disks.expert_s[node] * np.sort(chance[held[node]])[:on_disk].mean()
-    times_s: Floats = paged * mesh.model.exists.sum(axis=1) * wait_s[:, None]
+    times_s: Floats = paged * mesh.model.exists.sum(axis=1) * mesh.model.expert_scale * wait_s[:, None]
     return times_s
 
 

@@ -41,9 +41,9 @@ def chunk_times(mesh: MeshCosts, rows: float | Floats, prompt_tokens: float, on_
     assert mesh.prefill is not None
     model = mesh.model
     experts = model.exists.sum(axis=1)
-    calls = model.top_k * np.reshape(rows, (-1, 1))
-    called = experts * (1 - (1 - np.minimum(1.0, model.top_k / experts)) ** np.reshape(rows, (-1, 1)))
-    row_bytes = model.prefill_bytes(prompt_tokens) - model.top_k * model.mean_expert_bytes
+    calls = model.layer_reads * np.reshape(rows, (-1, 1))
+    called = experts * model.expert_scale * (1 - (1 - model.layer_top_k / experts) ** np.reshape(rows, (-1, 1)))
+    row_bytes = model.prefill_bytes(prompt_tokens) - model.mean_reads * model.mean_expert_bytes
     trunk_s = rows * row_bytes * mesh.prefill.byte_s
     gpus = mesh.gpus
     if gpus is None or on_gpu is None:

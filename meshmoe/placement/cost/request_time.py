@@ -157,7 +157,7 @@ def _used_nodes(mesh: MeshCosts, times: RequestTimes) -> set[int]:
 
 def _layer_s(mesh: MeshCosts) -> Floats:
     """Return each node's time to decode a layer that it has in memory."""
-    return mesh.trunk_s + mesh.model.top_k * mesh.expert_s
+    return mesh.trunk_s + mesh.model.mean_reads * mesh.expert_s
 
 
 def _why_unused(mesh: MeshCosts, node: int, used: set[int]) -> str:

@@ -19,14 +19,18 @@ def uniform_calls(model: ModelBytes, seed: int = 0) -> NDArray[np.int16]:
 def _uniform_calls(exists: bytes, layers: int, top_k: int, seed: int) -> NDArray[np.int16]:
     mask = np.frombuffer(exists, bool).reshape(layers, -1)
     draws = np.random.default_rng(seed).random((CALLS, *mask.shape))
-    return np.argsort(np.where(mask, draws, 2.0), axis=2)[:, :, :top_k].astype(np.int16)
+    sets = np.argsort(np.where(mask, draws, 2.0), axis=2)[:, :, :top_k]
+    return np.where(mask[np.arange(layers)[:, None], sets], sets, -1).astype(np.int16)
 
 
 def sample_of(model: ModelBytes, use: OwnUse, demand: Floats) -> tuple[NDArray[np.int16] | None, Ints | None]:
     """Return a routing sample, and the home node of each token if nodes differ.
 
-    The sample is this node's own if no other has demand, and otherwise it is drawn from all rates.
+    The sample is this node's own if no other has demand, and otherwise it is drawn from all rates. A dense model needs
+    none.
     """
+    if model.is_dense:
+        return None, None
     rng = np.random.default_rng(0)
     totals = demand.sum(axis=(1, 2))
     if use.calls is not None and len(use.calls) and np.count_nonzero(totals) <= 1:
@@ -56,7 +60,9 @@ def _drawn(model: ModelBytes, rates: Floats, count: int, rng: np.random.Generato
     order = rng.permuted(np.tile(np.arange(experts), (count, 1)), axis=1)
     lines = np.arange(layers * count)[:, None]
     until = share[:, order].cumsum(axis=2).reshape(-1, experts) + lines  # all lines end to end
-    points = (rng.uniform(1e-6, 1 - 1e-6, lines.shape) + np.arange(model.top_k)) / model.top_k + lines
+    top_k = np.repeat(model.layer_top_k, count)[:, None]
+    turns = np.minimum(np.arange(model.top_k), top_k - 1)
+    points = (rng.uniform(1e-6, 1 - 1e-6, lines.shape) + turns) / top_k + lines
     places = np.searchsorted(until.ravel(), points).reshape(layers, count, -1) % experts
-    sets: NDArray[np.int16] = order[np.arange(count)[:, None], places].transpose(1, 0, 2).astype(np.int16)
-    return sets
+    sets = order[np.arange(count)[:, None], places].transpose(1, 0, 2)
+    return np.where(np.arange(model.top_k) < model.layer_top_k[:, None], sets, -1).astype(np.int16)

@@ -165,7 +165,8 @@ def _calls_and_times(mesh: MeshCosts, held: Mask, paged: Floats, on_gpu: Floats 
     """Return `LayerCosts.readers`, `LayerCosts.calls`, and the result of `layer_times`."""
     nodes, layers, _ = held.shape
     called = mesh.call_counts
-    expert_s = (expert_times(mesh, on_gpu) + miss_times(mesh, held, paged)).T  # [layer, holder]
+    mean_sized_s = expert_times(mesh, on_gpu) + miss_times(mesh, held, paged)
+    expert_s = (mean_sized_s * mesh.model.expert_scale).T  # [layer, holder]
     reader = _readers(mesh, held, called / max(1, len(mesh.calls)), expert_s)
     calls = mesh.calls[_simulated(mesh)].transpose(1, 0, 2)  # [layer, token, k]
     who = reader[:, np.arange(layers)[:, None, None], np.maximum(calls, 0)]  # [node, layer, token, k]

@@ -116,7 +116,7 @@ def _simplified(mesh: MeshCosts) -> MeshCosts:
     return replace(
         mesh,
         trunk_s=mesh.trunk_s + prefill.rows * row.trunk_s,
-        expert_s=expert_s + prefill.rows * row.experts_s.mean(axis=1) / mesh.model.top_k,
+        expert_s=expert_s + prefill.rows * row.experts_s.mean(axis=1) / mesh.model.mean_reads,
         hop_s=mesh.hop_s + mesh.model.streams * sent_s,
         ask_s=mesh.ask_s + 2 * sent_s,
         prefill=prefill,
@@ -267,7 +267,7 @@ class _Search:
         mesh = self._mesh
         some = np.array(team)
         parts = np.cumsum(mesh.capacity_bytes[some]) / max(1, mesh.capacity_bytes[some].sum())
-        who = np.searchsorted(parts[:-1], np.random.default_rng(0).random((64, mesh.model.top_k)))
+        who = np.searchsorted(parts[:-1], np.random.default_rng(0).random((64, max(1, round(mesh.model.mean_reads)))))
         count = (who[:, :, None] == np.arange(len(some))).sum(axis=1)  # [token, member]
         asked_s = mesh.ask_s[np.ix_(some, some)][:, None] + count * mesh.expert_s[some]
         read_s = np.where(count > 0, asked_s, 0.0).max(axis=2).mean(axis=1)
