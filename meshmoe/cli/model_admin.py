@@ -202,8 +202,11 @@ def folders() -> Iterator[Folder]:
     """Yield the folders in which meshmoe keeps weights."""
     from meshmoe.node.models.removal import is_locked
 
-    for path in dict.fromkeys(copy.directory for copy in downloads(data_dir() / MODELS)):
-        yield _removable(Folder(path.name, "fetched", directory_bytes(path), str(path), path.name))
+    copies = downloads(data_dir() / MODELS)
+    for path in dict.fromkeys(copy.directory for copy in copies):
+        is_unique = {copy.directory for copy in copies if path.name in copy.aliases} <= {path}
+        word = path.name if is_unique else next(copy.name for copy in copies if copy.directory == path)
+        yield _removable(Folder(path.name, "fetched", directory_bytes(path), str(path), path.name), word)
     for path in [store for state in state_dirs() for store in stores_of(state) if store.is_dir()]:
         digest = path.name[:DIGEST_CHARS]
         yield _removable(Folder(digest, "peers", directory_bytes(path), str(path), name_of_store(path) or digest))
@@ -215,13 +218,13 @@ def folders() -> Iterator[Folder]:
             yield Folder(name, "packed", size_bytes, str(path), name, not is_used, advice)
 
 
-def _removable(folder: Folder) -> Folder:
-    """Add whether `meshmoe model rm` would delete a folder."""
+def _removable(folder: Folder, word: str = "") -> Folder:
+    """Add whether `meshmoe model rm` would delete a folder. ``word`` is its name there, if not its ``model``."""
     from meshmoe.node.models.removal import removal_obstacle
 
     obstacle = removal_obstacle(folder.directory)
     folder.can_be_freed = not obstacle
-    folder.advice = obstacle or f"to free it: meshmoe model rm {system.shell_word(folder.model)}"
+    folder.advice = obstacle or f"to free it: meshmoe model rm {system.shell_word(word or folder.model)}"
     return folder
 
 

@@ -10,6 +10,7 @@ import shutil
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,8 +35,9 @@ from meshmoe.core.config import Capacity, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import ExpertId, node_id
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.model.hub.local import is_unfinished
+from meshmoe.model.hub.local import is_unfinished, origin_of
 from meshmoe.model.hub.names import AmbiguousModelError, HubName, parse_hub_name
 from meshmoe.model.hub.ownership import adopt, require_ours
 from meshmoe.model.store.unit_names import ORIGIN_FILE, STORE_FILES
@@ -43,8 +45,11 @@ from meshmoe.node.models.places import (
     fetched_into,
     find_named,
     is_short_name,
+    keep_as_revision,
     needs_download,
+    notes_in,
     own_pointer,
+    place_beside,
     place_for,
     remember,
     repository_of,
@@ -139,7 +144,7 @@ def fetch(
         progress = _JsonLines(console) if as_json else ProgressBars(console)
         lock_directory(directory, progress)
         try:
-            path = _fetch_whole(name, revision, directory, progress)
+            path = _fetch_or_update(name, revision, directory, progress, may_move=target is None)
         except CheckpointError:
             if target is None:
                 with suppress(OSError):  # a misspelled name leaves no empty directory behind
@@ -211,6 +216,50 @@ def _make_directory(directory: Path) -> None:
         raise CheckpointError(f"{problem}, or choose another directory with `meshmoe model fetch --to`") from error
 
 
+class _NeededError(CheckpointError):
+    """A download would change files that a mesh depends on."""
+
+
+def _fetch_or_update(
+    name: str, revision: str | None, directory: Path, progress: ProgressBars, *, may_move: bool
+) -> Path:
+    """Do what `_fetch_whole` does, and say how to serve an update. With ``may_move``, it goes beside needed files."""
+    from meshmoe.core.files import lock_directory
+
+    use = f"`meshmoe model use {system.shell_word(name)}`"
+    before = origin_of(directory) if notes_in(directory) else None
+    try:
+        path = _fetch_whole(name, revision, directory, progress)
+    except _NeededError:
+        beside = place_beside(name, directory) if may_move else None
+        if beside is None:
+            raise
+    else:
+        if before is not None and before != origin_of(directory):
+            progress.say(f"a node serves this revision when it next loads the model; {use} switches a mesh to it")
+        return path
+    progress.say(f"a mesh depends on the files in {directory}, so the update goes beside them")
+    _make_directory(beside)
+    lock_directory(beside, progress)
+    path = _fetch_whole(name, revision, beside, progress)
+    kept = keep_as_revision(name, directory)
+    progress.say(
+        f"the mesh goes on with the old revision: {use} switches to the new one, and "
+        f"`meshmoe rm {system.shell_word(kept)}` then deletes the old one"
+    )
+    return path
+
+
+def _require_unneeded(directory: Path) -> None:
+    from meshmoe.node.models.dependents import what_depends_on
+
+    if loss := what_depends_on(directory):
+        raise _NeededError(
+            f"{loss}, so it is not changed: choose another directory with `meshmoe model fetch --to`, and switch the "
+            "mesh to that with `meshmoe model use`"
+        )
+
+
 def _fetch_whole(name: str, revision: str | None, directory: Path, progress: ProgressBars) -> Path:
     """Download or update a model in a directory that the caller has locked. Returns the path to serve."""
     with progress.console.status(f"looking up {name} on the hub"):  # also covers the slow imports
@@ -228,7 +277,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
     noun = "file" if count == 1 else "files"
     progress.say(f"{_describe(name, wanted)}: {count} {noun}, {format_size(wanted.size_bytes)}{skipped}")
     with _resumable(), progress:
-        found = fetch_with_digests(wanted, directory, progress, cache_dir())
+        found = fetch_with_digests(wanted, directory, progress, cache_dir(), partial(_require_unneeded, directory))
     remember(name, directory)
     if found is None:
         progress.say("complete: an assistant for `meshmoe join --draft-model`")

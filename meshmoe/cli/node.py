@@ -14,19 +14,22 @@ import msgspec
 from meshmoe.admission.status import TokenStatus
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import option, socket_option
-from meshmoe.core.errors import ConfigError, NoNodeError, raise_if_error
-from meshmoe.node.status.schema import LeaveProgress
+from meshmoe.core.errors import ConfigError, NoNodeError, RequestError, raise_if_error
+from meshmoe.node.status.schema import LeaveProgress, NodeStatus
 
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 
 @click.command()
 @socket_option
-def leave(socket_path: Path) -> None:
+@click.option("--force", is_flag=True, help="Do not ask if the mesh needs this node. Only a terminal is ever asked.")
+def leave(socket_path: Path, force: bool = False) -> None:
     """Hand the weights that only this node holds over to other nodes, then stop it."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn
 
+    if not force:
+        _confirm_loss(socket_path, None, "Leave anyway?")
     console = Console()
     columns = (BarColumn(), TextColumn("{task.description}", markup=False))
     with (
@@ -128,20 +131,50 @@ def rotate(socket_path: Path) -> None:
 @click.argument("node", metavar="NODE")
 def expel(socket_path: Path, node: str) -> None:
     """Remove NODE from the mesh permanently, and give the other nodes a new secret."""
-    _post(socket_path, "/mesh/expel", {"node": node})
+    _warn(_post(socket_path, "/mesh/expel", {"node": node}))
     click.echo(f"{node} was expelled; all earlier tokens are invalid")
 
 
 @click.command()
 @socket_option
 @click.argument("node", metavar="NODE")
-def forget(socket_path: Path, node: str) -> None:
+@click.option("--force", is_flag=True, help="Forget it even if it has weights that no running node has.")
+def forget(socket_path: Path, node: str, force: bool = False) -> None:
     """Remove NODE, which is off, from the status of all nodes. They forget it by themselves after a month.
 
     NODE keeps its key, and is a member again if it is started. To lock it out, use `meshmoe expel`.
     """
-    _post(socket_path, "/mesh/forget", {"node": node})
+    try:
+        _warn(_post(socket_path, "/mesh/forget", {"node": node, **({"force": True} if force else {})}))
+    except RequestError as error:
+        if error.code != "member_needed" or not _confirm_loss(socket_path, node, "Forget it anyway?"):
+            raise
+        _post(socket_path, "/mesh/forget", {"node": node, "force": True})
     click.echo(f"{node} is forgotten; it rejoins if it is started again")
+
+
+def _confirm_loss(socket_path: Path, node: str | None, question: str) -> bool:
+    """On a terminal, ask before the mesh loses a member that it needs, by default this machine's node.
+
+    Returns:
+        Whether the user was asked, and has agreed. A refusal aborts the command.
+    """
+    if not _is_terminal():
+        return False
+    from meshmoe.node.models.dependents import Member, what_depends_on
+
+    status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+    loss = what_depends_on(Member(status, node or status.node))
+    return bool(loss) and click.confirm(f"warning: {loss}. {question}", abort=True)
+
+
+def _is_terminal() -> bool:
+    return sys.stdin.isatty() and sys.stdout.isatty()
+
+
+def _warn(answer: dict[str, Any]) -> None:
+    if "warning" in answer:
+        click.echo(f"warning: {answer['warning']}", err=True)
 
 
 def _post(socket_path: Path, path: str, body: Any) -> Any:

@@ -58,6 +58,7 @@ from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.handshake import JoinClient, JoinServer, keep_reconnecting
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.measure.speeds import SpeedSource
+from meshmoe.node.models.dependents import Member, what_depends_on
 from meshmoe.node.models.removal import mark_in_use
 from meshmoe.node.models.source import ModelSource, load_for_node
 from meshmoe.node.mtp_sharing import share_mtp
@@ -409,8 +410,11 @@ class Node(MeshModel):
         yield self._leave()
 
     async def _leave(self) -> AsyncIterator[LeaveProgress]:
+        loss = what_depends_on(Member(self.status(), self.settings.node))
         self.phase = Phase.LEAVING
         self.switcher.pause()
+        if loss:
+            yield LeaveProgress(0, 0, f"warning: {loss}", is_warning=True)
         stage = None if self._run.over.is_set() else self._run.stage
         if isinstance(stage, Running):
             network = stage.network

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import socket
 import tempfile
 import time
@@ -295,7 +296,12 @@ def model_name(directory: Path) -> str:
     place = directory.resolve()
     if is_snapshot(place):
         return place.parents[1].name.rsplit("--", 1)[-1]
-    return place.name
+    return download_name(place)
+
+
+def download_name(directory: Path) -> str:
+    """Return a directory's name. An update that was downloaded beside ``NAME``, as ``NAME+2``, keeps that name."""
+    return re.sub(r"(?<=.)\+\d+\Z", "", directory.name) if directory.parent.name == MODELS else directory.name
 
 
 def name_of_store(store: Path) -> str:

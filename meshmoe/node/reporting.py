@@ -243,6 +243,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
     effects = custody.availability.switch_off(view.nodes, _slowdowns_without(network.peers.node, worker), only_models)
     for peer in status.peers:
         peer.needed_experts = needs.get(peer.node, 0)
+        peer.short_bytes_without = custody.availability.short_bytes_without(view.nodes, NodeId(peer.node))
         if (effect := effects.get(NodeId(peer.node))) is not None:
             peer.switch_off = effect.cost
             peer.switch_off_note = effect.note

@@ -2,8 +2,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from click.testing import Result
+import msgspec
+import pytest
+from click.testing import CliRunner, Result
 
+from meshmoe.cli.main import cli
 from meshmoe.core.errors import CapacityError
 from meshmoe.node.status.schema import LeaveProgress
 from tests.api.serving import Served
@@ -55,3 +58,16 @@ def test_counts_are_printed_only_with_what_they_count() -> None:
     assert str(LeaveProgress(88, 90, "slices handed over")) == "2/90 slices handed over"
     assert str(LeaveProgress(88, 90, "88 slices stay here", is_warning=True)) == "88 slices stay here"
     assert str(LeaveProgress(0, 0, "left")) == "left"
+
+
+@pytest.mark.parametrize(
+    ("options", "answer", "leaves"), [((), "n", False), ((), "y", True), (("--force",), "n", True)]
+)
+def test_a_terminal_is_asked_before_a_needed_node_leaves(served, monkeypatch, options, answer, leaves) -> None:
+    status = served.service.status()
+    peers = [msgspec.structs.replace(peer, short_bytes_without=922 << 20) for peer in status.peers]
+    monkeypatch.setattr(served.service, "status", lambda: msgspec.structs.replace(status, peers=peers))
+    monkeypatch.setattr("meshmoe.cli.node._is_terminal", lambda: True)
+    result = CliRunner().invoke(cli, ["leave", *options], input=answer)
+    assert ("lack 922 MiB" in result.stdout) == (not options)
+    assert ("has left the mesh" in result.stdout) == leaves

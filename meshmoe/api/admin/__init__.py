@@ -7,6 +7,7 @@
 - ``POST /mesh/leave``: Does the same as ``meshmoe leave``, even if the client disconnects. It streams lines of
   ``{"remaining", "total", "text", "is_warning"}``, then ``{"done": true}`` or ``error``.
 - ``POST /mesh/forget``: Does the same as ``meshmoe forget``, only on the local socket. The body has the ``node``.
+  One that the mesh needs is refused with ``member_needed``, or with ``force`` forgotten with a ``warning``.
 - ``POST /mesh/model``: Does the same as ``meshmoe model use``, without downloading, and only on the local socket. The
   body has an absolute ``path`` or the ``name`` of an earlier model, and optionally ``force``. It streams ``switch``
   objects, then ``{"done": true, "model", "switched"}`` or ``error``.

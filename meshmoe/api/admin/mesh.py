@@ -37,6 +37,7 @@ from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encod
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
+from meshmoe.node.models.dependents import Member, what_depends_on
 from meshmoe.node.node import Node
 from meshmoe.node.status.schema import LocalModelStatus, NodeStatus
 
@@ -152,9 +153,15 @@ class NewTokenBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ExpelBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Body of ``POST /mesh/expel`` and ``POST /mesh/forget``."""
+    """Body of ``POST /mesh/expel``."""
 
     node: Annotated[str, Meta(max_length=63)]
+
+
+class ForgetBody(ExpelBody):
+    """Body of ``POST /mesh/forget``. With ``force``, the member is forgotten although the mesh needs it."""
+
+    force: bool = False
 
 
 async def tokens(request: Request) -> JsonResponse:
@@ -181,19 +188,29 @@ async def rotate(request: Request) -> JsonResponse:
 async def expel(request: Request) -> JsonResponse:
     """Answer ``POST /mesh/expel``."""
     body = await _body(request, ExpelBody)
-    await _keeper(request).expel(NodeId(body.node))
-    return JsonResponse({"expelled": body.node})
+    keeper = _keeper(request)
+    loss = what_depends_on(Member(request.app.state.service.status(), body.node))
+    await keeper.expel(NodeId(body.node))
+    return JsonResponse({"expelled": body.node, **({"warning": loss} if loss else {})})
 
 
 async def forget(request: Request) -> JsonResponse:
     """Answer ``POST /mesh/forget``."""
     _require_socket(request, "mesh membership can be managed")
-    body = await _body(request, ExpelBody)
+    body = await _body(request, ForgetBody)
     network = request.app.state.service.network
     if network is None:
         raise NotReadyError("this node is starting: try again in a moment")
+    is_absent = body.node not in network.gossip.view.nodes
+    loss = what_depends_on(Member(request.app.state.service.status(), body.node)) if is_absent else ""
+    if loss and not body.force:
+        raise RequestError(
+            f"{loss}: start it, or if it is gone for good, run `meshmoe forget --force {body.node}`",
+            code="member_needed",
+            http_status=409,
+        )
     await network.roster.forget(NodeId(body.node))
-    return JsonResponse({"forgotten": body.node})
+    return JsonResponse({"forgotten": body.node, **({"warning": loss} if loss else {})})
 
 
 class UseModelBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -26,6 +26,7 @@ from meshmoe.api import ollama, ollama_models, pulling
 from meshmoe.api.admin.fallbacks import mesh_address, mesh_fallbacks
 from meshmoe.api.admin.mesh import (
     ExpelBody,
+    ForgetBody,
     NewTokenBody,
     StatusFeed,
     expel,
@@ -217,6 +218,7 @@ def description() -> dict[str, Any]:
         InfillBody,
         NewTokenBody,
         ExpelBody,
+        ForgetBody,
         ErrorAnswer,
         NodeStatus,
         HistorySample,
@@ -260,7 +262,7 @@ def description() -> dict[str, Any]:
         "/mesh/tokens/{id}": {"delete": operation("Revoke a join token", _OBJECT, **named("id"))},
         "/mesh/rotate": {"post": operation("Rotate the mesh's secret", _OBJECT)},
         "/mesh/expel": {"post": operation("Expel a member from the mesh", _OBJECT, of[ExpelBody])},
-        "/mesh/forget": {"post": operation("Forget an absent member", _OBJECT, of[ExpelBody])},
+        "/mesh/forget": {"post": operation("Forget an absent member", _OBJECT, of[ForgetBody])},
     }
     info = {
         "title": "meshmoe",

@@ -19,6 +19,8 @@ from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import PACKED, settings_path, storage_dir, storage_note, user_dir
 from meshmoe.core.units import format_size
 from meshmoe.node.cluster.security import KEY_FILE
+from meshmoe.node.models.dependents import what_depends_on
+from meshmoe.node.models.places import list_copies
 from meshmoe.node.paths import KV_FILES, MODELS, cache_dirs, download_dirs, is_running, state_dirs, weight_dirs
 
 _WEIGHTS = {"fetched": "download of {}", "peers": "{}, copied from the mesh", "packed": "cache: packed copy of {}"}
@@ -77,7 +79,9 @@ def disk(context: click.Context, clean: bool, erase: bool, yes: bool, socket_pat
     if erase:
         if running := _running_node(socket_path):
             raise MeshmoeError(f"the node {running} is running: stop it with `meshmoe leave` first")
-        if not yes:
+        if yes:
+            _warn_of_losses()
+        else:
             _confirm()
         _erase(context)
     elif clean:
@@ -157,10 +161,17 @@ def _clean(*, has_node: bool) -> None:
             _delete(kept)
 
 
+def _warn_of_losses() -> None:
+    ours = [copy for copy in list_copies() if copy.place in ("fetched", "peers")]
+    for loss in dict.fromkeys(filter(None, map(what_depends_on, ours))):
+        click.echo(f"warning: {loss}", err=True)
+
+
 def _confirm() -> None:
     if not sys.stdin.isatty():
         raise ConfigError("--erase deletes all downloads, keys and settings: confirm that with --yes")
     _show()
+    _warn_of_losses()
     click.confirm("Delete all of this? This machine then needs a new token to join its mesh", abort=True)
 
 

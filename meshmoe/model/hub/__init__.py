@@ -7,7 +7,8 @@
   them.
 - A download that would replace a file which you have added or changed is refused.
 - Repeat the command to resume an interrupted download. An update needs disk space for the files that changed, and
-  replaces the old revision only when it is complete.
+  replaces the old revision only when it is complete. A revision that a mesh depends on is kept beside the new one, as
+  ``OWNER/NAME@COMMIT``, until you delete it. In a directory that you have chosen, such an update is refused.
 - A machine that joins without the model's files gets them from its peers, or from the hub where that is faster.
   ``HF_HUB_OFFLINE=1`` turns the hub off.
 - ``$HTTPS_PROXY`` and ``$ALL_PROXY`` set an HTTP or SOCKS 5 proxy, ``$HF_ENDPOINT`` selects another hub, and

@@ -11,7 +11,7 @@ import logging
 import os
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
@@ -33,15 +33,19 @@ _POLL_S = 0.1
 
 
 def fetch_with_digests(
-    model: HubModel, directory: Path, progress: Progress, cache_dir: Path
+    model: HubModel,
+    directory: Path,
+    progress: Progress,
+    cache_dir: Path,
+    before_replacing: Callable[[], None] = lambda: None,
 ) -> Checkpoint | EmbeddingModel | None:
     """Do what `fetch` does, and leave the manifest of a new download in ``cache_dir``."""
     if model.size_bytes < _MODEL_BYTES_MIN:
-        return fetch(model, directory, progress)
+        return fetch(model, directory, progress, before_replacing=before_replacing)
     with tempfile.TemporaryDirectory(prefix="meshmoe-heads-", ignore_cleanup_errors=True) as heads:
         follower = _Follower(model, directory, Path(heads), progress)
         try:
-            found = fetch(model, directory, follower.note_progress, follower.start)
+            found = fetch(model, directory, follower.note_progress, follower.start, before_replacing)
             follower.finish(cache_dir)
         finally:
             follower.stop()

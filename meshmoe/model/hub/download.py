@@ -227,11 +227,17 @@ def _chosen(reader: RangeReader, files: dict[str, HubFile], wanted: Sequence[str
 
 
 def fetch(
-    model: HubModel, directory: Path, progress: Progress, on_weights: _OnWeights | None = None
+    model: HubModel,
+    directory: Path,
+    progress: Progress,
+    on_weights: _OnWeights | None = None,
+    before_replacing: Callable[[], None] = lambda: None,
 ) -> Checkpoint | EmbeddingModel | None:
     """Download the files that are missing, and replace any earlier revision in the directory.
 
     Before the weights of a first revision are downloaded, ``on_weights`` receives each file's path while it grows.
+    If the download would change a model in the directory, ``before_replacing`` may raise to prevent that. It is called
+    before the download, and again before the commit.
 
     Returns:
         The model, or None for an assistant, which can be opened only with the model that it drafts for.
@@ -250,18 +256,31 @@ def fetch(
         missing = _missing(model, directory, work, progress)
         ownership.note_verified(directory, {one.local: one.digest for one in model.all_files if one not in missing})
         staged = _drop_unneeded(names, directory, work)
-        ownership.require_ours(directory, [*(file.local for file in missing), *staged, *stale])
+        changed = [*(file.local for file in missing), *staged, *stale]
+        ownership.require_ours(directory, changed)
+        is_replacing = work != directory and _changes_model(directory, name, changed, is_gguf=model.is_gguf)
+        if is_replacing:
+            before_replacing()
         # Nothing of another revision may stay where it could look like a finished file of this one.
         for file_name in [file.local for file in missing] + (stale if work == directory else []):
             system.remove(work / file_name)
         (work / ORIGIN_FILE).write_text(model.origin, "utf-8")
         _download(model, _not_in_stock(model, missing, work, progress), directory, work, progress, on_weights)
-        if work != directory and (missing or staged or stale):
+        if work != directory and changed:
             _check_staged(model, names, directory, work)
+        if is_replacing:
+            before_replacing()
         ownership.commit(directory, name, names, model.origin, stale)
         for path in local.partial_files(directory):  # left by revisions that were never finished
             system.remove(path)
     return _open(model.path_in(directory))
+
+
+def _changes_model(directory: Path, name: str, changed: Collection[str], *, is_gguf: bool) -> bool:
+    """Return whether writing or deleting some files changes a model in a directory. Restoring a lost file does not."""
+    if any((directory / file).exists() for file in changed):
+        return True
+    return not is_gguf and not set(changed) <= set(local.read_record(directory).get(name, ()))
 
 
 def _drop_unneeded(names: Collection[str], directory: Path, work: Path) -> list[str]:

@@ -149,6 +149,13 @@ def forget(directory: Path, name: str, files: Collection[str]) -> None:
         _write(directory, {file: one for file, one in _read(directory).items() if file not in files})
 
 
+def rename(directory: Path, name: str, new_name: str) -> None:
+    """Record a download's files under another name."""
+    record = local.read_record(directory)
+    if renamed := {new_name if other.lower() == name.lower() else other: files for other, files in record.items()}:
+        write_whole(directory / RECORD_FILE, msgspec.json.encode(renamed))
+
+
 def edited_in_store(directory: Path, manifest: Manifest) -> list[Path]:
     """List the small files of a partial download that differ from its manifest."""
     found = []

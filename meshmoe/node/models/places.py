@@ -11,8 +11,10 @@ import hashlib
 import logging
 import os
 import re
+import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from urllib.parse import quote, unquote
 
@@ -22,7 +24,7 @@ from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.model.hub import cache, local
+from meshmoe.model.hub import cache, local, ownership
 from meshmoe.model.hub.names import AmbiguousModelError, HubName, listed, parse_hub_name, stem_of
 from meshmoe.model.hub.ollama import ollama_dirs, ollama_models
 from meshmoe.model.hub.reuse import Stock
@@ -30,7 +32,16 @@ from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
 from meshmoe.node.models.finding import DIGEST_CHARS, Copy, find, of_repository
 from meshmoe.node.models.history import read_history
 from meshmoe.node.models.matching import NAME_CHARS_MAX
-from meshmoe.node.paths import MODELS, data_dir, download_dirs, is_absent, name_of_store, state_dirs, stores_of
+from meshmoe.node.paths import (
+    MODELS,
+    data_dir,
+    download_dirs,
+    download_name,
+    is_absent,
+    name_of_store,
+    state_dirs,
+    stores_of,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -136,7 +147,7 @@ def _download(name: HubName, directory: Path, pointer: Path | None) -> Copy:
         path or directory,
         directory,
         is_complete=path is not None,
-        aliases=(directory.name,),
+        aliases=tuple(dict.fromkeys((directory.name, download_name(directory)))),
         origin=origin,
         ggufs=tuple(file for file in files if file.lower().endswith(".gguf")),
         digests=frozenset(note.digest for note in notes_in(directory)),
@@ -197,6 +208,8 @@ def stock_for(directory: Path) -> Stock:
     files = [blob for ollama in ollama_dirs() for blob in ollama.glob("blobs/sha256-*")]
     for place in dict.fromkeys(one.directory for one in list_copies() if one.place in ("fetched", "hub cache")):
         files += [place / name for name in local.visible_files(place)] if local.is_snapshot(place) else place.glob("*")
+        if place != directory.resolve():  # an update may have been staged there before a mesh began to need the place
+            files += place.glob(f"{local.STAGING}/[!.]*")
     return Stock(files, may_link=_is_our_choice(directory))
 
 
@@ -350,6 +363,29 @@ def place_for(named: str) -> Path:
         if place.resolve() not in taken:
             return place
     return models / f"{owner}-{plain}-{hashlib.sha256(str(name).encode()).hexdigest()[:8]}"
+
+
+def place_beside(named: str, directory: Path) -> Path | None:
+    """Return where to download an update while its directory is needed, or None if the user has chosen that one."""
+    if not _is_our_choice(directory):
+        return None
+    name = str(_hub_name(named)).lower()
+    begun = {copy.directory for copy in downloads(data_dir() / MODELS) if copy.name.lower() == name}
+    begun.discard(directory.resolve())
+    places = (download_dirs()[0] / f"{download_name(directory.resolve())}+{number}" for number in count(2))
+    return next(place for place in places if is_absent(place) or local.is_unfinished(place) or place.resolve() in begun)
+
+
+def keep_as_revision(named: str, directory: Path) -> str:
+    """Name a download after its commit, because an update has taken over its name. Returns the new name."""
+    name = _hub_name(named)
+    origin = local.origin_of(directory)
+    commit = origin.revision[:12] if origin is not None else ""
+    kept = str(HubName(name.repository, name.tag, commit or "earlier"))
+    ownership.rename(directory, str(name), kept)
+    remember(kept, directory)
+    shutil.rmtree(directory / local.STAGING, ignore_errors=True)
+    return kept
 
 
 def require_mounted(named: str) -> None:

@@ -20,7 +20,6 @@ import msgspec
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, RequestError
 from meshmoe.core.files import PACKED, at_home, close_with, write_whole
 from meshmoe.core.system import system
-from meshmoe.custody.records import decode_state
 from meshmoe.model.hub import local, ownership
 from meshmoe.model.store.unit_names import (
     MANIFEST_NAME,
@@ -31,12 +30,11 @@ from meshmoe.model.store.unit_names import (
     expert_files,
 )
 from meshmoe.native.packed_cache import packed_models
-from meshmoe.node.cluster.security import member_keys
+from meshmoe.node.models.dependents import notes_of, what_depends_on
 from meshmoe.node.models.finding import Copy, removable
-from meshmoe.node.models.history import read_history
 from meshmoe.node.models.places import USERS as USERS
-from meshmoe.node.models.places import Note, list_copies, notes_in, own_pointer
-from meshmoe.node.paths import CUSTODY_FILE, NAME_FILE, cache_dirs, download_dirs
+from meshmoe.node.models.places import Note, list_copies, own_pointer
+from meshmoe.node.paths import NAME_FILE, cache_dirs, download_dirs
 
 _LOCK_FILE = "lock"
 
@@ -116,7 +114,7 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
     try:
         with ExitStack() as locks:
             _require_removable(copies, locks, force=force)
-            digests = {note.digest for copy in copies for note in _notes(copy)}
+            digests = {note.digest for copy in copies for note in notes_of(copy)}
             doomed = [(copy, _files_of(copy)) for copy in copies]
             removed = [_delete(copy, *files) for copy, files in doomed]
         for copy in copies:
@@ -189,27 +187,13 @@ def _find(text: str, node_state: Path | None) -> list[Copy]:
     return removable(text, path, list_copies(node_state))
 
 
-def _notes(copy: Copy) -> list[Note]:
-    return notes_in(copy.directory) + ([] if copy.state is None else [Note(str(copy.state), copy.directory.name)])
-
-
 def _require_not_in_custody(copy: Copy) -> None:
-    """Refuse weights that a mesh counts on, even if the node that keeps them is not running."""
-    for note in _notes(copy):
-        state = Path(note.state_dir)
-        ledger = read_history(state).ledger
-        needed = ledger.needed()
-        if ledger.model is None:
-            with suppress(OSError, CheckpointError):
-                needed.add(decode_state((state / CUSTODY_FILE).read_bytes()).model_digest)
-        is_alone = len(member_keys(state)) == 1
-        if note.digest in needed and (not is_alone or ledger.preparing or ledger.loading):
-            raise RequestError(
-                f"{copy.directory} is in the custody of the node in {state}, whose mesh may need it: if that mesh "
-                "is no longer used, delete it with `meshmoe model rm --force`; otherwise start that node and switch to "
-                "another model with `meshmoe model use`",
-                http_status=409,
-            )
+    if loss := what_depends_on(copy):
+        raise RequestError(
+            f"{loss}: if that mesh is no longer used, delete it with `meshmoe model rm --force`; otherwise start that "
+            "node and switch to another model with `meshmoe model use`",
+            http_status=409,
+        )
 
 
 def _require_known_files(copy: Copy) -> None:

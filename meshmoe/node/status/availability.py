@@ -188,6 +188,11 @@ class Availability:
                 found[node] = SwitchOff("nothing")
         return found
 
+    def short_bytes_without(self, views: Views, node: NodeId) -> int:
+        """Return the memory that the other nodes would lack after a serving node has left. 0 if there are no others."""
+        rest = [view for view in views.values() if is_serving(view) and view.node != node]
+        return self._short_bytes(rest) if rest and node in views and is_serving(views[node]) else 0
+
     def _obstacle(self, nodes: Sequence[NodeView]) -> str:
         """Return why some nodes could not serve without the last one, and what would change that. Empty if they can."""
         if not nodes:

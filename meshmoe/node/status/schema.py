@@ -66,6 +66,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         standby: Why it computes nothing for other nodes; empty if it does.
         last_seen_s: For an absent member, the Unix time at which it last answered; otherwise None.
         needed_experts: For an absent member, the number of its experts that no running node has.
+        short_bytes_without: The memory that the other nodes would lack for the model if it left; 0 without others.
         switch_off: What cutting its power now would cost: ``nothing``, ``speed``, some local ``models``, or the
             ``service`` of the mesh's model. Empty if it is absent, or if the mesh cannot serve anyway.
         switch_off_note: Why, and for ``service`` what would change that.
@@ -106,6 +107,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     standby: str = ""
     last_seen_s: int | None = None
     needed_experts: int = 0
+    short_bytes_without: int = 0
     switch_off: str = ""
     switch_off_note: str = ""
     only_models: list[str] = []
@@ -502,7 +504,7 @@ class LeaveProgress(msgspec.Struct, frozen=True):
             is still to be handed over.
         total: Their number at the start.
         text: What is being counted, such as ``experts handed over``, or a sentence if nothing is or if it is a warning.
-        is_warning: Whether the step has ended with some remaining.
+        is_warning: Whether the step has ended with some remaining, or the text says what the mesh loses.
     """
 
     remaining: int

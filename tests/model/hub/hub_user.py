@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import json
 import shutil
@@ -17,12 +18,18 @@ from click.testing import CliRunner, Result
 from meshmoe.cli.main import cli
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import cache_dir, forget_settings
+from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
+from meshmoe.custody.records import CustodyState, decode_state
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.hub import local
 from meshmoe.node.arrival import Arrival
-from meshmoe.node.models.places import find_model, needs_download
-from meshmoe.node.paths import data_dir, state_dir
+from meshmoe.node.cluster.security import Security
+from meshmoe.node.models.finding import Flags, choose_model
+from meshmoe.node.models.history import read_history
+from meshmoe.node.models.places import find_model, list_copies, needs_download
+from meshmoe.node.models.source import ModelSource
+from meshmoe.node.paths import CUSTODY_FILE, data_dir, state_dir
 from meshmoe.node.switch.driver import SwitchDriver
 from tests.model.hub.hub_support import REPO, Hub
 from tests.model.store.stores import small_gguf
@@ -79,6 +86,9 @@ class User:
         self.edits: set[bytes] = set()
         self.counter = count()
         self.served: tuple[str, Path] | None = None
+        self.shared: tuple[str, Path] | None = None
+        """The ``--model`` of this machine's node in a mesh of two, and the files that the mesh depends on."""
+        self.shared_files: dict[Path, bytes] = {}
         hub.directory = revisions[0]
 
     def run(self, *words: object) -> Result:
@@ -106,7 +116,10 @@ class User:
         result = self.run("model", "fetch", name, *options)
         for file in self.hub.directory.iterdir():
             assert not (file.read_bytes() in available and self.hub.gets(file.name)), f"{file.name} was fetched twice"
-        if result.exit_code:
+        if result.exit_code and "is in the custody" in result.stderr:
+            assert self.shared is not None
+            assert options or {"to-0", "to-1"} & set(self.shared[1].parts)
+        elif result.exit_code:
             assert any(path.name in result.stderr for path in self.mine), result.stderr
         else:
             assert weights_of(find_model(name)) == weights_of(self.hub.directory)
@@ -140,6 +153,8 @@ class User:
         if not (path or files):
             return
         path = path or self.rng.choice(files)
+        if self.shared is not None and path.parent in (self.shared[1], self.shared[1].parent):
+            return  # the user would change the mesh's model
         content = path.read_bytes()
         if path.suffix in (".gguf", ".safetensors"):
             content = content[:-200] + bytes([(content[-200] + 1 + next(self.counter)) % 256]) + content[-199:]
@@ -168,10 +183,18 @@ class User:
         self.roots.append(target)
         moved = {path: target / path.relative_to(source) for path in self.mine if path.is_relative_to(source)}
         self.mine = {moved.get(path, path): content for path, content in self.mine.items()}
+        if self.shared is not None and self.shared[1].is_relative_to(source):
+            self._share(self.shared[0], target / self.shared[1].relative_to(source))
         assert [needs_download(name) for name in self.names] == before
 
     def remove(self) -> Result:
         return self.run("rm", self.rng.choice(self.names))
+
+    def remove_any(self) -> None:
+        """Try to delete any download, including a revision that an update has left."""
+        gc.collect()  # a stopped node holds no locks
+        if directories := self._directories():
+            self.run("model", "rm", self.rng.choice(directories))
 
     def clean(self) -> None:
         assert self.run("disk", "--clean").exit_code == 0
@@ -212,19 +235,61 @@ class User:
 
     def _start(self, model: Path | None) -> None:
         """Do what a lone node does until it has its model."""
+        source = self._open("a", model, self.served and self.served[0], has_company=False)
+        self.served = source.manifest.model_digest, source.path
+        self._require_main_branch(self.served[1])
 
-        async def start() -> None:
-            node = settings(self.root, "a", model, 1.0, state_dir=state_dir("a"), cache_dir=cache_dir())
+    def _open(self, name: str, model: Path | None, last: str | None, *, has_company: bool) -> ModelSource:
+        async def start() -> ModelSource:
+            node = settings(self.root, name, model, 1.0, state_dir=state_dir(name), cache_dir=cache_dir())
             switcher = SwitchDriver(node, lambda: None)
             arrival = Arrival(node, switcher)
-            last = self.served and self.served[0]
-            await arrival.open_first_model(last, lambda *_: None, is_member=True, has_company=False)
+            await arrival.open_first_model(last, lambda *_: None, is_member=True, has_company=has_company)
             await switcher.remember(arrival.own)
             await switcher.save()
-            self.served = arrival.own.manifest.model_digest, arrival.own.path
+            return arrival.own
 
-        trio.run(start)
-        self._require_main_branch(self.served[1])
+        state_dir(name).mkdir(parents=True, exist_ok=True)
+        if not has_company:
+            security = Security(NodeId(name), state_dir(name))
+            security.begin()
+            security.write()
+        return trio.run(start)
+
+    def start_mesh(self) -> None:
+        """Serve a download on a second node of this machine, whose mesh has another member. Both are then stopped."""
+        name = self.rng.choice(self.names)
+        if self.shared is not None or needs_download(name) or not local.is_download(path := find_model(name)):
+            return
+        with suppress(CheckpointError):  # the user has damaged it
+            source = self._start_in_mesh(path, has_company=False)
+            security = Security(NodeId("desk"), state_dir("desk"))
+            security.begin().admit_without_token(NodeId("attic"), b"k" * 32, 1)
+            security.write()
+            (state_dir("desk") / CUSTODY_FILE).write_bytes(
+                CustodyState(source.manifest.model_digest, "desk", 1).encode()
+            )
+            self._share(name, path)
+
+    def _share(self, name: str, path: Path) -> None:
+        self.shared = name, path
+        self.shared_files = {file: file.read_bytes() for file in ([path] if path.is_file() else path.glob("[!.]*"))}
+
+    def restart_mesh(self) -> None:
+        """Start the mesh's node again, with and without its ``--model``. It must bring the model that the mesh has."""
+        if self.shared is None:
+            return
+        state = state_dir("desk")
+        flags = Flags(self.shared[0], None, is_on_disk=False, is_returning=True)
+        named = choose_model(flags, read_history(state), list_copies(state)).model
+        for model in (None, find_model(named)):
+            source = self._start_in_mesh(model, has_company=True)
+            assert source.manifest.model_digest == decode_state((state / CUSTODY_FILE).read_bytes()).model_digest
+
+    def _start_in_mesh(self, model: Path | None, *, has_company: bool) -> ModelSource:
+        custody = state_dir("desk") / CUSTODY_FILE
+        last = decode_state(custody.read_bytes()).model_digest if has_company else None
+        return self._open("desk", model, last, has_company=has_company)
 
     def _require_main_branch(self, path: Path) -> None:
         weights = weights_of(path)
@@ -232,7 +297,7 @@ class User:
         assert any(weights - self.edits <= weights_of(revision) for revision in self.revisions[:2]), path
 
     def check(self) -> None:
-        for path, content in self.mine.items():
+        for path, content in (self.mine | self.shared_files).items():
             assert path.read_bytes() == content, path
         for name in self.names:
             if not needs_download(name):

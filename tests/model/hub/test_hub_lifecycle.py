@@ -1,11 +1,15 @@
-"""Whatever a user does with models in the four places, no file of theirs changes, and nothing is fetched twice."""
+"""Whatever a user does with models, no file of theirs or of a mesh changes, and nothing is fetched twice."""
 
 from __future__ import annotations
+
+import gc
+import shutil
 
 import pytest
 
 from meshmoe.model.hub import local
 from meshmoe.node.models.places import find_model, needs_download
+from meshmoe.node.paths import model_name, state_dir
 from tests.model.hub.hub_commands import hub as hub
 from tests.model.hub.hub_support import COMMIT, REPO
 from tests.model.hub.hub_user import GGUF, User, write
@@ -16,17 +20,73 @@ from tests.variants import slow_except
 ACTIONS = [
     *(User.pull, User.pull, User.pull_to, User.update, User.kill, User.edit, User.bring_own_copy, User.move),
     *(User.remove, User.clean, User.hf_download, User.ollama_pull, User.join, User.restart, User.restart),
+    *(User.remove_any, User.start_mesh, User.restart_mesh),
 ]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(12))
 def test_random_sequences(user, seed: int) -> None:
     one = user(("gguf", "safetensors")[seed % 2], seed)
-    for action in one.rng.choices(ACTIONS, k=8 if seed == 1 else 30):
+    begin = [User.pull, User.start_mesh] if seed >= 8 else []
+    for action in [*begin, *one.rng.choices(ACTIONS, k=8 if seed == 1 else 30), User.restart_mesh]:
         print(action.__name__)  # noqa: T201 - shown if the test fails
         action(one)
         one.check()
+
+
+@pytest.mark.parametrize("kind", slow_except(["gguf", "safetensors"], "gguf"))
+def test_an_update_goes_beside_the_revision_that_a_mesh_needs(user, kind: str) -> None:
+    one = user(kind)
+    one.names = [REPO]
+    one.pull()
+    one.start_mesh()
+    old = find_model(REPO)
+    assert "beside" not in one.pull().stderr, "nothing has changed"
+    one.hub.directory = one.revisions[1]
+    kept = f"{REPO}@{COMMIT[:12]}"
+    said = one.pull().stderr
+    assert f"`meshmoe model use {REPO}`" in said and f"`meshmoe rm {kept}`" in said
+    new = find_model(REPO)
+    assert new != old and model_name(new) == model_name(old) and find_model(model_name(old)) == new
+    assert find_model(kept) == old
+    one.restart_mesh()
+    gc.collect()
+    assert "custody" in one.run("rm", kept).stderr
+    one.check()
+
+    shutil.rmtree(state_dir("desk"))
+    assert f"meshmoe model rm {kept}" in one.run("model", "list").stdout
+    assert one.run("rm", kept).exit_code == 0
+    assert not old.exists() and find_model(REPO) == new
+
+
+@pytest.mark.slow
+def test_a_file_that_is_added_changes_the_meshs_model_and_one_that_is_restored_does_not(user, tmp_path) -> None:
+    one = user("safetensors")
+    one.hub.directory = shutil.copytree(one.revisions[0], tmp_path / "changing")
+    one.pull()
+    one.start_mesh()
+    old = find_model(REPO)
+    (old / "tokenizer.json").unlink()
+    one.pull()
+    assert find_model(REPO) == old
+    write(one.hub.directory / "added_tokens.json", b"{}")
+    one.pull()
+    assert find_model(REPO) != old
+    one.restart_mesh()
+
+
+@pytest.mark.slow
+def test_a_needed_directory_of_the_users_choice_is_not_updated_and_erasing_it_warns(user) -> None:
+    one = user("safetensors")
+    one.pull("--to", one.root / "to-0")
+    one.start_mesh()
+    one.hub.directory = one.revisions[1]
+    for options in ((), ("--to", one.root / "to-0")):
+        assert "so it is not changed" in one.pull(*options).stderr
+        one.check()
+    assert f"warning: {one.root / 'to-0'} is in the custody" in one.run("disk", "--erase", "--yes").stderr
 
 
 @pytest.mark.parametrize("release", slow_except(["current", "028c5d08", "8900a2f"], "028c5d08"))

@@ -63,7 +63,10 @@ async def test_after_a_power_cut_everything_names_the_machine_that_is_still_off(
 
         assert (await client.post("/mesh/forget", json={"node": "celar"})).status_code == 404
         assert (await client.post("/mesh/forget", json={"node": "attic"})).status_code == 409
-        assert (await client.post("/mesh/forget", json={"node": "cellar"})).status_code == 200
+        refusal = (await client.post("/mesh/forget", json={"node": "cellar"})).json()["error"]
+        assert refusal["code"] == "member_needed" and "that no running node has" in refusal["message"]
+        assert row(attic, "cellar") is not None
+        assert "warning" in (await client.post("/mesh/forget", json={"node": "cellar", "force": True})).json()
         assert row(attic, "cellar") is None and attic.status().custody.lost_total > 0
         with pytest.raises(ExpertUnavailableError, match="no known member had them"):
             await written(attic, (1, 2), GREEDY)
@@ -102,3 +105,18 @@ async def test_a_damaged_roster_costs_only_a_warning(tiny, tmp_path, caplog, con
     async with open_test_mesh(tmp_path) as mesh:
         assert (await mesh.add("a", tiny(), 1.0)).status().serving.ready
     assert f"{ROSTER_FILE} cannot be read (it is damaged)" in caplog.text
+
+
+@in_trio
+async def test_a_leaving_node_says_first_what_the_others_lack(tiny, tmp_path):
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 0.6)
+        b = await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        await until(lambda: row(b, "b").short_bytes_without)
+        async with b.leave() as steps:
+            first, *_ = [step async for step in steps]
+        assert first.is_warning and first.text.startswith("warning: without b, the others lack ")
+        await until(lambda: row(a, "b") is None or row(a, "b").state == "left")
+        async with a.leave() as steps:
+            assert not [step async for step in steps if step.is_warning], "no other node is affected"
