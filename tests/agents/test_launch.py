@@ -63,6 +63,14 @@ def test_printed_settings_have_the_address_and_the_model_but_not_the_key():
     assert "https://desktop:1/v1" in launch("--print", "--url", "https://desktop:1/v1/", "cline").stdout
 
 
+@pytest.mark.usefixtures("served")
+@pytest.mark.parametrize("option", ["-c a=1", "-ca=1", "-c=a=1", "--config a=1", "--config=a=1"])
+def test_no_setting_follows_a_subcommand_of_codex_where_it_would_replace_the_provider(option):
+    words = ["exec", "resume", *option.split(), "--color=never", "task", "--", "-c", "b=2"]
+    printed = launch("--print", "codex", "--", *words).stdout.replace("'", "").replace("\\\n", "")
+    assert " ".join(printed.split()).endswith(f"otel.exporter=none {option} exec resume --color=never task -- -c b=2")
+
+
 def test_the_key_is_not_given_out_over_tcp(served):
     url = f"http://127.0.0.1:{served.addresses.http[1]}/mesh/address"
     assert httpx.get(url, headers={"x-api-key": "the-secret"}, trust_env=False).status_code == 403

@@ -106,12 +106,15 @@ class Settings:
         files: The text of files by their names. A variable or an argument that equals a name stands for its path.
         override_option: An option that takes a JSON file with the variables under ``env``. It is for an agent whose
             own settings files override its environment, and could send the prompts to another provider.
+        setting_options: The spellings of an option that takes ``KEY=VALUE``. The user's are moved next to
+            ``arguments``, because an agent may drop all that precede a subcommand if one follows it.
     """
 
     environment: dict[str, str] = field(default_factory=dict)
     arguments: list[str] = field(default_factory=list)
     files: dict[str, str] = field(default_factory=dict)
     override_option: str = ""
+    setting_options: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -183,7 +186,8 @@ def _codex(target: Target) -> Settings:
     # PowerShell would drop double quotes.
     values = options | {"model": _json(target.model) if "'" in target.model else f"'{target.model}'"}
     arguments = [word for name, value in values.items() for word in ("-c", f"{name}={value}")]
-    return Settings({KEY_VARIABLE: target.api_key, **target.proxy_exceptions}, arguments)
+    environment = {KEY_VARIABLE: target.api_key, **target.proxy_exceptions}
+    return Settings(environment, arguments, setting_options=("-c", "--config"))
 
 
 def _opencode(target: Target) -> Settings:

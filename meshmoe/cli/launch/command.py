@@ -133,6 +133,23 @@ def format_settings(name: str, target: Target, arguments: tuple[str, ...] = ()) 
     return "\n".join(write(settings, [name, *settings.arguments, *arguments]))
 
 
+def _settings_first(options: tuple[str, ...], arguments: tuple[str, ...]) -> tuple[str, ...]:
+    """Move the user's ``KEY=VALUE`` options to the front, in their order. See `Settings.setting_options`."""
+    joined = tuple(f"{option}=" if option.startswith("--") else option for option in options)
+    moved: list[str] = []
+    others: list[str] = []
+    rest = list(arguments)
+    while rest and rest[0] != "--":
+        word = rest.pop(0)
+        if word in options and rest and "=" in rest[0]:
+            moved += [word, rest.pop(0)]
+        elif word.startswith(joined) and "=" in word:
+            moved.append(word)
+        else:
+            others.append(word)
+    return (*moved, *others, *rest)
+
+
 def _with_overrides(settings: Settings, arguments: tuple[str, ...]) -> tuple[Settings, tuple[str, ...]]:
     """Repeat the variables in a file for the agent's override option. Raises `ConfigError`.
 
@@ -140,7 +157,7 @@ def _with_overrides(settings: Settings, arguments: tuple[str, ...]) -> tuple[Set
     """
     option = settings.override_option
     if not option:
-        return settings, arguments
+        return settings, _settings_first(settings.setting_options, arguments)
     given = "{}"
     others: list[str] = []
     words = iter(arguments)
