@@ -1,7 +1,8 @@
 """Finds the models that Ollama has downloaded. Its files are only ever read.
 
-Ollama keeps a manifest for each name in ``manifests/HOST/NAMESPACE/MODEL/TAG``. That lists layers, which are the files
-``blobs/sha256-DIGEST``, and one of them is the GGUF file. This module does not import torch.
+Ollama keeps a manifest for each name in ``manifests-v2/HOST/NAMESPACE/MODEL/TAG``, or before version 0.40 in
+``manifests/``. That lists layers, which are the files ``blobs/sha256-DIGEST``, and one of them is the GGUF file. A name
+may instead have a list of manifests, one for each of Ollama's runners. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -24,6 +25,12 @@ _DEFAULT_DIRS = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
 _LIBRARY_HOSTS = ("registry.ollama.ai", "ollama.com")
 _MANIFEST_BYTES_MAX = 1 << 20
 
+_RUNNER_RANKS = {"llamacpp": 0, "ggml": 1}
+"""The order in which Ollama chooses from a list. It converts its older files to llama.cpp's layout, and keeps both."""
+
+_INTERNAL_NAME = re.compile(r"(?:llamacpp|ggml|mlx):[0-9a-f]{64}")
+"""Matches the names that keep an older Ollama from deleting a converted file."""
+
 REPLACEMENTS = {"gptoss": "ggml-org/gpt-oss-20b-GGUF", "glm4moelite": "unsloth/GLM-4.7-Flash-GGUF"}
 """The architectures that only Ollama's files have and that are not supported, each with a download that works."""
 
@@ -33,9 +40,15 @@ class _Layer(msgspec.Struct, rename="camel"):
     digest: str
 
 
+class _Variant(msgspec.Struct):
+    digest: str = ""
+    runner: str = ""
+
+
 class _Manifest(msgspec.Struct):
-    layers: list[_Layer]
+    layers: list[_Layer] | None = None
     config: _Layer | None = None
+    manifests: list[_Variant] | None = None
 
 
 class _Config(msgspec.Struct):
@@ -78,10 +91,10 @@ def ollama_models(directories: Iterable[Path]) -> dict[str, Path]:
     found: dict[str, Path] = {}
     for directory in directories:
         with suppress(OSError):  # it may belong to another user
-            for manifest in sorted(directory.glob("manifest*/*/*/*/*")):
+            for name, path in _named_files(directory).items():
                 with suppress(OSError, ValueError, msgspec.MsgspecError):
-                    if (blob := _weights_of(manifest, directory)) is not None:
-                        found.setdefault(_name_of(manifest), blob)
+                    if (blob := next(iter(_by_weights(path, directory)), None)) is not None:
+                        found.setdefault(name, blob)
     return found
 
 
@@ -89,11 +102,12 @@ def read_modelfile(name: str, weights: Path) -> Modelfile:
     """Read the other layers of one of `ollama_models`. Raises `CheckpointError` if one is missing or damaged."""
     directory = weights.parent.parent
     try:
-        path = next((one for one in sorted(directory.glob("manifest*/*/*/*/*")) if _name_of(one) == name), None)
+        path = _named_files(directory).get(name)
         if path is None:  # its blobs are a link to another place
             return Modelfile(name)
-        manifest = msgspec.json.decode(path.read_bytes(), type=_Manifest)
-        layers = {layer.media_type.rpartition(".")[2]: layer for layer in manifest.layers}
+        manifests = _by_weights(path, directory)
+        manifest = manifests.get(weights) or next(iter(manifests.values()), None) or _read_manifest(path)
+        layers = {layer.media_type.rpartition(".")[2]: layer for layer in manifest.layers or ()}
         texts = [_text_of(layers.get(kind), directory) for kind in ("template", "system", "params", "messages")]
         config = _Config()
         with suppress(FileNotFoundError):
@@ -106,28 +120,63 @@ def read_modelfile(name: str, weights: Path) -> Modelfile:
 def _text_of(layer: _Layer | None, directory: Path) -> str:
     if layer is None:
         return ""
-    name = layer.digest.replace(":", "-")
-    blob = directory / "blobs" / name
-    if not re.fullmatch(r"sha256-[0-9a-f]+", name) or blob.stat().st_size > _MANIFEST_BYTES_MAX or not blob.is_file():
-        raise ValueError(f"{name[:80]!r} is not a small file")
-    return blob.read_bytes().decode()  # text mode would change the line endings
+    return _read_small(_blob(layer.digest, directory)).decode()  # text mode would change the line endings
+
+
+def _blob(digest: str, directory: Path) -> Path:
+    name = digest.replace(":", "-")
+    if not re.fullmatch(r"sha256-[0-9a-f]+", name):
+        raise ValueError(f"{name[:80]!r} is not a digest")
+    return directory / "blobs" / name
+
+
+def _read_small(path: Path) -> bytes:
+    if path.stat().st_size > _MANIFEST_BYTES_MAX or not path.is_file():
+        raise ValueError(f"{path.name[:80]!r} is not a small file")
+    return path.read_bytes()
+
+
+def _read_manifest(path: Path) -> _Manifest:
+    return msgspec.json.decode(_read_small(path), type=_Manifest)
+
+
+def _named_files(directory: Path) -> dict[str, Path]:
+    """Return the manifest or the list of each name. Names ignore letter case, and the newer layout comes first."""
+    found: dict[str, tuple[str, Path]] = {}
+    for layout in ("manifests-v2", "manifests"):
+        for path in sorted(directory.glob(f"{layout}/*/*/*/*")):
+            name = _name_of(path)
+            if name.isprintable() and not _INTERNAL_NAME.fullmatch(name) and os.path.isfile(path):  # noqa: PTH113
+                found.setdefault(name.lower(), (name, path))
+    return dict(sorted(found.values()))
 
 
 def _name_of(manifest: Path) -> str:
     host, namespace, model, tag = manifest.parts[-4:]
     if host not in _LIBRARY_HOSTS:
-        return f"{host}/{namespace}/{model}:{tag}"
+        return f"{host.replace('%3A', ':')}/{namespace}/{model}:{tag}"
     return f"{model}:{tag}" if namespace == "library" else f"{namespace}/{model}:{tag}"
 
 
-def _weights_of(manifest: Path, directory: Path) -> Path | None:
+def _by_weights(path: Path, directory: Path) -> dict[Path, _Manifest]:
+    """Return the usable manifests of a name by their GGUF files, with the preferred one first."""
+    named = _read_manifest(path)
+    manifests = [named]
+    for variant in sorted(named.manifests or (), key=lambda one: _RUNNER_RANKS.get(one.runner, len(_RUNNER_RANKS))):
+        with suppress(OSError, ValueError, msgspec.MsgspecError):  # a pull gets the files of only one runner
+            manifests.append(_read_manifest(_blob(variant.digest, directory)))
+    found: dict[Path, _Manifest] = {}
+    for manifest in manifests:
+        if (blob := _weights_of(manifest, directory)) is not None:
+            found.setdefault(blob, manifest)
+    return found
+
+
+def _weights_of(manifest: _Manifest, directory: Path) -> Path | None:
     """Return a model's GGUF file. None for a cloud model, an unfinished download, or one that needs an adapter too."""
-    if not manifest.is_file() or manifest.stat().st_size > _MANIFEST_BYTES_MAX or not _name_of(manifest).isprintable():
-        return None
-    layers = msgspec.json.decode(manifest.read_bytes(), type=_Manifest).layers
+    layers = manifest.layers or []
     kinds = [layer.media_type.removeprefix("application/vnd.ollama.image.") for layer in layers]
     if kinds.count("model") != 1 or "adapter" in kinds:
         return None
-    name = layers[kinds.index("model")].digest.replace(":", "-")
-    blob = directory / "blobs" / name
-    return blob if re.fullmatch(r"sha256-[0-9a-f]+", name) and blob.is_file() else None
+    blob = _blob(layers[kinds.index("model")].digest, directory)
+    return blob if blob.is_file() else None

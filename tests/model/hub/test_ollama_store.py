@@ -1,0 +1,70 @@
+"""Ollama's names lead to the file that Ollama itself would run, in the layouts before and since version 0.40."""
+
+import hashlib
+import json
+
+import pytest
+
+from meshmoe.model.hub.ollama import ollama_models, read_modelfile
+
+ABSENT = {"digest": "sha256:" + "0" * 64, "runner": "mlx"}
+
+
+class Store:
+    def __init__(self, root):
+        self.root = root
+        (root / "blobs").mkdir()
+
+    def blob(self, content):
+        digest = hashlib.sha256(content).hexdigest()
+        (self.root / f"blobs/sha256-{digest}").write_bytes(content)
+        return f"sha256:{digest}"
+
+    def manifest(self, word):
+        """A model whose weights and template are both the word."""
+        digest = self.blob(word.encode())
+        kinds = ("model", "template")
+        return {"layers": [{"mediaType": f"application/vnd.ollama.image.{kind}", "digest": digest} for kind in kinds]}
+
+    def variant(self, word, runner):
+        return {"digest": self.blob(json.dumps(self.manifest(word)).encode()), "runner": runner}
+
+    def name(self, path, content):
+        (self.root / path).parent.mkdir(parents=True, exist_ok=True)
+        (self.root / path).write_text(json.dumps(content))
+
+    def models(self):
+        found = ollama_models([self.root])
+        for name, blob in found.items():
+            assert read_modelfile(name, blob).template == blob.read_text()
+        return {name: blob.read_text() for name, blob in found.items()}
+
+
+@pytest.fixture
+def store(tmp_path):
+    return Store(tmp_path)
+
+
+def test_a_list_leads_to_the_converted_file_and_its_internal_name_is_hidden(store):
+    variants = [ABSENT, store.variant("old", "ggml"), store.variant("converted", "llamacpp")]
+    store.name("manifests-v2/ollama.com/library/m/1b", {"manifests": variants, "layers": None})
+    store.name("manifests/registry.ollama.ai/library/M/1b", store.manifest("old"))
+    store.name(f"manifests/registry.ollama.ai/library/llamacpp/{'a' * 64}", store.manifest("converted"))
+    assert store.models() == {"m:1b": "converted"}
+    old = store.root / "blobs" / store.blob(b"old").replace(":", "-")
+    assert read_modelfile("m:1b", old).template == "old"
+
+
+def test_a_variant_without_its_weights_is_passed_over(store):
+    variants = [store.variant("gone", "llamacpp"), store.variant("old", "ggml")]
+    store.name("manifests-v2/host%3A5000/me/m/1b", {"manifests": variants})
+    (store.root / "blobs" / store.blob(b"gone").replace(":", "-")).unlink()
+    assert store.models() == {"host:5000/me/m:1b": "old"}
+
+
+@pytest.mark.parametrize("content", [{"manifests": [ABSENT]}, {"manifests": [{"digest": "../x"}]}, [], {}])
+def test_a_name_without_a_gguf_file_does_not_fall_back_to_an_earlier_model(store, content):
+    store.name("manifests-v2/ollama.com/library/m/1b", content)
+    store.name("manifests/registry.ollama.ai/library/m/1b", store.manifest("earlier"))
+    store.name("manifests/registry.ollama.ai/library/other/1b", store.manifest("other"))
+    assert store.models() == {"other:1b": "other"}
