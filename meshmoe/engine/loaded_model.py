@@ -24,7 +24,7 @@ from meshmoe.engine.backends.native.drafters.mtp import MtpDrafts, MtpModel
 from meshmoe.engine.backends.native.families import FAMILIES, limit_of
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.self_test import random_expert
-from meshmoe.engine.backends.native.weights import UnsupportedModelError
+from meshmoe.engine.backends.native.weights import UnsupportedModelError, require_ram
 from meshmoe.engine.backends.transformers.experts import bind_experts
 from meshmoe.engine.backends.transformers.model import CacheTraits, TransformersModel
 from meshmoe.model.architecture import ExpertsModule
@@ -141,6 +141,17 @@ class LoadedModel:
         return self.source.shape
 
     @property
+    def maps_trunk(self) -> bool:
+        """Whether the trunk is mapped from files, so that only the parts that are computed take RAM."""
+        return self.native is not None and bool(self.native.mapped_files)
+
+    @property
+    def trunk_ram_bytes(self) -> int:
+        """The RAM that the trunk takes whichever layers are computed."""
+        assert self.source is not None
+        return self.source.trunk_bytes - self.source.table_bytes if self.native is None else self.native.ram_bytes
+
+    @property
     def least_expert_bytes(self) -> tuple[int, ...]:
         """The smallest size that an expert can have in this node's memory, by layer. GPUs need the full form."""
         return self.compact_bytes if self.compact_bytes and not self.gpus else self.expert_bytes
@@ -221,6 +232,8 @@ def load_model(
     files: Callable[[str], PackedFiles] | None = None,
     mtp: bool = False,
     kv_cache_type: KvCacheType = "auto",
+    *,
+    map_trunk: bool = False,
 ) -> LoadedModel:
     """Load the trunk and the tokenizer, and bind the MoE layers.
 
@@ -235,8 +248,11 @@ def load_model(
         files: Returns the directory for packed weights of a given precision; None to pack them in RAM.
         mtp: Whether to load the multi-token prediction layer, if there is one.
         kv_cache_type: ``q8_0`` for an 8-bit KV cache, ``auto`` for one with as many bits as ``dtype``.
+        map_trunk: Whether the native backend maps the trunk from ``files``, as it always does beside a GPU. Loading
+            then takes RAM for one matrix at a time, both as stored and packed.
 
     Raises:
+        CapacityError: The trunk cannot be mapped, and does not fit in RAM.
         CheckpointError: Something is missing, damaged or unsupported, or the native backend was required and cannot
             run this model.
         GpuError: A GPU was required and none can be used.
@@ -244,22 +260,25 @@ def load_model(
     dtype = dtype or source.dtype
     tokenizer = load_tokenizer(source.directory)
     gpus, gpu_wanted = _gpus(device)
-    trunk = load_trunk(source, dtype)
-    module = trunk.module
-    layers = bind_experts(module)
     rounded = _EXPERT_KINDS[weights]
     sizes = packed_expert_bytes(source, dtype, rounded)
-    # Where a GPU's memory is RAM, a trunk that the CPU maps from files leaves only the GPU's copy in memory.
     is_unified = any(gpu.integrated for gpu in gpus)
     place: PackedFiles | None = None
     if files is not None and (is_unified or max(sizes) >= SIZE_BYTES_MIN):
         with contextlib.suppress(OSError):
             stored = str(_kept_in(source, source.layers, dtype)).removeprefix("torch.")
             place = files(stored if weights == "published" else weights)
+    may_be_native = decode != "generic" and source.family in FAMILIES
+    trunk_files = place if may_be_native and (map_trunk or gpus) else None
+    trunk = load_trunk(source, dtype, lazy=trunk_files is not None)
+    layers = bind_experts(trunk.module)
     try:
-        native = _native_model(
-            source, trunk, layers, dtype, weights, decode, kv_cache_type, place if is_unified else None
-        )
+        native = _native_model(source, trunk, layers, dtype, weights, decode, kv_cache_type, trunk_files)
+        if native is None and trunk_files is not None:  # the transformers backend computes with the parameters
+            require_ram(source.trunk_bytes - source.table_bytes)
+            trunk = load_trunk(source, dtype)
+            layers = bind_experts(trunk.module)
+        module = trunk.module
         if native is None and kv_cache_type != "auto":
             raise CheckpointError(f"{source.origin}: only the native backend supports --kv-cache-type: omit it")
         modules = None if native else TransformersModel(trunk, layers, module.config, dtype)
@@ -276,8 +295,6 @@ def load_model(
         only_native = "GPUs compute only the model families of the native backend"
         reason = only_native if native is None else f"GPUs do not compute {native.gpu_unsupported}"
         gpus = _without_gpus(GpuError(reason), insists=gpu_wanted)
-    if is_unified:
-        system.release_free_memory()
     wishes = {name: getattr(module.generation_config, name, None) for name in _SAMPLING_FIELDS}
     drafter = None
     draft_warning = ""
@@ -286,6 +303,11 @@ def load_model(
     except Exception as error:  # the model generates the same tokens without it
         draft_warning = f"the model's own drafter is off: {brief(error)}"
         _log.info("%s", draft_warning)
+    if place is not None:
+        place.remove_unused_trunk()
+    if native is not None and native.mapped_files:
+        native.release_all_pages()
+        system.release_free_memory()
     return LoadedModel(
         trunk=module,
         tokenizer=tokenizer,
@@ -366,7 +388,7 @@ def load_mtp(
     """
     if found.sliding:
         try:
-            return Assistant(found, native)
+            return Assistant(found, native, files)
         except ValueError as error:
             raise CheckpointError(f"{found.origin}: {error}") from error
     try:
@@ -374,6 +396,7 @@ def load_mtp(
             raise ValueError("its tensors are missing")
         model = MtpModel(layer, native, files)
         _draft_once(model, native)
+        model.release_pages()
     except Exception as error:  # the layer is built by its family's code, which may expect a whole model
         # A message about the one-layer model would blame the checkpoint, so only its first part applies.
         reason = brief(error).removeprefix(f"{source.origin}: ").partition("; ")[0]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+import re
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -24,11 +25,14 @@ from meshmoe.model.gguf.matrices import gguf_matrix
 from meshmoe.model.gguf.names import joined
 from meshmoe.model.layout import TrunkWeight, is_table, trunk_weight_count
 from meshmoe.model.store.source import WeightSource
-from meshmoe.native.matrix import Scheme, StoredMatrix, dequantize
+from meshmoe.native.matrix import Scheme, StoredMatrix, dequantize, plain_matrix
 
 _CHECKED_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
 _CHECKED_SIZE_MAX = 1 << 22
 """Unquantized tensors up to this many elements (norms, biases and routers) are checked for NaN when they are read."""
+
+_ROUTER = re.compile(r"\.(router|gate)\.")
+"""Matches the parameters of routers. They are small, and some families' code needs them while it builds the model."""
 
 
 class QuantizedWeights(Mapping[str, StoredMatrix]):
@@ -68,8 +72,8 @@ class Trunk(NamedTuple):
     Attributes:
         module: The stock causal language model with its experts stripped, in evaluation mode. Parameters that are in
             ``matrices`` are on the meta device.
-        matrices: Quantized weights by parameter name. Tied weights appear under each of their names. Empty for an
-            unquantized checkpoint.
+        matrices: Quantized weights by parameter name, and the float matrices of a ``lazy`` load. Tied weights appear
+            under each of their names.
     """
 
     module: nn.Module
@@ -99,12 +103,14 @@ class Trunk(NamedTuple):
             setattr(owner, leaf, nn.Parameter(whole_weights, requires_grad=False))
 
 
-def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
+def load_trunk(source: WeightSource, dtype: torch.dtype | None = None, *, lazy: bool = False) -> Trunk:
     """Load everything but the routed experts, in ``dtype`` or else the checkpoint's own.
 
     ``from_pretrained`` does the work. It gets a subclass whose constructor drops the expert and quantized parameters,
     and a state dict that reads tensors on demand. Dtypes, tied weights, buffers and generation settings are therefore
     those of the stock model, while only the trunk uses memory.
+
+    With ``lazy``, the float weights of linear layers and embeddings are read on demand too, like quantized ones.
 
     Returns:
         The module, with every parameter in private, 64-byte aligned memory, and the quantized weights.
@@ -117,7 +123,10 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
     reader = _TrunkReader(source)
     is_quantized_kind = {weight.name: weight for weight in source.layout.trunk_weights if reader.is_quantized(weight)}
     config = copy.deepcopy(source.config)
-    tied = _tied_names(source, is_quantized_kind)
+    dtype = dtype or source.dtype
+    floats = _float_matrices(source, is_quantized_kind) if lazy else {}
+    tied = _tied_names(source, is_quantized_kind | floats)
+    on_demand = dict(is_quantized_kind)
     if tied:
         config.tie_word_embeddings = False
     absent: dict[str, nn.Parameter] = {}
@@ -125,7 +134,9 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
     def init(self: Any, config: Any, *args: Any, **kwargs: Any) -> None:
         stock.__init__(self, config, *args, **kwargs)
         strip_experts(self)
-        for name in {name.partition("/")[0] for name in (*is_quantized_kind, *tied)}:
+        chosen = (name for name in floats if name in tied.values() or _is_usual(self, name, dtype))
+        on_demand.update((name, floats[name]) for name in chosen)
+        for name in {name.partition("/")[0] for name in (*on_demand, *tied)}:
             path, _, leaf = name.rpartition(".")
             owner = self.get_submodule(path)
             absent[name] = getattr(owner, leaf)
@@ -140,7 +151,7 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
                 None,
                 config=config,
                 state_dict=_named(source.architecture, reader, is_quantized_kind),
-                dtype=dtype or source.dtype,
+                dtype=dtype,
                 output_loading_info=True,
                 ignore_mismatched_sizes=True,  # reported below, in one line
             )
@@ -167,15 +178,43 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
     for name, parameter in absent.items():
         path, _, leaf = name.rpartition(".")
         shape = parameter.shape
-        kind = dtype or source.dtype
-        empty = nn.Parameter(torch.empty(shape, dtype=kind, device="meta"), requires_grad=False)
+        empty = nn.Parameter(torch.empty(shape, dtype=dtype, device="meta"), requires_grad=False)
         setattr(model.get_submodule(path), leaf, empty)
     for module in {model.get_submodule(name.rpartition(".")[0]) for name in absent}:
         if module._non_persistent_buffers_set:  # such as Gemma's embedding scale, which loading has skipped
             model._init_weights(module)
     if tied:
         model.config.tie_word_embeddings = True
-    return Trunk(model, QuantizedWeights(reader.matrix, is_quantized_kind, tied))
+
+    def read(weight: TrunkWeight) -> StoredMatrix:
+        return reader.float_matrix(weight, dtype) if weight.name in floats else reader.matrix(weight)
+
+    return Trunk(model, QuantizedWeights(read, on_demand, tied))
+
+
+def _float_matrices(source: WeightSource, quantized: Container[str]) -> dict[str, TrunkWeight]:
+    """Return the float matrices that become parameters as they are stored, by name."""
+    shapes = source.architecture.parameters
+    found = {
+        weight.name: weight
+        for weight in source.layout.trunk_weights
+        if weight.name not in quantized and weight.pattern is None and len(shapes[weight.parameter]) == 2
+    }
+    # If a tied weight is stored twice, transformers decides whether the two are the same.
+    stored = {weight.name for weight in source.layout.trunk_weights}
+    twice = {one for name, owner in _tied_names(source, found).items() if name in stored for one in (name, owner)}
+    return {name: weight for name, weight in found.items() if name not in twice}
+
+
+def _is_usual(model: Any, name: str, dtype: torch.dtype) -> bool:
+    """Return whether a parameter is the weight of a linear layer or an embedding, in the dtype of the whole model."""
+    path, _, leaf = name.rpartition(".")
+    owner = model.get_submodule(path)
+    if leaf != "weight" or not isinstance(owner, nn.Linear | nn.Embedding) or _ROUTER.search(name):
+        return False
+    wider = (*(model._keep_in_fp32_modules or ()), *(model._keep_in_fp32_modules_strict or ()))
+    is_wider = any(re.search(pattern.replace("*", ".*"), name) for pattern in wider)
+    return owner.weight.dtype == dtype and not is_wider
 
 
 def _named(architecture: Architecture, reader: _TrunkReader, apart: Container[str]) -> dict[str, Any]:
@@ -202,12 +241,12 @@ def _named(architecture: Architecture, reader: _TrunkReader, apart: Container[st
     return found | {name: joined(name, parts, architecture.config) for name, parts in parted.items()}
 
 
-def _tied_names(source: WeightSource, is_quantized_kind: Mapping[str, TrunkWeight]) -> dict[str, str]:
-    """Map each parameter that is tied to a quantized embedding to that embedding."""
+def _tied_names(source: WeightSource, weights: Container[str]) -> dict[str, str]:
+    """Map each parameter that is tied to one of some embeddings to that embedding."""
     if not getattr(source.config.get_text_config(), "tie_word_embeddings", False):  # not all families have it
         return {}
     tied: Any = getattr(source.architecture.model_class, "_tied_weights_keys", None) or {}
-    return {name: owner for name, owner in dict(tied).items() if owner in is_quantized_kind}
+    return {name: owner for name, owner in dict(tied).items() if owner in weights}
 
 
 class _TrunkReader:
@@ -245,10 +284,23 @@ class _TrunkReader:
         architecture = self._source.architecture
         return architecture.quantization.restore(architecture.family, weight.parameter, stored)
 
+    def float_matrix(self, weight: TrunkWeight, dtype: torch.dtype) -> StoredMatrix:
+        """Read a float matrix, with the values that its parameter would have."""
+        matrix = self.tensor(weight).to(dtype)
+        self._check_shape(weight, tuple(matrix.shape))
+        return plain_matrix(matrix)
+
+    def _check_shape(self, weight: TrunkWeight, shape: tuple[int, ...]) -> None:
+        wanted = self._source.architecture.parameters[weight.parameter]
+        if shape != wanted:
+            raise CheckpointError(
+                f"{self._source.origin}: {weight.key} has the shape {list(shape)}, but "
+                f"config.json says {list(wanted)}; the files do not belong together"
+            )
+
     def matrix(self, weight: TrunkWeight) -> StoredMatrix:
         """Read a quantized weight without dequantizing it."""
         source = self._source
-        wanted = self._source.architecture.parameters[weight.parameter]
         specs = {part: source.trunk_spec(key) for part, key in weight.parts.items()}
         if is_table(weight.parameter):
             return self._table(weight, specs)
@@ -269,11 +321,8 @@ class _TrunkReader:
                 raise CheckpointError(f"{source.origin}: {weight.key}: {error}") from None
         if weight.name != weight.parameter:
             return matrix
-        if weight.pattern is None and (matrix.outputs, matrix.inputs) != wanted:
-            raise CheckpointError(
-                f"{source.origin}: {weight.key} has the shape {[matrix.outputs, matrix.inputs]}, but "
-                f"config.json says {list(wanted)}; the files do not belong together"
-            )
+        if weight.pattern is None:
+            self._check_shape(weight, (matrix.outputs, matrix.inputs))
         return matrix if source.layout.gguf is None else source.layout.gguf.restore_matrix(weight.parameter, matrix)
 
     def _table(self, weight: TrunkWeight, specs: Mapping[str, TensorSpec]) -> StoredMatrix:

@@ -24,9 +24,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+import torch
+
+from meshmoe.core.checksums import new_checksum
 from meshmoe.core.files import close_with
+from meshmoe.core.resources import cores
 from meshmoe.core.system import system
-from meshmoe.native.matrix import LAYOUT, Matrix
+from meshmoe.native.library import Kind
+from meshmoe.native.matrix import LAYOUT, Matrix, StoredMatrix, pack, packed_bytes, packed_kind
 from meshmoe.native.packed_cache import (
     DIGEST_CHARS,
     PackedModel,
@@ -53,7 +58,7 @@ SIZE_BYTES_MIN = 256 << 10
 """Smaller matrices are not cached, because packing them is as fast as opening a file."""
 
 TRUNK_PREFIX = "trunk-"
-"""The beginning of the file names of `PackedFiles.move`."""
+"""The beginning of the file names of `pack_trunk` and `PackedFiles.move`."""
 
 
 class _SharedLock:
@@ -90,6 +95,7 @@ class PackedFiles:
         self._directory = next(iter(sorted(root.glob(f"*-{ending}"))), root / f"{name}-{ending}")
         self._digest = digest
         self._lock: _SharedLock | None = None
+        self._loaded = set[str]()
         self._open_directory()
         for other in packed_models(root):
             if other.layout < LAYOUT or other.used_s < time.time() - _UNUSED_S:
@@ -109,6 +115,7 @@ class PackedFiles:
         Raises:
             Exception: Whatever ``make`` raises.
         """
+        self._loaded.add(name)
         path = self._directory / name
         origin = f"{self._digest} {self.variant} {name}".encode()
         found = _map(path, origin)
@@ -181,6 +188,16 @@ class PackedFiles:
         size_bytes = sum(matrix.size_bytes for matrix in matrices)
         return list(self.load(TRUNK_PREFIX + digest.hexdigest()[:40], size_bytes, lambda: named).values())
 
+    def remove_unused_trunk(self) -> None:
+        """Delete the trunk's files that this object has not loaded, unless another node may need them.
+
+        Other options and other releases pack a trunk differently, and their files would add up.
+        """
+        unused = [path.name for path in self._directory.glob(f"{TRUNK_PREFIX}*") if path.name not in self._loaded]
+        if unused and not self.is_shared():
+            for name in unused:
+                self.remove(name)
+
     def is_shared(self) -> bool:
         """Return whether another node has this directory open, or might have."""
         self._lock = None  # this object's own lock would conflict too
@@ -211,6 +228,38 @@ class PackedFiles:
             return free_disk_space(self._directory, wanted_bytes, self._directory.parent) >= wanted_bytes
         except OSError:
             return False
+
+
+def pack_trunk(
+    files: PackedFiles | None, matrices: Sequence[StoredMatrix], bias: torch.Tensor | None, rounded: Kind | None
+) -> list[Matrix]:
+    """Pack matrices of a trunk as `pack` does, and map them from one file if there are ``files``.
+
+    The file is named after what is packed, because a trunk's rows are ordered by code that `LAYOUT` does not cover.
+    If it exists, nothing is packed.
+    """
+
+    def make() -> dict[str, Matrix]:
+        return {str(at): pack(stored, bias, rounded, threads=cores()) for at, stored in enumerate(matrices)}
+
+    kinds = [packed_kind(stored.scheme, rounded) for stored in matrices]
+    size_bytes = sum(
+        packed_bytes(kind, stored.outputs, stored.inputs, stored.group or stored.inputs)
+        for kind, stored in zip(kinds, matrices, strict=True)
+    )
+    if files is None or not files.is_worth_a_file(size_bytes):
+        return list(make().values())
+    checksum = new_checksum()
+    for kind, stored in zip(kinds, matrices, strict=True):
+        tensors = [stored.codes, stored.scales, stored.zeros, stored.perm, bias]
+        forms = [None if one is None else (one.dtype, tuple(one.shape)) for one in tensors]
+        checksum.update(
+            repr((int(kind), str(stored.scheme), stored.inputs, stored.group, stored.factor, forms)).encode()
+        )
+        for tensor in tensors:
+            if tensor is not None:
+                checksum.update(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
+    return list(files.load(TRUNK_PREFIX + checksum.digest().hex(), size_bytes, make).values())
 
 
 def _map(path: Path, origin: bytes, *, is_new: bool = False) -> Mapping[str, Matrix] | None:

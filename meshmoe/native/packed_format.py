@@ -284,6 +284,11 @@ class MappedFile:
         self._mapping = mapping
         self._checksum = checksum
 
+    @property
+    def size_bytes(self) -> int:
+        """The file's size when it was mapped."""
+        return len(self._mapping)
+
     @staticmethod
     def of(matrix: Matrix) -> MappedFile | None:
         """Return a matrix's file, or None if it is only in memory."""

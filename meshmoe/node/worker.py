@@ -461,7 +461,7 @@ def _conditions(
     ram_bytes = pool.capacity_bytes
     if settings.capacity is not None:  # it may exceed the RAM
         trunk_bytes = needs_of_loaded(model).trunk_bytes
-        ram_bytes = auto_capacity_bytes(trunk_bytes, trunk_bytes)
+        ram_bytes = auto_capacity_bytes(trunk_bytes, model.trunk_ram_bytes)
     if enlarged is not None:
         ram_bytes = min(ram_bytes, enlarged.expert_bytes)
     return conditions_of(
@@ -508,8 +508,7 @@ def _first_offer(
 ) -> MemoryOffer:
     """Return the memory that a node has for a model whose trunk it has just loaded."""
     available_bytes = memory().available_bytes
-    # An integrated GPU takes its copy of the trunk later. Otherwise the trunk is no longer in the available memory.
-    free_bytes = available_bytes + (0 if any(gpu.integrated for gpu in model.gpus) else trunk_bytes)
+    free_bytes = available_bytes + (model.trunk_ram_bytes if model.maps_trunk else trunk_bytes)
     draft_bytes = 0 if model.draft_model is None else model.draft_model.kv_bytes  # its weights are in memory
     if model.gpus and settings.capacity is None:
         with suppress(GpuError):  # the engine will then run without the GPU, or stop the node

@@ -80,6 +80,8 @@ def test_plan_places_all_experts(start, tmp_path, name, experts_gb):
 )
 def test_join_says_what_is_missing_before_it_reads_the_weights(start, tmp_path, name, words):
     options = ["--listen", "127.0.0.1:0", "--no-discovery", "--device", "cpu", "--log-format", "human"]
+    if "trunk" in words:
+        options += ["--packed-copy", "off"]  # otherwise the trunk stays on disk
     with start("join", "--model", written(name, tmp_path), *options) as process:
         try:
             assert any(words in line for line in process.stderr)

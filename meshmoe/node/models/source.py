@@ -17,6 +17,8 @@ from meshmoe.core.files import lock_directory, write_whole
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
+from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.backends.native.weights import require_ram
 from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.model.bundled import bundled_model_dir
@@ -37,14 +39,11 @@ from meshmoe.node.models.removal import mark_in_use
 from meshmoe.node.paths import NAME_FILE, PACKED, model_name, name_of_store, store_for
 from meshmoe.node.settings import NodeSettings, memory_offer
 from meshmoe.node.weights.transfer import UnitClient, from_any_peer
-from meshmoe.switching.fit import ModelNeeds, expert_memory_bytes, require_trunk
+from meshmoe.switching.fit import ModelNeeds, expert_memory_bytes
 from meshmoe.switching.records import ModelRef
 from meshmoe.transport.messages import Welcome
 
 logger = logging.getLogger("meshmoe.node.model_source")
-
-_TRUNK_SHARE_MAX = 0.9
-"""The most of a machine's RAM that a trunk may take. Memory that is not free now counts, as systems can reclaim it."""
 
 _OUTAGE_S = 60.0
 """How long a node that has no model yet waits for an absent peer. One that is loading a large model on a busy machine
@@ -101,7 +100,7 @@ async def open_checkpoint(
     With a node's ``settings``, its memory is checked first, because hashing a large model takes many minutes.
 
     Raises:
-        CapacityError: The trunk cannot fit in this machine's memory.
+        CapacityError: The trunk can neither be mapped nor fit in this machine's memory.
         CheckpointError: It is not usable. The message gives the reason.
     """
     checkpoint = await trio.to_thread.run_sync(partial(Checkpoint.open, directory, cache_dir=cache_dir))
@@ -126,7 +125,7 @@ async def open_checkpoint(
 
 def _check_memory(settings: NodeSettings, source: WeightSource) -> None:
     """Refuse a trunk that can never fit, and log how much of the experts must go elsewhere."""
-    needs = _require_trunk(settings, source)
+    needs = _require_trunk(settings, source, has_files=may_write_files(settings.packed_copy, is_from_peers=False))
     memory_bytes = expert_memory_bytes(memory_offer(settings, memory().available_bytes), needs)
     if settings.capacity is None and not settings.peers and memory_bytes < needs.compact_bytes:
         logger.warning(
@@ -138,11 +137,19 @@ def _check_memory(settings: NodeSettings, source: WeightSource) -> None:
         )
 
 
-def _require_trunk(settings: NodeSettings, source: WeightSource) -> ModelNeeds:
+def _require_trunk(settings: NodeSettings, source: WeightSource, *, has_files: bool) -> ModelNeeds:
     """Return a model's needs, or raise `CapacityError` where loading its trunk would get the process killed."""
     needs = needs_of(source, settings.weights, settings.dtype)
-    require_trunk(needs, int(_TRUNK_SHARE_MAX * memory().total_bytes))
+    if not has_files or settings.decode == "generic" or source.family not in FAMILIES:
+        require_ram(needs.trunk_bytes)
     return needs
+
+
+def _must_map_trunk(settings: NodeSettings, needs: ModelNeeds) -> bool:
+    """Return whether a node cannot hold the whole model. One that can needs no packed copy of the trunk on its disk."""
+    free_bytes = memory().available_bytes
+    offers = (memory_offer(one, free_bytes) for one in (settings, replace(settings, capacity=None)))
+    return any(expert_memory_bytes(offer, needs) < needs.expert_bytes for offer in offers)
 
 
 async def open_model(
@@ -189,9 +196,9 @@ def load_for_node(settings: NodeSettings, source: ModelSource, *, trial: bool = 
     Raises:
         MeshmoeError: See `load_model`.
     """
-    _require_trunk(settings, source.source)
     files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
     has_files = not trial and may_write_files(settings.packed_copy, is_from_peers=source.store is not None)
+    needs = _require_trunk(settings, source.source, has_files=has_files)
     model = load_model(
         source.source,
         None if settings.dtype == "auto" else DTYPES[settings.dtype],
@@ -201,7 +208,10 @@ def load_for_node(settings: NodeSettings, source: ModelSource, *, trial: bool = 
         files if has_files else None,
         not trial and settings.drafts.kind in ("auto", "fixed"),
         settings.kv_cache_type,
+        map_trunk=_must_map_trunk(settings, needs),
     )
+    if model.maps_trunk:
+        logger.info("only the layers that this node computes take RAM: the trunk is in %s", settings.cache_dir / PACKED)
     if not trial and (problem := template_problem(model.tokenizer)):
         logger.warning("%s cannot chat: %s", source.name, problem)
     return model if trial else _with_draft_option(settings, source, model)

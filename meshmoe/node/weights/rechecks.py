@@ -2,7 +2,8 @@
 
 The kernels read mapped files directly, so whatever changes such a file changes the tokens. Sizes and times are compared
 every few seconds. Content is read slowly, and only while the node is idle. `meshmoe.node.weights.reloader` replaces an
-expert whose mapping is damaged. Custody fetches a lost expert again, and this module a lost trunk.
+expert whose mapping is damaged. Custody fetches a lost expert again, and this module a lost trunk. A node whose
+mapped trunk is damaged stops, and packs that file again at its next start.
 
 With thousands of experts on a busy node, comparing sizes and times takes up to two minutes. Content is read at 16
 MiB/s, after which the node rests nine times as long. Damage on the disk shows only once the operating system has
@@ -77,15 +78,17 @@ class FileChecks:
         self._engine = engine
         self._on_damage = on_damage
         self._fetch = fetch
+        self._mapped_trunk = [] if engine.model.native is None else engine.model.native.mapped_files
 
     async def run(self) -> None:
         """Work until cancelled.
 
         Raises:
-            CheckpointError: The trunk is damaged, and the node computes with tables that are mapped from it.
+            CheckpointError: The trunk is damaged, and the node computes with weights that are mapped from it.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._compare_times)
+            nursery.start_soon(self._compare_trunk_times)
             nursery.start_soon(self._read_slowly)
             if (store := self._files.received) is not None:
                 nursery.start_soon(self._follow_store, store)
@@ -125,6 +128,17 @@ class FileChecks:
                     await self._check(expert)
                 await trio.sleep(_LOOK_S)
 
+    async def _compare_trunk_times(self) -> None:
+        def modified(files: list[MappedFile]) -> list[MappedFile]:
+            return [file for file in files if file.is_modified()]
+
+        while self._mapped_trunk:
+            files = iter(self._mapped_trunk)
+            while some := list(islice(files, _FILES_WHEN_BUSY)):
+                await trio.sleep(_LOOK_S)
+                for file in await trio.to_thread.run_sync(modified, some):
+                    await _check_mapped_trunk(file)
+
     async def _read_slowly(self) -> None:
         files = self._files
         source = files.source
@@ -137,6 +151,10 @@ class FileChecks:
                     read_bytes += source.expert_bytes(expert)
                     await self._pause_for(source.expert_bytes(expert))
                     await self._check(expert)
+            for file in self._mapped_trunk:
+                read_bytes += file.size_bytes
+                await self._pause_for(file.size_bytes)
+                await _check_mapped_trunk(file)
             if files.is_from_peers or source.table_bytes:
                 read_bytes += source.trunk_bytes
                 await self._check_trunk()
@@ -188,3 +206,10 @@ class FileChecks:
             pause_s = _LOOK_S if is_over else min(2 * pause_s, _RETRY_S_MAX)
             if is_over:
                 seen = surprises
+
+
+async def _check_mapped_trunk(file: MappedFile) -> None:
+    if not await trio.to_thread.run_sync(file.is_intact):
+        raise CheckpointError(
+            f"{file.path} was damaged while in use, so recent responses may be wrong: start this node again"
+        )

@@ -95,7 +95,7 @@ def test_memory_comes_and_the_node_expands_its_experts_and_deletes_its_spares(tm
                 )
             )
             assert len(list(store.directory.glob("experts/*"))) == len(store.stored_experts())
-            assert not list(tmp_path.glob("cache/packed/*/*"))
+            assert not list(tmp_path.glob("cache/packed/*/???-???"))
             texts += [await written(node, PROMPT, GREEDY) for node in (a, b, c)]
 
             usage = shutil.disk_usage(tmp_path)._replace(free=-(1 << 30))

@@ -35,6 +35,7 @@ from meshmoe.model.architecture import ExpertsModule
 from meshmoe.native.library import Kind, LayerTable, Mixer, ModelTable, Norm, QkNorm, library
 from meshmoe.native.matrix import PANEL, StoredMatrix
 from meshmoe.native.packed_files import PackedFiles
+from meshmoe.native.packed_format import MappedFile
 
 _EXPERTS_MAX = 1024
 """The most experts per layer that the library's routers support."""
@@ -74,6 +75,9 @@ class NativeModel:
         token_bytes: KV cache size of one token.
         state_bytes: Size of one sequence's recurrent state, which does not depend on its length.
         token_trunk_bytes: Trunk weights that are read for each token. Embeddings count only if tied to the head.
+        layer_bytes: The size of each layer's trunk.
+        ram_bytes: The size of the matrices that are not mapped from files, and so always take RAM.
+        mapped_files: The files that the others are mapped from.
     """
 
     def __init__(
@@ -100,6 +104,7 @@ class NativeModel:
         Raises:
             UnsupportedModelError: The family is unknown, or this model uses something that the library lacks.
             ValueError: The configuration or the weights are invalid.
+            CapacityError: The matrices that cannot be mapped do not fit in RAM.
         """
         config = trunk.config
         model = trunk.model if hasattr(trunk, "model") else None
@@ -194,10 +199,7 @@ class NativeModel:
         self.top_k = table.top_k = max(int(layer.top_k) for layer in self.layers)
         table.norm = weights.norm(norm)
         table.norm_bias = weights.numbers(norm, "bias")
-        one = weights.stored(trunk.lm_head)
-        other = weights.stored(embedding)
-        tied = one.codes.data_ptr() == other.codes.data_ptr() and getattr(trunk.lm_head, "bias", None) is None
-        del one, other  # so that at most one matrix is in memory twice
+        tied = weights.is_tied(trunk.lm_head, embedding) and getattr(trunk.lm_head, "bias", None) is None
         before = weights.size_bytes
         table.embedding = weights.matrix(embedding)
         embedding_bytes = weights.size_bytes - before
@@ -218,8 +220,12 @@ class NativeModel:
             switch_tokens=self.positions.switch_tokens,
         )
         self.token_trunk_bytes = weights.size_bytes - lookup_bytes - (0 if tied else embedding_bytes)
+        self.layer_bytes = [sum(matrix.size_bytes for matrix in group) for group in weights.groups[: len(self.layers)]]
         for at in self.loop:
-            self.token_trunk_bytes += (self.visits[at] - 1) * sum(matrix.size_bytes for matrix in weights.groups[at])
+            self.token_trunk_bytes += (self.visits[at] - 1) * self.layer_bytes[at]
+        self.ram_bytes = weights.ram_bytes
+        mapped = (MappedFile.of(matrix) for group in weights.groups for matrix in group)
+        self.mapped_files = [file for file in dict.fromkeys(mapped) if file is not None]
 
     def release_pages(self, layer: int) -> None:
         """Free the RAM of a layer's matrices if they are mapped from files. The CPU reads them again on demand.
@@ -228,6 +234,11 @@ class NativeModel:
         """
         for matrix in self._weights.groups[layer]:
             matrix.release_pages()
+
+    def release_all_pages(self) -> None:
+        """Call `release_pages` for all layers and the head."""
+        for layer in range(len(self.layers) + 1):
+            self.release_pages(layer)
 
     def _balance_keys(self) -> None:
         """Set the `key_factors` of attention layers. A layer that reads another's KV cache has that layer's."""

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.backends.native.drafters.gpu import DrafterParts, GpuDrafter
+from meshmoe.engine.backends.native.layer_use import LayerUse
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, HostMemory, Memory
 from meshmoe.native.gpu import GpuError, GpuUse
@@ -22,6 +23,10 @@ class ResidentExperts:
 
     Other threads change the pool, while the library reads the table on the compute thread without the GIL. So the table
     is updated only between two calls of the library, and it keeps every expert that it points to alive.
+
+    A trunk that is mapped from files takes RAM only for the layers that are computed. A layer's pages are released when
+    the last of its experts leaves the node, or when it is unused (`LayerUse`). The C relay computes without calling
+    `run`, but returns each sequence to it once per KV block.
 
     Attributes:
         native: The packed trunk.
@@ -43,6 +48,7 @@ class ResidentExperts:
         for layer in moe:
             layer.experts = self.addresses[layer.moe].ctypes.data
         self._layers = layers
+        self._use = LayerUse(len(layers))
         self.model = ModelTable.from_buffer_copy(model.table)
         self.model.layers = addressof(layers)
 
@@ -51,25 +57,42 @@ class ResidentExperts:
         """The experts that are also on a GPU, and their sizes in bytes."""
         return {}
 
+    @property
+    def mapped_trunk_bytes(self) -> int:
+        """The RAM that the layers in use take of a mapped trunk. Any thread may read this."""
+        return sum(self.native.layer_bytes[at] for at in self._use.layers) if self.native.mapped_files else 0
+
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
         """Allocate the memory for KV blocks, or with `states` for recurrent states."""
         return HostMemory(blocks, block_bytes)
 
     def refresh(self) -> None:
-        """Update the table if the pool has changed."""
+        """Update the table if the pool has changed, and release the trunk of layers that are no longer computed."""
+        for layer in self._use.unused():
+            self._release(layer)
         if self._changes == self._pool.changes:
             return
         self._changes = self._pool.changes  # read first, so that the next refresh sees any later change
         kept = self._pool.weights()
-        for expert in self._kept.keys() - kept.keys():
+        dropped = self._kept.keys() - kept.keys()
+        for expert in dropped:
             self.addresses[expert.layer, expert.index] = 0
         for expert, weights in kept.items():
             if self._kept.get(expert) is not weights:
                 self.addresses[expert.layer, expert.index] = weights.address
         self._kept = kept
+        for moe in {expert.layer for expert in dropped}:
+            if not self.addresses[moe].any():
+                self._release(self.native.moe.index(moe))
+
+    def _release(self, layer: int) -> None:
+        """Free the memory of a layer's trunk. The next pass that needs it loads it again."""
+        self._use.forget(layer)
+        self.native.release_pages(layer)
 
     def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
         """Compute layers for a batch: see ``meshmoe_run``."""
+        self._use.add(begin, end)
         return int(library().meshmoe_run(byref(self.model), byref(workspace), begin, end))
 
     @property

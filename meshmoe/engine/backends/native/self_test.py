@@ -207,6 +207,7 @@ def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuSh
     model = subject.model
     rng = random.Random(0)
     with ExitStack() as stack:
+        stack.callback(model.release_all_pages)
         threads = stack.enter_context(ThreadPool(subject.threads))
         for share in shares:
             share.device.driver.large_tiles_rows = _LARGE_TILES_ROWS

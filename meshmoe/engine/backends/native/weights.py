@@ -14,18 +14,25 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from meshmoe.core.resources import cores
+from meshmoe.core.errors import CapacityError
+from meshmoe.core.resources import memory
+from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.rope import Rotation, rotation_of
 from meshmoe.engine.backends.transformers.model import switch_tokens
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.model.gguf.names import parts_of
+from meshmoe.model.trunk import QuantizedWeights
 from meshmoe.native.elementary import exp, log
 from meshmoe.native.library import Kind, LayerTable, MatrixTable, Mixer
-from meshmoe.native.matrix import BLOCK, Matrix, StoredMatrix, dequantize, pack, plain_matrix
-from meshmoe.native.packed_files import PackedFiles
+from meshmoe.native.matrix import BLOCK, Matrix, StoredMatrix, dequantize, plain_matrix
+from meshmoe.native.packed_files import PackedFiles, pack_trunk
+from meshmoe.native.packed_format import MappedFile
 
 _ROUTER_GROUP = 64
 """The number of consecutive inputs in each partial sum of a router's score, as in ``source/blocks/router.h``."""
+
+_RAM_SHARE_MAX = 0.9
+"""The most of a machine's RAM that a trunk may take. Memory that is not free now counts, as systems can reclaim it."""
 
 
 class UnsupportedModelError(Exception):
@@ -36,6 +43,17 @@ def require(condition: bool, otherwise: str) -> None:
     """Raise `UnsupportedModelError` with the message `otherwise` unless the condition holds."""
     if not condition:
         raise UnsupportedModelError(otherwise)
+
+
+def require_ram(trunk_bytes: int) -> None:
+    """Raise `CapacityError` where keeping so much of a trunk in RAM would get the process killed."""
+    most_bytes = int(_RAM_SHARE_MAX * memory().total_bytes)
+    if trunk_bytes > most_bytes:
+        raise CapacityError(
+            f"this node needs at least {format_size(trunk_bytes)} of memory for the model's trunk (all weights except "
+            f"the experts), and has {format_size(most_bytes)}. Only the native backend can leave the trunk on disk, "
+            "in a packed copy: omit --packed-copy off and --decode generic, free disk space, or choose a smaller model"
+        )
 
 
 def cache_bytes(layer: LayerTable, kv_dtype: Kind) -> int:
@@ -61,6 +79,7 @@ class TrunkWeights:
 
     Attributes:
         size_bytes: Total size of the matrices packed so far.
+        ram_bytes: The part of it that is not mapped from files.
         groups: The matrices that were packed between each `release` and the next.
     """
 
@@ -87,6 +106,7 @@ class TrunkWeights:
         self._kept: list[object] = []
         self._used: dict[int, Any] = {}
         self.size_bytes = 0
+        self.ram_bytes = 0
 
     def stored(self, module: Any) -> StoredMatrix:
         """Return a module's matrix in its published format."""
@@ -99,6 +119,13 @@ class TrunkWeights:
             found = plain_matrix(weight.data)
         self._used[id(module)] = module
         return found
+
+    def is_tied(self, one: Any, other: Any) -> bool:
+        """Return whether two modules share their weight, without reading it."""
+        if not (one.weight.is_meta or other.weight.is_meta):
+            return bool(one.weight.data_ptr() == other.weight.data_ptr())
+        names = [f"{self._names[id(module)]}.weight" for module in (one, other)]
+        return isinstance(self._quantized, QuantizedWeights) and names[0] in self._quantized.same(names[1])
 
     def parts(self, module: Any) -> dict[str, StoredMatrix]:
         """Return the parts of a module's matrix by name, if the checkpoint splits it; otherwise an empty dict."""
@@ -149,18 +176,19 @@ class TrunkWeights:
 
     def pack(self, stored: StoredMatrix, bias: Tensor | None = None, *, exact: bool = False) -> MatrixTable:
         """Pack a matrix."""
-        return self._add([pack(stored, bias, None if exact else self._rounded, threads=cores())])[0]
+        return self._add([stored], bias, None if exact else self._rounded)[0]
 
     def heads(self, matrices: Iterable[StoredMatrix]) -> int:
         """Pack one matrix per head. Returns the address of the array of their tables."""
-        tables = self._add([pack(matrix, None, self._rounded) for matrix in matrices])
+        tables = self._add(list(matrices), None, self._rounded)
         return self.hold((MatrixTable * len(tables))(*tables))
 
-    def _add(self, matrices: list[Matrix]) -> list[MatrixTable]:
-        if self._files is not None:
-            matrices = self._files.move(matrices)
+    def _add(self, stored: Sequence[StoredMatrix], bias: Tensor | None, rounded: Kind | None) -> list[MatrixTable]:
+        matrices = pack_trunk(self._files, stored, bias, rounded)
         self.groups[-1] += matrices
         self.size_bytes += sum(matrix.size_bytes for matrix in matrices)
+        self.ram_bytes += sum(matrix.size_bytes for matrix in matrices if MappedFile.of(matrix) is None)
+        require_ram(self.ram_bytes)
         return [matrix.table for matrix in matrices]
 
     def hold(self, thing: Any) -> int:

@@ -145,6 +145,8 @@ def plan(monkeypatch, gpu, ram_gib, experts_gib, kv_bytes=None, *, maps=True):
     monkeypatch.setattr(worker, "needs_of_loaded", lambda _: ModelNeeds(10 * GIB, experts_gib * GIB, GIB, GIB))
     experts = [SimpleNamespace(layer=0)] * experts_gib
     model = SimpleNamespace(gpus=[gpu], draft_model=None, expert_bytes=[GIB], experts=experts)
+    model.maps_trunk = gpu.integrated
+    model.trunk_ram_bytes = 0
     pool = worker.make_pool(SETTINGS, None, model, EngineLimits(), maps=maps)
     return round(pool.capacity_bytes / GIB), round(shares.kv_bytes / GIB)
 
@@ -168,6 +170,7 @@ def test_a_cpu_node_counts_its_loaded_trunk_once(monkeypatch):
     monkeypatch.setattr(system, "memory", lambda: Memory(128 * GIB, 90 * GIB))  # 100 GiB before the trunk was loaded
     monkeypatch.setattr(worker, "needs_of_loaded", lambda _: ModelNeeds(10 * GIB, 200 * GIB, GIB, GIB))
     model = SimpleNamespace(gpus=[], draft_model=None, expert_bytes=[GIB], experts=[SimpleNamespace(layer=0)] * 200)
+    model.maps_trunk = False
     assert worker.make_pool(SETTINGS, None, model, EngineLimits(), maps=True).capacity_bytes == 70 * GIB
 
 

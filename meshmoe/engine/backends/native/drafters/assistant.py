@@ -37,7 +37,8 @@ from meshmoe.native.library import (
     WorkspaceTable,
     library,
 )
-from meshmoe.native.matrix import Matrix, pack
+from meshmoe.native.matrix import Matrix
+from meshmoe.native.packed_files import PackedFiles, pack_trunk
 
 _KEYS = {
     "pre": ("pre_projection.weight", "nextn.pre_projection.weight"),
@@ -73,8 +74,12 @@ class Assistant:
         post: Projects its output to the model's width.
     """
 
-    def __init__(self, found: MtpFiles, main: NativeModel, *, rounded: bool = True) -> None:
+    def __init__(
+        self, found: MtpFiles, main: NativeModel, files: PackedFiles | None = None, *, rounded: bool = True
+    ) -> None:
         """Pack an assistant. With ``rounded``, float weights are quantized to 8 bits, and the head to 4.
+
+        If the model's trunk is mapped, so is the assistant, from ``files``. It then takes RAM only where it drafts.
 
         Raises:
             CheckpointError: Tensors are missing, or do not fit the model.
@@ -82,6 +87,7 @@ class Assistant:
         self.main = main
         self._kept = list[object]()
         self._found = found
+        self._files = files if main.mapped_files else None
         self._kind = Kind.Q8_0 if rounded else None
         last = {layer.window > 0: at for at, layer in enumerate(main.layers) if not layer.kv_distance}
         if len(last) < 2 or not all(layer.values_normed or layer.kv_distance for layer in main.layers):
@@ -102,7 +108,9 @@ class Assistant:
         table.logit_cap = 0.0
         table.layer_embedding = MatrixTable()
         head = self._matrix("head", 0, main.logits, self._width)
-        self._kept[-1] = head = quantize_head(head) if rounded else head
+        if rounded:
+            head = quantize_head(head)
+            self._kept[-1] = head = head if self._files is None else self._files.move([head])[0]
         table.head = head.table
 
     def gpu_parts(self) -> DrafterParts:
@@ -143,7 +151,8 @@ class Assistant:
     def _matrix(self, name: str, at: int, outputs: int | None, inputs: int) -> Matrix:
         stored = self._found.matrix(self._key(name, at))
         self._require(stored.inputs == inputs and outputs in (None, stored.outputs), name, at)
-        self._kept.append(matrix := pack(stored, None, self._kind))
+        (matrix,) = pack_trunk(self._files, [stored], None, self._kind)
+        self._kept.append(matrix)
         return matrix
 
     def _norm(self, name: str, at: int, size: int) -> int:

@@ -51,7 +51,7 @@ from meshmoe.native.library import (
     library,
 )
 from meshmoe.native.matrix import PANEL, Matrix, pack, packed_bytes, plain_matrix
-from meshmoe.native.packed_files import PackedFiles
+from meshmoe.native.packed_files import PackedFiles, pack_trunk
 
 Floats = NDArray[np.float32]
 
@@ -103,8 +103,10 @@ class MtpModel:
         module: Any = trunk.module
         gated = getattr(module.model, "hyper_connection_mixer", None)
         offset = norm_offset((module.model.norm if gated is None else gated.hc_norm).__class__)
-        self.native = NativeModel(module, find_experts_modules(module), main.dtype, trunk.matrices, kinds[0])
-        self._joining = pack(layer.joining, None, kinds[0])
+        trunk_files = files if main.mapped_files else None
+        modules = find_experts_modules(module)
+        self.native = NativeModel(module, modules, main.dtype, trunk.matrices, kinds[0], files=trunk_files)
+        (self._joining,) = pack_trunk(trunk_files, [layer.joining], None, kinds[0])
         self._embedding_norm, self._hidden_norm = (
             (norm.float() + offset).numpy() for norm in (layer.embedding_norm, layer.hidden_norm)
         )
@@ -141,6 +143,12 @@ class MtpModel:
         self.prefill_table.layers = addressof(self._prefill_layers)
         self._main = main
         self.size_bytes = self.native.token_trunk_bytes + sum(expert.size_bytes for expert in self._experts)
+
+    def release_pages(self) -> None:
+        """Free the RAM of the weights that are mapped from files, until a draft needs them."""
+        self.native.release_all_pages()
+        for matrix in (self._joining, self._head, *(expert.up for expert in self._experts)):
+            matrix.release_pages()
 
     def gpu_parts(self, blocks: int) -> DrafterParts:
         """Describe the layer for a GPU, with a KV cache of so many blocks. There it shares the model's head."""
