@@ -2,8 +2,8 @@
 
 - A pull runs ``meshmoe model fetch`` on the node that receives it, with that node's ``$HF_ENDPOINT`` and ``$HF_TOKEN``.
   It runs no code from the repository.
-- Only ``[hf.co/]OWNER/NAME[:TAG][@REVISION]`` can be downloaded. Names from Ollama's library, such as ``llama3.2``, and
-  other hosts are refused.
+- Only ``[hf.co/]OWNER/NAME[:TAG][@REVISION]`` and the recommended models can be downloaded. Other names from Ollama's
+  library, such as ``llama3.2``, and other hosts are refused.
 - Over TCP, both routes need the API key, or ``--allow-pull`` and a client on loopback.
 - A delete unloads the model, and then does what ``meshmoe model rm`` does. It is refused for the mesh's model, for
   another node's model, for a ``--local-model`` or one of Ollama's, and while the model is answering requests.
@@ -31,6 +31,7 @@ from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, ca
 from meshmoe.model.hub.names import HubName
 from meshmoe.node.local.download import DownloadProgress, download, pullable_name
 from meshmoe.node.models.matching import NAME_CHARS_MAX, is_among
+from meshmoe.node.models.recommended import recommended_model
 from meshmoe.node.models.removal import remove_model
 from meshmoe.node.settings import NodeSettings
 
@@ -63,7 +64,9 @@ async def pull(request: Request) -> ASGIApp:
         selection = None  # the node that has the model is unavailable, so this one needs its own copy
     if name is None or (selection is not None and selection.is_mesh_model):
         return JsonResponse(_SUCCESS)
-    is_available = selection is not None and is_among(str(name), [selection.name])
+    is_available = selection is not None and (
+        is_among(str(name), [selection.name]) or recommended_model(body.named) is not None
+    )
     try:
         settings = _require_permission(request, "download")
     except RequestError:
@@ -73,6 +76,8 @@ async def pull(request: Request) -> ASGIApp:
     if settings.models_dir is None or settings.local_memory_bytes == 0:
         raise RequestError("this node runs no local models: pull on another node", http_status=409)
     if selection is not None and is_available:
+        if selection.entry is not None and selection.entry.is_ollamas and recommended_model(body.named) is not None:
+            return JsonResponse(_SUCCESS)
         name = pullable_name(selection.name) or name  # its spelling, so that no second copy is made
     if body.stream is False:
         await _pull(request, name, _ignore)
@@ -172,16 +177,27 @@ async def delete(request: Request) -> Response:
     raise RequestError(f"{selection.name} {why}", param="model", http_status=409)
 
 
+def may_change_models(request: Request) -> bool:
+    """Return whether a request may download, delete or switch models.
+
+    That is so on the local socket, with the API key, and on loopback with ``--allow-pull``.
+    """
+    host = registry_of(request).host
+    if host is None:
+        return False
+    # On a node with a key, the middleware lets no request over TCP reach these routes without it.
+    if not request.scope["state"]["over_tcp"] or request.app.state.has_api_key:
+        return True
+    peer = ip_address(request.scope["client"][0].partition("%")[0])
+    return host.settings.allow_pull and (getattr(peer, "ipv4_mapped", None) or peer).is_loopback
+
+
 def _require_permission(request: Request, verb: str) -> NodeSettings:
-    """Admit the local socket, a request with the API key, and loopback with ``--allow-pull``."""
+    """Return the node's settings if the request `may_change_models`. Raises `RequestError`."""
     host = registry_of(request).host
     if host is None:
         raise RequestError(f"this server cannot {verb} models", http_status=409)
-    # On a node with a key, the middleware lets no request over TCP reach these routes without it.
-    if not request.scope["state"]["over_tcp"] or request.app.state.has_api_key:
-        return host.settings
-    peer = ip_address(request.scope["client"][0].partition("%")[0])
-    if host.settings.allow_pull and (getattr(peer, "ipv4_mapped", None) or peer).is_loopback:
+    if may_change_models(request):
         return host.settings
     raise RequestError(
         f"this node does not {verb} models for clients without an API key: run `meshmoe model "

@@ -101,7 +101,7 @@ def _report(error: BaseException) -> int:
         return CapacityError.exit_code
     if isinstance(error, click.UsageError):
         command = error.ctx.command_path if error.ctx else "meshmoe"
-        _print_error(f"{error.format_message().rstrip('.')}: see `{command} --help`")
+        _print_error(f"{_usage_problem(error)}: see `{command} --help`")
         return error.exit_code
     if isinstance(error, click.ClickException):
         _print_error(error.format_message())
@@ -114,6 +114,19 @@ def _report(error: BaseException) -> int:
         return MeshmoeError.exit_code
     _print_error(f"internal error: {type(error).__name__}: {error} (MESHMOE_DEBUG=1 shows where)")
     return _EXIT_INTERNAL
+
+
+def _usage_problem(error: click.UsageError) -> str:
+    """Describe a wrong usage. A missing argument gets its choices, or else the first example from the help."""
+    problem = error.format_message().rstrip(".")
+    context = error.ctx
+    if not isinstance(error, click.MissingParameter) or context is None:
+        return problem
+    if isinstance(error.param, click.Argument) and isinstance(error.param.type, click.Choice):
+        return f"Missing argument, which is one of {', '.join(map(str, error.param.type.choices))}"
+    helps = "\n".join(one.command.help or "" for one in (context, context.parent) if one is not None)
+    found = re.search(rf"^ +({re.escape(context.command_path)}(?: [^\s\\]+)+)(?:  |$)", helps, re.MULTILINE)
+    return f"{problem}, as in `{found[1]}`" if found else problem
 
 
 def _is_write_to_closed_pipe(error: BaseException) -> bool:

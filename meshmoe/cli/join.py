@@ -11,6 +11,7 @@ import logging
 import re
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -67,12 +68,14 @@ if TYPE_CHECKING:
 
 _HELP = """Start a node on this machine.
 
-Without options, the node joins the mesh that it finds on this network, or starts a new mesh with the bundled model.
-With --model it starts a mesh, and with --peer it joins a specific one. A joining node needs no model files, because it
-fetches the weights from the other nodes.
+Without options, the node joins the mesh that it finds on this network, or starts a new mesh. On a terminal it then
+offers the best recommended model for this machine, and elsewhere it serves the bundled test model. With --model it
+starts a mesh, and with --peer it joins a specific one. A joining node needs no model files, because it fetches the
+weights from the other nodes.
 
 \b
-Start a mesh with a Hugging Face model, or with a local one:
+Start a mesh with a recommended model, one from Hugging Face, or a local one:
+  meshmoe join --model gemma4:26b
   meshmoe join --model ibm-granite/granite-3.1-1b-a400m-instruct
   meshmoe join --model ~/models/Qwen3-30B-A3B --http 127.0.0.1:11434
 
@@ -196,6 +199,7 @@ def join(  # noqa: D103 - the help text stands above
 
     import trio
 
+    from meshmoe.cli.last_start import dropped_flags
     from meshmoe.cli.logs import Log
     from meshmoe.cli.model_fetch import fetched
     from meshmoe.cli.serve import live
@@ -205,9 +209,11 @@ def join(  # noqa: D103 - the help text stands above
     log = Log(log_format, verbose=verbose, node=node)
     if (context := click.get_current_context(silent=True)) is not None and (keys := keys_from_settings(context)):
         log.console().print(f"from {settings_path()}: {', '.join(keys)}", markup=False, soft_wrap=True)
-    for warning in warnings:
-        logging.getLogger("meshmoe").warning("%s", warning)
     with own_state(state, socket_path), checked_thread_starts(), starting_note(socket_path) as note:
+        if context is not None and isinstance(context.command, JoinCommand):
+            warnings += dropped_flags(context, state, node)
+        for warning in warnings:
+            logging.getLogger("meshmoe").warning("%s", warning)
         if not settings.insecure:
             own_key_pair(state)  # report an unwritable directory now, before the slow import of torch
         if model is not None and start.follows is not None:
@@ -221,8 +227,9 @@ def join(  # noqa: D103 - the help text stands above
         if new_mesh and (aside := set_mesh_aside(state)) is not None:
             logging.getLogger("meshmoe").warning("starting a new mesh; to return to the old one, use --state %s", aside)
         seeks_mesh = model is None and not new_mesh
+        serve = partial(live, settings, discovery, log, seeks_mesh, note)
         try:
-            trio.run(live, settings, discovery, log, seeks_mesh, restrict_keyboard_interrupt_to_checkpoints=True)
+            trio.run(serve, restrict_keyboard_interrupt_to_checkpoints=True)
         except Exception as error:
             if not isinstance(cause(error), StartAgainError):
                 raise

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
+from click.exceptions import NoArgsIsHelpError
 
 from meshmoe import __version__
 from meshmoe.cli.failures import guarded
@@ -90,13 +91,13 @@ _HELP = """Run an LLM that is too large for one machine on several of them.
 Each machine runs one node, and the nodes form a mesh without a head node. Mixture-of-Experts and dense models work.
 
 \b
-  meshmoe join                           start a mesh with the bundled model
+  meshmoe join                           start a mesh, and choose its model
   meshmoe join --model OWNER/NAME        start one with a Hugging Face model
   meshmoe join --peer mm1-kZKt...        add a machine, with a join token
+  meshmoe run                            chat with the mesh's model
+  meshmoe run qwen3.5:4b                 download another model, and chat
+  meshmoe run --chat "What is a mesh?"   ask one question
   meshmoe run "telescope: an"            complete a prompt
-  meshmoe run --chat "What is a mesh?"   ask a chat model one question
-  meshmoe run                            chat interactively
-  meshmoe run qwen3:4b "Hi"              ask a model that Ollama has downloaded
   meshmoe status                         show health, nodes and speed
   meshmoe leave                          hand the weights over and stop
 
@@ -119,6 +120,9 @@ class LazyGroup(click.Group):
             return None
         command = getattr(importlib.import_module(lazy.module), lazy.attribute)
         assert isinstance(command, click.Command)
+        if isinstance(command, click.Group):
+            for inner in command.commands.values():
+                inner.short_help = inner.get_short_help_str(limit=sys.maxsize)  # click would cut it off
         return command
 
     def resolve_command(
@@ -147,7 +151,11 @@ class LazyGroup(click.Group):
         """Run the command. In standalone mode, every failure becomes one line on standard error and an exit code."""
 
         def call() -> Any:
-            return super(LazyGroup, self).main(args, "meshmoe", complete_var, standalone_mode=False, **extra)
+            try:
+                return super(LazyGroup, self).main(args, "meshmoe", complete_var, standalone_mode=False, **extra)
+            except NoArgsIsHelpError as bare:  # a group without a subcommand
+                click.echo(bare.format_message())
+                return 0
 
         return sys.exit(guarded(call)) if standalone_mode else call()
 

@@ -18,7 +18,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_admin import Folder as Folder
 from meshmoe.cli.model_admin import remove, show_list, use
 from meshmoe.cli.model_fetch import fetch
-from meshmoe.cli.model_fit import MeshFit, machine_fit, mesh_fit, on_hub, shared_options
+from meshmoe.cli.model_fit import on_hub
 from meshmoe.cli.options import MODEL, PATH, socket_option
 from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, WireError
@@ -27,7 +27,9 @@ from meshmoe.core.units import format_size
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.unit_names import TRUNK_NAME
 from meshmoe.node.models.matching import is_among
+from meshmoe.node.models.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
 from meshmoe.node.models.places import is_short_name, needs_download, repository_of
+from meshmoe.node.models.recommended import full_name
 from meshmoe.node.paths import model_name, name_of_store, read_data_file, shipped_names
 from meshmoe.node.status.schema import NodeStatus
 from meshmoe.switching.fit import ModelNeeds
@@ -123,7 +125,7 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
     with suppress(MeshmoeError):  # the description does not depend on a node
         status = _status(socket_path)
     if directory is not None and needs_download(directory):
-        found, needs = _describe_on_hub(repository_of(directory), status)
+        found, needs = _describe_on_hub(repository_of(full_name(directory)), status)
     else:
         path = _named_or_served(directory, socket_path)
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
@@ -132,9 +134,7 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
             return
         found, needs = _describe_files(path, status)
     if status is not None:
-        found.mesh = mesh_fit(
-            status, needs.expert_bytes, needs.trunk_bytes, needs.expert_bytes_max, needs.compact_bytes
-        )
+        found.mesh = running_fit(status, needs)
     if as_json:
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
     else:

@@ -57,6 +57,7 @@ from meshmoe.node.models.places import (
     stock_for,
     warn_unsure,
 )
+from meshmoe.node.models.recommended import recommended_model
 from meshmoe.node.paths import read_data_file
 from meshmoe.node.settings import capacity_of, default_node_name
 
@@ -104,9 +105,9 @@ def fetch(
 ) -> None:
     """Download or update a model from the Hugging Face hub.
 
-    NAME is OWNER/NAME, OWNER/NAME:TAG for one of several GGUF models, or the URL of a model's page or file. Only the
-    files that a node uses are downloaded, and an interrupted download resumes. $HF_ENDPOINT selects another hub, and
-    $HF_TOKEN supplies an access token.
+    NAME is a recommended model such as gemma4:26b, OWNER/NAME, OWNER/NAME:TAG for one of several GGUF models, or the
+    URL of a model's page or file. Only the files that a node uses are downloaded, and an interrupted download resumes.
+    $HF_ENDPOINT selects another hub, and $HF_TOKEN supplies an access token.
 
     With --part, --capacity, --profile or --trunk-only, only those weights are kept. Without --manifest, the other
     weights are still downloaded once to compute their digests.
@@ -120,14 +121,8 @@ def fetch(
     """
     checked_settings(join_parameters())  # a misspelled `storage` would fill the wrong disk
     choose = _choice(**selection)
-    if is_short_name(name := name.strip()):  # updates a model that was downloaded before
-        found = find_named(name)
-        if found is None or "/" not in found.name:
-            raise CheckpointError(
-                f"{name!r} is not the name of a model on Hugging Face: write OWNER/NAME, such as {ANSWERS[0]}. "
-                "A name from Ollama's library works once `ollama pull` has downloaded it"
-            )
-        name = found.name
+    if is_short_name(name := name.strip()):
+        name = _on_hub(name)
     name = _with_revision(repository_of(name), revision)
     directory = target or place_for(name)
     console = Console(stderr=True, highlight=False, soft_wrap=True)
@@ -162,6 +157,21 @@ def fetch(
         else:
             console.print(f"a node on this machine now answers {ROUTES[kind]} for this model name:")
             click.echo(name)
+
+
+def _on_hub(short_name: str) -> str:
+    """Return the full name of a model that was downloaded before, or of a recommended one. Raises `CheckpointError`."""
+    found = find_named(short_name)
+    if found is not None and "/" in found.name:
+        return found.name
+    if (model := recommended_model(short_name)) is not None:
+        return model.hub_name
+    from meshmoe.node.models.choosing import what_fits  # too slow to import for a name that is known
+
+    raise CheckpointError(
+        f"{short_name!r} is not the name of a model on Hugging Face: write OWNER/NAME, such as {ANSWERS[0]}, or a "
+        f"recommended name; {what_fits()}. Others from Ollama's library work once `ollama pull` has downloaded them"
+    )
 
 
 def _with_revision(name: str, revision: str | None) -> str:

@@ -14,6 +14,7 @@ from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size, format_time_left
 from meshmoe.node.cluster.addresses import is_here_only
+from meshmoe.node.models.recommended import RECOMMENDED
 from meshmoe.node.status.schema import NodeStatus
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ _SETTLED_S = 3.0
 _BUNDLED = "edge-12m"
 
 ANSWERS = ("ibm-granite/granite-3.1-1b-a400m-instruct", "2.7 GB")
-"""The name and download size of a chat model that runs on any machine. docs/models.md lists larger ones."""
+"""The name and download size of a small chat model on Hugging Face, as an example of such a name."""
 
 
 class Step(NamedTuple):
@@ -263,10 +264,14 @@ def print_join_command(console: Console, status: NodeStatus, settings: NodeSetti
     console.print(f"    {command}", style="bold", markup=False, soft_wrap=True)
 
 
-def better_model(model: str) -> str | None:
-    """Suggest a chat model if ``model`` is the bundled one, which is too small to answer questions."""
-    name, size = ANSWERS
-    return f"for a real chat model ({size}): meshmoe model use {name}" if model == _BUNDLED else None
+def better_model(model: str, status: NodeStatus | None = None) -> str | None:
+    """Suggest a chat model for a mesh or this machine, if ``model`` is the bundled one, which cannot answer."""
+    if model != _BUNDLED:
+        return None
+    from meshmoe.node.models.choosing import best_for  # too slow to import for every command
+
+    best = best_for(status) or RECOMMENDED[0]
+    return f"for a real chat model ({best.download}): meshmoe model use {best.name}"
 
 
 def first_request(model: str, *, chats: bool) -> str:

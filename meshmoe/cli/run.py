@@ -24,7 +24,9 @@ from meshmoe.cli.chat.models import (
     describe,
     hint_at_base_model,
     introduce,
+    is_model_name,
     may_be_name,
+    require_model,
 )
 from meshmoe.cli.chat.output import Output, hint, warn
 from meshmoe.cli.client import FailoverClient
@@ -33,6 +35,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import decode_text
 from meshmoe.core.system import system
 from meshmoe.node.models.matching import is_default
+from meshmoe.node.models.recommended import recommended_model
 
 _MAX_TOKENS_DEFAULT = 256
 """The default limit for a completion, which has no natural end. Chat replies end by themselves and get no limit."""
@@ -96,7 +99,8 @@ def run(
 ) -> None:
     """Generate a continuation of PROMPT, or a reply to it with --chat.
 
-    `meshmoe run MODEL PROMPT` asks that model, as Ollama does.
+    `meshmoe run MODEL PROMPT` asks that model, as Ollama does. In a terminal, it offers to download a recommended
+    model such as qwen3.5:4b, or OWNER/NAME from Hugging Face. A lone PROMPT of such a form needs `--model default`.
 
     If PROMPT is `-`, it is read from standard input unchanged. Otherwise, piped input is placed before PROMPT, unless
     a shell loop is reading that input line by line.
@@ -107,14 +111,24 @@ def run(
     """
     client = _connect(nodes) if nodes else click.get_current_context().with_resource(FailoverClient(socket_path))
     is_interactive = all(stream.isatty() for stream in (sys.stdin, sys.stdout)) and not images
+    own_socket = None if nodes else socket_path
     piped = None
     saved = None
     if words := click.get_current_context().args:
-        model = _leading_model(client, str(prompt), model)
+        model = _leading_model(client, str(prompt), model, own_socket)
         prompt = " ".join(words)
         chat = True
+    elif model and recommended_model(model) is not None:
+        model = require_model(client, model, own_socket)
     elif model:
         model = available_name(client, model) or model
+    elif prompt and is_model_name(prompt) and not (is_interactive and _is_saved_chat(prompt)):
+        model = require_model(client, prompt, own_socket)
+        piped = _piped()
+        prompt = "" if piped.strip() or images else None  # as in `cat question.txt | ollama run MODEL`
+        chat = chat or prompt is not None
+        if prompt is None and not is_interactive:
+            raise click.UsageError(f"{model} is a model: add a prompt, or pipe one in")
     elif prompt and may_be_name(prompt) and is_interactive and not as_json:
         if model := chosen_model(client, prompt):
             prompt = None
@@ -170,7 +184,11 @@ def run(
         warn("The text was cut off, because the context is full.")
 
 
-def _leading_model(client: Client, first: str, flag: str | None) -> str | None:
+def _is_saved_chat(name: str) -> bool:
+    return may_be_name(name) and load_chat(name) is not None
+
+
+def _leading_model(client: Client, first: str, flag: str | None, socket_path: Path | None) -> str | None:
     """Return the model that the first of several arguments names, which is None for ``default``.
 
     Raises:
@@ -178,6 +196,8 @@ def _leading_model(client: Client, first: str, flag: str | None) -> str | None:
     """
     if flag is None and is_default(first):
         return None
+    if flag is None and is_model_name(first):
+        return require_model(client, first, socket_path)
     if flag is None and (model := chosen_model(client, first)) is not None:
         return model
     problem = f"No model is named {first[:80]!r}" if flag is None else "--model names the model already"

@@ -7,7 +7,7 @@ import gc
 import logging
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
@@ -19,6 +19,7 @@ from rich.console import Console
 from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.logs import Log
+from meshmoe.cli.model_offers import first_model, suggest_after_joins
 from meshmoe.cli.progress import (
     better_model,
     first_request,
@@ -62,24 +63,37 @@ _MAPPING_FAULT = (
 )
 
 
-async def live(settings: NodeSettings, discovery: bool, log: Log, seeks_mesh: bool = True) -> None:
+async def live(
+    settings: NodeSettings,
+    discovery: bool,
+    log: Log,
+    seeks_mesh: bool = True,
+    note: Callable[[str], None] = lambda _: None,
+) -> None:
     """Run a node until it has left the mesh or is stopped.
 
     With ``discovery`` it looks for a mesh and announces itself by multicast DNS. ``seeks_mesh`` lets a node without a
-    model and without peers join a mesh that it discovers.
+    model and without peers join a mesh that it discovers, or else offer a model to a user at a terminal. ``note``
+    receives what that offer is waiting for.
     """
     system.explain_mapping_faults(_MAPPING_FAULT, CheckpointError.exit_code)
     if not discovery:
-        await _live_announced(settings, None, log, seeks_mesh)
+        await _live_announced(settings, None, log, seeks_mesh, note)
         return
     places = partial(places_now, settings.listen[0], settings.advertise)
     async with open_beacon(settings.node, places) as beacon, trio.open_nursery() as nursery:
         nursery.start_soon(beacon.follow)
-        await _live_announced(settings, beacon, log, seeks_mesh)
+        await _live_announced(settings, beacon, log, seeks_mesh, note)
         nursery.cancel_scope.cancel()
 
 
-async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Log, seeks_mesh: bool = True) -> None:
+async def _live_announced(
+    settings: NodeSettings,
+    beacon: Beacon | None,
+    log: Log,
+    seeks_mesh: bool = True,
+    note: Callable[[str], None] = lambda _: None,
+) -> None:
     console = log.console()
     known = not settings.insecure and was_member(settings.state_dir)
     if settings.peers:
@@ -114,6 +128,11 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
         found = await find_peer(beacon, console, member=known)
         if found is not None:
             settings = dataclasses.replace(settings, peers=(found,))
+    if seeks_mesh and not settings.peers and settings.model is None:
+        with interruptible():
+            chosen = first_model(settings, console, note)
+        if chosen is not None:
+            settings = dataclasses.replace(settings, model=chosen)
     api_scope = trio.CancelScope()
     api_ended = trio.Event()
 
@@ -139,6 +158,11 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
         with reading:
             await node.ready.wait()  # from then on, the plan says which experts to read
 
+    async def suggest() -> None:
+        await announced.wait()
+        await suggest_after_joins(node.status, console)
+
+    announced = trio.Event()
     node = Node(settings, heard=beacon.members if beacon is not None else tuple, before_stop=stop_api)
     log.bind(generation=node.generation)
     async with trio.open_nursery() as nursery:
@@ -148,7 +172,9 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
         nursery.start_soon(_handle_signals, node, console, nursery)
         if settings.links_file is not None and system.hangup_signal is not None:
             nursery.start_soon(_reload_links_on_hangup, node, settings.links_file, system.hangup_signal)
-        nursery.start_soon(_announce_each_run, node, addresses.http, log, beacon)
+        nursery.start_soon(_announce_each_run, node, addresses.http, log, beacon, announced)
+        if console.is_terminal:
+            nursery.start_soon(suggest)
         if not settings.allow_sleep:
             nursery.start_soon(stay_awake, lambda: node.status().peers)
         await node.run()
@@ -176,11 +202,14 @@ def _freeze_gc() -> None:
     gc.freeze()
 
 
-async def _announce_each_run(node: Node, http: tuple[str, int] | None, log: Log, beacon: Beacon | None) -> None:
-    """Show the node's progress and announce it, at its start and after each switch of the mesh's model."""
+async def _announce_each_run(
+    node: Node, http: tuple[str, int] | None, log: Log, beacon: Beacon | None, announced: trio.Event
+) -> None:
+    """Show the node's progress and announce it, at its start and after each switch. Then set ``announced``."""
 
     async def announce() -> None:
         await _announce(node, http, log.console(), beacon)
+        announced.set()
         await show_loading(node, log.console())
 
     while True:
@@ -243,8 +272,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         return
     console.print(f"  try it: {example}{where}", markup=False, soft_wrap=True)
     console.print(f"  check it: meshmoe status{where}", markup=False, soft_wrap=True)
-    hint = better_model(status.model.name)
-    if hint is not None and console.is_terminal and len(status.peers) == 1:
+    if console.is_terminal and len(status.peers) == 1 and (hint := better_model(status.model.name, status)):
         console.print(f"  {hint}", markup=False, soft_wrap=True)
 
 

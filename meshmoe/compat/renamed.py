@@ -273,6 +273,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "meshmoe.membership.messages",
         "meshmoe.membership.table",
     ),
+    "meshmoe.cli.model_fit": ("meshmoe.node.models.mesh_fit",),
     "meshmoe.cli.views.status_summary": ("meshmoe.node.status.slowdowns",),
     "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter",),
     "meshmoe.engine.scheduler.scheduler": (

@@ -15,6 +15,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import at_home, is_gguf
 from meshmoe.core.system import system
 from meshmoe.lab.chaos.plan import KINDS
+from meshmoe.node.models.recommended import recommended_model
 from meshmoe.node.paths import shipped_names
 
 
@@ -63,11 +64,11 @@ def demo(model: Path | str | None, **options: Any) -> None:
 def plan(topology: str | None, model: Path | str | None, named: str | None = None, **options: Any) -> None:
     """Predict what some machines would do with a model, before you buy or download anything.
 
-    MODEL is a path, or OWNER/NAME on Hugging Face, of which only the headers are read. TOPOLOGY is a name such as
-    two-gpu-pcs, or a file that describes the machines. Without it, typical machines are compared.
+    MODEL is a path, a recommended model, or OWNER/NAME on Hugging Face, of which only the headers are read. TOPOLOGY is
+    a name such as two-gpu-pcs, or a file that describes the machines. Without it, typical machines are compared.
 
     \b
-      meshmoe plan ggml-org/gpt-oss-120b-GGUF
+      meshmoe plan gemma4:26b
       meshmoe plan home.toml ggml-org/gpt-oss-120b-GGUF
 
     Speeds are for requests at the first machine of the file:
@@ -102,6 +103,8 @@ def _is_model(text: str) -> bool:
         return is_gguf(path)
     if text.lower().endswith(".toml") or text.lower() in shipped_names("topology"):
         return False
+    if recommended_model(text) is not None:
+        return True
     return os.path.exists(path) or "/" in text or ":" in text or path.suffix.lower() == ".gguf"  # noqa: PTH110
 
 

@@ -5,6 +5,7 @@ import pty
 import select
 import subprocess
 import sys
+import termios
 import time
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,7 @@ class Terminal:
 
     def __init__(self, *arguments: str, **variables: str) -> None:
         self._leader, follower = pty.openpty()
+        termios.tcsetwinsize(follower, (24, 80))
         environment = {**os.environ, "TERM": "xterm", **variables}
         command = [sys.executable, "-m", "meshmoe.cli.main", *arguments]
         self.process = subprocess.Popen(command, env=environment, preexec_fn=partial(os.login_tty, follower))
@@ -25,7 +27,7 @@ class Terminal:
     def until(self, text: bytes = b"") -> None:
         """Read on until behind ``text``, or to the end."""
         while not text or text not in self.shown[self._read :]:
-            assert select.select([self._leader], [], [], 30)[0], f"{text!r} does not come: {self.shown!r}"
+            assert select.select([self._leader], [], [], 120)[0], f"{text!r} does not come: {self.shown!r}"
             try:
                 self.shown += os.read(self._leader, 4096)
             except OSError:

@@ -25,6 +25,7 @@ class Machine:
 
     Attributes:
         port: The free port that stands in for the one that the pages use.
+        environment: That of its commands.
     """
 
     def __init__(self, name: str, home: Path, environment: Mapping[str, str]) -> None:
@@ -35,7 +36,7 @@ class Machine:
         settings.write_text(f'name = "{name}"\nlisten = "127.0.0.1:{first + 2}"\nlog-format = "human"\n')
         places = {f"XDG_{kind}_HOME": str(home / kind.lower()) for kind in ("STATE", "CACHE", "DATA")}
         inherited = {key: value for key, value in environment.items() if key != "MESHMOE_SOCKET"}
-        self._environment = inherited | places | {"XDG_RUNTIME_DIR": str(home), "MESHMOE_SETTINGS": str(settings)}
+        self.environment = inherited | places | {"XDG_RUNTIME_DIR": str(home), "MESHMOE_SETTINGS": str(settings)}
         self._log = home / "log"
         self._node: Running | None = None
 
@@ -46,7 +47,7 @@ class Machine:
             self.start(*words[2:])
             return self.wait_for_log("check it:")
         if words[0] == "meshmoe":
-            done = forked.run(words[1:], self._environment, WAIT_S_MAX)
+            done = forked.run(words[1:], self.environment, WAIT_S_MAX)
         else:
             done = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_S_MAX, check=False)
         assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
@@ -59,7 +60,7 @@ class Machine:
         """Start the node without waiting for it."""
         assert self._node is None or self._node.poll() is not None, "this machine's node is still running"
         self._log.write_text("")
-        self._node = forked.fork(["join", *flags], self._environment, [self._log, self._log])
+        self._node = forked.fork(["join", *flags], self.environment, [self._log, self._log])
 
     def wait_for_log(self, words: str) -> str:
         """Wait until the node has printed ``words``, and return all that it has printed."""
@@ -74,7 +75,7 @@ class Machine:
         """Repeat ``meshmoe status`` until it has all the phrases, on whichever lines, and no weights are moving."""
         deadline_s = time.monotonic() + WAIT_S_MAX
         while True:
-            text = forked.run(["status"], self._environment, WAIT_S_MAX).stdout
+            text = forked.run(["status"], self.environment, WAIT_S_MAX).stdout
             if all(phrase in " ".join(text.split()) for phrase in phrases) and not _MOVING.search(text):
                 return text
             assert time.monotonic() < deadline_s, text

@@ -19,13 +19,10 @@ import pytest
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.docs.command_checks import ROOT
 from tests.docs.machine import Machine
+from tests.docs.quick_start import MODEL, TOKEN, steps
 from tests.model.hub.hub_support import open_hub
 
 pytestmark = pytest.mark.mesh
-
-MODEL = "ibm-granite/granite-3.1-1b-a400m-instruct"
-TOKEN = "mm1-kZKt..."
-STEP = re.compile(r"<!-- on (\w+) -->\n```sh\n(.*?)```\n(?:\n```text\n(.*?)```)?", re.DOTALL)
 
 
 @pytest.fixture(
@@ -60,13 +57,12 @@ def assert_shown(shown: str, printed: str) -> None:
 
 
 def test_the_quick_start_works_in_order(machines: dict[str, Machine]) -> None:
-    steps = STEP.findall(page("quickstart.md"))
-    assert len(steps) == page("quickstart.md").count("```sh"), "say `<!-- on NAME -->` before each block"
     token = TOKEN
-    for name, commands, shown in steps:
+    for name, lines, shown in steps():
+        commands = "\n".join(lines)
         machine = machines[name]
         printed = ""
-        for command in commands.replace("\\\n", " ").splitlines():
+        for command in lines:
             printed += machine.type(command.replace(TOKEN, token))
         if "--peer" in commands:
             printed = machine.wait_for_log("holds the whole model")

@@ -1,19 +1,18 @@
 """The docs give the sizes of full-size replicas, and the glibc that the dependencies need."""
 
 import re
-from dataclasses import replace
-from functools import partial
 from importlib import metadata
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 
-from meshmoe.lab.models.random_gguf import byte_vocabulary
-from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.node.models.choosing import encode_outlines, outline_of, read_outline
 from meshmoe.node.models.needs import needs_of
+from meshmoe.node.models.recommended import RECOMMENDED, recommended_model
 from meshmoe.switching.fit import MEMORY_SHARE
 from tests.replicas.models import REPLICAS
+from tests.replicas.outlines import full_size
 
 pytestmark = pytest.mark.replicas
 
@@ -39,14 +38,14 @@ def recommended():
 
 def test_every_recommended_model_has_a_replica():
     assert recommended().keys() == {replica.name for replica in REPLICAS.values()}
+    documented = {(row["name"], row["model"], row["download"]) for row in recommended().values()}
+    assert documented == {(model.name, model.hub_name, model.download) for model in RECOMMENDED}
 
 
 @pytest.mark.parametrize("key", REPLICAS)
 def test_the_documented_sizes_are_true(key, tmp_path):
     replica = REPLICAS[key]
-    # A published vocabulary takes seconds to write and convert, and adds less than 0.02 GB to a file.
-    quick = replace(replica, vocabulary=partial(byte_vocabulary, 300))
-    checkpoint = Checkpoint.open(quick.write(tmp_path, replica.published, sparse=True))
+    checkpoint = full_size(replica, tmp_path)
     needs = needs_of(checkpoint)
     derived = {
         "download": sum(file.stat().st_size for file in tmp_path.rglob("*.gguf")) / GB,
@@ -55,6 +54,8 @@ def test_the_documented_sizes_are_true(key, tmp_path):
     }
     row = recommended()[replica.name]
     assert {column: float(row[column].split()[0]) for column in derived} == pytest.approx(derived, abs=0.07)
+    stored = encode_outlines({key: outline_of(recommended_model(row["name"]))})
+    assert stored == encode_outlines({key: read_outline(checkpoint)}), "run `python -m tests.replicas.outlines`"
     if least := re.match(r"\d+", row["total memory"]):
         assert derived["free memory"] + SYSTEM_GIB <= int(least[0])
 

@@ -2,16 +2,39 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote
 
 import msgspec
 
 from meshmoe.cli.chat.output import hint
-from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
-from meshmoe.node.models.matching import is_default
+from meshmoe.core.errors import ConfigError, NoNodeError, NotReadyError, RequestError
+from meshmoe.core.files import at_home
+from meshmoe.core.system import system
+from meshmoe.node.models.matching import NAME_CHARS_MAX, is_default
+from meshmoe.node.models.recommended import full_name, recommended_model
+
+_FAMILIES = (
+    "all-minilm|bge|codegemma|codellama|codestral|deepseek|devstral|dolphin|embeddinggemma|gemma|glm|gpt|granite|"
+    "hermes|inkling|kimi|lfm|llama|llava|magistral|minicpm|minimax|ministral|mistral|mixtral|moondream|mxbai|"
+    "nemotron|nomic|olmo|phi|qwen|qwq|smollm|starcoder|tinyllama"
+)
+"""How the names of well-known models begin. Such a name needs neither a tag nor an owner to be recognized."""
+
+_MODEL_NAME = re.compile(
+    rf"""
+    (?:https?://)?(?:hf|huggingface)\.co/\S+
+    | (?=.*[a-z])\w[\w.-]*(?:/\w[\w.-]*){{1,2}}(?:[:@]\w[\w./:@-]*)?  # OWNER/NAME, but not a date
+    | [a-z][\w.-]*:\w[\w.-]*  # NAME:TAG, but not a time
+    | (?:{_FAMILIES})(?:[\d.-][\w.-]*(?<!\.))?
+    | \S+\.gguf
+    """,
+    re.ASCII | re.IGNORECASE | re.VERBOSE,
+)
 
 
 class Client(Protocol):
@@ -51,6 +74,52 @@ def available_name(client: Client, text: str) -> str | None:
 def may_be_name(prompt: str) -> bool:
     """Return whether a prompt has the form of a model's name."""
     return re.fullmatch(r"\w[\w./:@-]{0,199}", prompt) is not None and not is_default(prompt)
+
+
+def is_model_name(prompt: str) -> bool:
+    """Return whether a prompt is so much like a model's name that continuing it as text would be a mistake."""
+    return len(prompt) <= 2 * NAME_CHARS_MAX and not is_default(prompt) and _MODEL_NAME.fullmatch(prompt) is not None
+
+
+def require_model(client: Client, name: str, socket_path: Path | None) -> str:
+    """Return the API's name for a model. On a terminal, one that is missing is downloaded if the user agrees.
+
+    ``socket_path`` is that of this machine's node, or None if the client talks to other nodes.
+
+    Raises:
+        MeshmoeError: No node has the model. The message says how to get it, or else which models fit.
+    """
+    word = system.shell_word(name)
+    try:
+        if (found := chosen_model(client, name) if may_be_name(name) else available_name(client, name)) is not None:
+            return found
+    except NoNodeError as error:
+        raise NoNodeError(str(error).replace("`meshmoe join`", f"`meshmoe join --model {word}`")) from None
+    from meshmoe.cli.model_offers import can_ask, offer_download  # these are too slow to import for every prompt
+    from meshmoe.model.hub.names import parse_hub_name
+    from meshmoe.node.models.choosing import what_fits
+    from meshmoe.node.status.schema import NodeStatus
+
+    status = None
+    if socket_path is not None:
+        status = msgspec.json.decode(client.get("/mesh/status"), type=NodeStatus)
+    if os.path.lexists(at_home(name)):
+        raise ConfigError(f"{name} is a path, not a model's name: serve it with `meshmoe model use {word}`")
+    model = recommended_model(name)
+    if model is None and parse_hub_name(name) is None:
+        fitting = "" if status is None else f" or a recommended model; {what_fits(status)}"
+        raise ConfigError(
+            f"No model is named {name[:NAME_CHARS_MAX]!r}. Give one from `meshmoe list`, OWNER/NAME on Hugging Face"
+            f"{fitting}. To send it as a prompt, add `--model default`"
+        )
+    if status is None or socket_path is None or not can_ask():
+        size = "" if model is None else f" ({model.download})"
+        where = "" if socket_path else " on a node's machine"
+        prompt = "; to send it as a prompt, add `--model default`" if model is None else ""
+        raise ConfigError(f"{name} is not downloaded: get it{size} with `meshmoe pull {word}`{where}{prompt}")
+    offer_download(name, status, socket_path)
+    on_hub = str(parse_hub_name(full_name(name)))
+    return chosen_model(client, on_hub) or on_hub
 
 
 def chosen_model(client: Client, prompt: str) -> str | None:

@@ -50,10 +50,12 @@ class _Listed(NamedTuple):
 def pull(context: click.Context, name: str) -> None:
     """Download or update a model from Hugging Face.
 
-    NAME is OWNER/NAME, or OWNER/NAME:TAG for one of several GGUF models. Ollama's library cannot be downloaded from,
-    but a model that Ollama has on this machine works under its name. `meshmoe model fetch` has more options.
+    NAME is a recommended model, OWNER/NAME, or OWNER/NAME:TAG for one of several GGUF models. Ollama's library cannot
+    be downloaded from, but a model that Ollama has on this machine works under its name. `meshmoe model fetch` has more
+    options.
 
     \b
+      meshmoe pull qwen3.5:4b
       meshmoe pull ibm-granite/granite-3.1-1b-a400m-instruct
       meshmoe pull hf.co/unsloth/Qwen3-4B-GGUF:Q4_K_M
     """

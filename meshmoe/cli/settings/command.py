@@ -13,7 +13,14 @@ import click
 
 from meshmoe.cli.join_options import dry_run, join_parameters
 from meshmoe.cli.options import PATH
-from meshmoe.cli.settings.schema import PLACES, checked_settings, checked_value, option_for, options_by_key
+from meshmoe.cli.settings.schema import (
+    MAY_BE_PATHS,
+    PLACES,
+    checked_settings,
+    checked_value,
+    option_for,
+    options_by_key,
+)
 from meshmoe.core.config import parse_settings, setting_key
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import (
@@ -30,9 +37,6 @@ from meshmoe.core.files import (
 from meshmoe.core.token import PREFIX
 
 _HEADER = "# Each key is a flag of `meshmoe join`, which overrides it. See `meshmoe settings --help`."
-
-_MAY_BE_PATHS = ("model", "draft-model", "local-model", "profile", "links", "images-from")
-"""The keys that take either a path or a name."""
 
 
 @click.group(invoke_without_command=True)
@@ -170,7 +174,7 @@ def _parsed(key: str, values: tuple[str, ...]) -> Any:
     if len(texts) > 1 and not option.multiple:
         raise ConfigError("takes one value: put a text with spaces in quotes")
     for at, text in enumerate(texts):
-        if option.type is PATH or (key in _MAY_BE_PATHS and os.path.lexists(at_home(text))):
+        if option.type is PATH or (key in MAY_BE_PATHS and os.path.lexists(at_home(text))):
             texts[at] = str(at_home(text).absolute())
     given = texts if option.multiple else texts[0]
     converted = checked_value(key, given, option)

@@ -23,6 +23,9 @@ from meshmoe.engine.speculative import parse_draft_mode
 PLACES = ("storage", "ollama-models")
 """The keys that no flag sets, because all commands must agree on them."""
 
+MAY_BE_PATHS = ("model", "draft-model", "local-model", "profile", "links", "images-from")
+"""The keys that take either a path or a name."""
+
 _ONCE_ONLY = ("new-mesh", "no-settings")
 
 _PARSERS: dict[str, Callable[[str], object]] = {

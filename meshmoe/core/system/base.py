@@ -468,6 +468,10 @@ class System(ABC):
         """Have a terminal interpret ANSI escape codes. Returns False if it would print them as text."""
         return True
 
+    def is_in_foreground(self, descriptor: int) -> bool:
+        """Return whether this process can read a terminal. A shell's background job would be stopped for that."""
+        return True
+
     def is_input_read_by_shell_loop(self) -> bool:
         """Detect ``... | while read line; do PROGRAM; done``, where the pipe holds the loop's remaining lines."""
         return False

@@ -230,6 +230,12 @@ class Posix(System):
     def wait_writable(self, descriptor: int, timeout_s: float) -> int:
         return select.PIPE_BUF if select.select([], [descriptor], [], timeout_s)[1] else 0
 
+    def is_in_foreground(self, descriptor: int) -> bool:
+        try:
+            return os.tcgetpgrp(descriptor) == os.getpgrp()
+        except OSError:  # job control applies only to the terminal that controls this process
+            return True
+
     def is_broken_pipe(self, descriptor: int) -> bool:
         try:
             return stat.S_ISFIFO(os.fstat(descriptor).st_mode) and self.has_hung_up(descriptor)

@@ -19,6 +19,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.model.hub.names import HubName, parse_hub_name
 from meshmoe.node.models.matching import NAME_CHARS_MAX, without_host
+from meshmoe.node.models.recommended import full_name
 
 _NAME = re.compile(r"(?!.*\.\.)[\w.-]+/[\w.-]+(?:[:@][\w./:@-]+)?", re.ASCII)
 
@@ -32,8 +33,8 @@ class DownloadProgress(msgspec.Struct, frozen=True):
 
 
 def pullable_name(text: str) -> HubName | None:
-    """Parse ``[hf.co/]OWNER/NAME[:TAG][@REVISION]``. Returns None for anything else, such as another host's URL."""
-    name = without_host(text)
+    """Parse ``[hf.co/]OWNER/NAME[:TAG][@REVISION]`` or a recommended name. Returns None for anything else."""
+    name = without_host(full_name(text))
     return parse_hub_name(name) if len(name) <= NAME_CHARS_MAX and _NAME.fullmatch(name) else None
 
 

@@ -31,6 +31,7 @@ from meshmoe.model.hub.names import (
 )
 from meshmoe.node.models.history import KnownModel, ModelHistory
 from meshmoe.node.models.matching import best_match
+from meshmoe.node.models.recommended import full_name, recommended_model
 from meshmoe.switching.records import ModelRef
 
 Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "peers"]
@@ -91,7 +92,9 @@ def find(text: str, copies: Sequence[Copy]) -> Copy | None:
     """
     name = parse_hub_name(text)
     if name is None:
-        return _by_short_name(text, [copy for copy in copies if copy.is_complete])
+        own = _by_short_name(text, [copy for copy in copies if copy.is_complete])
+        model = recommended_model(text)
+        return own if own is not None or model is None else find(model.hub_name, copies)
     found = list(_by_hub_name(name, text.strip().lower(), copies))
     return min(found, key=lambda copy: (bool(copy.unsure), copy.name.lower() != str(name).lower()), default=None)
 
@@ -331,4 +334,5 @@ def _is_called(copy: Copy, text: str) -> bool:
     if copy.hub_name is not None:
         full = {str(copy.hub_name).lower(), copy.hub_name.repository.lower()}
         names |= full | {name.partition("/")[2] for name in full}
-    return str(parse_hub_name(text) or text).lower().removesuffix(":latest") in names
+    texts = (str(parse_hub_name(text) or text), full_name(text))
+    return any(one.lower().removesuffix(":latest") in names for one in texts)

@@ -14,6 +14,7 @@ import msgspec
 
 from meshmoe.core.files import at_home, gguf_files, model_path, write_whole
 from meshmoe.model.hub.names import parse_hub_name
+from meshmoe.node.models.recommended import full_name
 from meshmoe.switching.records import Ledger, ModelRef
 
 logger = logging.getLogger("meshmoe.node.model_history")
@@ -55,10 +56,10 @@ class KnownModel(msgspec.Struct, frozen=True):
             return True
         if is_on_disk:
             return False
-        on_hub = parse_hub_name(text)
-        if on_hub is None:
-            return text.strip().lower() == self.ref.name.lower()
-        return str(on_hub).lower() == self.ref.hub_name.lower()
+        if text.strip().lower() == self.ref.name.lower():
+            return True
+        on_hub = parse_hub_name(full_name(text))
+        return on_hub is not None and str(on_hub).lower() == self.ref.hub_name.lower()
 
 
 class Choice(msgspec.Struct, frozen=True):

@@ -2,7 +2,8 @@
 
 Letter case does not matter, and neither do Ollama's ``hf.co/`` prefix and ``:latest`` suffix. The owner and the tag may
 be left out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``. As a last
-resort, a name is read as one from Ollama's library, where ``qwen3:4b`` means ``Qwen3-4B`` in any format.
+resort, a name is read as the short name of a recommended model, or as one from Ollama's library, where ``qwen3:4b``
+means ``Qwen3-4B`` in any format.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from functools import lru_cache
 
 from meshmoe.core.errors import RequestError
 from meshmoe.model.hub.names import listed
+from meshmoe.node.models.recommended import full_name, recommended_model
 
 DEFAULT_NAME = "default"
 """Always means the mesh's model, as does an empty name."""
@@ -80,7 +82,9 @@ def best_match(asked: str, groups: Sequence[Collection[str]]) -> tuple[int, str]
     """
     whole = _normalized(asked)
     in_ollama = _OLLAMA_LIBRARY.get(whole, whole.replace(":", "-"))
-    for level, wanted in enumerate([whole, whole, whole, whole, in_ollama]):  # one for each of the `_forms`
+    # Each attempt compares with one of the `_forms`.
+    attempts = [(0, whole), (1, whole), (2, whole), (3, whole), (0, _normalized(full_name(whole))), (4, in_ollama)]
+    for level, wanted in attempts:
         for index, names in enumerate(groups):
             found = [name for name in names if _forms(name)[level] == wanted]
             if len(found) > 1 and index > 0 and asked not in found:
@@ -97,9 +101,11 @@ def best_match(asked: str, groups: Sequence[Collection[str]]) -> tuple[int, str]
 def not_found(asked: str, mesh_name: str, others: Collection[str] = ()) -> RequestError:
     """Build the error for a name that matches no model."""
     also = f", and its nodes have {listed(others)}" if others else ""
+    advice = "download another with `meshmoe model fetch OWNER/NAME`"
+    if (model := recommended_model(asked)) is not None:
+        advice = f"download it ({model.download}) with `meshmoe pull {model.name}`"
     return RequestError(
-        f"the model {asked[:NAME_CHARS_MAX]!r} does not exist here: this mesh serves {mesh_name!r}{also}; "
-        "download another with `meshmoe model fetch OWNER/NAME`",
+        f"the model {asked[:NAME_CHARS_MAX]!r} does not exist here: this mesh serves {mesh_name!r}{also}; {advice}",
         param="model",
         code="model_not_found",
         http_status=404,

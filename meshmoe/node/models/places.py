@@ -32,6 +32,7 @@ from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
 from meshmoe.node.models.finding import DIGEST_CHARS, Copy, find, of_repository
 from meshmoe.node.models.history import read_history
 from meshmoe.node.models.matching import NAME_CHARS_MAX
+from meshmoe.node.models.recommended import recommended_model
 from meshmoe.node.paths import (
     MODELS,
     data_dir,
@@ -259,7 +260,9 @@ def find_model(named: str) -> Path:
     if (found := find(named, copies)) is not None:
         return found.path
     if name is None:
-        raise unknown_name(named)
+        if (model := recommended_model(named)) is None:
+            raise unknown_name(named)
+        name = _hub_name(model.hub_name)
     for copy in of_repository(name, copies):
         if copy.name.lower() == str(name).lower() and local.is_unfinished(copy.directory):
             return copy.directory
@@ -287,6 +290,8 @@ def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
         if name is None or name.tag or cache.is_offline():
             raise
         return str(name)  # the hub may have the default quantization, which is not among those in the cache
+    if found is None and name is None and (model := recommended_model(named)) is not None:
+        name = parse_hub_name(model.hub_name)
     if found is not None and found.unsure and not unless_unsure:
         if not cache.is_offline():
             return str(name or found.name)
@@ -310,10 +315,12 @@ def warn_unsure(copy: Copy, why: object) -> None:
 
 def unknown_name(text: str) -> CheckpointError:
     """Build the error for a short name that `find` does not know, such as one from Ollama's library."""
+    from meshmoe.node.models.choosing import what_fits  # too slow to import for a name that is known
+
     names = {copy.name for copy in list_copies() if copy.is_complete}
     return CheckpointError(
-        f"no model named {text[:NAME_CHARS_MAX]!r} is on this machine: to download one, give its OWNER/NAME on Hugging "
-        f"Face, such as ibm-granite/granite-3.1-1b-a400m-instruct; or give a path, or one of {listed(names)}"
+        f"no model named {text[:NAME_CHARS_MAX]!r} is on this machine: give a path, one of {listed(names)}, or a model "
+        f"to download, by its OWNER/NAME on Hugging Face or a recommended name; {what_fits()}"
     )
 
 

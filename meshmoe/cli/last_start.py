@@ -1,0 +1,96 @@
+"""Records the flags of each start in the state directory, and reports those that the next start drops.
+
+A flag lasts for one start, unlike a setting. That surprises users, because a node remembers its mesh and its model.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import click
+import msgspec
+from click.core import ParameterSource
+
+from meshmoe.cli.settings.schema import MAY_BE_PATHS
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.files import at_home, write_whole
+from meshmoe.core.system import system
+from meshmoe.node.paths import state_dirs
+
+_FILE = "flags.json"
+
+_NOT_RECORDED = ("model", "peer", "new-mesh", "state", "verbose")
+"""The node remembers its model and its mesh, and a join token must not be stored. The rest is meant for one start."""
+
+_Flags = dict[str, list[str]]
+"""The values of flags by their keys, both as ``meshmoe settings set`` takes them."""
+
+
+def dropped_flags(context: click.Context, state: Path, node: str) -> list[str]:
+    """Return a warning for each flag of the last start that is not in effect now, and record this start's flags.
+
+    Args:
+        context: That of ``meshmoe join``.
+        state: The node's state directory, which the caller has locked.
+        node: The node's name.
+    """
+    options = {_key(one): one for one in context.command.params if isinstance(one, click.Option) and one.expose_value}
+    values = {key: _words(key, context.params[str(option.name)]) for key, option in options.items()}
+    sources = {key: context.get_parameter_source(str(option.name)) for key, option in options.items()}
+    given = {key for key, source in sources.items() if source is ParameterSource.COMMANDLINE}
+    before = _read(state)
+    if not (state / _FILE).exists() and not values["name"] and not values["state"]:
+        before = _last_name(node)
+    with suppress(MeshmoeError):  # a node also runs on a read-only disk
+        write_whole(state / _FILE, msgspec.json.encode({key: values[key] for key in given - set(_NOT_RECORDED)}))
+    values["name"] = [node]
+    uses_settings = context.default_map is not None
+    return [
+        _warning(key, before[key], options[key], uses_settings=uses_settings)
+        for key in sorted(before)  # this puts the API key before the address that needs it
+        if key in options and key not in given and before[key] != values[key]
+    ]
+
+
+def _key(option: click.Option) -> str:
+    return next(flag for flag in option.opts if flag.startswith("--")).removeprefix("--")
+
+
+def _words(key: str, value: object) -> list[str]:
+    """Write a flag's value so that it means the same in any directory."""
+    if value is None:
+        return []
+    if isinstance(value, tuple):
+        return [word for one in value for word in _words(key, one)]
+    if isinstance(value, bool):
+        return [str(value).lower()]
+    is_path = isinstance(value, Path) or (key in MAY_BE_PATHS and os.path.lexists(at_home(str(value))))
+    text = str(at_home(str(value)).absolute() if is_path else value)
+    return [text.encode(errors="replace").decode()]
+
+
+def _read(state: Path) -> _Flags:
+    with suppress(OSError, ValueError):
+        return {
+            key: words for key, words in msgspec.json.decode((state / _FILE).read_bytes(), type=_Flags).items() if words
+        }
+    return {}
+
+
+def _last_name(node: str) -> _Flags:
+    """Return the ``--name`` of this user's latest start. Without it, a node has another state directory and no mesh."""
+    with suppress(OSError, ValueError, KeyError):
+        states = [state for state in state_dirs() if (state / _FILE).exists() and state.name != node]
+        return {"name": _read(max(states, key=lambda state: (state / _FILE).stat().st_mtime))["name"]}
+    return {}
+
+
+def _warning(key: str, words: list[str], option: click.Option, *, uses_settings: bool) -> str:
+    quoted = [system.shell_word(word) for word in words]
+    flag = " ".join(f"--{key} {word}" for word in quoted)
+    if option.is_flag:
+        flag = f"--{key}" if words == ["true"] else f"--no-{key}"
+    keep = f"run `meshmoe settings set {key} {' '.join(quoted)}`" if uses_settings else "give it again"
+    return f"the last start had {flag}, and this one does not: to keep it, {keep} and restart"

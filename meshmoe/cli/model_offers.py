@@ -1,0 +1,174 @@
+"""Offers models to a user at a terminal: at a first start, for a name that is not downloaded, and in a larger mesh.
+
+Scripts and services are never asked anything.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+import click
+from rich.console import Console
+
+from meshmoe.cli.failures import import_torch
+from meshmoe.cli.model_fetch import fetched
+from meshmoe.cli.options import MODEL_OR_NAME
+from meshmoe.core.errors import ConfigError, MeshmoeError
+from meshmoe.core.files import cache_dir
+from meshmoe.core.resources import memory
+from meshmoe.core.system import system
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.node.models.choosing import better_than_served, fit_of, outline_of, suggestions
+from meshmoe.node.models.history import read_history
+from meshmoe.node.models.mesh_fit import machine_fit, offers_of
+from meshmoe.node.models.places import needs_download
+from meshmoe.node.models.recommended import RecommendedModel, recommended_model
+from meshmoe.node.paths import CUSTODY_FILE, download_dirs, was_member
+from meshmoe.node.settings import NodeSettings, memory_offer
+
+if TYPE_CHECKING:
+    from meshmoe.node.status.schema import NodeStatus
+
+_ANSWER_S = 120.0
+"""How long a first start waits for a choice. Nobody may be at the terminal, as in a container that was given one."""
+
+_LOOK_S = 3.0
+"""How often a node looks for machines that have joined."""
+
+
+def can_ask() -> bool:
+    """Return whether a user can see a question and answer it."""
+    return sys.stdin.isatty() and sys.stderr.isatty() and system.is_in_foreground(0)
+
+
+# -- a first start -----------------------------------------------------------------------------------------------------
+
+
+def first_model(settings: NodeSettings, console: Console, note: Callable[[str], None]) -> Path | None:
+    """Let the user choose the model of a new mesh, and download it. Returns None for the bundled one.
+
+    A node that has run before is not asked. ``note`` receives what the start is waiting for.
+
+    Raises:
+        CheckpointError: The chosen model cannot be downloaded.
+    """
+    if not can_ask():
+        return None
+    state = settings.state_dir
+    if was_member(state) or (state / CUSTODY_FILE).exists() or read_history(state).models:
+        return None
+    offer = memory_offer(settings, memory().available_bytes)
+    fitting = suggestions(lambda model: machine_fit(outline_of(model).needs, offer))
+    found = [model for model in fitting if _has_disk_space(model)]
+    if not found:
+        return None
+    choices = {found[-1].name: f"{_cost(found[-1])}; the smallest"} if len(found) > 1 else {}
+    choices = {found[0].name: f"{_cost(found[0])}; the best that fits this machine", **choices}
+    choices[bundled_model_dir().name] = "no download; a test model that cannot answer questions"
+    note("it asks which model to serve")
+    path = fetched(_choose(choices), console, note)
+    note("")
+    return None if path == bundled_model_dir() else path
+
+
+def _has_disk_space(model: RecommendedModel) -> bool:
+    with suppress(OSError, MeshmoeError):
+        target = download_dirs()[0]
+        existing = next(place for place in (target, *target.parents) if place.exists())
+        return not needs_download(model.name) or shutil.disk_usage(existing).free > 1e9 * model.download_gb
+    return False
+
+
+def _cost(model: RecommendedModel) -> str:
+    return f"{model.download} to download" if needs_download(model.name) else "already downloaded"
+
+
+def _choose(choices: dict[str, str]) -> Path | str:
+    """Ask for one of some described names, of which the first is the default and the last needs no download."""
+    names = list(choices)
+    click.echo("This machine starts a new mesh. Which model should it serve?", err=True)
+    for number, (name, description) in enumerate(choices.items(), 1):
+        click.echo(f"  {number}  {name:{max(map(len, names))}}  {description}", err=True)
+    answers = {str(number): name for number, name in enumerate(names, 1)}
+    answers |= dict.fromkeys(("", "y", "yes"), names[0]) | dict.fromkeys(("n", "no"), names[-1])
+    while True:
+        click.echo("Number, or any model's name [1]: ", err=True, nl=False)
+        if not system.wait_readable(0, _ANSWER_S):
+            click.echo(f"\nNo answer, so it serves {names[-1]}. `meshmoe model use {names[0]}` switches.", err=True)
+            return bundled_model_dir()
+        line = sys.stdin.readline()
+        if not line:
+            raise click.Abort
+        try:
+            return MODEL_OR_NAME.convert(answers.get(line.strip().lower(), line), None, None)
+        except MeshmoeError as error:
+            click.echo(f"Type a number from 1 to {len(names)}." if line.strip().isdigit() else str(error), err=True)
+
+
+# -- a name that is not downloaded -------------------------------------------------------------------------------------
+
+
+def offer_download(name: str, status: NodeStatus, socket_path: Path) -> None:
+    """Ask whether to download a model, and do so. If it fits only the whole mesh, offer to switch the mesh to it.
+
+    Raises:
+        MeshmoeError: The user has declined, the model does not fit, or the download or the switch has failed.
+    """
+    console = Console(stderr=True, highlight=False, soft_wrap=True)
+    model = recommended_model(name)
+    size = _size_on_hub(name, console) if model is None else model.download
+    needs_mesh = model is not None and not fit_of(model).fits
+    question = f"{name} is not on this machine. Download it ({size})?"
+    if model is not None and needs_mesh:
+        if not (fit := fit_of(model, status)).fits:
+            raise ConfigError(f"{name} {fit}: add a machine, or download it anyway with `meshmoe pull {name}`")
+        question = f"{name} fits only as the mesh's model. Download it ({size}), and switch to it?"
+    if not click.confirm(question, default=not needs_mesh, err=True):
+        raise ConfigError(f"{name} was not downloaded: `meshmoe pull {system.shell_word(name)}` does that")
+    if needs_mesh:
+        from meshmoe.cli.model_admin import use
+
+        click.get_current_context().invoke(use, name=name, socket_path=socket_path)
+    else:
+        fetched(MODEL_OR_NAME.convert(name, None, None), console)
+
+
+def _size_on_hub(name: str, console: Console) -> str:
+    with console.status(f"looking up {name} on the hub"):
+        import_torch()
+        import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
+        from meshmoe.model.hub.download import look_up
+
+        cache_dir().mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(prefix=".info-", dir=cache_dir(), ignore_cleanup_errors=True) as directory:
+            size_bytes = look_up(name, None, Path(directory)).size_bytes
+    return f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.0f} MB"
+
+
+# -- a mesh that has grown ---------------------------------------------------------------------------------------------
+
+
+async def suggest_after_joins(read_status: Callable[[], NodeStatus], console: Console) -> None:
+    """Name a better model whenever one fits after a machine has joined, until cancelled. Each is named only once."""
+    import trio
+
+    nodes_before = 1
+    named = set[RecommendedModel]()
+    while True:
+        await trio.sleep(_LOOK_S)
+        status = read_status()
+        offers = offers_of(status)
+        if not status.serving.ready or not all(peer.memory_offer for peer, _ in offers):
+            continue
+        model = better_than_served(status) if len(offers) > nodes_before else None
+        nodes_before = len(offers)
+        if model is not None and model not in named:
+            named.add(model)
+            console.print(f"a better model fits these {len(offers)} nodes ({model.download} to download):")
+            console.print(f"  meshmoe model use {model.name}", style="bold", markup=False)

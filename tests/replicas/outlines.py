@@ -1,0 +1,34 @@
+"""Writes the sizes of the recommended models, as their replicas give them: ``python -m tests.replicas.outlines``."""
+
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from meshmoe.lab.models.random_gguf import byte_vocabulary
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.node.models import choosing
+from meshmoe.node.models.recommended import RECOMMENDED
+from tests.replicas.models import REPLICAS
+
+FILE = Path(choosing.__file__).with_name("recommended.json")
+
+
+def full_size(replica, directory):
+    """Open a replica of the published size, whose weights are holes in its files."""
+    # A published vocabulary takes seconds to write and convert, and adds less than 0.02 GB to a file.
+    quick = replace(replica, vocabulary=partial(byte_vocabulary, 300))
+    return Checkpoint.open(quick.write(directory, replica.published, sparse=True))
+
+
+def main():
+    replicas = {replica.name: replica for replica in REPLICAS.values()}
+    outlines = {}
+    for model in RECOMMENDED:
+        with TemporaryDirectory() as directory:
+            outlines[model.name] = choosing.read_outline(full_size(replicas[model.hub_name], Path(directory)))
+    FILE.write_bytes(choosing.encode_outlines(outlines))
+
+
+if __name__ == "__main__":
+    main()
