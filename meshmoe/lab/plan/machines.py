@@ -13,7 +13,7 @@ from meshmoe.core.config import Capacity, Profile, parse_capacity
 from meshmoe.core.errors import CapacityError, ConfigError
 from meshmoe.core.units import format_size, parse_size
 from meshmoe.engine.backends.native.gpu import default_expert_bytes
-from meshmoe.lab.plan.gpu_models import GpuModel, parse_gpu
+from meshmoe.lab.plan.gpu_models import GpuModel, is_unsupported, parse_gpu
 from meshmoe.lab.topology import TopologyNode
 from meshmoe.switching.fit import MemoryOffer, ModelNeeds, expert_memory_bytes, require_trunk
 
@@ -67,6 +67,9 @@ def describe(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> Describ
     is_unified = profile.unified
     if node.gpu is not None:
         gpu = parse_gpu(node.gpu)
+        if is_unsupported(node.gpu):
+            notes.append("its GPU is unused, because it is not of a supported series")
+            gpu = None
         is_unified = gpu is not None and not gpu.memory_bytes
         reads_ram = gpu is not None and is_unified and not gpu.bytes_per_s
         stated_rate = node.gpu_rate or (rates["memory_rate"] if reads_ram else None)

@@ -1,5 +1,7 @@
 """Machines that a topology file describes by their RAM and GPU."""
 
+import re
+
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -35,10 +37,48 @@ def described(needs=NEEDS, **keys):
         ("12288 MiB", (1, 12 * GIB, 0)),
         ("Strix Halo", (1, 0, 256e9)),
         ("none", None),
+        ("RTX 2060 12GB", (1, 12 * GIB, 336e9)),
+        ("AMD Radeon RX 6700 XT", (1, 12 * GIB, 384e9)),
+        ("Intel(R) Arc(TM) A770 Graphics 16 GB", (1, 16 * GIB, 560e9)),
+        ("12GB RTX3080", (1, 12 * GIB, 912e9)),
+        ("RTX 3060-12G GDDR6", (1, 12 * GIB, 360e9)),
+        ("RX 7900 XTX x2", (2, 24 * GIB, 960e9)),
+        ("dual RTX 3090 24GB", (2, 24 * GIB, 936e9)),
+        ("RTX 4070 Laptop GPU, 8 GB VRAM", (1, 8 * GIB, 0)),
+        ("RTX 6800 24GB", (1, 24 * GIB, 0)),
+        ("RX 6800M 12GB", (1, 12 * GIB, 0)),
+        ("Radeon 780M", (1, 0, 0)),
     ],
 )
 def test_a_gpu_is_read_as_people_write_it(text, expected):
     assert parse_gpu(text) == expected
+
+
+@settings(max_examples=150)
+@given(
+    st.integers(1, 8),
+    st.from_regex(r"(RTX|RX|Arc|Quadro) [AB]?[1-9][0-9]{2,3}( Ti| XT| Super| Mobile|M)?", fullmatch=True),
+    st.integers(2, 192),
+)
+@example(2, "RTX 4091", 24)
+@example(1, "RX 7700", 16)
+def test_a_gpu_with_its_memory_is_accepted_and_every_suggestion_is_read_rightly(units, name, memory_gib):
+    assert parse_gpu(f"{units}x {name} {memory_gib}GB")[:2] == (units, memory_gib * GIB)
+    try:
+        parse_gpu(f"{units}x {name}")
+    except ConfigError as error:
+        suggestions = re.findall("'(.*?)'", str(error))[1:]
+        assert suggestions
+        for suggested in suggestions:
+            assert parse_gpu(suggested).units == units
+            assert re.search(r"\d{3}", name)[0] in suggested
+
+
+@pytest.mark.parametrize("gpu", ["GTX 1080 Ti 11GB", "Apple M3 Max", "RX 580 8GB", "Tesla P40 24GB"])
+def test_an_unsupported_gpu_is_planned_as_unused(gpu):
+    machine = described(ram="32GB", gpu=gpu)
+    assert machine.capacity == described(ram="32GB").capacity
+    assert "not of a supported series" in machine.notes[-1]
 
 
 @pytest.mark.parametrize(
@@ -47,6 +87,7 @@ def test_a_gpu_is_read_as_people_write_it(text, expected):
         ({"ram": "32"}, "'32' is not a size"),
         ({"ram": "2GB"}, "has too little RAM"),
         ({"ram": "32GB", "gpu": "12"}, "give its memory, like '12GB'"),
+        ({"ram": "32GB", "gpu": "RTX 3090 24GB + RTX 3060"}, "give their total memory"),
         ({"ram": "32GB", "gpu": "RTX 4091"}, "did you mean 'RTX 4090'"),
         ({"ram": "32GB", "gpu": "12MB"}, "too little memory"),
         ({"ram": "32GB", "gpu": "Strix Halo 96GB"}, "give the size as ram"),
