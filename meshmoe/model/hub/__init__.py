@@ -2,7 +2,8 @@
 
 - A name that matches several models is rejected with a list of the candidates.
 - A complete copy of the named revision (by default ``main``) on disk or in the hub's cache (``~/.cache/huggingface``)
-  is served without contacting the hub.
+  is served without contacting the hub. If that cache has only an earlier snapshot whole, and the hub cannot be reached,
+  that one is served with a warning.
 - Weights that another download, that cache or Ollama has are hard-linked, so do not edit them in place. ``--to`` copies
   them.
 - A download that would replace a file which you have added or changed is refused.

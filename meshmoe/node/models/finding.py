@@ -8,6 +8,7 @@ Every command looks at the same listing of all models on this machine (`meshmoe.
     removable       a name -> the copies to delete              rm
 
 A copy counts only if it is the revision that was asked for, and a name without a revision means the main branch.
+Where Hugging Face's cache lacks files of that branch, an earlier snapshot stands in until the hub can be reached.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ class Copy:
         digests: The digests that nodes have computed for the models in ``directory``.
         pointer: The pointer from a download's name to its directory, if there is one.
         state: For weights from peers, the state directory of the node that received them.
+        is_superseded: In Hugging Face's cache, whether no branch is at its commit while the main branch is at another.
     """
 
     place: Place
@@ -76,6 +78,7 @@ class Copy:
     digests: frozenset[str] = frozenset()
     pointer: Path | None = None
     state: Path | None = None
+    is_superseded: bool = False
 
     @property
     def hub_name(self) -> HubName | None:
@@ -96,6 +99,7 @@ def find(text: str, copies: Sequence[Copy]) -> Copy | None:
         model = recommended_model(text)
         return own if own is not None or model is None else find(model.hub_name, copies)
     found = list(_by_hub_name(name, text.strip().lower(), copies))
+    found = found or list(_superseded(name, copies))
     return min(found, key=lambda copy: (bool(copy.unsure), copy.name.lower() != str(name).lower()), default=None)
 
 
@@ -128,6 +132,16 @@ def _by_hub_name(name: HubName, text: str, copies: Sequence[Copy]) -> Iterator[C
                 yield found
         elif copy.place == "hub cache" and not is_downloaded and _is_revision(copy, name):
             yield from _in_snapshot(copy, name)
+
+
+def _superseded(name: HubName, copies: Sequence[Copy]) -> Iterator[Copy]:
+    """Yield the models of a name in snapshots that the main branch has moved on from, newest first."""
+    if name.revision:
+        return
+    for copy in of_repository(name, copies):
+        if copy.is_superseded:
+            for found in _in_snapshot(copy, name):
+                yield replace(found, name=str(name), unsure=(*found.unsure, "the changes of a newer revision"))
 
 
 def _is_revision(copy: Copy, name: HubName) -> bool:

@@ -188,6 +188,7 @@ def _of_cache(folder: Path) -> Iterator[Copy]:
             unsure=cache.unsure_files(snapshot),
             origin=HubName(repository, "", snapshot.name),
             branches=branches,
+            is_superseded=not branches and (folder / "refs/main").is_file(),
             ggufs=tuple(file for file in local.visible_files(snapshot) if file.lower().endswith(".gguf")),
         )
 
@@ -258,6 +259,8 @@ def find_model(named: str) -> Path:
         return at_home(named)
     copies = list_copies()
     if (found := find(named, copies)) is not None:
+        if found.is_superseded and found.unsure:
+            warn_unsure(found, f"`meshmoe pull {found.name}` updates it")
         return found.path
     if name is None:
         if (model := recommended_model(named)) is None:
@@ -295,7 +298,8 @@ def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
     if found is not None and found.unsure and not unless_unsure:
         if not cache.is_offline():
             return str(name or found.name)
-        warn_unsure(found, "$HF_HUB_OFFLINE is set")
+        if not found.is_superseded:  # `find_model` warns of that
+            warn_unsure(found, "$HF_HUB_OFFLINE is set")
     if found is not None or name is None:
         return None
     if cache.is_offline() and (others := _other_copies(name, copies)):

@@ -147,6 +147,30 @@ def test_a_cached_copy_without_its_stop_tokens_is_completed(user, caplog) -> Non
     assert not one.hub.gets("model.safetensors")
 
 
+@pytest.mark.parametrize("kind", slow_except(["gguf", "safetensors"], "gguf"))
+@pytest.mark.parametrize("is_offline", [False, True])
+def test_an_earlier_snapshot_serves_only_without_the_hub(user, caplog, monkeypatch, kind, is_offline) -> None:
+    from rich.console import Console
+
+    from meshmoe.cli.model_fetch import fetched
+    from meshmoe.cli.options import MODEL_OR_NAME
+
+    one = user(kind)
+    one.hf_download("step1000")
+    folder = one.root / "cache" / f"models--{REPO.replace('/', '--')}"
+    write(folder / "snapshots" / ("b" * 40) / "config.json", b"{}")
+    write(folder / "refs/main", b"b" * 40)
+    assert needs_download(REPO), "another branch never stands in"
+    snapshot = one.hf_download("main")
+    write(folder / "refs/main", b"b" * 40)
+    assert needs_download(f"{REPO}@bbbbbbbb")
+    monkeypatch.setattr("meshmoe.model.hub.cache.is_offline", lambda: is_offline)
+    one.hub.refusals = [(404, "")]
+    assert fetched(MODEL_OR_NAME.convert(REPO, None, None), Console()) == snapshot
+    assert caplog.text.count("the changes of a newer revision") == 1
+    assert is_offline or fetched(MODEL_OR_NAME.convert(REPO, None, None), Console()) != snapshot
+
+
 def test_a_download_of_another_revision_is_not_the_main_branch(user) -> None:
     one = user("safetensors")
     assert one.run("model", "fetch", REPO, "--revision", COMMIT).exit_code == 0
