@@ -52,12 +52,14 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
         key: That node's public key.
         ticket: The part that grants admission.
         node: That node's name; empty in tokens of earlier releases.
+        firewall: The kind of its firewall (`meshmoe.core.system.firewalls`), for advice if it cannot be reached.
     """
 
     addresses: Annotated[list[Address], Meta(min_length=1, max_length=16)]
     key: PublicKey
     ticket: Ticket
     node: Annotated[str, Meta(max_length=63)] = ""
+    firewall: Annotated[str, Meta(max_length=63)] = ""
 
     def encode(self) -> str:
         """The token as one word."""
@@ -79,6 +81,16 @@ class Contact(NamedTuple):
     key: bytes | None = None
     ticket: Ticket | None = None
     node: NodeId | None = None
+
+
+class TokenContact(Contact):
+    """A contact from a token. Its further attribute is no item, because released programs unpack contacts.
+
+    Attributes:
+        firewall: See `JoinToken`.
+    """
+
+    firewall = ""
 
 
 def decode_token(text: str) -> JoinToken:
@@ -109,7 +121,9 @@ def parse_peer(text: str) -> Contact:
     if words and words[0].startswith(PREFIX):
         token = decode_token("".join(words))
         addresses = tuple((host, port) for host, port in token.addresses)
-        return Contact(addresses, token.key, token.ticket, NodeId(token.node) if token.node else None)
+        contact = TokenContact(addresses, token.key, token.ticket, NodeId(token.node) if token.node else None)
+        contact.firewall = token.firewall
+        return contact
     return Contact((parse_address(" ".join(words), "--peer"),))
 
 

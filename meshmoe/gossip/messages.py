@@ -32,6 +32,7 @@ from meshmoe.core.messages import (
     NodeName,
     ShortText,
 )
+from meshmoe.gossip.reach import Reach
 from meshmoe.gossip.whereabouts import Absent, Stored
 from meshmoe.switching.fit import MemoryOffer
 from meshmoe.switching.records import Ledger, SwitchReport
@@ -353,6 +354,7 @@ Value = (
     | Grouping
     | Stored
     | Absent
+    | Reach
 )
 
 _SINGLE: dict[str, type[Value]] = {
@@ -367,6 +369,7 @@ _SINGLE: dict[str, type[Value]] = {
     "switch": SwitchReport,
     "stored": Stored,
     "absent": Absent,
+    "reach": Reach,
 }
 _LAYERED: dict[str, type[Holdings | Claims | Demand]] = {
     "holdings": Holdings,

@@ -46,6 +46,7 @@ from meshmoe.gossip.messages import (
     unpack,
     unpack_bitmap,
 )
+from meshmoe.gossip.reach import Reach, Reaches
 from meshmoe.gossip.whereabouts import Absent, Stored
 from meshmoe.switching.records import Ledger, SwitchReport
 
@@ -356,6 +357,7 @@ class NodeView(msgspec.Struct, frozen=True):
         group: Its links for tensor parallelism, and the group that it leads; None if it can be in none.
         stored: The experts on its disk; None if it does not report them.
         absent: Its records of the members that are not running.
+        reach: How it is connected to each peer.
     """
 
     node: NodeId
@@ -375,6 +377,17 @@ class NodeView(msgspec.Struct, frozen=True):
     group: Grouping | None = None
     stored: Stored | None = None
     absent: Absent | None = None
+    reach: Reach | None = None
+
+
+def reaches_of(views: Mapping[NodeId, NodeView]) -> Reaches:
+    """Return how each of some nodes is connected to its peers."""
+    return {node: view.reach for node, view in views.items()}
+
+
+def trusted_reaches(views: Mapping[NodeId, NodeView]) -> Reaches:
+    """Like `reaches_of`, for the nodes that a new tunnel may lead through."""
+    return {node: view.reach for node, view in views.items() if not view.suspect}
 
 
 class View:
@@ -479,7 +492,7 @@ class View:
         match value:
             case NodeInfo():
                 changed = msgspec.structs.replace(shown, info=value)
-            case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent():
+            case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent() | Reach():
                 changed = msgspec.structs.replace(shown, **{key_of(value): value})
             case Links():
                 links = {NodeId(link.peer): link for link in value.links}
@@ -528,6 +541,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "group": {"group": None},
     "stored": {"stored": None},
     "absent": {"absent": None},
+    "reach": {"reach": None},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""
 

@@ -2,7 +2,7 @@
 
 A newcomer has only an address, not a name. It therefore connects under a placeholder name (`@HOST:PORT`, which no node
 can have) until the answer names the member. The member answers through its own connection to the endpoints in the
-`Hello`, so every pair of nodes must be able to reach each other in both directions.
+`Hello`. If it cannot dial them, it has the newcomer call back (`meshmoe.transport.tunnels`).
 
 In a secured mesh the newcomer needs the member's key, from its token or from an earlier run, and sends a proof made
 with its token. Until it is admitted it is a *guest*, which may send only these messages and only on the control lane.
@@ -28,13 +28,15 @@ from meshmoe.membership.messages import Member
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.cluster.membership_driver import MembershipDriver
 from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.reachability import first_open, name_taken
+from meshmoe.node.cluster.reachability import firewall_advice, first_open, name_taken
 from meshmoe.node.models.source import ModelSource
 from meshmoe.switching.records import Ledger
 from meshmoe.transport.base import Parcel, next_beat
+from meshmoe.transport.callers import placeholder_for
 from meshmoe.transport.codec import Decoded, VersionError
 from meshmoe.transport.messages import Hello, JoinProof, Refusal, Welcome
 from meshmoe.transport.messenger import Messenger
+from meshmoe.transport.tunnels import TunnelingTransport
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +62,11 @@ class NoAnswerError(JoinError):
 
 
 _REFUSING_MAX = 8
-"""Maximum number of refusals in flight. Each holds a connection for two seconds."""
+"""Maximum number of refusals in flight."""
+
+_REFUSAL_CONNECT_S = 4.0
+_REFUSAL_S = 2.0
+"""How long a refusal waits for its connection, which may need a call-back, and how long it then holds that."""
 
 
 class JoinClient:
@@ -139,26 +145,36 @@ class JoinClient:
                 problems.append(f"{host}:{port} is this node itself: give the address of another one")
                 continue
             there, closed = await first_open(others)
-            if there is None:
-                problems += closed
+            if there is None and not self.can_call_back(contact):
+                problems += [*closed, *firewall_advice(contact)]
                 continue
             outcome = await self._introduce(there, others, contact, hello, timeout_s)
             if isinstance(outcome, Welcome):
                 return outcome
-            problems.append(outcome)
+            problems += closed if there is None else [outcome]
         raise NoAnswerError("cannot join: " + "; ".join(problems))
+
+    def can_call_back(self, contact: Contact) -> bool:
+        """Return whether a contact is a member that has dialed this node, and so can be greeted without dialing it."""
+        transport = self._messenger.transport
+        if contact.node is None or not isinstance(transport, TunnelingTransport):
+            return False
+        return transport.tunnels.can_call_back(contact.node)
 
     async def _introduce(
         self,
-        there: tuple[str, int],
+        there: tuple[str, int] | None,
         addresses: Sequence[tuple[str, int]],
         contact: Contact,
         hello: Hello,
         timeout_s: float,
     ) -> Welcome | str:
-        """Repeat the hello until it is answered. Returns the welcome, or a description of the failure at ``there``."""
-        host, port = there
-        placeholder = NodeId(f"@{host}:{port}")
+        """Repeat the hello until it is answered. Returns the welcome, or a description of the failure.
+
+        ``there`` is the address that accepts connections, or None if the contact has to call back.
+        """
+        host, port = there or addresses[0]
+        placeholder = placeholder_for(f"{host}:{port}", contact.node if there is None else None)
         if self._admission is not None:
             security = self._admission.security
             by_name = security.keyring.key_of(contact.node) if contact.node is not None else None
@@ -180,7 +196,7 @@ class JoinClient:
             return f"{host}:{port}: {error}"
         try:
             with trio.move_on_after(timeout_s):
-                while not self._answered.is_set():
+                while not self._answered.is_set() and (there is not None or self.can_call_back(contact)):
                     self._messenger.try_post(placeholder, Lane.CONTROL, hello)
                     with trio.move_on_after(REPEAT_S):
                         await self._answered.wait()
@@ -191,10 +207,11 @@ class JoinClient:
         match self._answer:
             case None:
                 how = "with --insecure" if self._admission is None else "with the key that the token names"
+                advice = "".join(f"; {line}" for line in firewall_advice(contact))
                 return (
                     f"{host}:{port} takes connections, but no node answered within {timeout_s:.0f} s: is it the "
-                    f"control port of a node that runs {how}, and can it reach {hello.endpoints.address()} (this node) "
-                    "and the two ports above it?"
+                    f"control port of a node that runs {how}? If it cannot dial this node "
+                    f"({hello.endpoints.address()}), it needs the port {port - 1} too, and a recent release{advice}"
                 )
             case Refusal(text=text, reason=reason):
                 raise RefusedError(f"{host}:{port} refused: {text}", reason)
@@ -221,7 +238,7 @@ async def rejoin(
 
     async def knock(contact: Contact) -> None:
         there, _ = await first_open(contact.addresses)
-        if there is not None:
+        if there is not None or greeter.can_call_back(contact):
             open_now.append(contact)
 
     async with trio.open_nursery() as nursery:
@@ -253,7 +270,7 @@ class JoinServer:
         ``welcome`` builds the reply from the hello and from whether its sender is a member. None means no reply.
         """
         self._admission = admission
-        self._refusing = 0
+        self._refusing: set[NodeId] = set()
         self._messenger = messenger
         self._membership = membership
         self._welcome = welcome
@@ -298,10 +315,12 @@ class JoinServer:
     async def _refuse(self, hello: Hello, refusal: Refusal, guest: str) -> None:
         """Send a refusal to the newcomer's address. Their number is bounded, because anybody can give any address."""
         logger.warning("refused %s at %s: %s", hello.node, hello.endpoints.address(), refusal.text)
-        if self._refusing >= _REFUSING_MAX:
+        placeholder = placeholder_for(hello.endpoints.address(), hello.node, hello.generation)
+        if placeholder in self._refusing:
+            self._messenger.try_post(placeholder, Lane.CONTROL, refusal)
+        if placeholder in self._refusing or len(self._refusing) >= _REFUSING_MAX:
             return
-        self._refusing += 1
-        placeholder = NodeId(f"@{hello.endpoints.address()}")
+        self._refusing.add(placeholder)
         if self._admission is not None:
             key = bytes.fromhex(guest) if guest else self._admission.security.keyring.key_of(NodeId(hello.node))
             if key is not None:
@@ -309,9 +328,12 @@ class JoinServer:
         try:
             self._messenger.transport.connect(placeholder, hello.endpoints)
             self._messenger.try_post(placeholder, Lane.CONTROL, refusal)
-            await trio.sleep(2.0)
+            with trio.move_on_after(_REFUSAL_CONNECT_S):
+                while not self._messenger.transport.connected(placeholder, Lane.CONTROL):  # noqa: ASYNC110
+                    await trio.sleep(0.05)
+            await trio.sleep(_REFUSAL_S)
         finally:
-            self._refusing -= 1
+            self._refusing.remove(placeholder)
             self._messenger.transport.disconnect(placeholder)
             if self._admission is not None:
                 self._admission.security.keyring.forget(placeholder)
@@ -357,7 +379,9 @@ class JoinServer:
         known = self._membership.machine.members.get(node)
         if known is None or not known.state.present:
             return False
-        if node == hello.node and (known.generation == hello.generation or known.endpoints == hello.endpoints):
+        # Two processes cannot listen at one address, unless it is a private one behind two different NATs.
+        is_same_address = known.endpoints == hello.endpoints and self._messenger.transport.address_of(node) is not None
+        if node == hello.node and (known.generation == hello.generation or is_same_address):
             return False
         return await self._membership.answers(known)
 

@@ -609,7 +609,7 @@ class Node(MeshModel):
         if self.network is None:
             return ""
         if (admission := self.network.admission) is None:
-            return self.network.endpoints.address()
+            return (self.network.host_of_newcomers() or self.network).endpoints.address()
         return "" if admission.security.member_list is None else admission.word(admission.standing_ticket())
 
     def keeper(self) -> AdmissionDriver:

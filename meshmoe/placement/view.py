@@ -11,7 +11,8 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import RATES, Load, NodeInfo, Plan, unpack_bitmap
-from meshmoe.gossip.store import NodeView
+from meshmoe.gossip.reach import are_linked
+from meshmoe.gossip.store import NodeView, reaches_of
 from meshmoe.placement.cost.from_graph import mesh_of
 from meshmoe.placement.cost.inputs import (
     DISK_BYTES_PER_S,
@@ -158,12 +159,26 @@ def planner_view_of(
         for other in names[:at]:
             rtt_s, rate = _between(me, own, serving, one, other)
             graph.add_edge(one, other, rtt_s=rtt_s, rate_bytes_per_s=rate)
+    _remove_missing_links(graph, serving)
     _add_exchanges(graph, serving)
     plans = {name: view.plan for name, view in serving.items() if view.plan is not None}
     whole = all(view.info is not None for view in views.values()) and None not in measured.values()
     unmeasured = frozenset(name for name, view in serving.items() if view.info and not view.info.read_bytes_per_s)
     starting = any(view.info is None or view.info.state == "starting" for view in views.values())
     return PlannerView(graph, plans, demand, use, whole, starting, False, _are_weights_moving(serving), unmeasured)
+
+
+def _remove_missing_links(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) -> None:
+    """Remove the edges between nodes that talk through members, whose cost is then that of the path.
+
+    An edge stays if the graph has no other path, as while the member is starting. Its measurements include the member.
+    """
+    reaches = reaches_of(views)
+    missing = [edge for edge in graph.edges(data=True) if not are_linked(reaches, *edge[:2])]
+    graph.remove_edges_from(missing)
+    for one, other, link in missing:
+        if not nx.has_path(graph, one, other):
+            graph.add_edge(one, other, **link)
 
 
 def _are_weights_moving(views: Mapping[NodeId, NodeView]) -> bool:
@@ -182,7 +197,7 @@ def _add_exchanges(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) ->
     }
     forcing = {name for name, view in views.items() if view.group and (view.group.always or view.group.has_free_links)}
     for (one, other), link in offered.items():
-        if one < other and (back := offered.get((other, one))) is not None:
+        if one < other and graph.has_edge(one, other) and (back := offered.get((other, one))) is not None:
             latency_ns = max(link.latency_ns, back.latency_ns)
             kilobyte_ns = max(link.kilobyte_ns, back.kilobyte_ns)
             graph.edges[one, other]["exchange"] = latency_ns / 1e9, kilobyte_ns / 1e12

@@ -27,6 +27,7 @@ from meshmoe.transport.base import Parcel, start_unless_closed
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GroupAnswer, GroupConnect, GroupInvite
 from meshmoe.transport.messenger import Messenger
+from meshmoe.transport.tunnels import TunnelingTransport, listen_beside
 
 ANSWER_S = 2.0
 CONNECT_S = 3.0
@@ -126,7 +127,7 @@ class GroupLinks:
             BlockedError: A member's port is blocked, and this node's too.
             PeerError: A member declines, or does not answer.
         """
-        if self._busy:
+        if self._is_busy():
             raise BusyError(f"{self._node} {_BUSY}")
         secret = secrets.token_bytes(32)
         asked = [self._calls.open(peer, "a group") for peer in members[1:]]
@@ -156,6 +157,11 @@ class GroupLinks:
             for call in asked:
                 self._calls.end(call.id)
 
+    def _is_busy(self) -> bool:
+        """Return whether another group, or a tunnel that is being opened, needs the port."""
+        transport = self._messenger.transport
+        return self._busy or (isinstance(transport, TunnelingTransport) and transport.tunnels.is_listening)
+
     def _basis(self) -> bytes:
         return hashlib.blake2b(self._calls.basis + build_digest(), digest_size=8).digest()
 
@@ -177,7 +183,7 @@ class GroupLinks:
             start_unless_closed(self._nursery, self._accept, parcel.sender, invite)
 
     def _reason_to_decline(self, leader: NodeId, invite: GroupInvite) -> str:
-        if self._busy:
+        if self._is_busy():
             return _BUSY
         if invite.basis != self._basis():
             return "runs another version of meshmoe, or other weights"
@@ -209,16 +215,11 @@ class GroupLinks:
 
     @contextmanager
     def _listening(self) -> Iterator[socket.socket]:
-        """Listen on the port below the control port, so that a firewall can allow it, or else on a free one."""
         own = self._messenger.transport.endpoints
-        family = socket.AF_INET6 if ":" in own.host else socket.AF_INET
-        both = own.host == "::" and socket.has_dualstack_ipv6()
-        for port in (own.control_port - 1, 0):
-            with suppress(OSError):
-                listener = socket.create_server((own.host, port), family=family, dualstack_ipv6=both)
-                break
-        else:
-            raise PeerError(f"{self._node} cannot listen on {own.host}")
+        try:
+            listener = listen_beside(own)
+        except OSError:
+            raise PeerError(f"{self._node} cannot listen on {own.host}") from None
         self._busy = True
         try:
             with listener:

@@ -27,6 +27,11 @@ from meshmoe.transport.codec import FRAMES_MAX, HEADER_BYTES_MAX, PARCEL_BYTES_M
 from meshmoe.transport.keyring import Keyring
 from meshmoe.transport.messages import CHUNK_BYTES
 
+CALL_BACK = "call-back"
+THROUGH_MEMBERS = "through members"
+TUNNEL_WAYS = (CALL_BACK, THROUGH_MEMBERS)
+"""The kinds of tunnel (`meshmoe.transport.tunnels`), best first. `MultipathTransport` lists them like addresses."""
+
 
 class Parcel(NamedTuple):
     """A received parcel.
@@ -114,7 +119,10 @@ class Transport(Protocol):
         """Return whether a connection to ``peer`` is established now."""
 
     def address_of(self, peer: NodeId) -> str | None:
-        """Return the ``host:port`` at which the control lane of ``peer`` answers, or None if it never has."""
+        """Return the ``host:port`` at which the control lane of ``peer`` answers.
+
+        Returns None if it never has, or if it is reached through a tunnel.
+        """
 
     def on_lost(self, listener: LossListener) -> None:
         """Call ``listener`` whenever an established connection towards a peer breaks (not when it is disconnected)."""
@@ -177,7 +185,10 @@ class MultipathTransport(Transport, Protocol):
     """A transport that lets its user choose among a peer's addresses."""
 
     def hosts_of(self, peer: NodeId) -> list[str]:
-        """Return the IP addresses at which ``peer`` may be reached, including those in use."""
+        """Return the IP addresses at which ``peer`` may be reached, including those in use.
+
+        While it is reached through a tunnel, these include one or both of `TUNNEL_WAYS`.
+        """
 
     def hosts_in_use(self, peer: NodeId) -> set[str]:
         """Return the IP addresses to which the lanes of ``peer`` are connected; empty unless all of them are."""

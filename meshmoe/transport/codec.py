@@ -35,6 +35,7 @@ from meshmoe.placement.messages import PLAN_MESSAGES
 from meshmoe.transport.group_messages import GROUP_MESSAGES
 from meshmoe.transport.kv_messages import KV_MESSAGES
 from meshmoe.transport.messages import PROTOCOL_VERSION, ROWS_MAX, RUNTIME_MESSAGES
+from meshmoe.transport.tunnel_messages import TUNNEL_MESSAGES
 
 # msgpack ships no types; what crosses this name is annotated where it is used.
 _msgpack: Any = msgpack
@@ -257,6 +258,7 @@ CODEC = Codec(
         *RUNTIME_MESSAGES,
         *KV_MESSAGES,
         *GROUP_MESSAGES,
+        *TUNNEL_MESSAGES,
         *ADMISSION_MESSAGES,
         *MEMBERSHIP_MESSAGES,
         *GOSSIP_MESSAGES,

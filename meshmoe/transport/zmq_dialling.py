@@ -5,14 +5,16 @@ successful handshake wins and the other attempts are dropped. With keys, the han
 address that belongs to another machine on this network is not mistaken for the peer's.
 
 libzmq retries every address that it was given until it is told to stop. A broken connection is therefore retried at
-the same address first, and shortly afterwards at the others too.
+the same address first, and shortly afterwards at the others too. The local end of a tunnel
+(`meshmoe.transport.detour`) is one more address.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Sequence
-from contextlib import suppress
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 import trio
 
@@ -31,14 +33,18 @@ _LOOK_UP_AGAIN_S = 5.0
 class Dialler:
     """Decides where one socket connects to."""
 
-    def __init__(self, socket: ZmqSocket, hosts: Sequence[str], port: int) -> None:
+    def __init__(self, socket: ZmqSocket, hosts: Sequence[str], port: int, tunnel_identity: bytes = b"") -> None:
         """Start connecting an unconnected DEALER to the first IP address among ``hosts``, which are listed best first.
+
+        ``tunnel_identity`` is the routing id that it declares on a `detour`.
 
         Raises:
             UnreachableError: A host is neither a valid name nor an address.
         """
         self._socket = socket
         self.port = port
+        self._tunnel_identity = tunnel_identity
+        self._detour: str | None = None
         self._assign(hosts)
         self._tried: list[str] = []
         self._found = trio.Event()
@@ -49,7 +55,7 @@ class Dialler:
 
     def follow(self, hosts: Sequence[str]) -> bool:
         """Switch to a new host list if the current connection can stay, and return whether it can."""
-        stands = self._found.is_set() and self.kept in self._literal_of(hosts)
+        stands = self._found.is_set() and (self.keeps_detour or self.kept in self._literal_of(hosts))
         if stands:
             self._assign(hosts)
         return stands or set(hosts) == set(self._hosts)
@@ -67,7 +73,53 @@ class Dialler:
     @property
     def has_choice(self) -> bool:
         """Whether `search` has anything to try: a name to resolve, or more than one address."""
-        return bool(self._names) or len(self._literal) > 1
+        return bool(self._names) or len(self._literal) > 1 or self.keeps_detour
+
+    @property
+    def has_answer(self) -> bool:
+        """Whether an address answers now, or `stop` was called."""
+        return self._found.is_set()
+
+    @property
+    def keeps_detour(self) -> bool:
+        """Whether the address that answers, or did last, is that of a `detour`."""
+        return self._detour is not None and self.kept == self._detour
+
+    async def wait(self, within_s: float) -> None:
+        """Wait until an address answers, or the time has passed."""
+        await _happens(self._found, within_s)
+
+    async def knock(self, within_s: float) -> bool:
+        """Return whether any of the peer's addresses accepts a plain TCP connection. libzmq does not report that."""
+        accepted: list[str] = []
+
+        async def attempt(address: str) -> None:
+            with suppress(OSError):
+                async with await trio.open_tcp_stream(host_of(address), self.port):
+                    accepted.append(address)
+                    nursery.cancel_scope.cancel()
+
+        with trio.move_on_after(within_s):
+            async with trio.open_nursery() as nursery:
+                for address in self._literal:
+                    nursery.start_soon(attempt, address)
+                for address in await self._looked_up():
+                    nursery.start_soon(attempt, address)
+        return bool(accepted)
+
+    @contextmanager
+    def detour(self, host: str, port: int) -> Iterator[None]:
+        """Also try the local end of a tunnel, for the duration of the block."""
+        address = address_of(host, port)
+        self._detour = address
+        self._socket.connect_to_tunnel(address, self._tunnel_identity)
+        self._tried.append(address)
+        try:
+            yield
+        finally:
+            if address in self._tried:
+                self._tried.remove(address)
+                self._socket.disconnect_from(address)
 
     async def search(self) -> None:
         """Try more and more addresses until one answers, or `stop` is called."""
@@ -127,6 +179,16 @@ class Dialler:
 def literal_hosts(hosts: Sequence[str]) -> list[str]:
     """Return the IP addresses among ``hosts``. A link-local one is listed once for each zone that it may be in."""
     return [one for host in hosts if is_address(host) for one in with_zone(host)]
+
+
+def is_own(host: str) -> bool:
+    """Return whether ``host`` is an IP address of this machine. Nothing is sent."""
+    if not is_address(host):
+        return False
+    with suppress(OSError), socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as udp:
+        udp.connect((host, 9))
+        return ipaddress.ip_address(udp.getsockname()[0]) == ipaddress.ip_address(host)
+    return False
 
 
 def host_of(address: str) -> str:

@@ -32,6 +32,12 @@ _SEND_HWM = {Lane.CONTROL: 64, Lane.DATA: 16, Lane.BULK: 4}
 # back-pressure.
 _RECEIVE_HWM = {Lane.CONTROL: 256, Lane.DATA: 64, Lane.BULK: 8}
 
+TUNNEL_BUFFER_BYTES = 256 << 10
+"""The kernel's buffers between a socket and its tunnel. Larger ones would delay pings behind data on a slow link."""
+
+TUNNEL_HANDSHAKE_S = 10.0
+"""The time for a handshake through a tunnel, which includes the attempts to open that."""
+
 
 @dataclass(frozen=True)
 class ZmqKnobs:
@@ -91,8 +97,8 @@ class ZmqKnobs:
             raw.set(zmq.ZAP_DOMAIN, zap_domain(lane))
         raw.set(zmq.RCVHWM, _RECEIVE_HWM[lane])
         raw.set(zmq.BACKLOG, self.backlog)
-        # Without this, a ROUTER silently drops messages that it cannot deliver (17,900 of 20,000 arrived). Nothing is
-        # sent on this socket, but if that ever changes, a dropped message must raise an error.
+        # Without this, a ROUTER silently drops messages that it cannot deliver, and a request to call back would not
+        # show that its connection is gone.
         raw.set(zmq.ROUTER_MANDATORY, 1)
         # A socket that reconnects before its old connection has timed out has the same identity. Without handover the
         # new connection is ignored, and everything it sends is lost. (With handover, the old connection's unread
@@ -116,10 +122,10 @@ class ZmqKnobs:
         # A ping queues behind any message that a frozen peer does not read, so in that case the kernel has to give up.
         if system.can_limit_retransmission():
             raw.set(zmq.TCP_MAXRT, self.heartbeat_interval_ms + self.heartbeat_timeout_ms)
-        # Peers must not write to a sending socket, and the transport disconnects one that does. Until then its messages
-        # must never wait for queue space (see `heartbeat_ttl_ms`), so they are limited to the size of libzmq's own.
+        # Peers may write only requests to call back to a sending socket, and the transport disconnects one that writes
+        # more. Until then its messages must never wait for queue space (see `heartbeat_ttl_ms`), so they must be small.
         raw.set(zmq.RCVHWM, 0)
-        raw.set(zmq.MAXMSGSIZE, 512)
+        raw.set(zmq.MAXMSGSIZE, 1024 if lane is Lane.CONTROL else 512)
         # Queue only on established connections. Other parcels wait in our own queue, where they can be counted and
         # dropped, instead of being delivered to any process that appears at that address an hour later.
         raw.set(zmq.IMMEDIATE, 1)
@@ -143,9 +149,28 @@ class ZmqKnobs:
 DEFAULT_KNOBS = ZmqKnobs()
 
 
+def connect_to_tunnel(raw: zmq.Socket[bytes], address: str, identity: bytes) -> None:
+    """Connect a DEALER to the local end of a tunnel. Its other connections keep their options."""
+    handshake_ms = raw.get(zmq.HANDSHAKE_IVL)
+    assert isinstance(handshake_ms, int)
+    options: dict[int, int | bytes] = {
+        zmq.ROUTING_ID: identity,
+        zmq.SNDBUF: TUNNEL_BUFFER_BYTES,
+        zmq.HANDSHAKE_IVL: max(handshake_ms, round(1000 * TUNNEL_HANDSHAKE_S)),
+    }
+    before = {option: raw.get(option) for option in options}
+    for option, value in options.items():
+        raw.set(option, value)
+    try:
+        raw.connect(address)  # A connection copies the options that are set at this moment.
+    finally:
+        for option, former in before.items():
+            raw.set(option, former)
+
+
 _PORT_MAX = 65535
 
-_SEGMENT_BYTES_MAX = 1220
+SEGMENT_BYTES_MAX = 1220
 """Maximum TCP segment size for incoming connections: IPv6's minimum MTU of 1,280 bytes, less 60 bytes of headers.
 
 Tunnels have a smaller MTU than Ethernet's 1,500 bytes. If a firewall drops the ICMP message that reports this, large
@@ -212,7 +237,7 @@ def _bind(raw: zmq.Socket[bytes], host: str, port: int, lane: Lane) -> None:
                 raw.bind(zmq_address(host, port or "*"))
                 if monitor.poll(1000):  # ZeroMQ has no option for the segment size, but its event names the socket
                     listener = int.from_bytes(monitor.recv_multipart()[0][2:6], sys.byteorder)
-                    system.limit_segment_size(listener, _SEGMENT_BYTES_MAX)
+                    system.limit_segment_size(listener, SEGMENT_BYTES_MAX)
             finally:
                 raw.monitor(None, 0)
     except UnreachableError as error:

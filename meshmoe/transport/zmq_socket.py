@@ -36,6 +36,7 @@ import zmq
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.transport.base import Parcel, PeerStats, Turns, run_soon
+from meshmoe.transport.callers import Callers
 from meshmoe.transport.codec import PARCEL_BYTES_MAX, Frame, unseal
 from meshmoe.transport.keyring import (
     KEY_BYTES,
@@ -43,9 +44,11 @@ from meshmoe.transport.keyring import (
     Identity,
     Keyring,
     WarningLimiter,
+    identity_bytes,
     parse_identity,
     zap_domain,
 )
+from meshmoe.transport.zmq_options import connect_to_tunnel
 
 logger = logging.getLogger(__name__)
 
@@ -104,6 +107,13 @@ class ZmqSocket:
             self.raw.connect(address)
         self._wake_parked()
 
+    def connect_to_tunnel(self, address: str, identity: bytes) -> None:
+        """Like `connect_to`, for the local end of a tunnel. That connection declares ``identity``."""
+        if not self._closed:
+            with self._one_at_a_time:
+                connect_to_tunnel(self.raw, address, identity)
+            self._wake_parked()
+
     def disconnect_from(self, address: str) -> None:
         """Stop connecting to an address. Messages in flight to it are lost."""
         if not self._closed:
@@ -128,6 +138,13 @@ class ZmqSocket:
         events = self._option(zmq.EVENTS)
         self._wake_parked()
         return bool(events & _IN)
+
+    def recv_nowait(self) -> list[zmq.Frame] | None:
+        """Return the next message if one is waiting. Another task may be waiting to send meanwhile."""
+        with self._one_at_a_time:
+            frames = self._try_recv()
+        self._wake_parked()
+        return frames
 
     async def recv(self) -> list[zmq.Frame]:
         """Wait for the next message; its frames own their memory."""
@@ -274,6 +291,21 @@ class InboundLane:
         self._identities_max = identities_max
         self._identities: dict[bytes, Identity] = {}
         self._complaints = WarningLimiter(logger)
+        self._callers = Callers(keyring, identities_max)
+
+    def has_caller(self, peer: NodeId) -> bool:
+        """Return whether `write_back` may succeed."""
+        return bool(self._callers.of(peer))
+
+    def write_back(self, peer: NodeId, message: bytes) -> bool:
+        """Write to the control connection that ``peer`` has dialed, and return whether there is one."""
+        for identity in self._callers.of(peer):
+            try:
+                return self._socket.send_nowait([identity_bytes(identity), message])
+            except (zmq.ZMQError, trio.ClosedResourceError):
+                self._socket.holds_message()  # The failed call may have consumed the edge that `receive` waits for.
+                self._callers.forget(peer, identity)
+        return False
 
     @property
     def bad_messages(self) -> int:
@@ -343,6 +375,8 @@ class InboundLane:
             stats = self._stats.of(identity.node)
             stats.received_parcels += 1
             stats.received_bytes += size_bytes
+        if self._lane is Lane.CONTROL:
+            self._callers.heard(identity, guest)
         return Parcel(identity.node, identity.generation, views, guest)
 
     def _check_key(self, keyring: Keyring, frame: zmq.Frame, node: NodeId) -> tuple[str, str]:

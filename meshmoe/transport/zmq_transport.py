@@ -4,6 +4,8 @@ Sockets are one-way for three reasons. A DEALER that only sends needs no task to
 its traffic. And a reply uses the replier's own connection, whose state reflects the replier's view of this node. With
 one direction and one task per socket, ZeroMQ's edge-triggered descriptor (see `meshmoe.transport.zmq_socket`) is also
 much easier to handle. docs/decisions/transport-one-way-lanes.md has the reasons.
+
+A lane whose peer cannot be dialed is connected through a tunnel (`meshmoe.transport.detour`).
 """
 
 from __future__ import annotations
@@ -21,11 +23,14 @@ from typing import NamedTuple
 import trio
 import zmq
 
-from meshmoe.core.errors import should_log
+from meshmoe.core.errors import WireError, should_log
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.transport.base import (
+    CALL_BACK,
     LANE_LIMITS,
+    THROUGH_MEMBERS,
+    TUNNEL_WAYS,
     LaneLimits,
     LinkStats,
     LossListener,
@@ -40,10 +45,14 @@ from meshmoe.transport.base import (
     next_beat,
     open_service_nursery,
 )
-from meshmoe.transport.codec import Frame, seal
+from meshmoe.transport.callers import CALLS_BACK
+from meshmoe.transport.codec import CODEC, Frame, seal, unseal
+from meshmoe.transport.detour import Detour
 from meshmoe.transport.keyring import Identity, Keyring, identity_bytes
-from meshmoe.transport.zmq_dialling import Dialler, address_of, host_of, literal_hosts
-from meshmoe.transport.zmq_options import DEFAULT_KNOBS, ZmqKnobs, bind_lanes
+from meshmoe.transport.tunnel_messages import CallBack, TunnelRequest
+from meshmoe.transport.tunnels import Tunnels
+from meshmoe.transport.zmq_dialling import Dialler, address_of, host_of, is_own, literal_hosts
+from meshmoe.transport.zmq_options import DEFAULT_KNOBS, ZmqKnobs, bind_lanes, connect_to_tunnel
 from meshmoe.transport.zmq_socket import InboundLane, InboundThread, ZapHandler, ZmqSocket
 
 logger = logging.getLogger(__name__)
@@ -55,7 +64,10 @@ _STANDSTILL_S = 1.0
 """If the event loop is this late, the process was suspended rather than busy, which explains broken connections."""
 
 _ANSWERS_LOOK_S = 0.25
-"""Interval between checks for peers that write to one of this node's sending sockets."""
+"""Interval between checks for what peers write to this node's sending sockets, and for lanes that need a tunnel."""
+
+_CALL_BACKS_MAX = 256
+"""The most requests to call back that a peer may send between two checks."""
 
 _PATH_CONNECT_S = 3.0
 """How long a peer has to answer at one chosen address."""
@@ -113,10 +125,11 @@ async def open_zmq_transport(
 
 
 class ZmqTransport:
-    """Implements `meshmoe.transport.base.ThreadedTransport` and `MultipathTransport`; made by `open_zmq_transport`.
+    """Implements `ThreadedTransport`, `MultipathTransport` and `TunnelingTransport`; made by `open_zmq_transport`.
 
     Attributes:
         thread: The thread that receives the data lane; None until `hand_data` is called.
+        tunnels: Opens and carries the tunnels between nodes that cannot dial each other.
     """
 
     def __init__(
@@ -149,7 +162,8 @@ class ZmqTransport:
             self._zap = ZapHandler(context, keyring)
             nursery.start_soon(self._zap.run)
             keyring.on_change(self._key_changed)
-        nursery.start_soon(self._cut_off_who_answers)
+        self.tunnels = Tunnels(self, nursery)
+        nursery.start_soon(self._look_after_lanes)
 
     def listen(self, host: str, port: int | Endpoints) -> None:
         """Bind the listening sockets. Called once, by `open_zmq_transport`."""
@@ -204,20 +218,55 @@ class ZmqTransport:
     def _target(self, peer: NodeId, lane: Lane) -> _Target:
         endpoints = self._wanted[peer]
         key = self._keyring.key_of(peer) if self._keyring is not None else None
-        return _Target(f"{peer} ({lane.name.lower()} lane)", endpoints.hosts, endpoints.port(lane), key)
+        hosts = endpoints.hosts
+        port = endpoints.port(lane)
+        if port == self._endpoints.port(lane) and peer != self._node and not peer.startswith("@"):
+            # Machines behind different NATs often have the same private address.
+            hosts = tuple(host for host in hosts if not self._listens_at(host))
+        return _Target(f"{peer} ({lane.name.lower()} lane)", hosts, port, key)
+
+    def _listens_at(self, host: str) -> bool:
+        own = self._endpoints.host
+        return host == own or ((own == "::" or (own == "0.0.0.0" and ":" not in host)) and is_own(host))
 
     def hosts_of(self, peer: NodeId) -> list[str]:
         """See `MultipathTransport.hosts_of`."""
-        endpoints = self._wanted.get(peer)
-        hosts = literal_hosts(endpoints.hosts) if endpoints is not None else []
-        return sorted({host_of(address_of(host, 0)) for host in hosts} | self.hosts_in_use(peer))
+        hosts = literal_hosts(self._target(peer, Lane.CONTROL).hosts) if peer in self._wanted else []
+        found = self.hosts_in_use(peer)
+        if THROUGH_MEMBERS in found and self.has_caller(peer):
+            found.add(CALL_BACK)
+        return sorted({host_of(address_of(host, 0)) for host in hosts} | found)
 
     def hosts_in_use(self, peer: NodeId) -> set[str]:
         """See `MultipathTransport.hosts_in_use`."""
         lanes = self._outbound.get(peer, {}).values()
         if not all(outbound.connected for outbound in lanes):
             return set()
-        return {host_of(outbound.address) for outbound in lanes if outbound.address is not None}
+        return {outbound.way for outbound in lanes if outbound.way is not None}
+
+    def way_to(self, peer: NodeId) -> str | None:
+        """See `TunnelingTransport.way_to`."""
+        outbound = self._outbound.get(peer, {}).get(Lane.CONTROL)
+        return outbound.way if outbound is not None and outbound.connected else None
+
+    def dialed(self, peer: NodeId, lane: Lane) -> tuple[str, int] | None:
+        """See `Neighbors.dialed`."""
+        outbound = self._outbound.get(peer, {}).get(lane)
+        if outbound is None or not outbound.connected or outbound.way is None or outbound.way in TUNNEL_WAYS:
+            return None
+        return outbound.way, self._wanted[peer].port(lane)
+
+    def has_caller(self, peer: NodeId) -> bool:
+        """See `Neighbors.has_caller`."""
+        return self._inbound[Lane.CONTROL].has_caller(peer)
+
+    def ask_caller(self, peer: NodeId, message: CallBack) -> bool:
+        """See `Neighbors.ask_caller`."""
+        return self._inbound[Lane.CONTROL].write_back(peer, seal(CODEC.encode(message)))
+
+    def ask_member(self, peer: NodeId, message: TunnelRequest) -> None:
+        """See `Neighbors.ask_member`."""
+        self.post(peer, Lane.CONTROL, CODEC.encode(message))
 
     @asynccontextmanager
     async def open_path(self, peer: NodeId, host: str) -> AsyncIterator[SendParcel]:
@@ -235,6 +284,8 @@ class ZmqTransport:
                 raise UnreachableError(f"{peer} has left {host} meanwhile")
             undo.pop_all()
         for lane, new in opened.items():
+            if new.detour is not None:
+                new.detour.ways = TUNNEL_WAYS
             if (old := lanes.get(lane)) is not None:
                 self._nursery.start_soon(_drain, old)
             lanes[lane] = new
@@ -242,9 +293,13 @@ class ZmqTransport:
     async def _connect_at(self, peer: NodeId, lane: Lane, host: str) -> _OutboundLane:
         """Return a new connection to one of a peer's addresses, once it is established."""
         self._lane_to(peer, lane)  # raises for a peer that is unknown or has no key
+        is_tunnel = host in TUNNEL_WAYS
+        target = self._target(peer, lane)._replace(hosts=() if is_tunnel else (host,))
         with ExitStack() as undo:
-            outbound = self._open_outbound(peer, lane, self._target(peer, lane)._replace(hosts=(host,)))
+            outbound = self._open_outbound(peer, lane, target)
             undo.callback(outbound.close)
+            if is_tunnel:
+                outbound.start_detour(self.tunnels, peer, lane, [host])
             with trio.move_on_after(_PATH_CONNECT_S):
                 await outbound.established.wait()
                 undo.pop_all()
@@ -294,7 +349,10 @@ class ZmqTransport:
         raw = self._context.socket(zmq.DEALER)
         name = b"r/%d/%d/%b" % (self._generation, secrets.randbits(62), self._node.encode("ascii"))
         self._knobs.apply_sending(raw, Lane.DATA, name, own, key)
-        raw.connect(f"tcp://{outbound.address}")
+        if outbound.way in TUNNEL_WAYS:
+            connect_to_tunnel(raw, f"tcp://{outbound.address}", name)
+        else:
+            raw.connect(f"tcp://{outbound.address}")
         return RelaySocket(raw, partial(self._leads_to, peer, outbound.address))
 
     def _leads_to(self, peer: NodeId, address: str) -> bool:
@@ -319,7 +377,7 @@ class ZmqTransport:
     def address_of(self, peer: NodeId) -> str | None:
         """See `Transport.address_of`."""
         outbound = self._outbound.get(peer, {}).get(Lane.CONTROL)
-        return outbound.address if outbound is not None else None
+        return outbound.address if outbound is not None and outbound.way not in TUNNEL_WAYS else None
 
     def on_lost(self, listener: LossListener) -> None:
         """See `Transport.on_lost`."""
@@ -347,8 +405,8 @@ class ZmqTransport:
         if self._zap is not None:
             self._zap.close()
 
-    async def _cut_off_who_answers(self) -> None:
-        """Close sending sockets that a peer writes to. Nothing reads them, so the messages would fill the memory."""
+    async def _look_after_lanes(self) -> None:
+        """Read what peers write to sending sockets, and try tunnels for the lanes that are not connected."""
         looked_s = trio.current_time()
         while not self._closed:
             await next_beat(_ANSWERS_LOOK_S)
@@ -356,10 +414,26 @@ class ZmqTransport:
                 self._awake_since_s = trio.current_time()
             looked_s = trio.current_time()
             for peer, lanes in list(self._outbound.items()):
-                for lane in [lane for lane, outbound in lanes.items() if outbound.answered]:
+                for lane in [lane for lane, outbound in lanes.items() if not self._read(peer, lane, outbound)]:
                     logger.warning("%s wrote to a send-only connection: closing its %s lane", peer, lane.name.lower())
                     lanes.pop(lane).close()
                     self._lost(peer, lane)
+                stranded = [lane for lane, outbound in lanes.items() if outbound.needs_detour]
+                if stranded and (self.has_caller(peer) or self.tunnels.paths.through(peer)):
+                    for lane in stranded:
+                        lanes[lane].start_detour(self.tunnels, peer, lane, TUNNEL_WAYS)
+
+    def _read(self, peer: NodeId, lane: Lane, outbound: _OutboundLane) -> bool:
+        """Serve a peer's requests to call back. Returns False if it has written anything else, or too many of them."""
+        for _ in range(_CALL_BACKS_MAX):
+            frames = outbound.take_written()
+            if frames is None:
+                return True
+            message = _call_back_in(frames) if lane is Lane.CONTROL else None
+            if message is None:
+                return False
+            self.tunnels.serve(peer, message)
+        return False
 
     def _lost(self, peer: NodeId, lane: Lane) -> None:
         for listener in self._listeners:
@@ -411,10 +485,11 @@ class ZmqTransport:
 
         # The number is unguessable, so nobody else can take over this connection at the peer (ROUTER_HANDOVER).
         identity = Identity(lane, self._generation, secrets.randbits(62), self._node)
+        direct = identity._replace(connection=identity.connection | CALLS_BACK) if lane is Lane.CONTROL else identity
         own = self._keyring.own if self._keyring is not None else None
         with ExitStack() as undo:
             raw = undo.enter_context(self._context.socket(zmq.DEALER))
-            self._knobs.apply_sending(raw, lane, identity_bytes(identity), own, target.key)
+            self._knobs.apply_sending(raw, lane, identity_bytes(direct), own, target.key)
             # pyzmq's get_monitor_socket names the channel after the descriptor. A new socket can get that descriptor
             # before libzmq has released the old channel, which fails with "address in use".
             channel = f"inproc://monitor-{identity.connection}"
@@ -430,9 +505,18 @@ class ZmqTransport:
                 self._stats.of(peer),
                 self._nursery,
                 lost,
+                identity_bytes(identity),
             )
             undo.pop_all()
         return outbound
+
+
+def _call_back_in(frames: Sequence[zmq.Frame]) -> CallBack | None:
+    views = unseal(frames[0].buffer) if len(frames) == 1 else None
+    with suppress(WireError):
+        if views is not None and isinstance(message := CODEC.decode(views).message, CallBack):
+            return message
+    return None
 
 
 async def _drain(outbound: _OutboundLane) -> None:
@@ -501,6 +585,7 @@ class _OutboundLane:
         stats: LinkStats,
         nursery: trio.Nursery,
         on_lost: Callable[[], None],
+        tunnel_identity: bytes = b"",
     ) -> None:
         """Start connecting.
 
@@ -512,6 +597,7 @@ class _OutboundLane:
             stats: The counters to update.
             nursery: The nursery for the writer task.
             on_lost: Called when an established connection breaks.
+            tunnel_identity: The routing id of a connection through a tunnel.
 
         Raises:
             UnreachableError: One of the hosts is neither a name nor an address.
@@ -530,7 +616,8 @@ class _OutboundLane:
         """Set when the first connection is established."""
         self._socket = ZmqSocket(raw)
         self._monitor = ZmqSocket(monitor)
-        self._dialler = Dialler(self._socket, target.hosts, target.port)
+        self._dialler = Dialler(self._socket, target.hosts, target.port, tunnel_identity)
+        self.detour: Detour | None = None
         nursery.start_soon(self._watch)
         self._search()
 
@@ -541,8 +628,29 @@ class _OutboundLane:
 
     @property
     def answered(self) -> bool:
-        """Whether the peer has written to this send-only socket."""
+        """Whether the peer has written to this sending socket."""
         return self._socket.holds_message()
+
+    def take_written(self) -> list[zmq.Frame] | None:
+        """Return the next message that the peer has written to this socket, if there is one."""
+        return self._socket.recv_nowait() if self.answered else None
+
+    @property
+    def needs_detour(self) -> bool:
+        """Whether the lane is not connected, and no tunnel is being tried."""
+        return not self.connected and (self.detour is None or self.detour.is_over)
+
+    def start_detour(self, tunnels: Tunnels, peer: NodeId, lane: Lane, ways: Sequence[str]) -> None:
+        """Try to connect through a tunnel."""
+        self.detour = Detour(tunnels, peer, lane, self._dialler, ways)
+        self._nursery.start_soon(self.detour.run)
+
+    @property
+    def way(self) -> str | None:
+        """The IP address or the one of `TUNNEL_WAYS` by which the peer answers or last did; None if it never has."""
+        if self.detour is not None and self._dialler.keeps_detour:
+            return THROUGH_MEMBERS if self.detour.through else CALL_BACK
+        return None if self.address is None else host_of(self.address)
 
     @property
     def address(self) -> str | None:
@@ -587,6 +695,8 @@ class _OutboundLane:
     def close(self, *, linger_ms: int = 0) -> None:
         """Close the connection and drop the queue; waiting senders get `UnreachableError`. Idempotent."""
         self._dialler.stop()
+        if self.detour is not None:
+            self.detour.close()
         self._stats.dropped_parcels += self._queue.close()
         self._socket.stop_monitoring()
         self._monitor.close()
@@ -629,6 +739,8 @@ class _OutboundLane:
                         self.connected = True
                         self.established.set()
                         self._lost = False
+                        if self.detour is not None and not self._dialler.keeps_detour:
+                            self.detour.close()
                 elif self.connected and self._dialler.breaks(address.decode()):
                     self.connected = False
                     self._connection_lost()

@@ -24,6 +24,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from meshmoe.core.system.base import Memory
+from meshmoe.core.system.firewalls import how_to_open
 from meshmoe.core.system.posix import TIME_ERROR, Posix
 
 _PROC = Path("/proc/self")
@@ -223,8 +224,8 @@ class Linux(Posix):
         if "microsoft" not in os.uname().release.lower():
             return None
         return (
-            "WSL2 has a private network by default: set `networkingMode=mirrored` in .wslconfig, and allow TCP ports "
-            f"{ports[0]}-{ports[-1]} with New-NetFirewallHyperVRule; or run meshmoe on Windows itself"
+            "WSL2 needs no setup to join a mesh. To start one here, run meshmoe on Windows itself; or "
+            + how_to_open("wsl", ports)
         )
 
     def unacknowledged_bytes(self, connection: socket.socket) -> int | None:

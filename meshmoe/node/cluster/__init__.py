@@ -14,6 +14,6 @@ The network splits. Each side continues with the experts that it can reach, and 
 A node that has never joined exits with code 5 if it cannot reach its ``--peer``. Without ``--listen``, a node that
 finds port 7337 in use picks free ports and prints them.
 
-Port 7337 carries control messages, 7338 hidden states and 7339 weights. 7336 is for groups, where one direction is
-enough. ``--peer`` takes priority over discovery, and chooses among several meshes.
+Port 7337 carries control messages, 7338 hidden states and 7339 weights. 7336 is for groups, and for peers that call
+back because they cannot be dialed. ``--peer`` takes priority over discovery, and chooses among several meshes.
 """

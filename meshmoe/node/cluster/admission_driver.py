@@ -24,8 +24,10 @@ from meshmoe.admission.status import TokenStatus
 from meshmoe.core.errors import JoinError, MeshmoeError, RequestError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.core.system.firewalls import own_firewall
 from meshmoe.core.token import JoinToken, Ticket
 from meshmoe.membership.events import Doubted
+from meshmoe.membership.messages import Member
 from meshmoe.node.cluster.membership_driver import MembershipDriver
 from meshmoe.node.cluster.security import Security
 from meshmoe.transport.base import Parcel, next_beat
@@ -54,7 +56,11 @@ _STANDING_LABEL = "join command"
 
 
 class AdmissionDriver:
-    """Runs the member list's protocol over the network, and keeps the list on disk."""
+    """Runs the member list's protocol over the network, and keeps the list on disk.
+
+    Attributes:
+        host_of_newcomers: Returns the member that tokens should name, or None for this node.
+    """
 
     def __init__(
         self,
@@ -68,6 +74,7 @@ class AdmissionDriver:
     ) -> None:
         """Create the driver. ``addresses`` returns this node's addresses; ``stop`` is called if it is expelled."""
         self.security = security
+        self.host_of_newcomers: Callable[[], Member | None] = lambda: None
         self._messenger = messenger
         self._membership = membership
         self._generation = generation
@@ -189,8 +196,14 @@ class AdmissionDriver:
         return self.new_ticket(_STANDING_LIFETIME_S, _STANDING_LABEL)
 
     def word(self, ticket: Ticket) -> str:
-        """Encode a ticket as the token that users copy."""
-        return JoinToken(self._addresses()[:4], self.security.key, ticket, self._membership.node).encode()
+        """Encode a ticket as the token that users copy. It names another member if this node cannot be dialed."""
+        member = self.host_of_newcomers()
+        if member is not None and (key := self.security.keyring.key_of(member.node)) is not None:
+            addresses = [(host, member.endpoints.control_port) for host in member.endpoints.hosts]
+            return JoinToken(addresses[:4], key, ticket, member.node).encode()
+        return JoinToken(
+            self._addresses()[:4], self.security.key, ticket, self._membership.node, own_firewall()
+        ).encode()
 
     def tokens(self) -> list[TokenStatus]:
         """Return the tokens known to this node, oldest first."""

@@ -4,7 +4,8 @@ The transport connects to whichever address answers first, and after an outage t
 Wi-Fi although there is a cable. A *probe* opens a connection of its own to one address, sends growing amounts of
 padding, and times the peer's confirmations. It also gives the planner a bandwidth before any weights have moved.
 
-Connections are one-way, so each node chooses only for what it sends.
+Connections are one-way, so each node chooses only for what it sends. A tunnel is probed like an address. Whatever
+its speed, it is left for an address that answers, and a tunnel through members is left for a call-back.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.units import format_rate
 from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
-from meshmoe.transport.base import MultipathTransport, Parcel, SendParcel, next_beat
+from meshmoe.transport.base import TUNNEL_WAYS, MultipathTransport, Parcel, SendParcel, next_beat
 from meshmoe.transport.codec import CODEC, Decoded
 from meshmoe.transport.link_rates import SAMPLE_BYTES_MIN
 from meshmoe.transport.messages import LinkProbe, LinkProbed
@@ -109,13 +110,19 @@ class _Peer:
     is_busy: bool = False
 
     def faster_than(self, hosts: set[str]) -> str | None:
-        """Return the fastest working host, if it is clearly faster than one of ``hosts``."""
+        """Return the fastest working host, if it is more direct or clearly faster than one of ``hosts``."""
         working = (host for host, path in self.paths.items() if path.is_up)
-        best = min(working, key=lambda host: self.paths[host].message_s, default=None)
+        best = min(working, key=lambda host: (_indirectness(host), self.paths[host].message_s), default=None)
         if best is None:
             return None
+        if (worst := max(map(_indirectness, hosts))) or _indirectness(best):
+            return best if _indirectness(best) < worst else None
         now_s = max(self.paths.get(host, Path()).message_s for host in hosts)
         return best if self.paths[best].message_s < min(now_s * (1 - _GAIN_SHARE_MIN), now_s - _GAIN_S_MIN) else None
+
+
+def _indirectness(host: str) -> int:
+    return 1 + TUNNEL_WAYS.index(host) if host in TUNNEL_WAYS else 0
 
 
 def answer_probes(messenger: Messenger) -> None:

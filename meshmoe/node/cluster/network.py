@@ -14,16 +14,19 @@ from meshmoe.core.errors import JoinError, MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.custody.messages import CUSTODY_MESSAGES
-from meshmoe.gossip.store import View
+from meshmoe.gossip.reach import only_dials_out
+from meshmoe.gossip.store import View, reaches_of
 from meshmoe.membership.config import PRESETS
 from meshmoe.membership.events import Doubted, MemberChange, MemberDead, MemberLeft, Moved, NameConflict
 from meshmoe.membership.machine import Membership
+from meshmoe.membership.messages import Member
 from meshmoe.node.cluster.addresses import LOOPBACK, endpoints_now
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.cluster.compatibility import ModelFingerprint
 from meshmoe.node.cluster.link_probes import LinkProber, answer_probes
 from meshmoe.node.cluster.membership_driver import MembershipDriver
 from meshmoe.node.cluster.peers import Changes, GossipDriver, Peers
+from meshmoe.node.cluster.reach_driver import ReachDriver
 from meshmoe.node.cluster.roster_driver import RosterDriver, read_roster
 from meshmoe.node.cluster.security import Security
 from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
@@ -50,6 +53,7 @@ from meshmoe.transport.messages import (
     UnitRequest,
 )
 from meshmoe.transport.messenger import Messenger
+from meshmoe.transport.tunnels import TunnelingTransport
 from meshmoe.transport.zmq_transport import open_zmq_transport
 
 logger = logging.getLogger(__name__)
@@ -155,6 +159,7 @@ class Network:
             self.admission = AdmissionDriver(
                 security, self.messenger, self.membership, generation, rng, lambda: self.addresses, stop
             )
+            self.admission.host_of_newcomers = self.host_of_newcomers
         self.gossip = GossipDriver(self.messenger, node, generation, rng)
         self.peers = make_peers(node, self.gossip.view, self.gossip.changes, self.membership.machine)
         self.peers.roster = read_roster(settings, security)
@@ -165,6 +170,9 @@ class Network:
         self._prober: LinkProber | None = None
         if isinstance(transport, MultipathTransport):  # A probe would bypass an emulated link.
             self._prober = LinkProber(self.messenger, transport, self.peers)
+        self._reach: ReachDriver | None = None
+        if isinstance(transport, TunnelingTransport):
+            self._reach = ReachDriver(node, self.messenger, transport, self.gossip)
         transport.on_lost(self._connection_lost)
         for message_type in _LATER_MESSAGES:
             self.messenger.on(message_type, self._not_yet)
@@ -174,10 +182,28 @@ class Network:
         """The addresses at which other machines may reach this node, best first."""
         return [(host, self.endpoints.control_port) for host in self.endpoints.hosts]
 
+    def host_of_newcomers(self) -> Member | None:
+        """Return a member that this node has dialed, if no member can dial this node."""
+        reaches = reaches_of(self.gossip.view.nodes)
+        own = reaches[self.peers.node]
+        if own is None or not only_dials_out(reaches, self.peers.node):
+            return None
+        members = self.membership.machine.members
+        return next((members[name] for name in map(NodeId, own.dialed) if name in reaches), None)
+
     async def run(self) -> None:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
-            for part in (self.messenger, self.membership, self.gossip, self.admission, self.roster, self._prober):
+            parts = (
+                self.messenger,
+                self.membership,
+                self.gossip,
+                self.admission,
+                self.roster,
+                self._prober,
+                self._reach,
+            )
+            for part in parts:
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._part_from_others)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import ipaddress
 import logging
 import socket
 from collections.abc import Sequence
@@ -12,10 +13,12 @@ import trio
 
 from meshmoe.core.errors import JoinError
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import is_address
 from meshmoe.core.resources import with_zone
 from meshmoe.core.system import system
+from meshmoe.core.system.firewalls import how_to_open
 from meshmoe.core.tcp import connect_failure
-from meshmoe.core.token import Contact
+from meshmoe.core.token import Contact, TokenContact
 
 logger = logging.getLogger(__name__)
 
@@ -38,12 +41,25 @@ async def check_peers(node: NodeId, peers: Sequence[Contact], own: set[tuple[str
             return
         there, closed = await first_open(peer.addresses)
         if there is None:
-            problems += closed
+            problems += [*closed, *firewall_advice(peer)]
             continue
         if peer.node == node and not member:
             raise JoinError(f"{there[0]}:{there[1]} refused: {name_taken(node)}")
         return
     raise JoinError("cannot join: " + "; ".join(problems))
+
+
+def firewall_advice(contact: Contact) -> list[str]:
+    """Return which ports to open on a contact's machine, and how. Empty unless it has an address of another machine."""
+    ports = [
+        port for host, port in contact.addresses if is_address(host) and not ipaddress.ip_address(host).is_loopback
+    ]
+    if not ports:
+        return []
+    needed = range(ports[0] - 1, ports[0] + 3)
+    command = how_to_open(contact.firewall, needed) if isinstance(contact, TokenContact) else ""
+    where = f"TCP ports {needed[0]} to {needed[-1]} on {contact.node or 'that machine'}"
+    return [f"if the node is running, open {where}" + (f": {command}" if command else "")]
 
 
 def name_taken(node: str) -> str:
