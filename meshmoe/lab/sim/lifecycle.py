@@ -14,6 +14,7 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.sim.checker import Checker, InvariantError
+from meshmoe.lab.sim.firewalls import draw_firewalls
 from meshmoe.lab.sim.parts import Disk
 from meshmoe.lab.sim.seed import LOG_LINES, Outcome, custody_problem
 from meshmoe.lab.sim.serving import ServingWorld, Truth
@@ -142,7 +143,8 @@ def run_lifecycle_seed(seed: int, *, say: Callable[[str], None] | None = None) -
     )
     household = Household(truth, seed, say)
     world = household.world
-    world.note(f"seed {seed}: {truth}")
+    world.firewalls = draw_firewalls(seed, names)
+    world.note(f"seed {seed}: {truth}" + (f"; {world.firewalls}" if world.firewalls is not None else ""))
     try:
         for name in names[1:]:
             household.wait(rng.choice((1.0, 10.0)))
@@ -151,6 +153,8 @@ def run_lifecycle_seed(seed: int, *, say: Callable[[str], None] | None = None) -
             household.wait(rng.choice((5.0, 15.0, 40.0)))
             _happen(household, rng.choice(names[1:]), rng)
         truth.slowdowns.clear()
+        if world.firewalls is not None:
+            _reconnect(household)
         settled_s = household.settle()
     except Exception as error:  # an exception in a state machine is a failure like any other
         log = "\n".join(world.log[:1] + world.log[1:][-LOG_LINES:])
@@ -160,6 +164,19 @@ def run_lifecycle_seed(seed: int, *, say: Callable[[str], None] | None = None) -
     counts = {name: count for name, count in world.counts.items() if count and name != "complete"}
     experts = len(world.expert_bytes)
     return Outcome(seed, len(names), experts, counts, {"mesh": settled_s}, world.clock.now, world.network.carried, [])
+
+
+def _reconnect(household: Household) -> None:
+    """Start the machines that are off or are leaving, because the others may have no links among themselves."""
+    world = household.world
+    for name in world.machines:
+        deadline_s = world.clock.now + _SETTLE_S_MAX
+        while name in world.nodes and world.nodes[name].alive and world.nodes[name].phase in ("leaving", "parting"):
+            household.wait(2.0)
+            if world.clock.now > deadline_s:
+                raise InvariantError(f"{name} does not finish leaving")
+        if name not in world.nodes or not world.nodes[name].alive:
+            household.start(name)
 
 
 def _happen(household: Household, name: NodeId, rng: Random) -> None:

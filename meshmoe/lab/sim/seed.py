@@ -6,6 +6,7 @@ import gc
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ from meshmoe.custody.rule import CustodyRule
 from meshmoe.gossip.store import NodeView
 from meshmoe.lab.sim.chaos import Chaos, FaultRates, Plans, draw_rates
 from meshmoe.lab.sim.checker import Checker, InvariantError
+from meshmoe.lab.sim.firewalls import draw_firewalls
 from meshmoe.lab.sim.world import Machine, World
 from meshmoe.membership.messages import MemberState
 
@@ -73,7 +75,12 @@ def run_seed(seed: int, *, rule: CustodyRule | None = None, say: Callable[[str],
     rng = Random(f"meshmoe {seed}")
     rates = draw_rates(rng)
     world = _world(rng, rates, rule, say)
-    world.note(f"seed {seed}: {len(world.machines)} nodes, {len(world.expert_bytes)} experts, {rates}")
+    world.firewalls = draw_firewalls(seed, list(world.machines))
+    links = ""
+    if world.firewalls is not None:
+        rates = replace(rates, stays_down=0.0)  # The links must connect the nodes that run at the end.
+        links = f"; {world.firewalls}"
+    world.note(f"seed {seed}: {len(world.machines)} nodes, {len(world.expert_bytes)} experts, {rates}{links}")
     checker = Checker(world)
     chaos = Chaos(world, checker, rates, Random(rng.random()))
     plans_rng = Random(f"meshmoe plans {seed}")  # a separate generator, so that regression seeds keep their faults

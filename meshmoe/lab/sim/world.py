@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 from random import Random
 from typing import Literal, NamedTuple
@@ -28,6 +29,7 @@ from meshmoe.custody.messages import CUSTODY_MESSAGES
 from meshmoe.custody.records import decode_state, next_generation
 from meshmoe.custody.rule import CustodyRule, NodeRun
 from meshmoe.gossip.messages import GOSSIP_MESSAGES, Claims, Load, NodeInfo, Plan
+from meshmoe.lab.sim.firewalls import Firewalls
 from meshmoe.lab.sim.parts import CustodyPart, Disk, MeshPart, PlannerPart, model_of
 from meshmoe.lab.sim.process import Clock, Network, Process
 from meshmoe.membership.events import Farewell, Learned, LocalHealth, Received
@@ -90,6 +92,8 @@ class World:
         self.rule = rule
         self.damage = 0.0
         """Share of units that are found damaged when they are loaded."""
+        self.firewalls: Firewalls | None = None
+        """Which node can dial which; None if all can dial each other."""
         self.plans = False
         """Whether nodes agree on plans by themselves."""
         self.nodes: dict[NodeId, SimNode] = {}
@@ -143,6 +147,8 @@ class World:
         self.nodes[name] = self._listeners[endpoints] = node
         self.left.pop(name, None)
         others = [other for other in self.nodes if other != name]
+        if others and self.firewalls is not None:  # The only member that it can reach may start later.
+            others = [other for other in self.machines if other != name]
         self.rng.shuffle(others)
         node.join(others)
         return node
@@ -185,7 +191,15 @@ class World:
                 self.watcher.message(decoded)
                 node.process.run(lambda: node.receive(name, generation, decoded))
 
-        self.network.carry((name, peer), deliver)
+        self._cross(sender, peer, deliver)
+
+    def _cross(self, sender: SimNode, peer: NodeId, deliver: Callable[[], None], size_bytes: int = 0) -> None:
+        """Take a message over the links between two nodes, one after the other."""
+        hops = [(sender.name, peer)] if self.firewalls is None else self.firewalls.hops(sender, peer, self.nodes)
+        for hop in reversed(hops):
+            deliver = partial(self.network.carry, hop, deliver, size_bytes)
+        if hops:
+            deliver()
 
     def carry_hello(self, newcomer: SimNode, peer: NodeId) -> None:
         """Bring a newcomer's introduction to the node that is called ``peer`` now."""
@@ -194,13 +208,17 @@ class World:
             node = self.nodes[peer]
             node.process.run(lambda: node.hello(newcomer))
 
-        self.network.carry((newcomer.name, peer), deliver)
+        if self.firewalls is None or peer in self.nodes:
+            self._cross(newcomer, peer, deliver)
 
     def carry_welcome(self, member: SimNode, newcomer: SimNode) -> None:
         """Bring the answer to an introduction."""
         who = (member.name, member.generation, member.endpoints)
-        link = (member.name, newcomer.name)
-        self.network.carry(link, lambda: newcomer.process.run(lambda: newcomer.welcome(*who)))
+        deliver = partial(newcomer.process.run, lambda: newcomer.welcome(*who))
+        if self.firewalls is not None and (newcomer.name, member.name) in self.firewalls.dials:
+            self.network.carry((member.name, newcomer.name), deliver)  # It calls back on the connection of its hello.
+        else:
+            self._cross(member, newcomer.name, deliver)
 
     def carry_request(self, asker: SimNode, endpoints: Endpoints, request: RequestPiece) -> None:
         """Bring a request for a piece of a unit."""
@@ -209,7 +227,7 @@ class World:
             node = self._listeners[endpoints]
             node.process.run(lambda: node.serve(asker, request))
 
-        self.network.carry((asker.name, request.peer), deliver)
+        self._cross(asker, request.peer, deliver)
 
     def carry_piece(self, server: SimNode, asker: SimNode, answer: PieceArrived | PieceFailed) -> None:
         """Deliver a piece, or the reply that it is unavailable, to the process that requested it."""
@@ -218,7 +236,7 @@ class World:
             asker.process.run(lambda: asker.answered(answer))
 
         size_bytes = answer.length if isinstance(answer, PieceArrived) else 0
-        self.network.carry((server.name, asker.name), deliver, size_bytes)
+        self._cross(server, asker.name, deliver, size_bytes)
 
 
 class Watcher:
@@ -497,6 +515,8 @@ class SimNode:
         if self.phase != "gone":
             self._publish_info()
             self.publish_memory()
+            if self.world.firewalls is not None:
+                self.mesh.publish(self.world.firewalls.reach_of(self, self.world.nodes))
             self.process.after(REPORT_S, self._report)
 
     def _measure_lag(self) -> None:
