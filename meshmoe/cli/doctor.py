@@ -38,6 +38,7 @@ from meshmoe.native.vulkan import api as vulkan_api
 from meshmoe.native.vulkan.device import VulkanGpu
 from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
 from meshmoe.node.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads_max
+from meshmoe.node.status.connections import DIRECT
 from meshmoe.node.status.schema import NodeStatus, PeerStatus
 from meshmoe.node.status.slowdowns import paging_note
 
@@ -168,7 +169,7 @@ def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
     if ports:
         yield _own_ports()
     if (advice := system.firewall_advice(_DEFAULT_PORTS)) is not None:
-        yield Finding("firewall", "note", "this system may keep other machines from reaching this one", advice)
+        yield Finding("firewall", "note", "other machines may be unable to join through this one", advice)
 
 
 def _mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
@@ -367,7 +368,7 @@ def _own_ports() -> Finding:
     if taken:
         advice = "that is expected if a node runs here; otherwise choose other ports with --listen"
         return Finding("ports", "note", f"{', '.join(taken)} of {span} in use", advice)
-    return Finding("ports", "ok", f"{span} are free; the other machines must be able to reach them")
+    return Finding("ports", "ok", f"{span} are free; one machine of a mesh must have them open")
 
 
 def _node(status: NodeStatus) -> Finding:
@@ -399,10 +400,12 @@ def _peer(peer: PeerStatus, status: NodeStatus, *, ports: bool) -> Finding:
     words = f"{peer.state} at {peer.address}{rtt}, meshmoe {peer.software or '?'}"
     if peer.state in ("dead", "left"):
         return Finding(peer.node, "note", words, "it is not running; start it again if it should be in the mesh")
-    if ports:
+    if peer.connection not in ("", DIRECT):
+        words += f"; it cannot be dialed, which does no harm (connection: {peer.connection})"
+    elif ports:
         closed = closed_ports(peer.address)
         if closed:
-            advice = "open them on that machine; every machine must reach the three ports of every other"
+            advice = "open them on that machine, or open this machine's ports"
             advice += f"; {system.no_route_advice}" if system.no_route_advice else ""
             return Finding(peer.node, "fail", f"{words}; cannot reach port {', '.join(map(str, closed))}", advice)
         if loses_large_packets(peer.address):

@@ -21,6 +21,7 @@ from meshmoe.node.drivers.custody.driver import now_s
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.served_model import usable_context
 from meshmoe.node.status.availability import OwnState
+from meshmoe.node.status.connections import add_connections
 from meshmoe.node.status.schema import (
     AgreementStatus,
     CustodyStatus,
@@ -130,6 +131,7 @@ def _peers(
             peers[-1].last_seen_s = absent[name].seen_s
     for peer in peers:
         peer.only_models = only_models.get(NodeId(peer.node), [])
+    add_connections(peers, network.peers.node, network.gossip.view.nodes)
     if worker is not None:
         planner = worker.placement.planner
         for peer in peers:

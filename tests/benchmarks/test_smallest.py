@@ -108,6 +108,7 @@ CASES = {
     "many_experts": ("--experts 8 --idle-s 0.5", {"LAYERS": 2, "CALM_S": 0.0, "POLL_S": 0.5}),
     "membership": ("1", {"LAN_SIZES": (3,), "WAN_SIZES": (3,)}),
     "mtp": ("{directory}/model 1", {"LAYERS": 4, "TURNS": 3, "HIDDEN": 256, "VOCABULARY": 512, "EXPERTS": 8}),
+    "one_way": ("--rate 200mbit", {"ROUNDS": 1}),
     "placement_over_time": ("3", {}),
     "planning": ("--mesh two-gpu-pcs --candidates 4", {"TOLERANCE": float("inf")}),
     "predicted": ("{pair}", {"TEXTS": 1, "TOKENS": 8, "LOOKS_S": 0.0}),
@@ -117,7 +118,7 @@ CASES = {
 }
 """The further arguments of each benchmark, and the values of its constants. See `shrunk` for integers."""
 
-NEED_NAMESPACES = ("bench mesh", "bench rivals", "predicted", "weight_transfer")
+NEED_NAMESPACES = ("bench mesh", "bench rivals", "one_way", "predicted", "weight_transfer")
 NEED_LIMITS = ("bench lifecycle", "bench rivals", "compact_or_paged", "half_memory")
 CHANGE_THEIR_PROCESS = ("compact_or_paged", "group_wire", "wire")
 PRINT_NOTHING = ("bench make-model", "chain_model", "group_models")

@@ -16,6 +16,7 @@ from rich.text import Text
 
 from meshmoe.core.ids import in_runs, in_words
 from meshmoe.core.units import format_age, format_duration, format_size
+from meshmoe.node.status.connections import describe_connections
 from meshmoe.node.status.groups import GroupStatus
 from meshmoe.node.status.schema import (
     LocalModelStatus,
@@ -109,6 +110,8 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
     for peer in status.peers:
         if peer.standby:
             yield "Standby", f"{peer.node} computes nothing for the others, because {peer.standby}", ""
+    if connections := describe_connections(status.peers):
+        yield "Network", connections, ""
     for text in _indispensable(status):
         yield "Keep on", text, ""
     if movement := _movement(status):

@@ -14,8 +14,9 @@ from typing import Literal, NamedTuple
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import ExpertId, NodeId, in_words
 from meshmoe.core.units import format_age, format_size
+from meshmoe.gossip.reach import connected_parts
 from meshmoe.gossip.roster import Roster, Views, held_bitmaps, is_serving, stored_bitmaps
-from meshmoe.gossip.store import NodeView
+from meshmoe.gossip.store import NodeView, reaches_of
 from meshmoe.gossip.whereabouts import LayerBitmaps, MemberRecord, layer_bitmaps
 
 _NAMED_MAX = 8
@@ -174,10 +175,13 @@ class Availability:
         for node in views:
             rest = [view for view in serving if view.node != node]
             alone = held.get(node, 0) & ~_union(held[view.node] for view in rest)
-            if obstacle := self._obstacle(rest):
+            parts = connected_parts(reaches_of(views), sorted(views.keys() - {node}))
+            if obstacle := self._obstacle(rest) or self._stranding(parts, rest):
                 found[node] = SwitchOff("service", obstacle)
             elif only_models and only_models.get(node):
                 found[node] = SwitchOff("models", f"no other node has {in_words(only_models[node])}")
+            elif len(parts) > 1:
+                found[node] = SwitchOff("speed", "the others reach each other only through it, and would work apart")
             elif short_bytes := self._short_bytes(rest) if node in held else 0:
                 found[node] = SwitchOff("speed", f"the others would page {format_size(short_bytes)} from disk")
             elif node in slowdowns:
@@ -192,6 +196,14 @@ class Availability:
         """Return the memory that the other nodes would lack after a serving node has left. 0 if there are no others."""
         rest = [view for view in views.values() if is_serving(view) and view.node != node]
         return self._short_bytes(rest) if rest and node in views and is_serving(views[node]) else 0
+
+    def _stranding(self, parts: Sequence[set[NodeId]], serving: Sequence[NodeView]) -> str:
+        """Return why some nodes could not serve if the mesh fell into these parts. Empty if all could."""
+        groups = ([view for view in serving if view.node in part] for part in parts)
+        stranded = sorted(view.node for group in groups if group and self._obstacle(group) for view in group)
+        if not stranded:
+            return ""
+        return f"it is the only way from {in_words(stranded)} to the other nodes; open the ports of a second machine"
 
     def _obstacle(self, nodes: Sequence[NodeView]) -> str:
         """Return why some nodes could not serve without the last one, and what would change that. Empty if they can."""

@@ -71,6 +71,9 @@ class PeerStatus(msgspec.Struct, kw_only=True):
             ``service`` of the mesh's model. Empty if it is absent, or if the mesh cannot serve anyway.
         switch_off_note: Why, and for ``service`` what would change that.
         only_models: Its local models that no other running node has. For an absent member, they are unavailable.
+        dials_out_only: Whether no peer can dial it, so that it opens the connections of both directions.
+        depends_on: The members without any one of which it would be cut off from another member.
+        connection: How this node reaches it: ``direct``, by ``call-back`` or ``through members``. Empty if it does not.
     """
 
     node: str
@@ -111,6 +114,9 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     switch_off: str = ""
     switch_off_note: str = ""
     only_models: list[str] = []
+    dials_out_only: bool = False
+    depends_on: list[str] = []
+    connection: str = ""
 
 
 class LinkStatus(msgspec.Struct, kw_only=True):
