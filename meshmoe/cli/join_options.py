@@ -260,7 +260,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
         _choice_option(
             "--packed-copy",
             ["auto", "on", "off"],
-            help="Whether a node with the model's files also keeps its experts on disk in packed form, for faster "
+            help="Whether a node with the model's files also keeps its weights on disk in packed form, for faster "
             "restarts and for paging. auto does without that for a downloaded model whose experts fit in RAM.",
         ),
         click.option(
