@@ -21,7 +21,18 @@ from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import ConfigError
 from tests.compat.record_names import public_names, read_release
 
-RELEASES = ("542c23b", "dff6fe9", "779de6d", "8900a2f", "e8dae656", "0a320c6d", "5c96c0ed", "18b9a412", "028c5d08")
+RELEASES = (
+    "542c23b",
+    "dff6fe9",
+    "779de6d",
+    "8900a2f",
+    "e8dae656",
+    "0a320c6d",
+    "5c96c0ed",
+    "18b9a412",
+    "028c5d08",
+    "9a143488",
+)
 """The released commits, oldest first. Each has a file of public names; see ``record_names.py``."""
 
 RELEASED_AGAIN_LONGER = {
