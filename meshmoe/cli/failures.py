@@ -94,10 +94,10 @@ def _report(error: BaseException) -> int:
         _print_error(f"{_not_utf8()} is not UTF-8 text: convert it, for instance with `iconv -f latin1 -t utf-8`")
         return ConfigError.exit_code
     if isinstance(error, MemoryError):
-        _print_error("this machine is out of memory: free some, or lower --capacity and --kv-cache")
+        _print_error("this machine is out of memory: free some, or lower --capacity and --context")
         return CapacityError.exit_code
     if _is_full_gpu(error):
-        _print_error("the GPU is out of memory: free some, or lower --capacity and --kv-cache")
+        _print_error("the GPU is out of memory: free some, or lower --capacity and --context")
         return CapacityError.exit_code
     if isinstance(error, click.UsageError):
         command = error.ctx.command_path if error.ctx else "meshmoe"

@@ -37,7 +37,7 @@ from meshmoe.core.starting import starting_note
 from meshmoe.core.system import system
 from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
-from meshmoe.core.units import parse_keep_alive_s, parse_size
+from meshmoe.core.units import parse_keep_alive_s, parse_memory_size, parse_size, parse_tokens
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.model.hub.ollama import ollama_dirs
 from meshmoe.node.cluster.addresses import everywhere, is_here_only
@@ -116,6 +116,7 @@ def join(  # noqa: D103 - the help text stands above
     threads: int | None,
     kv_cache: str | None,
     kv_cache_disk: str,
+    context: str | None = None,
     spare_experts: float = 0.4,
     local_memory: str | None,
     keep_alive: str,
@@ -130,6 +131,8 @@ def join(  # noqa: D103 - the help text stands above
 ) -> None:
     if new_mesh and peers:
         raise ConfigError("--new-mesh starts a mesh and --peer joins one: give only one of them")
+    if context is not None and kv_cache is not None:
+        raise ConfigError("--context and --kv-cache both size the KV cache: give only one of them")
     if not is_dry_run():
         import_numpy_single_threaded()
     if name is None:
@@ -164,7 +167,8 @@ def join(  # noqa: D103 - the help text stands above
         drafts=parse_draft_mode(drafts),
         threads=threads or auto_threads(),
         threads_max=threads or auto_threads_max(),
-        kv_cache_bytes=parse_size(kv_cache) if kv_cache is not None else None,
+        kv_cache_bytes=parse_memory_size(kv_cache) if kv_cache is not None else None,
+        context_tokens=parse_tokens(context) if context is not None else None,
         kv_disk_bytes=0 if kv_cache_disk in ("off", "0") else parse_size(kv_cache_disk),
         spare_share=spare_experts,
         socket_path=socket_path,
@@ -207,11 +211,12 @@ def join(  # noqa: D103 - the help text stands above
     from meshmoe.node.new_mesh import set_mesh_aside
 
     log = Log(log_format, verbose=verbose, node=node)
-    if (context := click.get_current_context(silent=True)) is not None and (keys := keys_from_settings(context)):
+    invocation = click.get_current_context(silent=True)
+    if invocation is not None and (keys := keys_from_settings(invocation)):
         log.console().print(f"from {settings_path()}: {', '.join(keys)}", markup=False, soft_wrap=True)
     with own_state(state, socket_path), checked_thread_starts(), starting_note(socket_path) as note:
-        if context is not None and isinstance(context.command, JoinCommand):
-            warnings += dropped_flags(context, state, node)
+        if invocation is not None and isinstance(invocation.command, JoinCommand):
+            warnings += dropped_flags(invocation, state, node)
         for warning in warnings:
             logging.getLogger("meshmoe").warning("%s", warning)
         if not settings.insecure:

@@ -240,9 +240,15 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "weights.",
         ),
         click.option(
+            "--context",
+            metavar="TOKENS",
+            help="The context to keep memory for, such as 32768 or 128k. Each machine pays for the layers that it "
+            "computes.  [default: 64k if the weights still fit, and more if memory is spare]",
+        ),
+        click.option(
             "--kv-cache",
             metavar="SIZE",
-            help="Size of the KV cache, which all requests share.  [default: up to a quarter of free memory]",
+            help="Size of this node's KV cache, which all requests share. Use it instead of --context.",
         ),
         _choice_option(
             "--kv-cache-type",

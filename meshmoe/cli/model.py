@@ -45,7 +45,7 @@ class ProfileFit(msgspec.Struct):
         profile: The profile's name in nodes/.
         description: The profile's description.
         capacity_bytes: The memory that such a machine has for experts.
-        trunk_fits: Whether the trunk fits in the remaining memory. None if the profile has no memory size.
+        trunk_fits: Whether its layers' trunk fits in the remaining memory. None if the profile has no memory size.
         share: The fraction of all experts that one machine holds.
         nodes_one_copy: The number of machines needed to hold every expert once. None if the trunk does not fit.
         nodes_two_copies: The number needed to hold every expert twice, so that any one machine may fail.
@@ -305,7 +305,8 @@ def _fit(name: str, profile: Profile, needs: ModelNeeds) -> ProfileFit:
     capacity_bytes = capacity.resolve(full_bytes) if capacity is not None else 0
     memory_bytes = profile.memory_bytes
     in_ram_bytes = min(capacity_bytes - (0 if profile.unified else profile.gpu_bytes), total_bytes)
-    fits = None if memory_bytes is None else needs.trunk_bytes <= memory_bytes - in_ram_bytes
+    trunk_bytes = needs.trunk_bytes_for(min(1.0, capacity_bytes / total_bytes))
+    fits = None if memory_bytes is None else trunk_bytes <= memory_bytes - in_ram_bytes
     usable = capacity_bytes if fits is not False else 0
     share = min(1.0, usable / total_bytes)
     one = math.ceil(total_bytes / usable) if usable else None
@@ -334,7 +335,7 @@ def _show(found: ModelInfo) -> None:
             f"here     {found.experts_here} of {sum(found.experts_per_layer)} {part}s, "
             f"{format_size(found.experts_here_bytes)}"
         )
-    trunk = f"{format_size(found.trunk_bytes)} of other weights, on every node"
+    trunk = f"{format_size(found.trunk_bytes)} of other weights, on every disk"
     if not math.isclose(found.trunk_memory_bytes, found.trunk_bytes, rel_tol=0.05):
         trunk += f"; {format_size(found.trunk_memory_bytes)} in memory"
     console.print(f"trunk    {trunk}{'' if found.trunk_here else '; NOT here yet'}")

@@ -256,7 +256,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         f"{format_size(status.model.expert_bytes_total)}"
     )
     context = await trio.to_thread.run_sync(
-        context_note, status.model, node.settings.state_dir, node.settings.kv_cache_bytes
+        context_note, status.model, node.settings.state_dir, node.settings.kv_cache_bytes, node.settings.context_tokens
     )
     console.print(f"  {context}", markup=False, soft_wrap=True)
     if paging := paging_note(status):

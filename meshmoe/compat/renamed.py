@@ -214,6 +214,7 @@ MODULES: dict[str, str] = {
     "meshmoe.node.peers": "meshmoe.node.cluster.peers",
     "meshmoe.node.pipeline_routes": "meshmoe.node.drivers.routes",
     "meshmoe.node.placement_driver": "meshmoe.node.drivers.placement",
+    "meshmoe.node.kv_budget": "meshmoe.compat.retired.kv_budget",
     "meshmoe.node.local.names": "meshmoe.node.models.matching",
     "meshmoe.node.local.short_names": "meshmoe.compat.retired.model_files",
     "meshmoe.node.places": "meshmoe.node.paths",
@@ -276,6 +277,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.cli.model_fit": ("meshmoe.node.models.mesh_fit",),
     "meshmoe.cli.views.status_summary": ("meshmoe.node.status.slowdowns",),
     "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter",),
+    "meshmoe.engine.engine": ("meshmoe.compat.retired.kv_budget",),
     "meshmoe.engine.scheduler.scheduler": (
         "meshmoe.engine.scheduler.chunk_rows",
         "meshmoe.engine.scheduler.prefill",

@@ -19,6 +19,11 @@ _NUMBER = r"(?:\d+(?:\.\d*)?|\.\d+)"
 _UNIT_S = {"ns": 1e-9, "us": 1e-6, "\N{MICRO SIGN}s": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 _DURATION_PART = f"({_NUMBER})({'|'.join(_UNIT_S)})"
 _FOREVER_S = 1e9
+_TOKENS = re.compile(r"\s*(\d{1,3}(?:[,_]\d{3}){1,3}|\d{1,12}(?:\.\d+(?=\s*[km]))?)\s*([km])?\s*\Z", re.IGNORECASE)
+_TOKENS_MIN = 256
+_TOKENS_MAX = 16 << 20
+_PLAIN_BYTES_MIN = (1 << 20) + 1
+"""Contexts go up to a million tokens."""
 
 
 def parse_size(text: str) -> int:
@@ -31,6 +36,32 @@ def parse_size(text: str) -> int:
     if match is None or (text.strip().isdecimal() and 0 < int(text) < 1024):  # nobody means five bytes
         raise ConfigError(f"{text!r} is not a size: write it like 512MiB, 1.5GB or 4096")
     return int(float(match[1]) * _PREFIX[(match[2] or "").lower()])
+
+
+def parse_memory_size(text: str) -> int:
+    """Read a size like `parse_size`, but refuse a plain number that is more likely to mean tokens than bytes."""
+    size_bytes = parse_size(text)
+    if text.strip().isdecimal() and size_bytes < _PLAIN_BYTES_MIN:
+        raise ConfigError(
+            f"{text.strip()} bytes would hold next to nothing: give a size like 2GiB, or a number of tokens with "
+            f"--context {text.strip()}"
+        )
+    return size_bytes
+
+
+def parse_tokens(text: str) -> int:
+    """Read a number of tokens such as ``65536``, ``65,536`` or ``64k``, where ``k`` is 1,024 and ``m`` its square.
+
+    Raises:
+        ConfigError: The text is no such number, or is out of range.
+    """
+    match = _TOKENS.match(text)
+    if match is None:
+        raise ConfigError(f"{text[:40]!r} is not a number of tokens: write it like 32768 or 64k")
+    tokens = round(float(re.sub("[,_]", "", match[1])) * _PREFIX[f"{match[2].lower()}i" if match[2] else ""])
+    if not _TOKENS_MIN <= tokens <= _TOKENS_MAX:
+        raise ConfigError(f"a context must have {_TOKENS_MIN} to {_TOKENS_MAX:,} tokens: write it like 32768 or 64k")
+    return tokens
 
 
 def parse_rate(text: str) -> float:

@@ -30,6 +30,7 @@ from meshmoe.engine.backends.native.gpu import GpuShare, GpuShares, LayerBytes, 
 from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.backends.native.self_test import Subject, verify
 from meshmoe.engine.backends.transformers.backend import TransformersBackend
+from meshmoe.engine.context_needs import loaded_context_needs
 from meshmoe.engine.draft_loading import attach_drafters, move_mtp_to_gpu
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
 from meshmoe.engine.kvcache.disk import KvDisk, KvFiles
@@ -50,10 +51,8 @@ from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import Matrix
 from meshmoe.placement.balance import RouteLoad
+from meshmoe.switching import fit
 from meshmoe.transport.base import open_service_nursery
-
-_KV_CACHE_BYTES_MIN = 64 << 20
-"""The smallest default KV cache, however little memory is free."""
 
 STATES_MIN = 4
 """The default KV cache always has capacity for this many recurrent states."""
@@ -151,6 +150,7 @@ class Engine:
         self.backend = backend
         self.routing = backend.routing
         self._clock = clock
+        self._context = loaded_context_needs(model)
         self._scheduler = Scheduler(backend, compute, nursery)
         self._nursery = nursery
         self._layer_server: LayerServer | None = None
@@ -178,7 +178,7 @@ class Engine:
             RequestError: The request is invalid for this model.
             OverloadedError: The admission queue is full.
         """
-        tokens_max = check_request(request, self.model, self.backend.tokens_max)
+        tokens_max = check_request(request, self.model, self.backend.tokens_max, self.backend.tokens_max_before)
         schema = request.sampling.json_schema
         constraint = None if schema is None else await self._grammars.constraint(schema)
         arrived = perf_counter()
@@ -298,6 +298,10 @@ class Engine:
         outputs = await self.compute_experts(call.layer, asked, call.hidden, decode=call.decode, deadline=deadline)
         return dict(zip(call.rows, torch.split(outputs, [len(rows) for _, rows in asked]), strict=True))
 
+    async def resize_kv_cache(self, kv_bytes: int, blocks_bytes: int = 0) -> None:
+        """Call `Backend.resize_kv_cache` on the compute thread. Raises `MeshmoeError` if that is overloaded."""
+        await self.compute.run(Priority.PREFILL, lambda _: self.backend.resize_kv_cache(kv_bytes, blocks_bytes))
+
     def serve_layers(self) -> None:
         """Start the layer server that `compute_layers` needs. Call this once, on the trio thread."""
         server = LayerServer(self.backend)
@@ -346,7 +350,7 @@ class Engine:
     def context_bytes(self) -> int:
         """The KV cache that would follow a change of placement: that of the running requests and of the latest one."""
         lengths = [self._latest_context_tokens, *(request.computed for request in self._running)]
-        return sum(self.model.cache.bytes_for(tokens) for tokens in lengths if tokens)
+        return sum(self._context.blocks_bytes(tokens) + self._context.state_bytes for tokens in lengths if tokens)
 
     def routed_load(self, home: NodeId) -> dict[NodeId, RouteLoad]:
         """Return the work that this node's requests give to each node. ``home`` is this node's name."""
@@ -561,16 +565,12 @@ class _Admission:
 
 
 def default_kv_cache_bytes(model: LoadedModel, active_max: int, pool: ExpertPool) -> int:
-    """Return the default KV cache size: enough for ``active_max`` requests at full context, if memory allows.
-
-    It is capped at a quarter of the free memory, and at half of what remains once all experts are loaded. The other
-    half is left for activations, calls from peers and drafts.
-    """
-    most = active_max * model.cache.bytes_for(model.context_length)
-    free_bytes = memory().available_bytes
-    left_bytes = free_bytes + pool.used_bytes - pool.capacity_bytes
-    least = _KV_CACHE_BYTES_MIN + STATES_MIN * model.cache.fixed_bytes
-    return min(most, max(least, min(free_bytes // 4, left_bytes // 2)))
+    """Return the KV cache size that `divide_memory` gives to a lone engine with this pool and so many requests."""
+    context = loaded_context_needs(model)
+    offer = fit.MemoryOffer(memory().available_bytes + pool.used_bytes, capacity_bytes=pool.capacity_bytes)
+    expert_bytes = max(1, pool.capacity_bytes)
+    (own,) = fit.divide_memory(fit.ModelNeeds(0, expert_bytes, 1, expert_bytes, context=context), [offer]).nodes
+    return min(own.kv_bytes, active_max * context.size_bytes(model.context_length))
 
 
 def gpu_shares(model: LoadedModel, limits: EngineLimits) -> GpuShares:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from meshmoe.core.errors import RequestError
+from meshmoe.core.errors import CapacityError, RequestError
 from meshmoe.engine.backends.transformers.experts import CALL_ROWS_MAX
 from meshmoe.engine.generation import GenerationRequest
 from meshmoe.engine.loaded_model import LoadedModel
@@ -14,12 +14,13 @@ from meshmoe.engine.sampling.sampler import check_params
 from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
 
 
-def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int) -> int:
+def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int, room_tokens_before: int = 0) -> int:
     """Validate a request, and return the maximum number of tokens that it may generate.
 
-    ``room_tokens`` is the KV cache's capacity for a single request.
+    ``room_tokens`` is the KV cache's capacity for a single request, and ``room_tokens_before`` the most that it was.
 
     Raises:
+        CapacityError: The prompt would have fitted before. A client must not shorten its conversation for that.
         RequestError: The request is invalid for this model.
     """
     check_params(request.sampling, model.vocabulary_size)
@@ -41,10 +42,15 @@ def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: i
             param="prompt",
         )
     room = min(context, room_tokens) - len(prompt)
+    if room < 1 and len(prompt) < room_tokens_before:
+        raise CapacityError(
+            f"this prompt has {len(prompt)} tokens, and the mesh's context has shrunk from {room_tokens_before} to "
+            f"{room_tokens}; start any missing machine (see `meshmoe status`), or shorten the prompt"
+        )
     if room < 1:
         raise RequestError(
             f"this prompt has {len(prompt)} tokens; the node's KV cache holds {room_tokens} tokens, including at "
-            "least one for the answer; shorten the prompt, or start the node with a larger --kv-cache",
+            "least one for the answer; shorten the prompt, add a machine, or raise --context",
             param="prompt",
             code="context_length_exceeded",
         )

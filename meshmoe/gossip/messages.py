@@ -135,11 +135,15 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     chunk_rows_max: Annotated[int, Meta(ge=1, le=CHUNK_ROWS_MAX)] = 256
     """The most rows that it accepts in a pipeline step. Nodes that omit this field accept 256."""
     kv_tokens_max: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
-    """The longest sequence that its KV cache can hold, or 0 if that is the model's whole context or not reported."""
+    """The longest sequence that its KV cache can hold in all layers; 0 for the model's whole context, or if unknown."""
     bus_bytes_per_s: PerSecond = 0
     """The measured rate at which a prefill copies experts from RAM to its GPU, or 0 if not measured."""
     mtp_reads_prompts: bool = False
     """Whether its MTP layer needs the final hidden states of its requests' prompts, which peers must then return."""
+    kv_blocks_bytes: ByteCount = 0
+    """The budget of its KV cache, which only the layers that it computes use; 0 if ``kv_tokens_max`` is all it says."""
+    memory: MemoryOffer | None = None
+    """The memory that it had for this model at its start. ``capacity_bytes`` is the most that experts get of it."""
 
 
 DISK_PROBLEM_CHARS_MAX = 400

@@ -27,6 +27,7 @@ class AttentionShape:
         cached_numbers: The numbers that a token adds to the KV cache, without compressed entries and an indexer's keys.
             It is 0 for a layer that reads another's KV cache.
         is_full: Whether a token attends to all earlier tokens, and not to a window or a selection of them.
+        window_tokens: The size of its sliding window, if its KV cache has nothing from before that; otherwise 0.
     """
 
     heads: int
@@ -35,6 +36,7 @@ class AttentionShape:
     value_size: int
     cached_numbers: int
     is_full: bool
+    window_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +131,7 @@ def attention_shape(module: Any, config: Any) -> AttentionShape | None:
     """Read the dimensions of an attention module. Returns None for any other module, and for one of an unknown form."""
     if not hasattr(module, "num_key_value_groups"):
         return None
+    window_tokens = 0
     if hasattr(module, "kv_a_proj_with_mqa"):
         heads = module.num_heads
         kv_heads = 1
@@ -149,9 +152,12 @@ def attention_shape(module: Any, config: Any) -> AttentionShape | None:
         heads = output.in_features // value_size  # type: ignore[union-attr]
         kv_heads = _kv_heads(module, heads)
         cached_numbers = kv_heads * (key_size + value_size)
+        window_tokens = _window_tokens(module, config)
     if getattr(module, "is_kv_shared_layer", False):
         cached_numbers = 0
-    return AttentionShape(heads, kv_heads, key_size, value_size, cached_numbers, _is_full(module, config))
+    return AttentionShape(
+        heads, kv_heads, key_size, value_size, cached_numbers, _is_full(module, config), window_tokens
+    )
 
 
 def _kv_heads(module: Any, heads: int) -> int:
@@ -160,6 +166,13 @@ def _kv_heads(module: Any, heads: int) -> int:
     if (joint := getattr(module, "qkv_proj", None)) is not None:
         return int((joint.out_features // module.head_dim - heads) // 2)
     return int(heads // max(1, module.num_key_value_groups))
+
+
+def _window_tokens(module: Any, config: Any) -> int:
+    if _is_full(module, config) or getattr(module, "indexer", None) is not None:
+        return 0
+    places = (module, "sliding_window"), (config, "attention_chunk_size"), (config, "sliding_window")
+    return int(next(filter(None, (getattr(owner, name, None) for owner, name in places)), 0))
 
 
 def _is_full(module: Any, config: Any) -> bool:

@@ -77,6 +77,8 @@ def announce(
         kv_tokens_max=worker.kv_tokens_max if worker is not None else 0,
         bus_bytes_per_s=round(1 / worker.gpu_prefill.bus_byte_s) if worker is not None else 0,
         mtp_reads_prompts=worker is not None and worker.mtp_reads_prompts,
+        kv_blocks_bytes=worker.kv_blocks_bytes if worker is not None else 0,
+        memory=worker.memory.offer if worker is not None and worker.memory is not None else None,
     )
     network.gossip.publish(info)
     if worker is None:

@@ -63,7 +63,8 @@ class NodeSettings:
         capacity: Memory for experts; None uses what the machine can spare.
         threads: Compute threads.
         threads_max: If above ``threads``, the node uses up to this many where that is faster.
-        kv_cache_bytes: Size of the KV cache for all requests; None for the engine's default.
+        kv_cache_bytes: Size of the KV cache for all requests; None to derive it from ``context_tokens``.
+        context_tokens: The context to keep memory for; None for the default. See `meshmoe.switching.fit`.
         kv_disk_bytes: Disk space for cached prefixes, which survive a restart; 0 turns that off.
         spare_share: Disk space for experts from peers that the node no longer holds, relative to those that it holds.
         packed_copy: Whether a node with the model's files also keeps its experts packed on disk. With ``auto``, a CPU
@@ -161,6 +162,7 @@ class NodeSettings:
     spot_check: float = 0.0
     packed_copy: Literal["auto", "on", "off"] = "auto"
     seed: int | None = None
+    context_tokens: int | None = None
 
     @property
     def rounding(self) -> str:
@@ -197,6 +199,9 @@ def memory_offer(
         capacity_share=capacity.share,
         weights=settings.weights,
         dtype=settings.dtype,
+        context_tokens=settings.context_tokens,
+        kv_cache_bytes=settings.kv_cache_bytes,
+        maps_trunk=settings.packed_copy != "off" and settings.decode != "generic",
     )
 
 

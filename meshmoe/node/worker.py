@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 
+import msgspec
 import numpy as np
 import trio
 
@@ -21,6 +22,7 @@ from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import added_capacity_bytes
 from meshmoe.engine.engine import Engine, EngineLimits, gpu_shares, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
@@ -36,10 +38,10 @@ from meshmoe.node.drivers.custody.driver import CustodyDriver
 from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.drivers.custody.spare_experts import SpareExperts
 from meshmoe.node.drivers.group.driver import GroupDriver
+from meshmoe.node.drivers.memory import MemoryDriver
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.node.drivers.plan_file import PlanFile
 from meshmoe.node.drivers.routes import PipelineRoutes
-from meshmoe.node.kv_budget import KvBudget, enlarged_kv_budget
 from meshmoe.node.measure.calibration import ExpertTimes
 from meshmoe.node.measure.cpu_contention import CpuContention
 from meshmoe.node.measure.gpu_prefill import GpuPrefill
@@ -53,7 +55,7 @@ from meshmoe.node.serving.kv_sharing import KvSharing
 from meshmoe.node.serving.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving.requests import Coverage, Serving
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
-from meshmoe.node.settings import NodeSettings, auto_capacity_bytes, memory_offer
+from meshmoe.node.settings import NodeSettings, memory_offer
 from meshmoe.node.status.availability import OwnState
 from meshmoe.node.weights.rechecks import FileChecks
 from meshmoe.node.weights.reloader import conditions_of
@@ -62,7 +64,7 @@ from meshmoe.remote.client import Client
 from meshmoe.remote.peer_times import SpotChecks
 from meshmoe.remote.releases import SequenceReleases
 from meshmoe.remote.server import Server
-from meshmoe.switching.fit import MEMORY_SHARE, MemoryOffer, expert_memory_bytes
+from meshmoe.switching.fit import MEMORY_SHARE, MemoryOffer, ModelNeeds, expert_memory_bytes, kv_bytes_reserved
 
 _log = logging.getLogger("meshmoe.node.instance.worker")
 
@@ -113,6 +115,7 @@ class Worker:
         settings: The node's options.
         trunk_bytes: The memory that the trunk takes.
         speeds: The source of all speeds above.
+        memory: Sizes the KV cache.
     """
 
     model: LoadedModel
@@ -144,12 +147,13 @@ class Worker:
     gpu_prefill: GpuPrefill = field(default_factory=GpuPrefill)
     serves_early: bool = False
     speeds: SpeedSource = field(default_factory=SpeedSource)
+    memory: MemoryDriver | None = None
 
     async def run(self) -> None:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
-            for part in (*parts, self.groups, self.spares, self.rechecks):
+            for part in (*parts, self.groups, self.spares, self.rechecks, self.memory):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self.serving.keep_history)
@@ -273,14 +277,21 @@ class Worker:
         # Linux does not count mapped files as available, and other systems do.
         is_in_ram = not self.maps_experts or form_of(0, self.custody.reloader.conditions) is not Form.MAPPED
         resident_bytes = self.pool.used_bytes if is_in_ram else system.mapped_bytes()
-        free_bytes = memory().available_bytes // nodes_here + self.trunk_bytes
+        free_bytes = memory().available_bytes // nodes_here + self._trunk_used_bytes()
         free_bytes += min(self.pool.used_bytes, resident_bytes)
         gpu = self.engine.backend.gpu
         if gpu is None:
             return memory_offer(settings, free_bytes)
         # Unified memory that holds no expert is part of the free RAM.
         gpu_bytes = max(gpu.expert_bytes, gpu.room_bytes - gpu.unified_bytes)
-        return memory_offer(settings, free_bytes, gpu_bytes + self.trunk_bytes)
+        return _with_kv_cache(memory_offer(settings, free_bytes, gpu_bytes + self.trunk_bytes), self.engine)
+
+    def _trunk_used_bytes(self) -> int:
+        """Return the RAM that the trunk takes now."""
+        backend = self.engine.backend
+        if self.model.maps_trunk and isinstance(backend, NativeBackend):
+            return self.model.trunk_ram_bytes + backend.residents.mapped_trunk_bytes
+        return self.trunk_bytes
 
     @property
     def compact_percent(self) -> int:
@@ -294,9 +305,15 @@ class Worker:
 
     @property
     def kv_tokens_max(self) -> int:
-        """The longest sequence that the KV cache can hold, or 0 if it holds the model's whole context."""
-        tokens = self.engine.backend.tokens_max
+        """The longest sequence that the KV cache can hold in all layers, or 0 if it holds the model's whole context."""
+        tokens = self.engine.backend.blocks.tokens_max()
         return max(1, tokens) if tokens < self.model.context_length else 0
+
+    @property
+    def kv_blocks_bytes(self) -> int:
+        """The budget that any layers' KV blocks can use. It is 0 if they are whole, or divided among several GPUs."""
+        blocks = self.engine.backend.blocks
+        return blocks.budget_bytes if blocks.page_store.is_uniform else 0
 
     @property
     def mtp_reads_prompts(self) -> bool:
@@ -362,12 +379,14 @@ async def open_worker(
         kv_cache_bytes=settings.kv_cache_bytes,
         kv_disk=kept if settings.kv_disk_bytes else None,
     )
-    pool = make_pool(settings, source, model, limits, maps=maps)
+    needs = needs_of_loaded(model)
+    if model.gpus and settings.context_tokens is not None and settings.kv_cache_bytes is None:
+        limits = replace(limits, kv_cache_bytes=needs.context.size_bytes(settings.context_tokens))
+    offer = _first_offer(settings, model, needs.trunk_bytes, limits, maps=maps)
+    pool = _pool_for(offer, needs, settings, source, model, maps=maps)
     pool.subscribe(network.gossip.publish_change)
-    may_enlarge = maps and not model.gpus and settings.kv_cache_bytes is None
-    enlarged = enlarged_kv_budget(model, limits, pool) if may_enlarge else None
-    if enlarged is not None:
-        limits = replace(limits, kv_cache_bytes=enlarged.kv_bytes)
+    if not model.gpus:
+        limits = replace(limits, kv_cache_bytes=kv_bytes_reserved(offer, needs))
 
     checks = None
     if settings.spot_check:
@@ -382,7 +401,10 @@ async def open_worker(
         if model.modules is not None:
             releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
             engine.backend.remote_releases = releases
-        conditions = await trio.to_thread.run_sync(_conditions, settings, source, model, files, pool, maps, enlarged)
+        # --capacity may exceed the RAM.
+        in_ram = msgspec.structs.replace(offer, capacity_bytes=None, capacity_share=None, gpu_bytes=None)
+        ram_bytes = pool.capacity_bytes if settings.capacity is None else expert_memory_bytes(in_ram, needs)
+        conditions = await trio.to_thread.run_sync(_conditions, settings, source, model, files, pool, maps, ram_bytes)
         custody = CustodyDriver(
             network,
             source,
@@ -396,7 +418,13 @@ async def open_worker(
         )
         if maps:
             client.on_lacking = custody.need
-        known = placement_sizes(source.source, model.dtype, model.rounded)
+        if model.gpus:
+            offer = _with_kv_cache(offer, engine)
+        sizing = MemoryDriver(
+            offer, needs, engine, network.peers, lambda: 0 if maps else custody.budget.size_of(custody.wanted)
+        )
+        await sizing.update()
+        known = replace(placement_sizes(source.source, model.dtype, model.rounded), needs=needs)
         network.peers.row_bytes = known.row_bytes
         # Experts that are too small for files of their own are fetched again in moments.
         is_large = min(model.expert_bytes) >= SIZE_BYTES_MIN
@@ -440,12 +468,19 @@ async def open_worker(
             disk=DiskWatch(files.directory, speeds.disk_bytes_per_s) if maps else None,
             cpu=CpuContention(settings.threads if engine.backend.gpu is None else 1),
             settings=settings,
-            trunk_bytes=needs_of_loaded(model).trunk_bytes,
+            trunk_bytes=needs.trunk_bytes,
             speeds=speeds,
+            memory=sizing,
         )
         network.pacer.should_yield = worker.should_delay
         network.pacer.is_needed = lambda unit: unit.kind == "expert" and unit.expert_id in custody.needs
         yield worker
+
+
+def _with_kv_cache(offer: MemoryOffer, engine: Engine) -> MemoryOffer:
+    """Return the offer of a node whose GPUs have decided the size of its KV cache."""
+    pools = (pool for pool in (engine.backend.blocks, engine.backend.blocks.states) if pool is not None)
+    return msgspec.structs.replace(offer, kv_cache_bytes=sum(pool.budget_bytes for pool in pools))
 
 
 def _conditions(
@@ -455,15 +490,9 @@ def _conditions(
     files: ExpertStore,
     pool: ExpertPool,
     maps: bool,
-    enlarged: KvBudget | None,
+    ram_bytes: int,
 ) -> Conditions:
     """Gather what decides the forms of this node's experts. Blocks."""
-    ram_bytes = pool.capacity_bytes
-    if settings.capacity is not None:  # it may exceed the RAM
-        trunk_bytes = needs_of_loaded(model).trunk_bytes
-        ram_bytes = auto_capacity_bytes(trunk_bytes, model.trunk_ram_bytes)
-    if enlarged is not None:
-        ram_bytes = min(ram_bytes, enlarged.expert_bytes)
     return conditions_of(
         model,
         files,
@@ -485,9 +514,22 @@ def make_pool(
     Raises:
         CapacityError: The capacity is too small for a single expert.
     """
-    sizes = [model.expert_bytes[expert.layer] for expert in model.experts]
     needs = needs_of_loaded(model)
-    capacity_bytes = expert_memory_bytes(_first_offer(settings, model, needs.trunk_bytes, limits, maps=maps), needs)
+    offer = _first_offer(settings, model, needs.trunk_bytes, limits, maps=maps)
+    return _pool_for(offer, needs, settings, source, model, maps=maps)
+
+
+def _pool_for(
+    offer: MemoryOffer,
+    needs: ModelNeeds,
+    settings: NodeSettings,
+    source: ModelSource,
+    model: LoadedModel,
+    *,
+    maps: bool,
+) -> ExpertPool:
+    sizes = [model.expert_bytes[expert.layer] for expert in model.experts]
+    capacity_bytes = expert_memory_bytes(offer, needs)
     lacks_space = not maps and settings.packed_copy != "off" and min(sizes) >= SIZE_BYTES_MIN
     if lacks_space and any(gpu.integrated for gpu in model.gpus):
         _log.warning(
@@ -509,10 +551,13 @@ def _first_offer(
     """Return the memory that a node has for a model whose trunk it has just loaded."""
     available_bytes = memory().available_bytes
     free_bytes = available_bytes + (model.trunk_ram_bytes if model.maps_trunk else trunk_bytes)
-    draft_bytes = 0 if model.draft_model is None else model.draft_model.kv_bytes  # its weights are in memory
-    if model.gpus and settings.capacity is None:
+    reserved_bytes = 0 if model.draft_model is None else model.draft_model.kv_bytes  # its weights are in memory
+    gpu_bytes = None
+    if model.gpus:
         with suppress(GpuError):  # the engine will then run without the GPU, or stop the node
-            added_bytes = added_capacity_bytes(gpu_shares(model, limits), int((1 - MEMORY_SHARE) * available_bytes))
+            spare_bytes = int((1 - MEMORY_SHARE) * available_bytes)
+            added_bytes = added_capacity_bytes(gpu_shares(model, limits), spare_bytes)
             gpu_bytes = trunk_bytes + max(0, added_bytes) if maps else 0
-            return memory_offer(settings, free_bytes, gpu_bytes, draft_bytes + max(0, -added_bytes))
-    return memory_offer(settings, free_bytes, None, draft_bytes)
+            reserved_bytes += max(0, -added_bytes)
+    offer = memory_offer(settings, free_bytes, gpu_bytes, reserved_bytes)
+    return msgspec.structs.replace(offer, maps_trunk=model.maps_trunk)

@@ -215,6 +215,7 @@ def _machine(model: ModelBytes, info: NodeInfo, usual: float) -> Machine:
         return min(1.0, 1 / (rows_per_s * model.mean_expert_bytes * byte_s)) if rows_per_s else ROW_SHARE
 
     slowdown = info.slowdown_percent / 100
+    layers_share = min(1.0, max(1, info.capacity_bytes) / model.total_bytes) if info.kv_blocks_bytes else 1.0
     return Machine(
         memory_bytes=info.capacity_bytes,
         read_s=slowdown * read_s,
@@ -231,8 +232,9 @@ def _machine(model: ModelBytes, info: NodeInfo, usual: float) -> Machine:
         moves_kv=info.moves_kv,
         bus_s=1 / (info.bus_bytes_per_s or READ_BYTES_PER_S),
         rows_max=info.chunk_rows_max,
-        kv_tokens=info.kv_tokens_max or math.inf,
+        kv_tokens=info.kv_tokens_max / layers_share if info.kv_tokens_max else math.inf,
         mtp_reads_prompts=info.mtp_reads_prompts,
+        offer=info.memory,
     )
 
 

@@ -1,14 +1,22 @@
-"""Decides whether a model fits the memory of some nodes. ``model info``, ``model use`` and ``join`` all ask here.
+"""Divides the nodes' memory for a model. ``join``, ``plan``, ``model info``, a switch and the planner all ask here.
 
 A model has `ModelNeeds`, which depend on the options that all nodes share. Each node makes a `MemoryOffer`, which
-depends on its machine and its own options, but not on the model.
+depends on its machine and its own options, but not on the model. `divide_memory` spends the offers in this order:
+
+1. The weights once, beside a small context.
+2. The context that is wanted.
+3. Second copies of the weights. A node that has all of them gives some of the rest to cached prefixes.
+
+A node pays for the trunk and the KV cache only of the layers that it computes. If the memory suffices, every node pays
+for all layers, because then any plan is possible. Otherwise each has a share of the layers, and they form a pipeline.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Annotated
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -19,29 +27,101 @@ from meshmoe.core.messages import ByteCount, ShortText
 from meshmoe.core.units import format_size
 
 MEMORY_SHARE = 0.8
-"""The fraction of free RAM that weights may use. The rest is for the KV cache, activations and other programs."""
+"""The share of its RAM that a node with a GPU gives to weights. The KV cache moves to the rest if the GPU fails."""
+
+CONTEXT_TOKENS_WANTED = 65_536
+"""The default context. A coding agent's first prompt can take half of it."""
+
+_CONTEXT_TOKENS_MIN = 16_384
+"""The context that a node keeps even if weights are then read from disk."""
+
+_CONTEXT_STEP_TOKENS = 1024
+
+_WORKING_SHARE = 0.1
+"""The share of free RAM that stays free for activations, calls from peers and other programs."""
+
+_KV_SHARE = 0.25
+"""The share of a node's memory that the smallest context may take from weights, and cached prefixes from other uses."""
+
+_REQUESTED_KV_SHARE = 0.5
+"""The share that ``--context`` or ``--kv-cache`` may take from weights."""
+
+_REQUESTS_MAX = 24
+"""No KV cache is larger than so many requests need at the model's whole context."""
+
+_KV_BYTES_MIN = 64 << 20
+"""The smallest default KV cache, unless those requests need less."""
+
+_STATES_MIN = 4
+_STATES_MAX = 16
+"""Between these numbers of recurrent states, they get as much memory as the context's tokens."""
+
+TokenCount = Annotated[int, Meta(ge=0, lt=1 << 32)]
+
+
+class ContextNeeds(msgspec.Struct, frozen=True):
+    """The KV cache of one sequence in all layers.
+
+    Attributes:
+        tokens_max: The model's own context.
+        token_bytes: The size of a token in the layers without a sliding window.
+        window_token_bytes: The size of a token in those with one.
+        window_tokens: The most tokens that a sequence keeps in them.
+        state_bytes: The size of a recurrent state.
+        layer_share: The largest share of any of these sizes that one layer has; 1 if layers cannot be kept apart.
+    """
+
+    tokens_max: TokenCount = 0
+    token_bytes: ByteCount = 0
+    window_token_bytes: ByteCount = 0
+    window_tokens: TokenCount = 0
+    state_bytes: ByteCount = 0
+    layer_share: Annotated[float, Meta(ge=0, le=1)] = 1.0
+
+    def blocks_bytes(self, tokens: int) -> int:
+        """Return the size of the KV blocks that give a context. Two blocks are spare or partly filled."""
+        tokens = min(tokens, self.tokens_max) + 64
+        return tokens * self.token_bytes + min(tokens, self.window_tokens + 64) * self.window_token_bytes
+
+    def size_bytes(self, tokens: int) -> int:
+        """Return the size of a KV cache that gives a context, with the recurrent states that go with it."""
+        blocks_bytes = self.blocks_bytes(tokens)
+        return blocks_bytes + min(_STATES_MAX * self.state_bytes, max(_STATES_MIN * self.state_bytes, blocks_bytes))
+
+    def share_of(self, layers_share: float) -> float:
+        """Return the share of a KV cache that a range with this share of the layers has at most."""
+        return min(1.0, layers_share + self.layer_share)
 
 
 @dataclass(frozen=True, slots=True)
 class ModelNeeds:
-    """The memory that a model's weights take once they are loaded.
+    """The memory that a model takes once it is loaded.
 
     Attributes:
-        trunk_bytes: The trunk, on every node. Tables that stay on disk do not count.
+        trunk_bytes: The trunk. Tables that stay on disk do not count.
         expert_bytes: All experts, with IQ formats expanded.
         expert_bytes_max: The largest of them.
         compact_bytes: All experts as a node without a GPU keeps them if its memory is short.
+        head_bytes: The part of the trunk that any node needs for its own requests. None counts all of it.
+        context: Its KV cache.
     """
 
     trunk_bytes: int
     expert_bytes: int
     expert_bytes_max: int
     compact_bytes: int
+    head_bytes: int | None = None
+    context: ContextNeeds = field(default_factory=ContextNeeds)
 
     @property
     def compact_percent(self) -> int:
         """`compact_bytes` in percent of `expert_bytes`, rounded up, as placement counts it."""
         return min(100, -(-100 * self.compact_bytes // self.expert_bytes))
+
+    def trunk_bytes_for(self, layers_share: float) -> int:
+        """Return the trunk's memory on a node that maps it, and computes some share of the layers."""
+        head_bytes = self.trunk_bytes if self.head_bytes is None else self.head_bytes
+        return head_bytes + int(layers_share * max(0, self.trunk_bytes - head_bytes))
 
 
 class MemoryOffer(msgspec.Struct, frozen=True):
@@ -55,6 +135,9 @@ class MemoryOffer(msgspec.Struct, frozen=True):
         capacity_share: ``--capacity`` if it is a fraction of the experts.
         weights: ``--weights``.
         dtype: ``--dtype``.
+        context_tokens: ``--context``.
+        kv_cache_bytes: ``--kv-cache``, or the size of the KV cache on its GPU.
+        maps_trunk: Whether it can leave the trunk of other nodes' layers on its disk.
     """
 
     free_bytes: ByteCount
@@ -64,24 +147,189 @@ class MemoryOffer(msgspec.Struct, frozen=True):
     capacity_share: Annotated[float, Meta(ge=0, le=1e6)] | None = None
     weights: ShortText = "published"
     dtype: ShortText = "auto"
+    context_tokens: TokenCount | None = None
+    kv_cache_bytes: ByteCount | None = None
+    maps_trunk: bool = False
+
+    @property
+    def usable_bytes(self) -> int:
+        """The RAM for weights and the KV cache."""
+        return max(0, int((1 - _WORKING_SHARE) * self.free_bytes) - self.reserved_bytes)
+
+
+class NodeMemory(NamedTuple):
+    """One node's part of a `MemoryDivision`.
+
+    Attributes:
+        expert_bytes: Its memory for experts, which may be more than the model has.
+        layers_share: The share of the layers for whose trunk and KV cache it has memory.
+        kv_bytes: The size of its KV cache.
+        blocks_bytes: The part of that which recurrent states must leave to the context.
+    """
+
+    expert_bytes: int
+    layers_share: float
+    kv_bytes: int
+    blocks_bytes: int
+
+
+class MemoryDivision(NamedTuple):
+    """How the memory of some nodes is used, and the context that they give together."""
+
+    nodes: tuple[NodeMemory, ...]
+    context_tokens: int
+
+
+def divide_memory(needs: ModelNeeds, offers: Sequence[MemoryOffer], other_bytes: int = 0) -> MemoryDivision:
+    """Divide the memory of a mesh's nodes, as the module's docstring describes.
+
+    ``other_bytes`` is the memory for experts of further nodes, which make no offer.
+    """
+    # The context belongs to the route, so one node's wish for more counts for the nodes that state none.
+    wanted = max([CONTEXT_TOKENS_WANTED, *(offer.context_tokens or 0 for offer in offers)])
+    wanted = min(wanted, needs.context.tokens_max)
+
+    def divided(tokens: int) -> list[NodeMemory]:
+        return [_node_memory(offer, needs, tokens) for offer in offers]
+
+    def fit(nodes: Sequence[NodeMemory]) -> bool:
+        return not missing_bytes([other_bytes, *(node.expert_bytes for node in nodes)], needs)
+
+    partial = divided(wanted)
+    whole = [_node_memory(offer, needs, wanted, has_all_layers=True) for offer in offers]
+    # A small machine would be left with next to no experts if it paid for all layers.
+    nodes = [
+        one if 2 * one.expert_bytes >= part.expert_bytes else part for one, part in zip(whole, partial, strict=True)
+    ]
+    if not fit(nodes):
+        contexts = [*range(wanted, _CONTEXT_TOKENS_MIN, -_CONTEXT_STEP_TOKENS), min(wanted, _CONTEXT_TOKENS_MIN)]
+        nodes = divided(contexts[bisect_left(contexts, True, hi=len(contexts) - 1, key=lambda one: fit(divided(one)))])
+    # If the weights do not fit, each node takes on more layers than it has memory for.
+    stretch = max(1.0, needs.expert_bytes / max(1, other_bytes + sum(node.expert_bytes for node in nodes)))
+    nodes = [_with_least_context(node, offer, needs, stretch) for node, offer in zip(nodes, offers, strict=True)]
+    return MemoryDivision(tuple(nodes), _context_tokens(needs, nodes, stretch))
+
+
+def _node_memory(offer: MemoryOffer, needs: ModelNeeds, tokens: int, *, has_all_layers: bool = False) -> NodeMemory:
+    """Give one node as many layers as fit with a context, or else all layers and as many experts as fit."""
+    context = needs.context
+    tokens = offer.context_tokens or tokens
+    usable_bytes = offer.usable_bytes
+    has_capacity = offer.capacity_bytes is not None or offer.capacity_share is not None
+    if offer.gpu_bytes is not None:
+        return _gpu_node_memory(offer, needs)
+    fixed_trunk_bytes = needs.trunk_bytes_for(0) if offer.maps_trunk else needs.trunk_bytes
+    layers_bytes = max(0, needs.trunk_bytes - fixed_trunk_bytes)
+    left_bytes = usable_bytes - fixed_trunk_bytes
+    whole_kv_bytes = context.size_bytes(tokens) if offer.kv_cache_bytes is None else offer.kv_cache_bytes
+    kv_bytes_max = _kv_bytes_max(offer, tokens)
+
+    def kv_bytes_for(share: float) -> int:
+        own_share = context.share_of(share) if offer.kv_cache_bytes is None else 1.0
+        return min(kv_bytes_max, int(own_share * whole_kv_bytes))
+
+    def is_too_much(permille: int) -> bool:
+        share = permille / 1000
+        return share * (layers_bytes + needs.expert_bytes) + kv_bytes_for(share) > left_bytes
+
+    share = (
+        1.0 if has_all_layers or has_capacity else max(0, bisect_left(range(1001), True, key=is_too_much) - 1) / 1000
+    )
+    kv_bytes = kv_bytes_for(share)
+    left_bytes -= int(share * layers_bytes)
+    expert_bytes = max(0, left_bytes - kv_bytes)
+    if has_capacity:
+        expert_bytes = Capacity(offer.capacity_bytes, offer.capacity_share).resolve(needs.expert_bytes)
+        kv_bytes = min(kv_bytes, max(0, left_bytes - min(expert_bytes, needs.expert_bytes)))
+    if offer.kv_cache_bytes is not None:
+        return NodeMemory(expert_bytes, share, offer.kv_cache_bytes, 0)
+    blocks_bytes = kv_bytes * context.blocks_bytes(tokens) // max(1, whole_kv_bytes)
+    if offer.context_tokens is None:
+        # The other half of what is spare stays free for local models.
+        spare_bytes = max(0, left_bytes - min(expert_bytes, needs.expert_bytes) - kv_bytes) // 2
+        useful_bytes = min(int(_KV_SHARE * usable_bytes), _kv_bytes_useful(context))
+        kv_bytes = max(kv_bytes, min(kv_bytes + spare_bytes, useful_bytes))
+    return NodeMemory(expert_bytes, share, kv_bytes, blocks_bytes)
+
+
+def kv_bytes_reserved(offer: MemoryOffer, needs: ModelNeeds) -> int:
+    """Return the address space for a node's KV cache. Whichever nodes join or fail, it needs no more than that."""
+    (alone,) = divide_memory(needs, [offer]).nodes
+    if offer.kv_cache_bytes is not None:
+        return alone.kv_bytes
+    whole_bytes = needs.context.size_bytes(offer.context_tokens or needs.context.tokens_max)
+    return max(alone.kv_bytes, min(whole_bytes, int(_REQUESTED_KV_SHARE * offer.usable_bytes)))
+
+
+def _kv_bytes_useful(context: ContextNeeds) -> int:
+    return _REQUESTS_MAX * context.size_bytes(context.tokens_max)
+
+
+def _kv_bytes_max(offer: MemoryOffer, tokens: int) -> int:
+    """Return the most that a node's KV cache may take from weights."""
+    if offer.context_tokens is not None or offer.kv_cache_bytes is not None:
+        return int(_REQUESTED_KV_SHARE * offer.usable_bytes)
+    return int(_KV_SHARE * offer.usable_bytes) if tokens <= _CONTEXT_TOKENS_MIN else offer.usable_bytes
+
+
+def _gpu_node_memory(offer: MemoryOffer, needs: ModelNeeds) -> NodeMemory:
+    """Return the memory of a node whose KV cache is on its GPU. It takes the trunk into RAM if the GPU fails."""
+    if offer.capacity_bytes is not None or offer.capacity_share is not None:
+        expert_bytes = Capacity(offer.capacity_bytes, offer.capacity_share).resolve(needs.expert_bytes)
+    else:
+        ram_bytes = int(MEMORY_SHARE * offer.free_bytes) - offer.reserved_bytes - needs.trunk_bytes
+        expert_bytes = max(0, ram_bytes) + max(0, (offer.gpu_bytes or 0) - needs.trunk_bytes)
+    return NodeMemory(expert_bytes, 1.0, offer.kv_cache_bytes or 0, 0)
+
+
+def _with_least_context(node: NodeMemory, offer: MemoryOffer, needs: ModelNeeds, stretch: float) -> NodeMemory:
+    """Return a node's memory with at least the smallest context, even if that displaces mapped weights."""
+    if offer.kv_cache_bytes is not None or offer.gpu_bytes is not None:
+        return node
+    context = needs.context
+    tokens = offer.context_tokens or _CONTEXT_TOKENS_MIN
+    share = context.share_of(stretch * node.layers_share) if node.expert_bytes else 1.0
+    kv_bytes = min(_kv_bytes_max(offer, tokens), int(share * context.size_bytes(tokens)))
+    blocks_bytes = kv_bytes * context.blocks_bytes(tokens) // max(1, context.size_bytes(tokens))
+    if offer.context_tokens is None:
+        least_bytes = _KV_BYTES_MIN + int(share * _STATES_MIN * context.state_bytes)
+        kv_bytes = max(kv_bytes, min(least_bytes, _kv_bytes_useful(context)))
+    return node._replace(kv_bytes=max(node.kv_bytes, kv_bytes), blocks_bytes=max(node.blocks_bytes, blocks_bytes))
+
+
+def _context_tokens(needs: ModelNeeds, nodes: Sequence[NodeMemory], stretch: float) -> int:
+    """Return the context of the best node that has the whole model, or else that of a route through all nodes."""
+    context = needs.context
+
+    def tokens_on(node: NodeMemory) -> int:
+        blocks_bytes = max(node.blocks_bytes, node.kv_bytes // 2, node.kv_bytes - 4 * _STATES_MAX * context.state_bytes)
+        whole_bytes = blocks_bytes / context.share_of(stretch * node.layers_share) + 64
+        tokens = range(context.tokens_max + 1)
+        return max(0, bisect_left(tokens, True, key=lambda count: context.blocks_bytes(count) > whole_bytes) - 1)
+
+    computing = [node for node in nodes if node.expert_bytes and node.kv_bytes]
+    complete = [node for node in computing if node.expert_bytes >= needs.expert_bytes]
+    return max(map(tokens_on, complete)) if complete else min(map(tokens_on, computing), default=0)
 
 
 def require_trunk(needs: ModelNeeds, free_bytes: int) -> None:
-    """Raise `CapacityError` unless the trunk fits in some amount of RAM. A GPU's trunk also passes through RAM."""
+    """Raise `CapacityError` unless the whole trunk fits in some amount of RAM, for a node that cannot map it."""
     if needs.trunk_bytes > free_bytes:
         raise CapacityError(
-            f"every node needs {format_size(needs.trunk_bytes)} of memory for the model's trunk (all weights except "
-            f"the experts), and this one has {format_size(free_bytes)}: choose a smaller model or quantization, or "
+            f"this node needs {format_size(needs.trunk_bytes)} of memory for the model's trunk (all weights except "
+            f"the experts), and has {format_size(free_bytes)}: choose a smaller model or quantization, or "
             "leave this machine out"
         )
 
 
 def expert_memory_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
-    """Return the memory that a node gives to experts: its ``--capacity``, or else what is left beside the trunk."""
-    if offer.capacity_bytes is not None or offer.capacity_share is not None:
-        return Capacity(offer.capacity_bytes, offer.capacity_share).resolve(needs.expert_bytes)
-    ram_bytes = int(MEMORY_SHARE * offer.free_bytes) - offer.reserved_bytes - needs.trunk_bytes
-    return max(0, ram_bytes) + max(0, (offer.gpu_bytes or 0) - needs.trunk_bytes)
+    """Return the most memory that `divide_memory` gives to a node's experts, which it does if the mesh is short."""
+    return _node_memory(offer, needs, _CONTEXT_TOKENS_MIN).expert_bytes
+
+
+def holds_whole_model(offer: MemoryOffer, needs: ModelNeeds) -> bool:
+    """Return whether a node alone has memory for all weights and the context that is wanted."""
+    return _node_memory(offer, needs, CONTEXT_TOKENS_WANTED, has_all_layers=True).expert_bytes >= needs.expert_bytes
 
 
 def holdable_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
@@ -90,7 +338,8 @@ def holdable_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
     Raises:
         CapacityError: The node could not take part in serving the model.
     """
-    require_trunk(needs, offer.free_bytes)
+    if not offer.maps_trunk or needs.head_bytes is None:
+        require_trunk(needs, offer.free_bytes)
     memory_bytes = expert_memory_bytes(offer, needs)
     if memory_bytes < needs.expert_bytes_max:
         raise CapacityError(

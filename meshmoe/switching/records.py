@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from meshmoe.core.messages import ByteCount, Digest, Generation, NodeName
-from meshmoe.switching.fit import ModelNeeds
+from meshmoe.switching.fit import ContextNeeds, ModelNeeds
 
 EXPERTS_MAX = 40_000
 """The most experts of a model that a mesh can switch to. A bitmap of them must fit into one gossip entry."""
@@ -45,6 +45,7 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
         expert_bytes_total: The memory that all its experts take.
         expert_bytes_max: The memory that its largest expert takes.
         compact_percent: See `ModelNeeds`. Older nodes omit it.
+        head_bytes, context: The same.
     """
 
     digest: Digest
@@ -57,12 +58,15 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     expert_bytes_total: Annotated[int, Meta(ge=1, lt=1 << 50)]
     expert_bytes_max: Annotated[int, Meta(ge=1, lt=1 << 50)]
     compact_percent: Annotated[int, Meta(ge=1, le=100)] = 100
+    head_bytes: ByteCount | None = None
+    context: ContextNeeds = ContextNeeds()
 
     @property
     def needs(self) -> ModelNeeds:
         """Its sizes, for deciding whether it fits."""
         compact_bytes = max(1, self.expert_bytes_total * self.compact_percent // 100)
-        return ModelNeeds(self.trunk_bytes, self.expert_bytes_total, self.expert_bytes_max, compact_bytes)
+        sizes = self.trunk_bytes, self.expert_bytes_total, self.expert_bytes_max, compact_bytes
+        return ModelNeeds(*sizes, self.head_bytes, self.context)
 
 
 SwitchId = tuple[Generation, NodeName]

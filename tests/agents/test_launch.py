@@ -88,7 +88,7 @@ def test_each_obstacle_is_one_line_that_says_what_to_do(served):
     assert "http://" in refusal("codex", "--print", "--url", "desktop")
     assert "absent" in refusal("codex", "--print", "--model", "absent")
     served.service.context_tokens = 8192
-    assert "--kv-cache" in refusal("claude", "--print")
+    assert "--context" in refusal("claude", "--print")
     served.service._own_tokenizer = ScriptedService().tokenizer
     assert "cannot call tools" in refusal("claude", "--print")
     served.service.api_access = lambda _: ApiAccess()

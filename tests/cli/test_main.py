@@ -113,7 +113,7 @@ def test_a_machine_and_a_gpu_without_memory_say_what_to_do(capsys: pytest.Captur
     for error, who in ((MemoryError(), "this machine"), (torch.OutOfMemoryError("CUDA out of memory."), "the GPU")):
         assert call_failing_with(error) == 4
         said = capsys.readouterr().err
-        assert said == f"meshmoe: {who} is out of memory: free some, or lower --capacity and --kv-cache\n"
+        assert said == f"meshmoe: {who} is out of memory: free some, or lower --capacity and --context\n"
 
 
 def test_errors_out_of_nurseries(capsys: pytest.CaptureFixture[str]) -> None:

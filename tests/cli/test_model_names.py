@@ -93,7 +93,12 @@ def test_info_describes_the_model_that_the_node_serves(served, invoke, tmp_path,
 
 @pytest.mark.parametrize(
     ("ram_mib", "hosts", "words"),
-    [(1000, "ab", "fits, even if"), (1000, "aa", "fits ("), (10, "ab", "is missing"), (1, "ab", "trunk is too large")],
+    [
+        (1000, "ab", "2,048 tokens, and also if"),
+        (1000, "aa", "a context of 2,048 tokens ("),
+        (10, "ab", "is missing"),
+        (1, "ab", "trunk is too large"),
+    ],
 )
 def test_info_says_whether_a_model_fits_the_mesh(served, invoke, monkeypatch, ram_mib, hosts, words):
     status = served.service.status()

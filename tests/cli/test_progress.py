@@ -154,7 +154,9 @@ def test_a_node_takes_back_that_it_holds_the_whole_model():
 def test_a_context_that_has_changed_since_the_last_start_is_explained(tmp_path):
     model = replace(ScriptedService().status().model, model_context_tokens=4000)
     notes = [context_note(replace(model, context_tokens=tokens), tmp_path, None) for tokens in (4000, 3000, 3000)]
-    why = "; the model allows 4,000, but free memory limits it, and --kv-cache SIZE sets it"
+    why = (
+        "; the model allows 4,000, but free memory limits it: another machine adds to it, and --context TOKENS sets it"
+    )
     assert notes == [
         "context: 4,000 tokens",
         f"context: 3,000 tokens (4,000 at the last start){why}",

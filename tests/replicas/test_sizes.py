@@ -1,6 +1,7 @@
 """The docs give the sizes of full-size replicas, and the glibc that the dependencies need."""
 
 import re
+from bisect import bisect_left
 from importlib import metadata
 from pathlib import Path
 
@@ -8,9 +9,10 @@ import pytest
 from packaging.requirements import Requirement
 
 from meshmoe.node.models.choosing import encode_outlines, outline_of, read_outline
+from meshmoe.node.models.mesh_fit import machine_fit
 from meshmoe.node.models.needs import needs_of
 from meshmoe.node.models.recommended import RECOMMENDED, recommended_model
-from meshmoe.switching.fit import MEMORY_SHARE
+from meshmoe.switching.fit import MemoryOffer, divide_memory, missing_bytes
 from tests.replicas.models import REPLICAS
 from tests.replicas.outlines import full_size
 
@@ -36,6 +38,10 @@ def recommended():
     return rows
 
 
+def fit_in(free_gib, needs):
+    return machine_fit(needs, MemoryOffer(int(free_gib * GIB), maps_trunk=True))
+
+
 def test_every_recommended_model_has_a_replica():
     assert recommended().keys() == {replica.name for replica in REPLICAS.values()}
     documented = {(row["name"], row["model"], row["download"]) for row in recommended().values()}
@@ -50,14 +56,24 @@ def test_the_documented_sizes_are_true(key, tmp_path):
     derived = {
         "download": sum(file.stat().st_size for file in tmp_path.rglob("*.gguf")) / GB,
         "trunk": checkpoint.trunk_bytes / GIB,
-        "free memory": (needs.trunk_bytes + needs.expert_bytes) / MEMORY_SHARE / GIB,
+        "free memory": bisect_left(range(4000), True, key=lambda tenths: fit_in(tenths / 10, needs).fits) / 10,
     }
     row = recommended()[replica.name]
     assert {column: float(row[column].split()[0]) for column in derived} == pytest.approx(derived, abs=0.07)
     stored = encode_outlines({key: outline_of(recommended_model(row["name"]))})
     assert stored == encode_outlines({key: read_outline(checkpoint)}), "run `python -m tests.replicas.outlines`"
-    if least := re.match(r"\d+", row["total memory"]):
-        assert derived["free memory"] + SYSTEM_GIB <= int(least[0])
+    total_gib = 8 if row["total memory"] == "any" else int(row["total memory"].split()[0])
+    fit = fit_in(total_gib - SYSTEM_GIB, needs)
+    assert fit.fits
+    assert row["context"] == f"{fit.context_tokens // 1024}k"
+
+
+@pytest.mark.parametrize("name", ["gemma4:26b", "inkling-2-mini"])
+def test_two_machines_with_16_gb_give_a_coding_agent_its_context(name):
+    needs = outline_of(recommended_model(name)).needs
+    division = divide_memory(needs, [MemoryOffer((16 - SYSTEM_GIB) * GIB, maps_trunk=True)] * 2)
+    assert division.context_tokens >= 64 * 1024
+    assert missing_bytes([node.expert_bytes for node in division.nodes], needs) == 0
 
 
 def dependencies(name):

@@ -13,10 +13,10 @@ IQ = ModelNeeds(trunk_bytes=100, expert_bytes=1000, expert_bytes_max=10, compact
 @pytest.mark.parametrize(
     ("offer", "expected"),
     [
-        (MemoryOffer(500), 600),  # 80% of the RAM, less the trunk, holds twice its size in compact experts
+        (MemoryOffer(500), 700),  # 90% of the RAM, less the trunk, holds twice its size in compact experts
         (MemoryOffer(500, gpu_bytes=0), 300),  # a GPU needs them expanded
         (MemoryOffer(500, gpu_bytes=250), 450),  # and has a trunk of its own
-        (MemoryOffer(500, reserved_bytes=100), 400),
+        (MemoryOffer(500, reserved_bytes=100), 500),
         (MemoryOffer(5000, capacity_bytes=50), 100),
         (MemoryOffer(5000, gpu_bytes=5000, capacity_share=0.4), 400),
         (MemoryOffer(5000), 1000),
@@ -27,7 +27,7 @@ def test_what_a_node_holds_follows_its_devices_and_options(offer, expected):
 
 
 @pytest.mark.parametrize(
-    ("offer", "words"), [(MemoryOffer(99, capacity_bytes=50), "trunk"), (MemoryOffer(130), "one of")]
+    ("offer", "words"), [(MemoryOffer(99, capacity_bytes=50), "trunk"), (MemoryOffer(120), "one of")]
 )
 def test_a_node_needs_the_trunk_and_one_expert(offer, words):
     with pytest.raises(CapacityError, match=words):

@@ -146,7 +146,7 @@ class PromptEncoder:
         length = len(token_ids)
         if length >= context:
             is_limited = getattr(self._service, "context_is_limited", False)
-            advice = ", or give the node a larger --kv-cache (for a local model, more memory)" if is_limited else ""
+            advice = ", or give the node a larger --context (for a local model, more memory)" if is_limited else ""
             why = f"the {param} has {length} tokens: shorten it by at least {length - context + 1}{advice}"
             raise context_exceeded(param, context, f"of which at least 1 is for the answer; {why}")
 

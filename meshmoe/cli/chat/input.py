@@ -207,7 +207,7 @@ def parse_setting(text: str) -> tuple[str, Any]:
     name = _OLLAMA_NAMES.get(given, given.replace("-", "_"))
     value = value.strip()
     if name == "num_ctx":
-        raise ConfigError("a chat cannot set num_ctx: the node's --kv-cache decides it, and /show info shows it")
+        raise ConfigError("a chat cannot set num_ctx: the node's --context decides it, and /show info shows it")
     options = settable_options()
     if name not in options or not value:
         raise ConfigError(f"write /set system TEXT, or /set NAME VALUE with one of these names: {', '.join(options)}")

@@ -117,8 +117,8 @@ def _require_fit(agent: Agent, target: Target) -> None:
     if target.history_tokens < agent.own_tokens + _WORK_TOKENS_MIN:
         own = f", whose own prompt takes up to {agent.own_tokens:,}" if agent.own_tokens else ""
         raise ConfigError(
-            f"a context of {target.context_tokens:,} tokens is too small for {agent.title}{own}: restart the node "
-            "with a larger --kv-cache, or choose a model with a longer context"
+            f"a context of {target.context_tokens:,} tokens is too small for {agent.title}{own}: add a machine, "
+            "restart the node with a larger --context, or choose a model with a longer context"
         )
 
 

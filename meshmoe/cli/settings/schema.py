@@ -17,7 +17,7 @@ from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import at_home, read_settings, setting_error
 from meshmoe.core.ids import node_id
 from meshmoe.core.token import parse_address, parse_peer
-from meshmoe.core.units import parse_keep_alive_s, parse_size
+from meshmoe.core.units import parse_keep_alive_s, parse_memory_size, parse_size, parse_tokens
 from meshmoe.engine.speculative import parse_draft_mode
 
 PLACES = ("storage", "ollama-models")
@@ -30,11 +30,12 @@ _ONCE_ONLY = ("new-mesh", "no-settings")
 
 _PARSERS: dict[str, Callable[[str], object]] = {
     "capacity": parse_capacity,
+    "context": parse_tokens,
     "cors-origin": lambda text: parse_origin(text, keyed=True),
     "drafts": parse_draft_mode,
     "http": lambda text: parse_http_address(text, keyed=True),
     "keep-alive": parse_keep_alive_s,
-    "kv-cache": parse_size,
+    "kv-cache": parse_memory_size,
     "kv-cache-disk": lambda text: text == "off" or parse_size(text),
     "listen": lambda text: parse_address(text, "--listen", port_min=0),
     "local-memory": lambda text: text == "off" or parse_size(text),

@@ -268,6 +268,9 @@ class System(ABC):
     def advise(self, mapping: mmap.mmap, advice: Advice) -> None:
         """Announce how a file's mapping will be used. Never fails."""
 
+    def discard_memory(self, address: int, size_bytes: int) -> None:  # noqa: B027 - only a hint
+        """Free the whole pages within a range of private memory. Their contents are undefined afterwards."""
+
     def advise_huge_pages(self, mapping: mmap.mmap, begin_bytes: int, size_bytes: int) -> None:
         """Request huge pages for an aligned part of a `map_memory` mapping."""
         raise OSError(errno.ENOTSUP, f"{self.name} has no transparent huge pages")

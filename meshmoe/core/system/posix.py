@@ -140,6 +140,13 @@ class Posix(System):
         with suppress(OSError):
             mapping.madvise(getattr(mmap, f"MADV_{advice.upper()}"))
 
+    def discard_memory(self, address: int, size_bytes: int) -> None:
+        skipped = -address % mmap.PAGESIZE
+        whole_bytes = (size_bytes - skipped) // mmap.PAGESIZE * mmap.PAGESIZE
+        if whole_bytes > 0:
+            madvise = ctypes.CDLL(None).madvise
+            madvise(ctypes.c_void_p(address + skipped), ctypes.c_size_t(whole_bytes), mmap.MADV_DONTNEED)
+
     @contextmanager
     def prevent_idle_sleep(self) -> Iterator[Callable[[], None] | None]:
         # cat ends when its input closes, and that also happens if this process is killed.

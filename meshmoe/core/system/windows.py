@@ -255,6 +255,9 @@ class Windows(System):
             # For pages that are not locked, this removes them from the working set, and reports failure.
             win32.VirtualUnlock(np.frombuffer(mapping, np.uint8).ctypes.data, len(mapping))
 
+    def discard_memory(self, address: int, size_bytes: int) -> None:
+        win32.VirtualUnlock(address, size_bytes)  # This removes the pages from the working set.
+
     def lower_thread_priority(self) -> None:
         win32.SetThreadPriority(win32.GetCurrentThread(), win32.THREAD_PRIORITY_BELOW_NORMAL)
 

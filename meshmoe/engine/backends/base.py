@@ -20,9 +20,10 @@ an error, call `KvSequence.truncate` before the next pass, because some recurren
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import accumulate, groupby
 from typing import NamedTuple, Protocol
@@ -36,9 +37,16 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError, DirectCaller, PeerCalls
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, GPU_ROWS_MAX, ROWS_MAX, BlockPool, KvSequence, Progress, Row
+from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, BlockPool, KvSequence, Progress, Row
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
-from meshmoe.engine.kvcache.remote import PrefillRoute, RemoteCache, RemoteReleases, local_layers, within
+from meshmoe.engine.kvcache.remote import (
+    PrefillRoute,
+    RemoteCache,
+    RemoteReleases,
+    layers_by_node,
+    local_layers,
+    within,
+)
 from meshmoe.engine.remote_interface import LayerOutput, PassRows, Pipeline, PipelineError, RemoteExperts, RemoteLayers
 from meshmoe.engine.runtime.job import Job, Wakeup
 from meshmoe.engine.speculative import DraftLengths, DraftMode, DraftModel
@@ -264,7 +272,7 @@ class Batch(ABC):
             runs.append((sequence, first, first + count, at))
             first += count
         for sequence, length in lengths.items():
-            sequence.reserve(length - sequence.reading)
+            sequence.reserve(length - sequence.reading, decode=self._decode)
         self._progress = Progress()
         failed = True
         self._before = self._progress.begin(lengths)
@@ -512,7 +520,9 @@ class Backend(ABC):
         response_tokens: The expected length of a response.
         compute_bound: The planned routes whose chunks wait only for CPUs, and so may shrink if they take too long.
         chunk_rows: For each planned route, a function from a prompt's uncached tokens to the size of its chunks.
-        peer_tokens_max: The `tokens_max` of the peers that have published it.
+        peer_tokens_max: The longest sequence with all layers that fits on each peer that has published it.
+        peer_kv_bytes: The budget for KV blocks of those peers that spend it only on the layers that they compute.
+        tokens_max_before: The highest `tokens_max` of the last minutes.
         gpu_shares: For each MoE layer, the share of its experts that the routes expect on this node's GPUs.
         peer_groups: For each peer that leads a group, its followers with the group's layers.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
@@ -557,6 +567,8 @@ class Backend(ABC):
         self.compute_bound: Collection[tuple[Pipeline, ...]] = ()
         self.chunk_rows: Mapping[tuple[Pipeline, ...], Callable[[int], int]] = {}
         self.peer_tokens_max: Mapping[NodeId, int] = {}
+        self.peer_kv_bytes: Mapping[NodeId, int] = {}
+        self.tokens_max_before = 0
         self.gpu_shares: tuple[float, ...] = ()
         self.pauses = 1
         self.gpu_warning = ""
@@ -566,9 +578,31 @@ class Backend(ABC):
 
     @property
     def tokens_max(self) -> int:
-        """The longest sequence that fits in the KV cache."""
-        # One block is spare for copy-on-write, when a sequence continues in the middle of a shared block.
-        return max(0, self.blocks.capacity - 1) * BLOCK_TOKENS
+        """The longest sequence that fits in the KV caches of the usual route, or in this node's alone."""
+        route = self.pipelines
+        stages = [layers for pipeline in route for layers in pipeline]
+        on_route = min(self.blocks.tokens_max(local_layers(route)), self.tokens_max_on_peers(stages))
+        return int(max(on_route, self.blocks.tokens_max()))
+
+    def resize_kv_cache(self, kv_bytes: int, blocks_bytes: int = 0) -> None:
+        """Change the KV cache's size, to at most that with which it was opened. Call this on the compute thread.
+
+        Recurrent states leave at least ``blocks_bytes`` to the blocks.
+        """
+        self.blocks.resize(kv_bytes)
+
+    def tokens_max_on_peers(self, ranges: Iterable[LayerRange], rows: int = ROWS_MAX) -> float:
+        """Return the longest sequence that peers can hold for these layers, in steps of ``rows``. Safe on any thread.
+
+        It is infinite if none of them has published a limit.
+        """
+        found = math.inf
+        for node, layers in layers_by_node(ranges).items():
+            if budget_bytes := self.peer_kv_bytes.get(node):
+                found = min(found, self.blocks.layout.tokens_max(layers, budget_bytes, rows))
+            else:
+                found = min(found, self.peer_tokens_max.get(node, math.inf))
+        return found
 
     @property
     def rows_max(self) -> int:

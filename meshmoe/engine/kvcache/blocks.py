@@ -1,9 +1,12 @@
 """The paged KV cache of a sequence, with prefix caching (Kwon et al. 2023, "PagedAttention").
 
-The cache is one allocation in host or GPU memory (`meshmoe.engine.kvcache.pool`), divided into *blocks* that each hold
-`BLOCK_TOKENS` tokens for all layers. Kernels find a sequence's blocks through its table of addresses. Blocks are
-allocated on demand, so a growing sequence is never copied, and it wastes at most one partly filled block. Untouched
-host memory costs nothing, so a sequence uses memory only for the layers that this node computes.
+The cache (`meshmoe.engine.kvcache.pool`) has *blocks* of `BLOCK_TOKENS` tokens, and a block has a *page* for each layer
+that this node computes for it. Kernels find a sequence's pages through its tables of addresses, one for each layer.
+Blocks are allocated on demand, so a growing sequence is never copied, and it wastes at most one partly filled block.
+
+In layers with a sliding window, a sequence releases the pages that have left the window. They stay cached like any
+others, but are evicted first, except where a later request is likely to resume (`meshmoe.engine.kvcache.eviction`).
+Those are the places at which snapshots of a recurrent state are kept too (`meshmoe.engine.kvcache.state`).
 
 A full block is *published* under a digest of all tokens up to its end. Other sequences with that prefix then share it,
 on this node or on another. This is exact, because a row's result depends only on the tokens before it, not on chunking,
@@ -25,7 +28,9 @@ from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LONG_BLOCKS, Prefix, block_name
+from meshmoe.engine.kvcache.eviction import WindowUse
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LONG_BLOCKS, ROWS_MAX, Prefix, block_name
+from meshmoe.engine.kvcache.pages import Table
 from meshmoe.engine.kvcache.pool import BlockPool, HostMemory, Memory
 from meshmoe.engine.kvcache.state import LASTING_TOKENS, SNAPSHOT_TOKENS, STATES_MAX, NoBlocksError, State
 from meshmoe.engine.runtime.job import Wakeup
@@ -48,11 +53,6 @@ __all__ = [
     "State",
     "Table",
 ]
-
-Table = NDArray[np.int64]
-
-ROWS_MAX = 256
-"""Maximum number of rows in a decode step. Every node accepts a prefill step of this size."""
 
 GPU_ROWS_MAX = 4096
 """Maximum number of rows in a prefill step on a GPU."""
@@ -92,7 +92,8 @@ class KvSequence:
         origin: For a peer's sequence, its home node and its name there.
         replicas: Its copies in the group that this node leads, by their first layer and one past their last.
         digests: The digests of its first blocks; see `meshmoe.engine.scheduler.request.block_digests`.
-        table: The block table: the int64 address of each block, for the C library.
+        table: The block tables of all layers for the C library, concatenated. See ``Row`` in ``source/model.h``.
+        table_stride: The length of each; 0 if all layers have the same.
         table_at: The address of ``table``, cached because asking numpy costs more than the rest of a row's setup.
         state: The state of the recurrent layers, if the model has any.
         sent: The hidden states of consecutive prefill chunks, as they were sent to its first pipeline.
@@ -113,14 +114,21 @@ class KvSequence:
         self.replicas: dict[tuple[int, int], Replica] = {}
         self.digests: list[bytes] = []
         self._digests_sent = 0
-        self.table = np.zeros(8, np.int64)
-        self.table_at = int(self.table.ctypes.data)
         self._positions: tuple[int, NDArray[np.int32]] = 0, np.zeros((3, 0), np.int32)
         self._kept_alive: list[object] = []
         """Objects that steps in flight may still read."""
         self._pool = pool
         self._memory = pool.memory
         self._blocks: list[int] = []
+        self._windows = pool.layout.windows
+        self._window_from = 0
+        """The first of its blocks in which it uses the layers with a sliding window."""
+        self._has_decoded = False
+        self._is_recomputing = False
+        """Whether its latest published block was cached already, but without a window to resume from."""
+        self._lent_bytes = 0
+        self._lent_state_bytes = 0
+        self._set_tables(np.zeros((max(1, pool.page_store.tables), 8), np.int64))
         self.state = pool.new_state()
         if self.state is not None:
             self.state.layers = layers
@@ -186,7 +194,7 @@ class KvSequence:
     @property
     def lost(self) -> bool:
         """Whether `BlockPool.lose` discarded this sequence's cache, so that it must be prefilled again."""
-        return self._memory is not self._pool.memory and bool(self._blocks)
+        return self._memory is not self._pool.memory and bool(self._blocks or self.state_at)
 
     @property
     def state_at(self) -> int:
@@ -199,9 +207,23 @@ class KvSequence:
 
     def lend(self, times: int) -> None:
         """Count the sequence's blocks as lent (``times`` is 1), or stop counting them (-1)."""
-        self._pool.lend(times * len(self._blocks))
-        if self.state is not None and self._pool.states is not None:
-            self._pool.states.lend(times * self.state.count)
+        pool = self._pool
+        if times > 0:
+            self._lent_bytes = self.size_bytes
+        pool.lend_bytes(times * self._lent_bytes)
+        if self.state is not None and pool.states is not None:
+            if times > 0:
+                self._lent_state_bytes = self.state.count * pool.states.cost_bytes(self.layers)
+            pool.states.lend_bytes(times * self._lent_state_bytes)
+
+    @property
+    def size_bytes(self) -> int:
+        """How much of the pool's budget its blocks take, including those that it shares."""
+        return self._bytes_of(len(self._blocks), len(self._blocks) - self._window_from)
+
+    def _bytes_of(self, blocks: int, in_window: int) -> int:
+        cost = self._pool.cost_bytes
+        return in_window * cost(self.layers) + (blocks - in_window) * cost(self.layers & ~self._windows.layers)
 
     @property
     def blocks(self) -> Sequence[int]:
@@ -218,38 +240,89 @@ class KvSequence:
         """Count the digests from ``first`` on as unsent, because a peer may have skipped the step that had them."""
         self._digests_sent = min(self._digests_sent, first)
 
-    def reserve(self, tokens: int) -> None:
+    def reserve(self, tokens: int, *, decode: bool = False) -> None:
         """Allocate blocks for ``tokens`` more tokens. After a `NoBlocksError`, `truncate` frees any that it got."""
+        if decode and not self._has_decoded:
+            self._has_decoded = True
+            self._mark_window(self.length, WindowUse.LAST)
+        self.slide()
         needed = -(-(self.reading + tokens) // BLOCK_TOKENS)
-        if needed - len(self._blocks) > self._pool.available:
-            raise NoBlocksError(f"{needed - len(self._blocks)} KV cache blocks needed, {self._pool.available} left")
+        if (needed - len(self._blocks)) * self._pool.cost_bytes(self.layers) > self._pool.available_bytes:
+            raise NoBlocksError(f"the KV cache has no room for {needed - len(self._blocks)} more blocks")
+        if not self._blocks and not self.state_at:
+            self._memory = self._pool.memory
         if self.state is not None:
             self.state.reserve()
         if self.reading % BLOCK_TOKENS:
             at = self.reading // BLOCK_TOKENS
-            self._put(at, self._pool.own(self._blocks[at], self.layers))
+            block = self._pool.own(self._blocks[at], self.layers)
+            if block != self._blocks[at]:
+                self._put(at, block)
         while len(self._blocks) < needed:
-            self._append(self._pool.take())
+            self._append(self._pool.take(self.layers))
             self._pool.clear(self._blocks[-1], self.layers)
+
+    def slide(self) -> None:
+        """Release the pages that have left the sliding windows. The step before can then no longer be taken back."""
+        if not self.layers & self._windows.layers:
+            return
+        for at in range(self._window_from, self._windows.first_kept(self.length)):
+            if self._windows.is_in_checkpoint(at):
+                self._pool.mark_window(self._blocks[at], add=WindowUse.CHECKPOINT)
+            self._window_from = at + 1
+            self._pool.give_window(self._blocks[at], self.layers)
+
+    def _mark_window(self, tokens: int, use: WindowUse) -> None:
+        """Have the window kept from which a sequence resumes after about so many tokens."""
+        if self._windows.layers:
+            for block in reversed(self._blocks[self._windows.first_kept(tokens) : tokens // BLOCK_TOKENS]):
+                self._pool.mark_window(block, add=use)
 
     def lacking(self, tokens: int) -> int:
         """Return how many blocks `reserve` would allocate, or more than exist if no recurrent state is available."""
         if self.state is not None and not self.state.possible:
-            return self._pool.capacity + 1
+            return self._pool.budget_bytes // self._pool.cost_bytes(self.layers) + 1
         reading = self.reading
         is_copied = reading % BLOCK_TOKENS > 0 and self._pool.is_shared(self._blocks[reading // BLOCK_TOKENS])
         return max(0, -(-(reading + tokens) // BLOCK_TOKENS) - len(self._blocks)) + is_copied
 
+    def lacking_bytes(self, tokens: int) -> int:
+        """Return the most by which it grows for more tokens, if those are computed in steps of `ROWS_MAX`."""
+        blocks = self.lacking(tokens)
+        if self.state is not None and not self.state.possible:
+            return self._bytes_of(blocks, blocks)
+        in_window = self._pool.layout.window_blocks() + 1 - (len(self._blocks) - self._window_from)
+        return self._bytes_of(blocks, max(0, min(blocks, in_window)))
+
     def truncate(self, length: int) -> None:
-        """Keep only the first ``length`` tokens, or none if the recurrent state cannot be rolled back that far."""
+        """Keep only the first ``length`` tokens, or none if a window or a recurrent state cannot go back that far."""
         assert 0 <= length <= self.length and self.last is None
+        if self._windows.first_needed(length) < self._window_from:
+            length = 0
         if self.state is not None:
             length = self.state.go_back(length)
+        if not length:
+            self._mark_window(self.length, WindowUse.LAST)
+            self._has_decoded = False
+            self._is_recomputing = False
         self.length = self.reading = length
         self.published = min(self.published, length // BLOCK_TOKENS)
         self._kept_alive.clear()
         while len(self._blocks) > -(-length // BLOCK_TOKENS):
-            self._pool.give(self._blocks.pop())
+            block = self._blocks.pop()
+            self._pool.give(block, self._layers_at(len(self._blocks)))
+        self._window_from = min(self._window_from, len(self._blocks))
+
+    def _layers_at(self, at: int) -> int:
+        """Return the layers that it uses in one of its blocks."""
+        return self.layers if at >= self._window_from else self.layers & ~self._windows.layers
+
+    def copy_from(self, other: KvSequence) -> None:
+        """Overwrite the contents with those of a sequence in another pool, which has had the same steps."""
+        for at, (block, source) in enumerate(zip(self._blocks, other._blocks, strict=True)):
+            self._pool.fill(block, other._pool.read(source, self._layers_at(at)), self._layers_at(at))
+        if self._blocks and self.state is not None and other.state is not None:
+            self.state.copy_from(other.state)
 
     def close(self) -> None:
         """Release all blocks."""
@@ -265,26 +338,48 @@ class KvSequence:
         """
         assert not self._blocks
         pool = self._pool
-        found = list[int]()
         names = self._names(digests)
         if pool.files is not None:
             pool.files.restore(names, self.layers)
-        for name in names:
-            block = pool.share(name, self.layers)
-            if block is None and not self.layers & pool.layout.present and pool.store(name, {}, (), received=False):
-                block = pool.share(name, self.layers)  # Other nodes hold all of its pages.
-            if block is None:
-                break
-            found.append(block)
-        if self.state is not None:  # A recurrent model can resume only from a snapshot.
-            most = self.state.begin(names[: len(found)])
-            while len(found) > most:
-                pool.give(found.pop())
-        for block in found:
+        ends = self._windows.resumable(self.layers & pool.layout.present, [pool.held(name) for name in names])
+        count = next((end for end in ends if self.state is None or self.state.can_resume(names[end - 1])), 0)
+        if self.layers & self._windows.layers:
+            self._window_from = self._windows.first_needed(count * BLOCK_TOKENS)
+        found = self._take_references(names[:count])
+        if len(found) < count or (self.state is not None and self.state.begin(names[:count]) < count):
+            for at, block in found.items():
+                pool.give(block, self._layers_at(at))
+            self._window_from = 0
+            return 0
+        if count and self._windows.layers:
+            self._supersede_windows(found)
+        for block in reversed(found.values()):
             self._append(block)
-        self.published = len(found)
-        self.length = self.reading = len(found) * BLOCK_TOKENS
+        self.published = count
+        self.length = self.reading = count * BLOCK_TOKENS
         return self.length
+
+    def _supersede_windows(self, prefix: Mapping[int, int]) -> None:
+        """Of the windows that earlier turns have left in a prefix, keep only the one at its end, and checkpoints."""
+        first = self._windows.first_kept(len(prefix) * BLOCK_TOKENS)
+        before = self._pool.window_use(prefix[len(prefix) - 1])
+        is_next_turn = WindowUse.LAST in before and WindowUse.RESUMED not in before
+        use = WindowUse.RESUMED if is_next_turn else WindowUse.CHECKPOINT
+        for at, block in prefix.items():
+            added = use if at >= first else WindowUse.NONE
+            self._pool.mark_window(block, add=added, remove=WindowUse.LAST | WindowUse.RESUMED)
+
+    def _take_references(self, names: Sequence[bytes]) -> dict[int, int]:
+        """Return the blocks of a cached prefix by their index, the last first. Some are missing if memory is short."""
+        found = dict[int, int]()
+        for at in reversed(range(len(names))):
+            layers = self._layers_at(at)
+            if not layers & self._pool.layout.present:  # Other nodes may hold all of its pages.
+                self._pool.store(names[at], {}, (), received=False)
+            if (block := self._pool.share(names[at], layers)) is None:
+                break
+            found[at] = block
+        return found
 
     def publish(self, digests: Sequence[bytes], first: int = 0) -> None:
         """Add the sequence's full blocks to the prefix cache.
@@ -296,12 +391,21 @@ class KvSequence:
         if self.lost:
             return
         names = self._names(digests[: max(0, self.length // BLOCK_TOKENS - first)])
-        for block, name in zip(self._blocks[first:], names, strict=False):
-            self._pool.publish(block, name, self.layers)
+        for at, (block, name) in enumerate(zip(self._blocks[first:], names, strict=False), first):
+            if at >= self.published and self._windows.layers:
+                self._notice_branch(at, name)
+            self._pool.publish(block, name, self._layers_at(at))
         if self.state is not None:
             self.state.publish(names, first, self.length)
         if first <= self.published:
             self.published = max(self.published, first + len(names))
+
+    def _notice_branch(self, at: int, name: bytes) -> None:
+        """Make a checkpoint where the sequence leaves a prefix that it had to recompute, such as a system prompt."""
+        is_cached = self._pool.knows(name, self.layers & ~self._windows.layers)
+        if self._is_recomputing and not is_cached:
+            self._mark_window(at * BLOCK_TOKENS, WindowUse.CHECKPOINT)
+        self._is_recomputing = is_cached
 
     def publish_new(self) -> None:
         """Publish the blocks that have been filled, and whose `digests` are known, since the last time."""
@@ -311,6 +415,7 @@ class KvSequence:
     def archive(self) -> None:
         """Publish all full blocks. If there are many, also save them to disk, and list the sequence as recent."""
         self.publish(self.digests)
+        self._mark_window(self.length, WindowUse.LAST)
         prefix = Prefix(self.long, self.digests[: self.published])
         if self._pool.files is not None:
             self._pool.files.note(prefix.names())
@@ -327,11 +432,17 @@ class KvSequence:
     def _put(self, at: int, block: int) -> None:
         self._blocks[at] = block
         self._memory = self._pool.memory
-        if at >= len(self.table):
+        if at >= self._tables.shape[1]:
             self._kept_alive.append(self.table)
-            self.table = np.concatenate([self.table, np.zeros_like(self.table)])
-            self.table_at = int(self.table.ctypes.data)
-        self.table[at] = self._pool.address(block)
+            self._set_tables(np.concatenate([self._tables, np.zeros_like(self._tables)], axis=1))
+        self._pool.page_store.watch(self.table)
+        self._tables[:, at] = self._pool.page_store.entries(block)
+
+    def _set_tables(self, tables: Table) -> None:
+        self._tables = tables
+        self.table = tables.reshape(-1)
+        self.table_at = int(self.table.ctypes.data)
+        self.table_stride = tables.shape[1] if self._pool.page_store.tables else 0
 
 
 class Progress:

@@ -4,7 +4,7 @@ Each published block of a long sequence is written to a file in the background, 
 nodes (`meshmoe.engine.kvcache.records`). The file is named after the block and its layers, in a directory specific to
 the model and arithmetic. A later request with the same prefix, on this node or on another, resumes from these files
 with bit-identical results. The files reveal the contents of prompts, so only the node's user may read them, and layers
-that were received from other nodes are never written.
+that were received from other nodes are never written. Sliding windows are written only where a request may resume.
 
 A file is renamed into place once complete. An unreadable or damaged file counts as a cache miss. Above the size limit,
 the least recently used sequences are deleted first, each from its end.
@@ -29,7 +29,7 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.system import system
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, LONG_BLOCKS, Pages
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LONG_BLOCKS, Pages
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.kvcache.records import BadRecordError, RecordFormat
 from meshmoe.engine.runtime.job import Job, Priority
@@ -158,10 +158,11 @@ class KvFiles:
 
     def restore(self, digests: Sequence[bytes], layers: int = ALL_LAYERS) -> None:
         """Load and publish the saved part of the prefix with these block names, as far as the pool has space."""
-        count = next((at for at, one in enumerate(digests) if not self._known(one, layers, False)), len(digests))
+        layout = self._pool.layout
         recurrent = len(self._pools) > 1
-        if recurrent:  # Blocks after the last snapshot are useless.
-            count = next((at for at in range(count, 0, -1) if self._known(digests[at - 1], layers, True)), 0)
+        held = [self._pool.held(name) | self.held(name, state=False) for name in digests]
+        ends = layout.windows.resumable(layers & layout.present, held)
+        count = next((end for end in ends if not recurrent or self._known(digests[end - 1], layers, True)), 0)
         if count and self._load(digests[:count], layers, False) and recurrent:
             self._load(digests[count - 1 : count], layers, True)
 
@@ -176,17 +177,20 @@ class KvFiles:
     def _load(self, names: Sequence[bytes], layers: int, state: bool) -> bool:
         """Load the layers that the pool lacks, and return whether all of the blocks are now published."""
         pool = self._pools[state]
-        lacking = [name for name in names if self._lacking(name, layers, state)]
+        windows = pool.layout.windows
+        first = windows.first_needed(len(names) * BLOCK_TOKENS)
+        needed = {name: layers if at >= first else layers & ~windows.layers for at, name in enumerate(names)}
+        lacking = [name for name in names if self._lacking(name, needed[name], state)]
         if not lacking:
             return True
         spared = frozenset(names)
         pool.touch(names)
         for name in lacking:
-            pages = self.read(name, self._lacking(name, layers, state), state=state)
+            pages = self.read(name, self._lacking(name, needed[name], state), state=state)
             # The sequence would take peers' blocks to compute this prefix, so it may take them to load it.
             while pages and not pool.store(name, pages, spared, received=False) and pool.reclaim():
                 pass
-            if not pool.knows(name, layers):
+            if not pool.knows(name, needed[name]):
                 return False
         return True
 
@@ -221,7 +225,7 @@ class KvFiles:
         now_ns = time.time_ns()
         pool = self._pools[state]
         used_ns = {name: now_ns - at for at, name in enumerate(names)}
-        unsaved = {name: pool.held(name) & ~pool.received(name) & ~self.held(name, state=state) for name in names}
+        unsaved = {name: pool.worth_saving(name) & ~self.held(name, state=state) for name in names}
         lacking = [(name, layers) for name, layers in unsaved.items() if layers]
         for begin in range(0, len(lacking), TOGETHER):
             blocks = await self._compute.run(Priority.PREFILL, _own_pages, pool, lacking[begin : begin + TOGETHER])

@@ -1,89 +1,46 @@
-"""The memory of the KV cache: a pool of reference-counted blocks, and the index for prefix caching.
+"""A pool of reference-counted KV blocks within a budget of bytes, and the index for prefix caching.
 
-A full block can be *published* under its name (`meshmoe.engine.kvcache.layout.block_name`), together with the layers
-that it holds. Its other layers contain stale data and are never read. Layers of the same name that are computed or
-received later are added to that block, which does not disturb the sequences that use it.
+A block has pages only for some layers (`meshmoe.engine.kvcache.pages`), and each reference names the layers that it
+uses. A full block can be *published* under its name (`meshmoe.engine.kvcache.layout.block_name`). Layers of the same
+name that are computed or received later are added to that block, which does not disturb the sequences that use it.
 
 Invariants:
 
-- A block is free, in use by one or more sequences, or *kept* (published but unused). When no free block is left, kept
-  blocks are evicted: superseded snapshots first, and otherwise the least recently used.
+- A page is free, in use by one or more sequences, or *kept* (published but unused). When the budget is spent, kept
+  pages are evicted (`meshmoe.engine.kvcache.eviction`), even from a block whose other layers are in use. So a standby
+  copy never shortens a context.
 - The layers that a published block holds are read-only.
-- Memory never exceeds the budget. Only used pages are touched, and the most recently freed blocks are reused first.
+- The pages never exceed the budget.
 - The blocks of peers' sequences are *lent* (see `meshmoe.engine.scheduler.remote_sequences`). They can be reclaimed at
   any time, so they count as available. A received copy never takes them, however long they have been idle.
 
-Only the compute thread uses a pool, except for `BlockPool.held`.
+Only the compute thread uses a pool, except for `BlockPool.held` and the sizes.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from functools import reduce
+from operator import or_
 from typing import Protocol
 
 import numpy as np
 import torch
 
-from meshmoe.core.errors import CapacityError
-from meshmoe.core.units import format_size
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, BlockLayout, Pages, Prefix, layers_in
-from meshmoe.engine.kvcache.state import STATES_ENOUGH, STATES_MAX, NoBlocksError, State
-from meshmoe.model.formats.tensors import lazy_buffer
+from meshmoe.engine.kvcache.eviction import Evictable, EvictionOrder, WindowUse
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, ROWS_MAX, BlockLayout, Pages, Prefix, layers_in
+from meshmoe.engine.kvcache.memory import HostMemory as HostMemory
+from meshmoe.engine.kvcache.memory import Memory as Memory
+from meshmoe.engine.kvcache.pages import PageStore, Region
+from meshmoe.engine.kvcache.state import NoBlocksError, State, split_budget
 
 _RECENT_MAX = 32
 """The number of long sequences that a pool remembers, so that a leaving node can hand them over."""
 
-_TOKENS_PER_STATE = 1024
-_STATES_SHARE_MIN = 1 / 8
-"""Beyond `STATES_ENOUGH`, there is one state for so many tokens, or as many as fit in this share of the budget."""
-
-
-class Memory(Protocol):
-    """The host or GPU memory that backs a block pool. Every range of bytes lies within one block."""
-
-    address: int
-
-    def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """Copy bytes within this memory. ``to`` and ``source`` are offsets from its start."""
-
-    def get(self, place: int, size_bytes: int) -> torch.Tensor:
-        """Copy the bytes at offset ``place`` to a new uint8 tensor in host memory."""
-
-    def put(self, place: int, content: torch.Tensor) -> None:
-        """Copy a uint8 tensor from host memory to offset ``place``."""
-
-    def clear(self, place: int, size_bytes: int) -> None:
-        """Set the bytes at offset ``place`` to zero."""
-
-
-class HostMemory:
-    """A `Memory` in RAM. It is only reserved: the operating system commits each page when it is first written."""
-
-    def __init__(self, blocks: int, block_bytes: int) -> None:
-        """Reserve the blocks. Raises `CapacityError` if the operating system refuses so much memory."""
-        try:
-            self._bytes = lazy_buffer(blocks * block_bytes)
-        except (RuntimeError, TypeError) as error:  # torch's errors for too little memory, and for over 2**63 bytes
-            size = format_size(blocks * block_bytes)
-            raise CapacityError(f"this machine cannot reserve {size} for the KV cache; lower --kv-cache") from error
-        self.address = self._bytes.data_ptr()
-
-    def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """Copy bytes from one offset to another."""
-        self._bytes[to : to + size_bytes] = self._bytes[source : source + size_bytes]
-
-    def get(self, place: int, size_bytes: int) -> torch.Tensor:
-        """Return a copy of the bytes at an offset."""
-        return self._bytes[place : place + size_bytes].clone()
-
-    def put(self, place: int, content: torch.Tensor) -> None:
-        """Write bytes at an offset."""
-        self._bytes[place : place + len(content)] = content
-
-    def clear(self, place: int, size_bytes: int) -> None:
-        """Set the bytes at an offset to zero."""
-        self._bytes[place : place + size_bytes].zero_()
+Devices = Callable[[int, int], Memory] | Sequence[Region]
+"""Where a pool's memory is: a function that allocates so many pieces of a size, or one for each device's layers."""
 
 
 class _BlockArchive(Protocol):
@@ -102,43 +59,73 @@ class _BlockArchive(Protocol):
         """Schedule the published blocks of a sequence for archiving."""
 
 
+@dataclass(slots=True)
+class _Block:
+    """The bookkeeping of one block. Sets of layers are masks.
+
+    Attributes:
+        digest: The name under which it is published, if it is.
+        layers: The layers that are published.
+        received: Those of them that came from other nodes.
+        allocated: The layers that have pages.
+        users: For each reference, the layers without a sliding window that it uses.
+        window_users: The layers with one, for the references that still use them.
+        window_use: Why the pages of those are kept afterwards.
+        used_bytes: How much of the budget its references take.
+    """
+
+    digest: bytes | None = None
+    layers: int = 0
+    received: int = 0
+    allocated: int = 0
+    users: list[int] = field(default_factory=list)
+    window_users: list[int] = field(default_factory=list)
+    window_use: WindowUse = WindowUse.NONE
+    used_bytes: int = 0
+
+    @property
+    def used(self) -> int:
+        """The layers that any reference uses."""
+        return reduce(or_, self.users + self.window_users, 0)
+
+
 class BlockPool:
     """Allocates reference-counted KV blocks, and indexes the published ones for prefix caching.
 
     Attributes:
-        block_bytes: The size of a block.
-        layout: Where the layers lie in a block.
-        capacity: The number of blocks that fit in the budget.
-        lent: The number of blocks of peers' idle sequences. `reclaim` frees fewer if some of them are shared.
+        block_bytes: The size of a block with all layers.
+        layout: Where the layers lie in such a block.
+        budget_bytes: The most that all blocks may take.
+        capacity: That budget in blocks with all layers.
+        lent_bytes: The size of peers' idle sequences. `reclaim` frees less if they share blocks.
         reclaim: Frees some lent blocks, and returns whether there were any.
-        on_release: Called whenever `available` grows.
+        on_release: Called whenever `available_bytes` grows.
         recent: The latest long sequences by id, oldest first. Their blocks may have been evicted since.
-        memory: The memory that holds the blocks.
+        page_store: The blocks' pages.
+        memory: Their memory on the first device. It is replaced when the contents are lost.
         states: The pool of recurrent states. None for models without recurrent layers.
         files: The on-disk prefix cache, if any.
     """
 
     def __init__(
-        self, block_bytes: int, capacity_bytes: int, memory: Callable[[int, int], Memory] = HostMemory
+        self, block_bytes: int, capacity_bytes: int, memory: Devices = HostMemory, layout: BlockLayout | None = None
     ) -> None:
-        """Allocate as many blocks as fit in ``capacity_bytes``, by calling ``memory(blocks, block_bytes)``."""
+        """Reserve memory for a budget of ``capacity_bytes``. Without a layout, each block has room for all layers."""
         self.block_bytes = block_bytes
-        self.layout = BlockLayout([0, block_bytes])
+        self.layout = layout or BlockLayout([0, block_bytes])
+        self.budget_bytes = capacity_bytes
         self.capacity = capacity_bytes // block_bytes
-        self.memory = memory(self.capacity, block_bytes)
-        self._free = list(range(self.capacity - 1, -1, -1))
-        self._users = [0] * self.capacity
-        self._digests: list[bytes | None] = [None] * self.capacity
-        self._layers = [0] * self.capacity
-        """The layers that each published block holds."""
-        self._received = [0] * self.capacity
-        """Those of its layers that came from other nodes."""
+        self._reserved_bytes = capacity_bytes
+        self._is_by_layer = layout is not None
+        self._open_pages(memory)
+        self._blocks: list[_Block] = []
+        self._free: list[int] = []
+        self._allocated_bytes = 0
+        self._used_bytes = 0
         self._published: dict[bytes, int] = {}
-        self._kept: OrderedDict[int, None] = OrderedDict()
-        self._superseded: dict[int, None] = {}
-        """The kept blocks that are evicted before all others, oldest first."""
+        self._kept = EvictionOrder()
         self._turns: dict[bytes, list[bytes]] = {}
-        self.lent = 0
+        self.lent_bytes = 0
         self.reclaim: Callable[[], bool] = lambda: False
         self.on_release: Callable[[], None] = lambda: None
         self.recent: OrderedDict[int, Prefix] = OrderedDict()
@@ -154,79 +141,131 @@ class BlockPool:
         memory: Callable[[int, int], Memory] = HostMemory,
         states_memory: Callable[[int, int], Memory] = HostMemory,
     ) -> BlockPool:
-        """Create a pool, giving up to half of the budget to recurrent states. At least two states always fit."""
-        if not state_bytes:
-            return cls(block_bytes, capacity_bytes, memory)
-        share = state_bytes / (state_bytes + _TOKENS_PER_STATE // BLOCK_TOKENS * block_bytes)
-        useful = max(STATES_ENOUGH, int(max(share, _STATES_SHARE_MIN) * capacity_bytes) // state_bytes)
-        states = max(2, min(STATES_MAX, useful, capacity_bytes // 2 // state_bytes))
-        pool = cls(block_bytes, max(capacity_bytes // 2, capacity_bytes - states * state_bytes), memory)
-        pool.states = cls(state_bytes, states * state_bytes, states_memory)
+        """Create a pool of whole blocks, and one for recurrent states as `split_budget` says."""
+        blocks_bytes, states_bytes = split_budget(capacity_bytes, block_bytes, state_bytes)
+        pool = cls(block_bytes, blocks_bytes, memory)
+        if state_bytes:
+            pool.states = cls(state_bytes, states_bytes, states_memory)
         return pool
 
-    def lose(
-        self,
-        memory: Callable[[int, int], Memory] = HostMemory,
-        states_memory: Callable[[int, int], Memory] = HostMemory,
-    ) -> None:
+    def _open_pages(self, memory: Devices) -> None:
+        regions = memory if isinstance(memory, Sequence) else [Region(ALL_LAYERS, memory)]
+        layout = self.layout if self._is_by_layer else None
+        self.page_store = PageStore(self.block_bytes, self._reserved_bytes, regions, layout)
+        self.page_store.resize(self.budget_bytes)
+        self.memory = self.page_store.memory
+
+    def lose(self, memory: Devices = HostMemory, states_memory: Devices = HostMemory) -> None:
         """Switch to new memory after a GPU failure. All contents are lost, so sequences must be prefilled again."""
-        self.memory = memory(self.capacity, self.block_bytes)
-        self._free += self._kept
-        self._kept.clear()
-        self._superseded.clear()
-        self._turns.clear()
-        self._published.clear()
-        self._digests = [None] * self.capacity
-        self._layers = [0] * self.capacity
-        self._received = [0] * self.capacity
+        for block in list(self._published.values()):
+            self._unpublish(block)
+        self._open_pages(memory)
+        held = [block for block, own in enumerate(self._blocks) if own.users]
+        self._allocated_bytes = len(held) * self.cost_bytes(0)
+        for block in held:
+            self._blocks[block].allocated = 0
+            self._update(block)
         if self.states is not None:
             self.states.lose(states_memory)
 
+    def resize(self, budget_bytes: int) -> None:
+        """Change the budget, within what was reserved. It shrinks only as far as the blocks in use allow."""
+        self.budget_bytes = max(min(budget_bytes, self._reserved_bytes), self._used_bytes)
+        self.capacity = self.budget_bytes // self.block_bytes
+        self._evict_for(0)
+        self.page_store.resize(self.budget_bytes)
+        self.on_release()
+
+    # -- sizes -------------------------------------------------------------------------------------------------------
+
     @property
-    def available(self) -> int:
-        """The number of blocks that can be allocated: free, kept or lent."""
-        return len(self._free) + len(self._kept) + self.lent
+    def available_bytes(self) -> int:
+        """The part of the budget that can be allocated: free, kept or lent."""
+        return self.budget_bytes - self._used_bytes + self.lent_bytes
 
     @property
     def free_bytes(self) -> int:
-        """Bytes of the blocks that hold nothing, which includes all memory that has never been written."""
-        return len(self._free) * self.block_bytes + (0 if self.states is None else self.states.free_bytes)
+        """The part of the budget that holds nothing, which includes all memory that has never been written."""
+        return self.budget_bytes - self._allocated_bytes + (0 if self.states is None else self.states.free_bytes)
 
     @property
     def used_bytes(self) -> int:
-        """Bytes of the blocks that sequences use."""
-        own = (self.capacity - self.available) * self.block_bytes
-        return own + (0 if self.states is None else self.states.used_bytes)
+        """The size of the pages that this node's own sequences use."""
+        return self._used_bytes - self.lent_bytes + (0 if self.states is None else self.states.used_bytes)
+
+    @property
+    def available(self) -> int:
+        """`available_bytes` in blocks with all layers."""
+        return self.available_bytes // self.block_bytes
+
+    @property
+    def lent(self) -> int:
+        """`lent_bytes` in blocks with all layers, rounded up."""
+        return -(-self.lent_bytes // self.block_bytes)
+
+    @lent.setter
+    def lent(self, blocks: int) -> None:
+        self.lent_bytes = blocks * self.block_bytes
+
+    def cost_bytes(self, layers: int) -> int:
+        """Return how much of the budget a block with these layers takes."""
+        return self.page_store.cost_bytes(layers)
+
+    def tokens_max(self, layers: int = ALL_LAYERS, rows: int = ROWS_MAX) -> int:
+        """Return the longest sequence with these layers that fits, if it is computed in steps of ``rows`` tokens."""
+        return self.layout.tokens_max(layers, self.budget_bytes, rows, self.cost_bytes)
+
+    def fits(self, digests: Sequence[bytes], *, beside_lent: bool, layers: int = ALL_LAYERS) -> bool:
+        """Return whether a prefix fits beside this node's own requests, and optionally beside those of peers."""
+        windows = self.layout.windows
+        first = windows.first_needed(len(digests) * BLOCK_TOKENS)
+        needed_bytes = 0
+        for at, digest in enumerate(digests):
+            own = self._find(digest) or _Block()
+            wanted = layers if at >= first else layers & ~windows.layers
+            needed_bytes += self.cost_bytes(own.used | wanted) - own.used_bytes
+        return needed_bytes <= self.available_bytes - (self.lent_bytes if beside_lent else 0)
+
+    # -- contents ----------------------------------------------------------------------------------------------------
 
     def new_state(self) -> State | None:
         """Make the recurrent state of a new sequence; None for models without recurrent layers."""
         return None if self.states is None else State(self.states)
 
     def address(self, block: int) -> int:
-        """Return the address of a block."""
-        return self.memory.address + block * self.block_bytes
+        """Return the address of a block, or if it has a page for each layer, of the list of their addresses."""
+        entries = self.page_store.entries(block)
+        return int(entries.ctypes.data if self._is_by_layer else entries[0])
 
-    def content(self, digest: bytes, layers: int = ALL_LAYERS) -> torch.Tensor | None:
-        """Return a uint8 copy of some layers of a published block, concatenated. None if it lacks any of them."""
-        if not self.knows(digest, layers):
-            return None
-        place = self._published[digest] * self.block_bytes
-        parts = [self.memory.get(place + at, size_bytes) for at, size_bytes in self.layout.spans(layers)]
+    def read(self, block: int, layers: int = ALL_LAYERS) -> torch.Tensor:
+        """Return a uint8 copy of those of the layers that a block has pages for, concatenated."""
+        spans = self.page_store.spans(block, layers & self._blocks[block].allocated, self.layout)
+        parts = [memory.get(place, size_bytes) for memory, place, size_bytes in spans]
         return parts[0] if len(parts) == 1 else torch.cat([torch.empty(0, dtype=torch.uint8), *parts])
 
     def fill(self, block: int, content: torch.Tensor, layers: int = ALL_LAYERS) -> None:
-        """Write the result of `content` into a block."""
+        """Write the result of `read` or `content` into a block."""
         begin = 0
-        for at, size_bytes in self.layout.spans(layers):
-            self.memory.put(block * self.block_bytes + at, content[begin : begin + size_bytes])
+        spans = self.page_store.spans(block, layers & self._blocks[block].allocated, self.layout)
+        for memory, place, size_bytes in spans:
+            memory.put(place, content[begin : begin + size_bytes])
             begin += size_bytes
 
     def clear(self, block: int, layers: int) -> None:
         """Zero some layers of a new block, if computing them might leave stale bytes."""
         if not self.layout.gaps:
             return
-        for at, size_bytes in self.layout.spans(layers):
-            self.memory.clear(block * self.block_bytes + at, size_bytes)
+        zeros = dict[tuple[Memory, int], int]()
+        for memory, place, size_bytes in self.page_store.spans(block, layers, self.layout):
+            source = zeros.setdefault((memory, size_bytes), place)
+            if source == place or isinstance(memory, HostMemory):
+                memory.clear(place, size_bytes)
+            else:  # On a GPU, this takes fewer calls.
+                memory.copy(place, source, size_bytes)
+
+    def content(self, digest: bytes, layers: int = ALL_LAYERS) -> torch.Tensor | None:
+        """Return a uint8 copy of some layers of a published block, concatenated. None if it lacks any of them."""
+        return self.read(self._published[digest], layers) if self.knows(digest, layers) else None
 
     def pages(self, digest: bytes, layers: int) -> Pages:
         """Return a copy of those of the layers that the block published under ``digest`` holds."""
@@ -242,7 +281,7 @@ class BlockPool:
         return found
 
     def store(self, digest: bytes, pages: Pages, spared: Collection[bytes], *, received: bool) -> bool:
-        """Publish pages that were not computed just now. Returns False if no block can be had for them.
+        """Publish pages that were not computed just now. Returns False if there is no room for them.
 
         Args:
             digest: The block's name.
@@ -250,40 +289,181 @@ class BlockPool:
             spared: Names of blocks that must not be evicted for it.
             received: Whether the pages came from another node.
         """
+        layers = sum(1 << layer for layer in pages) & ~self.held(digest)
         if digest not in self._published:
-            if not self._free and not self._can_evict(spared):
+            if not self._evict_for(self.cost_bytes(layers), spared):
                 return False
-            fresh = self.take()
+            fresh = self.take(layers)
             self.publish(fresh, digest, 0)
-            self.give(fresh)
+            self.give(fresh, layers)
         block = self._published[digest]
-        layers = sum(1 << layer for layer in pages) & ~self._layers[block]
+        if not self._add_pages(block, layers, spared):
+            return False
+        own = self._blocks[block]
         if layers:
             content = np.concatenate([np.frombuffer(pages[layer], np.uint8) for layer in layers_in(layers)])
             self.fill(block, torch.from_numpy(content), layers)
-            self._layers[block] |= layers
-            self._received[block] |= layers if received else 0
+            own.layers |= layers
+            own.received |= layers if received else 0
+        if layers & self.layout.windows.layers:
+            own.window_use |= WindowUse.LAST
+        self._update(block)
         return True
 
-    def _can_evict(self, spared: Collection[bytes]) -> bool:
-        """Return whether a kept block is not spared, and make the oldest such block the next to be evicted."""
-        block = next((block for block in self._kept if self._digests[block] not in spared), None)
-        if block is not None:
-            self._kept.move_to_end(block, last=False)
-        return block is not None
+    def _copy_layers(self, to: int, source: int, layers: int) -> None:
+        spans = (self.page_store.spans(block, layers, self.layout) for block in (to, source))
+        for (memory, place, size_bytes), other in zip(*spans, strict=True):
+            memory.copy(place, other.place, size_bytes)
 
-    def touch(self, digests: Sequence[bytes]) -> None:
-        """Mark the blocks of a prefix as just used, so that they are evicted last, and from the prefix's end."""
-        for digest in reversed(digests):
-            if (block := self._published.get(digest)) in self._kept:
-                assert block is not None
-                self._kept.move_to_end(block)
+    # -- references --------------------------------------------------------------------------------------------------
 
-    def fits(self, digests: Sequence[bytes], *, beside_lent: bool) -> bool:
-        """Return whether a whole prefix fits beside this node's own requests, and optionally beside those of peers."""
-        blocks = map(self._published.get, digests)
-        available = self.available - (self.lent if beside_lent else 0)
-        return sum(block is None or block in self._kept for block in blocks) <= available
+    def take(self, layers: int = ALL_LAYERS) -> int:
+        """Allocate a block with some layers, evicting cached ones if necessary. Raises `NoBlocksError`."""
+        size_bytes = self.cost_bytes(layers)
+        while not self._evict_for(size_bytes):
+            if not self.reclaim():
+                raise NoBlocksError("all of the KV cache is in use")
+        if not self._free:
+            self._free.append(len(self._blocks))
+            self._blocks.append(_Block())
+        block = self._free.pop()
+        self._blocks[block].allocated = self.page_store.covering(layers)
+        self.page_store.allocate(block, self._blocks[block].allocated)
+        self._allocated_bytes += size_bytes
+        self._add_user(block, layers)
+        return block
+
+    def share(self, digest: bytes, layers: int = ALL_LAYERS) -> int | None:
+        """Take a reference to the block published under ``digest``. Returns None unless it holds these layers."""
+        if not self.knows(digest, layers):
+            return None
+        block = self._published[digest]
+        self._kept.remove(Evictable(block))
+        self._add_user(block, layers)
+        return block
+
+    def _add_user(self, block: int, layers: int) -> None:
+        own = self._blocks[block]
+        own.users.append(self.page_store.covering(layers & ~self.layout.windows.layers))
+        if windowed := layers & self.layout.windows.layers:
+            own.window_users.append(windowed)
+        self._update(block)
+
+    def give(self, block: int, layers: int = ALL_LAYERS) -> None:
+        """Release a reference to a block. ``layers`` are those that it still uses."""
+        own = self._blocks[block]
+        before_bytes = self._used_bytes
+        if windowed := layers & self.layout.windows.layers:
+            own.window_users.remove(windowed)
+        own.users.remove(self.page_store.covering(layers & ~self.layout.windows.layers))
+        self._kept.touch(Evictable(block))
+        self._update(block)
+        if self._used_bytes < before_bytes:
+            self.on_release()
+
+    def give_window(self, block: int, layers: int) -> None:
+        """Keep a reference to a block, but stop using those of its ``layers`` that have a sliding window."""
+        self._blocks[block].window_users.remove(layers & self.layout.windows.layers)
+        self._update(block)
+        self.on_release()
+
+    def lend(self, blocks: int) -> None:
+        """Call `lend_bytes` for a number of blocks with all layers."""
+        self.lend_bytes(blocks * self.block_bytes)
+
+    def lend_bytes(self, size_bytes: int) -> None:
+        """Count more bytes as lent, or fewer if the number is negative."""
+        self.lent_bytes += size_bytes
+        if size_bytes > 0:
+            self.on_release()
+
+    def is_shared(self, block: int) -> bool:
+        """Return whether several sequences use a block."""
+        return len(self._blocks[block].users) > 1
+
+    def own(self, block: int, layers: int = ALL_LAYERS) -> int:
+        """Exchange a block for a writable one with the same content in these layers (copy-on-write)."""
+        if not self.is_shared(block):
+            if self._blocks[block].digest is not None:
+                self._unpublish(block)
+            return block
+        copy = self.copy(block, layers)
+        self.give(block, layers)
+        return copy
+
+    def copy(self, block: int, layers: int = ALL_LAYERS) -> int:
+        """Allocate a copy of some layers of a block that the caller uses. Raises `NoBlocksError`."""
+        copy = self.take(layers)
+        self._copy_layers(copy, block, layers)
+        return copy
+
+    # -- the prefix cache --------------------------------------------------------------------------------------------
+
+    def publish(self, block: int, digest: bytes, layers: int = ALL_LAYERS) -> None:
+        """Add some layers of a full block that the caller holds to the prefix cache."""
+        own = self._blocks[block]
+        if own.digest is not None:
+            return
+        layers &= self.layout.present & own.allocated
+        other = self._published.get(digest)
+        if other is not None and self._blocks[other].users:
+            self._merge(other, block, layers)
+            self._blocks[other].received &= ~layers
+            return
+        own.layers = layers
+        if other is not None:  # The caller's block replaces the kept one, which could be evicted while the caller runs.
+            self._absorb(block, other)
+        own.digest = digest
+        self._published[digest] = block
+        self._update(block)
+
+    def _merge(self, block: int, source: int, layers: int) -> None:
+        """Copy the layers that a published block lacks from an equal one, if there is room for them."""
+        own = self._blocks[block]
+        layers &= ~own.layers
+        if layers and self._add_pages(block, layers):
+            self._copy_layers(block, source, layers)
+            own.layers |= layers
+            self._update(block)
+
+    def _absorb(self, block: int, other: int) -> None:
+        """Give a block the further layers of an equal, unused one, and free that."""
+        own = self._blocks[block]
+        theirs = self._blocks[other]
+        layers = theirs.layers & ~own.layers
+        moved = self.page_store.covering(layers) & ~own.allocated
+        self._copy_layers(block, other, layers & ~moved)
+        self.page_store.hand_over(block, other, moved)
+        self._set_allocated(own, own.allocated | moved)
+        self._set_allocated(theirs, theirs.allocated & ~moved)
+        own.received = theirs.received & layers
+        own.layers |= layers
+        own.window_use |= theirs.window_use
+        self._unpublish(other)
+
+    def knows(self, digest: bytes, layers: int = ALL_LAYERS) -> bool:
+        """Return whether a block with these layers is published under ``digest``."""
+        own = self._find(digest)
+        return own is not None and not layers & self.layout.present & ~own.layers
+
+    def held(self, digest: bytes) -> int:
+        """Return the layers that are published under ``digest``. On another thread, the answer is only a hint."""
+        own = self._find(digest)
+        return 0 if own is None else own.layers
+
+    def received(self, digest: bytes) -> int:
+        """Return those of the `held` layers that came from other nodes."""
+        own = self._find(digest)
+        return 0 if own is None else own.received
+
+    def worth_saving(self, digest: bytes) -> int:
+        """Return the `held` layers that this node has computed, without windows from which nothing should resume."""
+        own = self._find(digest) or _Block()
+        return own.layers & ~own.received & (ALL_LAYERS if own.window_use else ~self.layout.windows.layers)
+
+    def _find(self, digest: bytes) -> _Block | None:
+        block = self._published.get(digest)
+        return None if block is None else self._blocks[block]
 
     def remember(self, sequence: int, prefix: Prefix) -> None:
         """Add a sequence to `recent`."""
@@ -292,114 +472,37 @@ class BlockPool:
         if len(self.recent) > _RECENT_MAX:
             self.recent.popitem(last=False)
 
-    def take(self) -> int:
-        """Allocate a block, evicting a cached one if necessary. Raises `NoBlocksError`."""
-        while not self._free and not self._kept and self.reclaim():
-            pass
-        if self._free:
-            block = self._free.pop()
-        elif self._kept:
-            block = next(iter(self._superseded or self._kept))
-            del self._kept[block]
-            self._forget(block)
-        else:
-            raise NoBlocksError(f"all {self.capacity} KV cache blocks are in use")
-        self._users[block] = 1
-        return block
+    # -- eviction ----------------------------------------------------------------------------------------------------
 
-    def share(self, digest: bytes, layers: int = ALL_LAYERS) -> int | None:
-        """Take a reference to the block published under ``digest``. Returns None unless it holds these layers."""
-        if not self.knows(digest, layers):
-            return None
-        block = self._published[digest]
-        self._users[block] += 1
-        self._kept.pop(block, None)
-        self._superseded.pop(block, None)
-        return block
+    def touch(self, digests: Sequence[bytes]) -> None:
+        """Mark a prefix as just used, so that it is evicted last and from its end, and only its last window matters."""
+        first = self.layout.windows.first_needed(len(digests) * BLOCK_TOKENS)
+        for at, digest in reversed(list(enumerate(digests))):
+            if (block := self._published.get(digest)) is None:
+                continue
+            self._kept.touch(Evictable(block))
+            if at >= first:
+                self.mark_window(block, add=WindowUse.LAST)
+            elif self._blocks[block].received:
+                self.mark_window(block, remove=WindowUse.LAST)
 
-    def give(self, block: int) -> None:
-        """Release a reference to a block."""
-        self._users[block] -= 1
-        if self._users[block]:
-            return
-        if self._digests[block] is None:
-            self._free.append(block)
-        else:
-            self._kept[block] = None
-        self.on_release()
+    def window_use(self, block: int) -> WindowUse:
+        """Return why a block's sliding-window pages are kept."""
+        return self._blocks[block].window_use
 
-    def lend(self, blocks: int) -> None:
-        """Count more blocks as lent, or fewer if the number is negative."""
-        self.lent += blocks
-        if blocks > 0:
-            self.on_release()
-
-    def is_shared(self, block: int) -> bool:
-        """Return whether several sequences use a block."""
-        return self._users[block] > 1
-
-    def publish(self, block: int, digest: bytes, layers: int = ALL_LAYERS) -> None:
-        """Add some layers of a full block that the caller holds to the prefix cache."""
-        if self._digests[block] is not None:
-            return
-        layers &= self.layout.present
-        other = self._published.get(digest)
-        received = 0
-        if other is not None:
-            if self._users[other]:
-                self._copy_layers(other, block, layers & ~self._layers[other])
-                self._layers[other] |= layers
-                self._received[other] &= ~layers
-                return
-            # The caller's block replaces the kept one, which could be evicted while the caller still runs.
-            self._copy_layers(block, other, self._layers[other] & ~layers)
-            layers, received = layers | self._layers[other], self._received[other] & ~layers
-            self._release(other)
-        self._digests[block] = digest
-        self._layers[block] = layers
-        self._received[block] = received
-        self._published[digest] = block
-
-    def _copy_layers(self, to: int, source: int, layers: int) -> None:
-        for at, size_bytes in self.layout.spans(layers):
-            self.memory.copy(to * self.block_bytes + at, source * self.block_bytes + at, size_bytes)
-
-    def own(self, block: int, layers: int = ALL_LAYERS) -> int:
-        """Exchange a block for a writable one with the same content in these layers (copy-on-write)."""
-        if self._users[block] == 1:
-            if self._digests[block] is not None:
-                self._forget(block)
-            return block
-        copy = self.copy(block, layers)
-        self.give(block)
-        return copy
-
-    def copy(self, block: int, layers: int = ALL_LAYERS) -> int:
-        """Allocate a copy of some layers of a block. Raises `NoBlocksError`."""
-        copy = self.take()
-        self._copy_layers(copy, block, layers)
-        return copy
-
-    def knows(self, digest: bytes, layers: int = ALL_LAYERS) -> bool:
-        """Return whether a block with these layers is published under ``digest``."""
-        block = self._published.get(digest)
-        return block is not None and not layers & self.layout.present & ~self._layers[block]
-
-    def held(self, digest: bytes) -> int:
-        """Return the layers that are published under ``digest``. On another thread, the answer is only a hint."""
-        block = self._published.get(digest)
-        return 0 if block is None else self._layers[block]
-
-    def received(self, digest: bytes) -> int:
-        """Return those of the `held` layers that came from other nodes."""
-        block = self._published.get(digest)
-        return 0 if block is None else self._received[block]
+    def mark_window(self, block: int, *, add: WindowUse = WindowUse.NONE, remove: WindowUse = WindowUse.NONE) -> None:
+        """Change why a block's sliding-window pages are kept, and mark them as just used."""
+        own = self._blocks[block]
+        if self.layout.windows.layers and (add or own.window_use):
+            own.window_use = own.window_use & ~remove | add
+            self._kept.touch(Evictable(block, is_window=True))
+            self._update(block)
 
     def withdraw(self, digest: bytes) -> None:
         """Free a published block, unless it is in use or holds another node's standby copy."""
-        block = self._published.get(digest)
-        if block is not None and block in self._kept and not self._received[block]:
-            self._release(block)
+        own = self._find(digest)
+        if own is not None and not own.users and not own.received:
+            self._unpublish(self._published[digest])
 
     def add_to_turn(self, digest: bytes, turn: list[bytes]) -> None:
         """Append a published snapshot to ``turn``, the list of those from which one request can be continued."""
@@ -413,21 +516,81 @@ class BlockPool:
 
     def supersede(self, digest: bytes) -> None:
         """Have a kept block evicted before the others. It stays cached until its memory is needed."""
-        block = self._published.get(digest)
-        if block is not None and block in self._kept:
-            self._superseded[block] = None
+        if digest in self._published:
+            self._kept.supersede(Evictable(self._published[digest]))
 
-    def _release(self, block: int) -> None:
-        del self._kept[block]
-        self._forget(block)
-        self._free.append(block)
+    def _add_pages(self, block: int, layers: int, spared: Collection[bytes] = ()) -> bool:
+        """Give a published block pages for further layers. Returns False if there is no room for them."""
+        own = self._blocks[block]
+        allocated = own.allocated | self.page_store.covering(layers)
+        if not self._evict_for(self.cost_bytes(allocated) - self.cost_bytes(own.allocated), spared, block):
+            return False
+        self.page_store.allocate(block, allocated & ~own.allocated)
+        self._set_allocated(own, allocated)
+        return True
 
-    def _forget(self, block: int) -> None:
-        digest = self._digests[block]
-        assert digest is not None
-        self._digests[block] = None
-        self._layers[block] = 0
-        self._received[block] = 0
-        del self._published[digest]
-        self._superseded.pop(block, None)
-        self._turns.pop(digest, None)
+    def _evict_for(self, size_bytes: int, spared: Collection[bytes] = (), extended: int | None = None) -> bool:
+        """Evict until so many bytes are free, and return whether they are. The block that is ``extended`` stays."""
+
+        def may_evict(item: Evictable) -> bool:
+            is_needed = self._blocks[item.block].digest in spared
+            return item.block != extended and (not is_needed or (item.is_window and self._kept.is_superseded(item)))
+
+        while self._allocated_bytes + size_bytes > self.budget_bytes:
+            item = next(filter(may_evict, self._kept.candidates(self.budget_bytes)), None)
+            if item is None:
+                return False
+            own = self._blocks[item.block]
+            if item.is_window or own.users:
+                windowed = self.layout.windows.layers
+                self._free_pages(item.block, ~own.used & (windowed if item.is_window else ~windowed))
+                self._update(item.block)
+            else:
+                self._unpublish(item.block)
+        return True
+
+    def _unpublish(self, block: int) -> None:
+        own = self._blocks[block]
+        assert own.digest is not None
+        del self._published[own.digest]
+        self._turns.pop(own.digest, None)
+        own.digest = None
+        own.layers = 0
+        own.received = 0
+        self._update(block)
+
+    def _update(self, block: int) -> None:
+        """Account for a change of a block's references or pages, and free what is neither used nor published."""
+        own = self._blocks[block]
+        used = own.used
+        used_bytes = self.cost_bytes(used) if own.users else 0
+        self._used_bytes += used_bytes - own.used_bytes
+        own.used_bytes = used_bytes
+        if own.digest is None:
+            self._free_pages(block, ~used)
+        windowed = self.layout.windows.layers
+        idle = own.allocated & ~used
+        if own.digest is not None and (not own.users or idle & ~windowed):
+            self._kept.add(Evictable(block))
+        else:
+            self._kept.remove(Evictable(block))
+        if idle & windowed:
+            self._kept.add_window(Evictable(block, is_window=True), own.window_use, self.cost_bytes(idle & windowed))
+        elif windowed:
+            self._kept.remove(Evictable(block, is_window=True))
+        if own.digest is None and not own.users:
+            self._allocated_bytes -= self.cost_bytes(0)
+            own.window_use = WindowUse.NONE
+            self._free.append(block)
+
+    def _free_pages(self, block: int, layers: int) -> None:
+        own = self._blocks[block]
+        if layers := layers & own.allocated:
+            own.layers &= ~layers
+            own.received &= ~layers
+            self.page_store.free(block, layers)
+            self._set_allocated(own, own.allocated & ~layers)
+
+    def _set_allocated(self, own: _Block, layers: int) -> None:
+        self._allocated_bytes += self.cost_bytes(layers) - self.cost_bytes(own.allocated)
+        own.allocated = layers

@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 
 import trio
 
+from meshmoe.core.ids import NodeId
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix, layer_mask
 from meshmoe.transport.messages import LayerRange
 
@@ -30,6 +31,14 @@ class PrefillRoute(NamedTuple):
 def local_layers(pipelines: Sequence[Sequence[LayerRange]]) -> int:
     """Return the mask of the layers that the home node computes on a route with these pipelines."""
     return ~sum(layer_mask(pipeline[0].begin, pipeline[-1].end) for pipeline in pipelines)
+
+
+def layers_by_node(ranges: Iterable[LayerRange]) -> dict[NodeId, int]:
+    """Return the mask of the layers that each node has in some ranges."""
+    found = dict[NodeId, int]()
+    for one in ranges:
+        found[NodeId(one.node)] = found.get(NodeId(one.node), 0) | layer_mask(one.begin, one.end)
+    return found
 
 
 def within(ranges: Iterable[LayerRange], begin: int, end: int) -> tuple[LayerRange, ...]:

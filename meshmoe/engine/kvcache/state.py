@@ -18,13 +18,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from torch import Tensor
+
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, BlockLayout
+from meshmoe.engine.kvcache.layout import LASTING_TOKENS as LASTING_TOKENS
+from meshmoe.engine.kvcache.layout import SNAPSHOT_TOKENS as SNAPSHOT_TOKENS
 from meshmoe.native.library import TAKEN_BACK
-
-SNAPSHOT_TOKENS = 256
-"""States are snapshotted at multiples of this: the last one in each step, and all multiples of `LASTING_TOKENS`."""
-
-LASTING_TOKENS = 2048
 
 STATES_MAX = 64
 """Maximum number of recurrent states, counting both live sequences and snapshots."""
@@ -34,24 +33,51 @@ STATES_ENOUGH = 24
 memory more."""
 
 
+_TOKENS_PER_STATE = 1024
+_STATES_SHARE_MIN = 1 / 8
+"""Beyond `STATES_ENOUGH`, there is one state for so many tokens, or as many as fit in this share of the budget."""
+
+
 class NoBlocksError(Exception):
     """All blocks are in use."""
+
+
+def split_budget(budget_bytes: int, block_bytes: int, state_bytes: int, context_bytes: int = 0) -> tuple[int, int]:
+    """Divide a KV cache between blocks and recurrent states, and return the bytes of each.
+
+    States get up to half, but leave ``context_bytes`` to the blocks. At least two states always fit.
+    """
+    if not state_bytes:
+        return budget_bytes, 0
+    share = state_bytes / (state_bytes + _TOKENS_PER_STATE // BLOCK_TOKENS * block_bytes)
+    useful = max(STATES_ENOUGH, int(max(share, _STATES_SHARE_MIN) * budget_bytes) // state_bytes)
+    least_bytes = max(budget_bytes // 2, context_bytes)
+    states_bytes = state_bytes * max(2, min(STATES_MAX, useful, (budget_bytes - least_bytes) // state_bytes))
+    return max(least_bytes, budget_bytes - states_bytes), states_bytes
 
 
 class StatePool(Protocol):
     """The part of `meshmoe.engine.kvcache.pool.BlockPool` that a state uses."""
 
     capacity: int
+    budget_bytes: int
     layout: BlockLayout
 
     @property
     def available(self) -> int:
-        """The number of blocks that can be allocated."""
+        """The number of blocks with all layers that can be allocated."""
 
-    def take(self) -> int:
+    @property
+    def available_bytes(self) -> int:
+        """The part of the budget that can be allocated."""
+
+    def cost_bytes(self, layers: int) -> int:
+        """Return how much of the budget a block with these layers takes."""
+
+    def take(self, layers: int = ALL_LAYERS) -> int:
         """Allocate a block."""
 
-    def give(self, block: int) -> None:
+    def give(self, block: int, layers: int = ALL_LAYERS) -> None:
         """Release a block."""
 
     def address(self, block: int) -> int:
@@ -59,6 +85,12 @@ class StatePool(Protocol):
 
     def clear(self, block: int, layers: int) -> None:
         """Zero some layers of a block."""
+
+    def read(self, block: int, layers: int) -> Tensor:
+        """Return the bytes of some layers of a block."""
+
+    def fill(self, block: int, content: Tensor, layers: int) -> None:
+        """Overwrite some layers of a block."""
 
     def copy(self, block: int, layers: int) -> int:
         """Allocate a copy of a block."""
@@ -106,7 +138,7 @@ class State:
     """The state of a sequence's recurrent layers, and its snapshots.
 
     Attributes:
-        address: The state's address, or 0 until it is allocated.
+        address: The `StatePool.address` of the state, or 0 until it is allocated.
         firm: The smallest length that the state can be rolled back to.
         layers: The layers that this node computes for the sequence.
     """
@@ -129,18 +161,27 @@ class State:
     @property
     def possible(self) -> bool:
         """Whether the state is allocated, or could be."""
-        return self._block is not None or self._pool.available > 0
+        return self._block is not None or self._has_room()
 
     def reserve(self) -> None:
         """Allocate the state if necessary. Raises `NoBlocksError`."""
         if self._block is None:
             self._hold(self._allocate())
 
+    def copy_from(self, other: State) -> None:
+        """Overwrite the state with one in another pool. Both must be allocated."""
+        assert self._block is not None and other._block is not None
+        self._pool.fill(self._block, other._pool.read(other._block, self.layers), self.layers)
+
+    def can_resume(self, digest: bytes) -> bool:
+        """Return whether the snapshot at the end of a block is published, or this node has no recurrent layer."""
+        return not self.layers & self._pool.layout.present or self._pool.knows(digest, self.layers)
+
     def begin(self, digests: Sequence[bytes]) -> int:
         """Resume from the latest published snapshot of this prefix, and return how many KV blocks it covers."""
         pool = self._pool
         layers = self.layers
-        if not digests or not pool.available:
+        if not digests or not self._has_room():
             return 0
         if not layers & pool.layout.present:  # Other nodes compute all recurrent layers.
             self.firm = len(digests) * BLOCK_TOKENS
@@ -154,7 +195,7 @@ class State:
             self._hold(pool.copy(theirs, layers))
         except NoBlocksError:  # The only available block was the snapshot itself.
             known = 0
-        pool.give(theirs)
+        pool.give(theirs, layers)
         self.firm = known * BLOCK_TOKENS
         if self.firm % LASTING_TOKENS:  # Different conversations share the lasting ones.
             self._resumed = digests[known - 1]
@@ -168,7 +209,7 @@ class State:
         lasting = range((begin // LASTING_TOKENS + 1) * LASTING_TOKENS, last, LASTING_TOKENS)
         for position in (last, *lasting):
             # Leave half of the pool for new sequences.
-            if position <= begin or 2 * self._pool.available < self._pool.capacity or not self._pool.available:
+            if position <= begin or not self._is_half_available():
                 break
             for old in [one for one in self._snapshots if one.decode == decode and one.position <= done]:
                 if old.position % LASTING_TOKENS:
@@ -184,7 +225,7 @@ class State:
             self._drop(late)
         if not length:
             if self._block is not None:
-                self._pool.give(self._block)
+                self._pool.give(self._block, self.layers)
             self._block = None
             self.address = 0
             self.firm = 0
@@ -197,7 +238,7 @@ class State:
             if one.digest is None and 0 <= at < len(digests) and one.position <= length:
                 one.digest = digests[at]
                 self._pool.publish(one.block, one.digest, self.layers)
-                self._pool.give(one.block)
+                self._pool.give(one.block, self.layers)
                 self._supersede_previous_turn(decode=one.decode)
                 if one.position % LASTING_TOKENS:
                     self._pool.add_to_turn(one.digest, self._turn)
@@ -214,8 +255,15 @@ class State:
         if decode:  # The next prompt may leave this output's reasoning out, and then needs the older snapshot.
             self._pool.add_to_turn(resumed, self._turn)
 
+    def _has_room(self) -> bool:
+        return self._pool.available_bytes >= self._pool.cost_bytes(self.layers)
+
+    def _is_half_available(self) -> bool:
+        size_bytes = self._pool.cost_bytes(self.layers)
+        return 2 * (self._pool.available_bytes // size_bytes) >= max(1, self._pool.budget_bytes // size_bytes)
+
     def _allocate(self) -> int:
-        block = self._pool.take()
+        block = self._pool.take(self.layers)
         self._pool.clear(block, self.layers)
         return block
 
@@ -226,6 +274,6 @@ class State:
     def _drop(self, one: _Snapshot) -> None:
         self._snapshots.remove(one)
         if one.digest is None:
-            self._pool.give(one.block)
+            self._pool.give(one.block, self.layers)
         else:
             self._pool.withdraw(one.digest)

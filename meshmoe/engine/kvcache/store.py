@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial, reduce
 from operator import or_
 from typing import NamedTuple
 
 import trio
 
-from meshmoe.engine.kvcache.layout import BlockLayout, Pages, Prefix
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, BlockLayout, Pages, Prefix, Windows
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeThread
@@ -33,10 +33,31 @@ class Layers(NamedTuple):
 
     def reach(self, holdings: Collection[Holdings]) -> int:
         """Return the length in blocks of the longest prefix that these holdings together can resume from."""
-        blocks = _union([one.blocks for one in holdings])
         states = _union([one.states for one in holdings])
-        count = next((at for at, held in enumerate(blocks) if self.blocks & ~held), len(blocks))
-        return next((at for at in range(count, 0, -1) if not self.states & ~states[at - 1]), 0)
+        ends = self.resumable(_union([one.blocks for one in holdings]))
+        return next((end for end in ends if not self.states & ~states[end - 1]), 0)
+
+    def resumable(self, held: Sequence[int]) -> Iterator[int]:
+        """See `Windows.resumable`."""
+        return Windows().resumable(self.blocks, held)
+
+    def needed(self, count: int) -> list[int]:
+        """Return the layers that a prefix of so many blocks needs in each."""
+        return [self.blocks] * count
+
+
+class _WindowedLayers(Layers):
+    """The `Layers` of a model with sliding windows, whose blocks are counted from a resumable one."""
+
+    windows: Windows
+    first: int
+
+    def resumable(self, held: Sequence[int]) -> Iterator[int]:
+        return self.windows.resumable(self.blocks, held, self.first)
+
+    def needed(self, count: int) -> list[int]:
+        behind = max(0, self.windows.first_needed((self.first + count) * BLOCK_TOKENS) - self.first)
+        return [self.blocks & ~self.windows.layers] * behind + [self.blocks] * (count - behind)
 
 
 def _union(nodes: Sequence[Sequence[int]]) -> list[int]:
@@ -53,14 +74,19 @@ class KvStore:
         self._blocks = pool
         self._compute = compute
         self.recurrent = pool.states is not None
+        self.resumes_anywhere = not self.recurrent and not pool.layout.windows.layers
+        """Whether a cached prefix implies all shorter ones. Otherwise it needs a snapshot or a window at its end."""
 
     def layout(self, *, state: bool) -> BlockLayout:
         """Return where the layers lie in a block."""
         return self._pool(state).layout if self.recurrent or not state else BlockLayout([0])
 
-    def layers(self, mask: int) -> Layers:
-        """Split the layers that a node computes by what it stores for them."""
-        return Layers(mask & self._blocks.layout.present, mask & self.layout(state=True).present)
+    def layers(self, mask: int, first: int = 0) -> Layers:
+        """Split the layers that a node computes by what it stores for them. It can resume from ``first`` blocks."""
+        layers = _WindowedLayers(mask & self._blocks.layout.present, mask & self.layout(state=True).present)
+        layers.windows = self._blocks.layout.windows
+        layers.first = first
+        return layers
 
     def held(self, name: bytes, *, state: bool) -> int:
         """Return the layers of a block that are in memory or on disk. Safe on any thread, and only a hint."""
@@ -94,12 +120,12 @@ class KvStore:
         store = partial(self._pool(state).store, spared=spared, received=True)
         return await self._compute.run(_PRIORITY, lambda _: all(store(*one) for one in blocks.items()))
 
-    async def touch(self, names: Sequence[bytes], *, beside_lent: bool = False) -> bool:
+    async def touch(self, names: Sequence[bytes], *, beside_lent: bool = False, layers: int = ALL_LAYERS) -> bool:
         """Mark a prefix as just used, and return whether all of it would fit in the cache (see `BlockPool.fits`)."""
 
         def work(_: Job) -> bool:
             self._blocks.touch(names)
-            return self._blocks.fits(names, beside_lent=beside_lent)
+            return self._blocks.fits(names, beside_lent=beside_lent, layers=layers)
 
         return await self._compute.run(_PRIORITY, work)
 

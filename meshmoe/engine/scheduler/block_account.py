@@ -1,15 +1,19 @@
 """The one account of KV blocks that admission, preemption and drafts share, and why some request always advances.
 
 A request is *running* from its admission until it ends or is preempted. A running request is *owed* the blocks for the
-tokens that it already has: the rest of its prompt, or its latest token. Three rules decide who gets blocks, by age:
+tokens that it already has: the rest of its prompt, or its latest token. Blocks count by their size, which depends on
+the layers that this node computes for the request. Three rules decide who gets blocks, by age:
 
 1. A request is admitted if its prompt fits beside the older running requests and what they are owed. So it is always
    admitted if there are none.
 2. A running request gets blocks that no older one is owed. If there are too few, it preempts younger ones.
 3. Drafts get only blocks that no request is owed, and never preempt.
 
+The first two also hold for the KV caches of the peers on a route, which may be smaller or have more layers. A peer that
+is asked for more would evict the requests in turn, and each would be computed again and again.
+
 **Progress.** Take the oldest running request; by rule 1 there is one. No other request can preempt it or take a block
-that it is owed, it can preempt all others, and `Engine` has checked that it fits in the cache alone. So it waits only
+that it is owed, it can preempt all others, and it fails if it does not fit in the cache alone. So it waits only
 for things that end by themselves: a step of a younger request, a peer's step that holds blocks here, a call with a
 deadline, or its own client. Each of these wakes the scheduler when it ends. No request is passed over forever, because
 each one becomes the oldest in turn.
@@ -20,23 +24,38 @@ depend on chunking. This module belongs to the compute thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, BlockPool
+from meshmoe.core.ids import NodeId
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, BlockPool
+from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.scheduler.request import Request
+
+_WINDOWS_SHARE = 0.25
+"""The share of the cache that a large chunk's sliding-window pages may take, and so evict, until they are released."""
 
 
 class BlockAccount:
     """Applies the rules of the module's docstring."""
 
-    def __init__(self, pool: BlockPool, requests: Sequence[Request], wake: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        pool: BlockPool,
+        requests: Sequence[Request],
+        wake: Callable[[], None],
+        peer_budgets: Callable[[], Mapping[NodeId, int]] = dict,
+    ) -> None:
         """Open the account.
 
         Args:
             pool: The KV cache.
             requests: The scheduler's own list, oldest first.
             wake: Makes the scheduler look for work.
+            peer_budgets: Returns `Backend.peer_kv_bytes`.
         """
+        self._peer_budgets = peer_budgets
         self._pool = pool
         self._requests = requests
         self._wake = wake
@@ -64,10 +83,16 @@ class BlockAccount:
         self._is_probing = True  # Returning the prefix's blocks must not make the workers wake each other forever.
         try:
             request.start()
+            if not request.has_room():
+                request.restart()
+                request.failure = request.failure or request.no_room_error()
+                self._wake()
+                return False
             # Each older request that decodes keeps one block in hand, or the newcomer would soon be preempted.
-            owed = sum(1 if one.decoding else _owed(one) for one in older)
-            reclaimable = sum(len(one.sequence.blocks) for one in younger)
-            if not older or _owed(request) + owed <= self._pool.available + reclaimable:
+            owed = sum(self._pool.cost_bytes(one.sequence.layers) if one.decoding else _owed(one) for one in older)
+            reclaimable = sum(one.sequence.size_bytes for one in younger)
+            fits_here = _owed(request) + owed <= self._pool.available_bytes + reclaimable
+            if not older or (fits_here and self._fit_on_peers([*older, request], spare_tokens=BLOCK_TOKENS)):
                 return True
             request.restart()
         finally:
@@ -79,9 +104,16 @@ class BlockAccount:
     def grant(self, request: Request, tokens: int) -> bool:
         """Make room for a running request's next tokens by rule 2. Returns False if the request has to wait."""
         sequence = request.sequence
+        sequence.slide()
         while needed := sequence.lacking(tokens):
+            if not request.busy and not request.has_room():  # It has outgrown its route, or a cache has shrunk.
+                request.restart()
+                request.transfer.discard_fetched()
+                self._wake()
+                return False
             older, younger = self._running_beside(request)
-            if needed + sum(map(_owed, older)) <= self._pool.available:
+            needed_bytes = needed * self._pool.cost_bytes(sequence.layers) + sum(map(_owed, older))
+            if needed_bytes <= self._pool.available_bytes and self._fit_on_peers([*older, request, *younger]):
                 break
             victim = next((one for one in reversed(younger) if not one.busy), None)
             if victim is None:
@@ -92,9 +124,47 @@ class BlockAccount:
             sequence.state.reserve()
         return True
 
-    def spare(self) -> int:
-        """Return the number of blocks that no request is owed. It is negative while some must yet be preempted."""
-        return self._pool.available - sum(_owed(one) for one in self._requests if one.running)
+    def chunk_rows(self, request: Request, rows: int) -> int:
+        """Limit a prefill chunk. All of its rows need sliding-window pages at once, where a small one reuses them."""
+        pool = self._pool
+        layout = pool.layout
+        if not layout.windows.layers or rows <= ROWS_MAX:
+            return rows
+        shares = [(request.sequence.layers, pool.budget_bytes)]
+        budgets = self._peer_budgets()
+        shares += [(layers, budgets[node]) for node, layers in request.peer_layers.items() if node in budgets]
+        for layers, budget_bytes in shares:
+            if window_bytes := layout.size_bytes(layers & layout.windows.layers):
+                spare_bytes = budget_bytes - layout.sequence_bytes(layers, request.sequence.reading + rows)
+                rows = min(rows, int(min(spare_bytes, _WINDOWS_SHARE * budget_bytes)) // window_bytes * BLOCK_TOKENS)
+        request.sequence.slide()
+        available = (pool.available_bytes - self._owed_to_older(request)) // pool.cost_bytes(request.sequence.layers)
+        return max(ROWS_MAX, min(rows, (available - 2) * BLOCK_TOKENS))
+
+    def spare(self, layers: int = ALL_LAYERS) -> int:
+        """Return how many blocks with these layers no request is owed. It is negative while some must be preempted."""
+        owed_bytes = sum(_owed(one) for one in self._requests if one.running)
+        return (self._pool.available_bytes - owed_bytes) // self._pool.cost_bytes(layers)
+
+    def _owed_to_older(self, request: Request) -> int:
+        return sum(map(_owed, self._running_beside(request)[0]))
+
+    def _fit_on_peers(self, requests: Sequence[Request], spare_tokens: int = 0) -> bool:
+        """Return whether peers have room for these running requests together, each with some more tokens."""
+        budgets = self._peer_budgets()
+        if len(requests) < 2 or not budgets:
+            return True
+        layout = self._pool.layout
+        sizes = Counter[NodeId]()
+        sharing = Counter[NodeId]()
+        for at, request in enumerate(requests):
+            alike = (one for one in requests[:at] if one.pipelines == request.pipelines)
+            shared = max((_common_blocks(one, request) for one in alike), default=0)
+            for node, layers in request.peer_layers.items():
+                sizes[node] += layout.sequence_bytes(layers, len(request.writer.ids) + spare_tokens)
+                sizes[node] -= shared * layout.cost_bytes(layers & ~layout.windows.layers)
+                sharing[node] += 1
+        return all(sharing[node] < 2 or size <= budgets.get(node, size) for node, size in sizes.items())
 
     def _running_beside(self, request: Request) -> tuple[list[Request], list[Request]]:
         """Return the running requests that are older than this one, and those that are younger."""
@@ -110,4 +180,12 @@ def draft_room(request: Request, spare: int) -> int:
 
 
 def _owed(request: Request) -> int:
-    return request.sequence.lacking(max(1, request.pending))
+    return request.sequence.lacking_bytes(max(1, request.pending))
+
+
+def _common_blocks(older: Request, request: Request) -> int:
+    """Return how many blocks a request shares with an older one: their common prefix, as far as it was cached."""
+    theirs = older.digests()
+    own = request.digests()
+    count = min(len(theirs), len(own), request.resumed_tokens // BLOCK_TOKENS)
+    return bisect_left(range(count), True, key=lambda at: theirs[at] != own[at])

@@ -51,6 +51,9 @@ _MEMORY_TOKENS = 2048
 _FORGOTTEN_MAX = 2
 """After this many pipeline failures with no token in between, a forgotten request is computed from its start."""
 
+_ROOM_WAIT_S = 30.0
+"""How long a request that fits on no route waits for one. After a failure, the other nodes may take the layers over."""
+
 _FINISHED_MAX = 8
 """The most finished requests whose standby copies are still being completed."""
 
@@ -94,11 +97,15 @@ class KvTransfers:
         state = request.transfer
         if state.phase is Phase.FETCHED and self._cached_blocks(request, state.known_blocks) > state.known_blocks:
             state.discard_fetched()  # While it was queued, an earlier request has prefilled more of its prefix.
+        fetched = state.prefix if state.phase is Phase.FETCHED else None
+        if fetched is not None and not request.has_room(fetched.pipelines) and request.has_room(request.best_route()):
+            state.discard_fetched()
         if remote is None or state.phase is Phase.FETCHED:
             return True
         if state.phase is not Phase.FETCHING:
             wanted = request.wanted()
-            if not remote.is_worth_asking(wanted, self.token_s) and not _may_prefill_apart(remote, request, wanted):
+            may_gain = remote.is_worth_asking(wanted, self.token_s) or _may_prefill_apart(remote, request, wanted)
+            if not may_gain and request.has_room(wanted.pipelines):
                 return True
             state.fetch(wanted)
             self._compute.hub.post(lambda: state.fetch_wanted.set())
@@ -143,7 +150,9 @@ class KvTransfers:
         # Without a remote cache, nothing tells how much of a prefix the peers still have.
         request.restart(alone=forgotten and (remote is None or request.pipeline_failures > _FORGOTTEN_MAX))
         state.discard_fetched()
-        if has_standby:  # The request continues here at once, and moves to the next route while it runs.
+        if has_standby and request.has_room(
+            ()
+        ):  # The request continues here at once, and moves to the next route while it runs.
             wanted = request.wanted()
             state.found(replace(wanted, pipelines=(), followers=()), len(wanted.prefix.digests))
         if request.pipelines and not forgotten:  # Returning to a route that still fails would pause the stream again.
@@ -170,6 +179,8 @@ class KvTransfers:
                     state.fetch_wanted = trio.Event()
                     wanted = state.prefix
                     assert wanted is not None
+                    if not request.has_room(wanted.pipelines):
+                        wanted = replace(wanted, pipelines=await _route_with_room(request), followers=())
                     blocks = await remote.gather(wanted, self.token_s)
                     here = remote.cached_here(wanted.prefix) if wanted.followers and not wanted.pipelines else 0
                     if (here - blocks) * BLOCK_TOKENS > TAIL_TOKENS:  # Leaving a follower out beats recomputing.
@@ -217,7 +228,7 @@ class KvTransfers:
             context = state.published
             next_s, wait_s = state.routes_tried.get(route, (0.0, _RETRY_S))
             is_due = state.phase is not Phase.MOVING and perf_counter() >= next_s
-            if context is None or _is_on(request, context, route) or not is_due:
+            if context is None or _is_on(request, context, route) or not is_due or not request.has_room(route):
                 continue
             if await self._copy_to(remote, request, route):
                 _log.info("a request moves to another route, with its KV cache")
@@ -263,6 +274,14 @@ class KvTransfers:
                 await remote.protect(lambda: request.transfer.published, request.done)
         if scope in self._finished:
             self._finished.remove(scope)
+
+
+async def _route_with_room(request: Request) -> Route:
+    """Return a request's best route, once its KV caches can hold the request or `_ROOM_WAIT_S` have passed."""
+    with trio.move_on_after(_ROOM_WAIT_S):
+        while not request.has_room(request.best_route()):
+            await next_beat(LOOK_S)
+    return request.best_route()
 
 
 def _may_prefill_apart(remote: RemoteCache, request: Request, wanted: RoutedPrefix) -> bool:

@@ -160,7 +160,7 @@ class PrefillPlanner:
         if chunks and not shares:
             return left
         size = min(most, request.pending, (planned or ROWS_FOLLOWING_MAX) if alone else most)
-        count = request.chunk or request.uncut(size)
+        count = request.chunk or request.uncut(self._account.chunk_rows(request, size))
         if not self._account.grant(request, count):
             return left
         chunks[request] = count

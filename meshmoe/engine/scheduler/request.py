@@ -13,12 +13,13 @@ import numpy as np
 import trio
 from torch import Tensor
 
+from meshmoe.core.errors import CapacityError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats, PromptProgressEvent
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, Row
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix
-from meshmoe.engine.kvcache.remote import PrefillRoute, Route, RoutedPrefix
+from meshmoe.engine.kvcache.remote import PrefillRoute, Route, RoutedPrefix, layers_by_node, local_layers
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.sampling.grammar import Constraint
@@ -51,6 +52,7 @@ class Request:
         followers: The followers of the groups on its route, as long as all of them have its KV cache.
         transfer: Where it stands with fetching, repairing and moving its KV cache.
         computed: The most tokens that its KV cache has held.
+        resumed_tokens: The length of the cached prefix from which it last started.
         running: Whether it has been admitted to the KV cache; see `meshmoe.engine.scheduler.block_account`.
         flight: Its steps in flight. While there are any, nothing else may touch the sequence, except that the next
             prompt chunk, or a step ahead, may follow one that waits for peers.
@@ -93,6 +95,7 @@ class Request:
         self.followers: tuple[LayerRange, ...] = ()
         self.transfer = TransferState()
         self.computed = 0
+        self.resumed_tokens = 0
         self.pipeline_failures = 0
         self.isolated_until = 0
         self.sequence = backend.sequence()
@@ -142,6 +145,11 @@ class Request:
     def nodes(self) -> object:
         """Is equal for requests that the same nodes compute, which can therefore share a step."""
         return self.pipelines, self.followers, self.layers
+
+    @property
+    def peer_layers(self) -> dict[NodeId, int]:
+        """The mask of the layers whose KV cache each peer has for it."""
+        return layers_by_node(chain(*self.pipelines, self.followers))
 
     @property
     def layers(self) -> range | None:
@@ -237,13 +245,44 @@ class Request:
         # If pipelines keep failing, fall back to remote calls for individual experts.
         failed = self.pipeline_failures > _PIPELINE_FAILURES_MAX
         spare = self.spare_route
+        if spare is not None and not self.has_room(spare):
+            spare = None
         route = () if failed else tuple(filter(self._can_use, self._backend.pipelines if spare is None else spare))
         repair = self.transfer.repair
         return route if repair is None else repair.within(route)
 
     def can_take(self, route: Route) -> bool:
-        """Return whether it can use all pipelines of a route. Safe on any thread."""
-        return all(map(self._can_use, route))
+        """Return whether it can use all pipelines of a route, and has room for its other layers. Safe on any thread."""
+        return all(map(self._can_use, route)) and self._foreseen_tokens <= self._tokens_max_here(route)
+
+    def has_room(self, route: Route | None = None) -> bool:
+        """Return whether the KV caches of a route, by default its own, can hold its tokens. Safe on any thread."""
+        route = self.pipelines if route is None else route
+        on_peers = self._backend.tokens_max_on_peers(chain(*route))
+        return len(self.writer.ids) <= min(self._tokens_max_here(route), on_peers)
+
+    def no_room_error(self) -> CapacityError:
+        """Return the error for a request that does not fit on any route."""
+        tokens = len(self.writer.ids)
+        if tokens > self._backend.tokens_max:
+            return CapacityError(
+                f"this request has {tokens} tokens, but the machines that are running now have a KV cache for only "
+                f"{self._backend.tokens_max}; start the missing ones (see `meshmoe status`), or shorten the request"
+            )
+        return CapacityError(
+            f"this request has {tokens} tokens, but it cannot be divided among the machines, and this one alone has a "
+            f"KV cache for {self._tokens_max_here(())}; shorten the request, or leave its images out"
+        )
+
+    @property
+    def _foreseen_tokens(self) -> int:
+        """Its length a little later. It leaves a node before that is full, so that its KV cache can move meanwhile."""
+        return len(self.writer.ids) + min(self.writer.room, ROWS_MAX)
+
+    def _tokens_max_here(self, route: Route) -> int:
+        repair = self.transfer.repair
+        layers = local_layers(route) & (ALL_LAYERS if repair is None else repair.mask)
+        return self._backend.blocks.tokens_max(layers, max([ROWS_MAX, *map(len, self._whole)]))
 
     def digests(self) -> list[bytes]:
         """Return the digests of the full blocks of its prompt and its output so far."""
@@ -281,6 +320,7 @@ class Request:
             self.sequence.turn(0, self._asked.positions)
         self.sequence.digests = self._digests
         shared = self.sequence.share(prefix.digests)
+        self.resumed_tokens = shared
         if not self.computed:
             self.stats.shared_tokens = shared
         repair = self.transfer.repair
@@ -303,10 +343,11 @@ class Request:
         return not self._whole and not any(0 < layers.begin < wide - 1 for layers in pipeline)
 
     def _fits_on(self, ranges: Sequence[LayerRange]) -> bool:
-        """Whether the KV cache of each of these peers can hold this request."""
-        # The request leaves a little before a peer is full, so that its KV cache can move meanwhile.
-        tokens = len(self.writer.ids) + min(self.writer.room, ROWS_MAX)
-        return all(tokens <= self._backend.peer_tokens_max.get(NodeId(layers.node), tokens) for layers in ranges)
+        """Whether the KV cache of each of these peers can hold this request, for a while or for longer than here."""
+        tokens_max = self._backend.tokens_max_on_peers(ranges)
+        if self._foreseen_tokens <= tokens_max:
+            return True
+        return len(self.writer.ids) <= tokens_max and self._tokens_max_here(()) < tokens_max
 
     def restart(self, *, alone: bool = False) -> None:
         """Release the KV cache so that prefill starts again. With ``alone``, it bypasses the prefix cache."""

@@ -98,7 +98,7 @@ class Scheduler:
         self.computes_for_peers: Callable[[], bool] = lambda: False
         """Returns whether a peer's step holds KV blocks on this node right now."""
         self._transfers = KvTransfers(backend, compute, nursery, self.look)
-        self._account = BlockAccount(backend.blocks, self._requests, self.look)
+        self._account = BlockAccount(backend.blocks, self._requests, self.look, lambda: backend.peer_kv_bytes)
         self._steps = StepPlanner(
             backend,
             compute.hub,
@@ -261,7 +261,7 @@ class Scheduler:
         rows = []
         taken = 0
         pace = self._steps.pace()
-        spare = self._account.spare()
+        spare = self._account.spare(requests[0].sequence.layers)
         for rest, request in zip(range(len(requests), 0, -1), requests, strict=True):
             most = min(ROWS_MAX - taken - rest, draft_room(request, spare))
             own = request.decode_rows(self._draft_lengths, taken + rest - 1, most, pace)

@@ -208,7 +208,9 @@ class StepPlanner:
         """Draft a step that follows a single request's steps in flight."""
         request = self._requests[0]
         pace = self.pace()
-        if pace is None or not 0 < request.flight.count < pace.steps or self._account.spare() < 2:
+        if pace is None or not 0 < request.flight.count < pace.steps:
+            return None
+        if self._account.spare(request.sequence.layers) < 2:
             return None
 
         def has_result() -> bool:

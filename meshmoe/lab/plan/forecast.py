@@ -22,7 +22,7 @@ from meshmoe.core.ids import NodeId, in_runs
 from meshmoe.core.units import format_size
 from meshmoe.lab.plan.agreed import agreed
 from meshmoe.lab.plan.gpu_speeds import with_gpu
-from meshmoe.lab.plan.machines import describe
+from meshmoe.lab.plan.machines import describe, offer_of
 from meshmoe.lab.plan.policies import Policy, all_policies
 from meshmoe.lab.plan.recorded import Recorded, halves
 from meshmoe.lab.topology import Topology, links_of
@@ -63,11 +63,15 @@ Calls = NDArray[np.int16]
 
 
 class SpeedsForecast(msgspec.Struct, frozen=True):
-    """The time to the first token after a prompt of 8,000 tokens, the decode speed, and whether they need paging."""
+    """The time to the first token after a prompt of 8,000 tokens, the decode speed, and whether they need paging.
+
+    ``context_tokens`` is 0 if it is not known.
+    """
 
     first_token_s: float
     tokens_per_s: float
     pages: bool = False
+    context_tokens: int = 0
 
 
 class NodeForecast(msgspec.Struct, frozen=True):
@@ -130,7 +134,7 @@ class GroupForecast(msgspec.Struct, frozen=True):
 
 
 class Forecast(msgspec.Struct, frozen=True):
-    """A policy's prediction; the means are over nodes."""
+    """A policy's prediction; the means are over nodes. ``context_tokens`` is 0 if no machine's RAM is described."""
 
     policy: str
     token_ms: float
@@ -141,6 +145,7 @@ class Forecast(msgspec.Struct, frozen=True):
     token_bytes: float
     nodes: list[NodeForecast]
     groups: list[GroupForecast] = []
+    context_tokens: int = 0
 
 
 @dataclass(frozen=True)
@@ -244,10 +249,11 @@ def setting_of(
     for name, node in topology.nodes.items():
         profile = profiles[node.profile] if node.profile is not None else Profile()
         try:
+            offer = offer_of(node, profile, needs)
             profile, capacity, notes[name] = describe(node, profile, needs)
         except ConfigError as error:
             raise ConfigError(f"{topology.name}: node {name} {error}") from None
-        graph.nodes[name][MACHINE_KEY] = machine_of(profile, capacity, model)
+        graph.nodes[name][MACHINE_KEY] = replace(machine_of(profile, capacity, model), offer=offer)
         kinds = [node.domain] if node.domain in recorded.windows else list(recorded.windows)
         calls.append([halves(recorded.windows[kind]) for kind in kinds if kind is not None])
     fit, judge = (
@@ -392,16 +398,16 @@ def _forecast(setting: Setting, policy: str, held: Mask) -> Forecast:
     means = {
         key: float(np.mean([getattr(node, key) for node in nodes]))
         for key in Forecast.__struct_fields__
-        if key not in ("policy", "nodes", "groups")
+        if key not in ("policy", "nodes", "groups", "context_tokens")
     }
-    return Forecast(policy, nodes=nodes, groups=groups, **means)
+    return Forecast(policy, nodes=nodes, groups=groups, context_tokens=setting.mesh().context_tokens, **means)
 
 
 def forecast_alone(setting: Setting) -> SpeedsForecast:
     """Predict the speeds of a setting that has a single node."""
     mesh = setting.usual_mesh()
     speeds = contributions(mesh, setting.model.exists[None], 0).together
-    return SpeedsForecast(speeds.first_token_s, 1 / speeds.token_s, _must_page(mesh))
+    return SpeedsForecast(speeds.first_token_s, 1 / speeds.token_s, _must_page(mesh), mesh.context_tokens)
 
 
 def _must_page(mesh: MeshCosts, without: str = "") -> bool:

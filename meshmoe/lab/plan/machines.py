@@ -15,7 +15,7 @@ from meshmoe.core.units import format_size, parse_size
 from meshmoe.engine.backends.native.gpu import default_expert_bytes
 from meshmoe.lab.plan.gpu_models import GpuModel, is_unsupported, parse_gpu
 from meshmoe.lab.topology import TopologyNode
-from meshmoe.switching.fit import MemoryOffer, ModelNeeds, expert_memory_bytes, require_trunk
+from meshmoe.switching.fit import MemoryOffer, ModelNeeds, expert_memory_bytes, holdable_bytes
 
 _SYSTEM_BYTES = 10**9
 """The RAM that an otherwise idle machine needs for itself."""
@@ -41,54 +41,85 @@ class DescribedMachine(NamedTuple):
     notes: list[str]
 
 
+class _Gpu(NamedTuple):
+    """A machine's GPU: its own memory for experts, its rate (None if there is none), and whether it uses the RAM."""
+
+    expert_bytes: int
+    rate: str | None
+    is_unified: bool
+
+
 def describe(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> DescribedMachine:
     """Combine a node's own keys with its profile, which they override.
 
     Raises:
-        ConfigError: Neither gives the machine's memory, or the model's trunk does not fit in it.
+        ConfigError: Neither gives the machine's memory, or it has too little to take part.
     """
-    ram = node.ram or profile.memory
     rates = {key: getattr(node, key) or getattr(profile, key) for key in _USUAL_RATES}
-    capacity = None if node.capacity is None else parse_capacity(node.capacity)
-    if capacity is None and (ram is None or (node.ram is None and node.gpu is None)):
-        capacity = profile.parsed_capacity()
-    if capacity is None and ram is None:
-        raise ConfigError('has no capacity: add its RAM, like ram = "32GB", or a profile')
-    system_bytes = _SYSTEM_BYTES if capacity is None else 0
-    ram_bytes = 0 if ram is None else _ram_for_experts(max(0, parse_size(ram) - system_bytes), needs)
+    capacity = _stated_capacity(node, profile)
     notes = list[str]()
     if capacity is None or node.ram is not None:
         missing = {key: rate for key, rate in _USUAL_RATES.items() if rates[key] is None}
         notes += [f"{key} = {rate} is assumed" for key, rate in missing.items()]
         rates |= missing
-
-    gpu_bytes = profile.gpu_bytes
-    gpu_rate = node.gpu_rate or profile.gpu_rate
-    is_unified = profile.unified
-    if node.gpu is not None:
-        gpu = parse_gpu(node.gpu)
-        if is_unsupported(node.gpu):
-            notes.append("its GPU is unused, because it is not of a supported series")
-            gpu = None
-        is_unified = gpu is not None and not gpu.memory_bytes
-        reads_ram = gpu is not None and is_unified and not gpu.bytes_per_s
-        stated_rate = node.gpu_rate or (rates["memory_rate"] if reads_ram else None)
-        gpu_bytes, gpu_rate = _gpu_for_experts(gpu, stated_rate, needs, notes)
+    gpu = _gpu_of(node, profile, needs, notes)
+    offer = offer_of(node, profile, needs)
     if capacity is None:
-        capacity = Capacity(size_bytes=ram_bytes if is_unified else ram_bytes + gpu_bytes)
-    if is_unified:
-        gpu_bytes = capacity.resolve(needs.expert_bytes)
-    gpu_text = None if gpu_rate is None else f"{gpu_bytes}B"
-    gpu_keys = {"gpu": gpu_text, "card": gpu_text, "gpu_rate": gpu_rate, "card_rate": gpu_rate}
+        if offer is None:
+            raise ConfigError('has no capacity: add its RAM, like ram = "32GB", or a profile')
+        capacity = Capacity(size_bytes=expert_memory_bytes(offer, needs))
+    gpu_bytes = capacity.resolve(needs.expert_bytes) if gpu.is_unified else gpu.expert_bytes
+    gpu_text = None if gpu.rate is None else f"{gpu_bytes}B"
+    gpu_keys = {"gpu": gpu_text, "card": gpu_text, "gpu_rate": gpu.rate, "card_rate": gpu.rate}
     return DescribedMachine(msgspec.structs.replace(profile, **rates, **gpu_keys), capacity, notes)
 
 
-def _ram_for_experts(free_bytes: int, needs: ModelNeeds) -> int:
+def offer_of(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> MemoryOffer | None:
+    """Return the memory that a node would offer for a model; None if its RAM is not described.
+
+    Raises:
+        ConfigError: That is too little to take part.
+    """
+    ram = node.ram or profile.memory
+    if ram is None:
+        return None
+    capacity = _stated_capacity(node, profile)
+    gpu = _gpu_of(node, profile, needs, [])
+    offer = MemoryOffer(
+        free_bytes=max(0, parse_size(ram) - (_SYSTEM_BYTES if capacity is None else 0)),
+        gpu_bytes=None if gpu.rate is None else needs.trunk_bytes + (0 if gpu.is_unified else gpu.expert_bytes),
+        maps_trunk=True,
+    )
     try:
-        require_trunk(needs, free_bytes)
-    except CapacityError as error:
-        raise ConfigError(f"has too little RAM: {error}") from None
-    return expert_memory_bytes(MemoryOffer(free_bytes), needs)
+        holdable_bytes(offer, needs)
+    except CapacityError:
+        least = format_size(needs.trunk_bytes_for(0) + needs.expert_bytes_max)
+        raise ConfigError(f"has too little RAM: a node needs over {least} for this model, so leave it out") from None
+    if capacity is None:
+        return offer
+    return msgspec.structs.replace(offer, capacity_bytes=capacity.size_bytes, capacity_share=capacity.share)
+
+
+def _stated_capacity(node: TopologyNode, profile: Profile) -> Capacity | None:
+    """Return a node's own capacity, or its profile's unless the node describes a different machine."""
+    if node.capacity is not None:
+        return parse_capacity(node.capacity)
+    is_described = (node.ram or profile.memory) is not None and (node.ram is not None or node.gpu is not None)
+    return None if is_described else profile.parsed_capacity()
+
+
+def _gpu_of(node: TopologyNode, profile: Profile, needs: ModelNeeds, notes: list[str]) -> _Gpu:
+    if node.gpu is None:
+        return _Gpu(profile.gpu_bytes, node.gpu_rate or profile.gpu_rate, profile.unified)
+    gpu = parse_gpu(node.gpu)
+    if is_unsupported(node.gpu):
+        notes.append("its GPU is unused, because it is not of a supported series")
+        gpu = None
+    is_unified = gpu is not None and not gpu.memory_bytes
+    reads_ram = gpu is not None and is_unified and not gpu.bytes_per_s
+    memory_rate = node.memory_rate or profile.memory_rate or _USUAL_RATES["memory_rate"]
+    stated_rate = node.gpu_rate or (memory_rate if reads_ram else None)
+    return _Gpu(*_gpu_for_experts(gpu, stated_rate, needs, notes), is_unified)
 
 
 def _gpu_for_experts(

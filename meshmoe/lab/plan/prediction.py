@@ -175,6 +175,8 @@ def _show_answer(console: Console, ours: Forecast, model: _Model) -> None:
         console.print(f"{title} runs on {machines}, but {format_size(paged_bytes)} of it is read from disk.")
     else:
         console.print(f"{title} fits in the memory of {machines}.")
+    if ours.context_tokens:
+        console.print(f"The context is {ours.context_tokens:,} tokens.")
     first_token = f"{format_duration(home.first_token_s or 0.0)} to the first token"
     console.print(f"Requests at {home.node}: about {1e3 / home.token_ms:,.1f} tokens/s, and {first_token}.")
     if model.is_default:
@@ -275,6 +277,8 @@ def _speeds_table(title: str, heading: str, rows: Mapping[str, SpeedsForecast | 
             table.add_row(name, "does not fit")
         else:
             fits = "no, reads from disk" if speeds.pages else "yes"
+            if speeds.context_tokens and not speeds.pages:
+                fits += f", with {speeds.context_tokens:,} tokens"
             table.add_row(name, format_duration(speeds.first_token_s), f"{speeds.tokens_per_s:.1f} tokens/s", fits)
     return table
 

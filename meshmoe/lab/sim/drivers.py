@@ -157,6 +157,8 @@ class _Engine:
         self.compute = SimpleNamespace(hub=SimpleNamespace(post=lambda _: None))
         self.sizes = SimpleNamespace(moe=range(len(model.expert_bytes)))
         self.blocks = SimpleNamespace(capacity=1, block_bytes=1 << 30)
+        self.tokens_max = 0
+        self.tokens_max_before = 0
         self.steps_s = deque[float]()
 
     @property

@@ -6,7 +6,7 @@
 
 /* Float buffers have one row per row of the batch, padded to a multiple of 16 (a panel). */
 typedef struct {
-    Row *rows;
+    Row *rows;       /* [2][rows]: as given, and for the current layer */
     float *x;        /* [rows][hidden]: the hidden states between layers (the residual stream) */
     float *normed;   /* [rows][hidden]: inputs of a mixer, then of the experts */
     float *outputs;  /* [rows][top k][hidden]: outputs of the chosen experts */
@@ -217,6 +217,18 @@ static void measure_layer(const Model *m, const Layer *l, int64_t *most) {
 #undef NEEDS
 }
 
+/* Replace the batch's rows by those for layer `at`. The caller puts the result back into `b->rows` afterwards. */
+static Row *enter_layer(const Model *m, Workspace *b, int at) {
+    Row *given = b->rows;
+    if (b->count && given->table_stride) {
+        b->rows = given + b->count;
+        for (int r = 0; r < b->count; r++) {
+            b->rows[r] = row_for_layer(m, at, given + r);
+        }
+    }
+    return given;
+}
+
 /* Allocate the buffers for a batch of `rows` rows, of which `logits` need logits. Returns 0 if memory runs out. */
 int meshmoe_fit(Workspace *b, const Model *m, int rows, int logits) {
     const int64_t r = rows;
@@ -236,7 +248,7 @@ int meshmoe_fit(Workspace *b, const Model *m, int rows, int logits) {
 #define FLOATS_OF(name) RESERVE(b, name, 4 * r * most[BUFFER_##name])
     const int64_t width = most[BUFFER_gate];
     const int64_t q8_bytes = (int64_t)sizeof(Q8Block);
-    return RESERVE(b, rows, r * (int64_t)sizeof(Row)) && RESERVE(b, x, 4 * r * hidden) &&
+    return RESERVE(b, rows, 2 * r * (int64_t)sizeof(Row)) && RESERVE(b, x, 4 * r * hidden) &&
            RESERVE(b, normed, 4 * r * hidden) && RESERVE(b, sum, 4 * r * hidden) &&
            RESERVE(b, outputs, 4 * r * top_k * hidden) && RESERVE(b, weights, 4 * r * top_k) &&
            RESERVE(b, chosen, 4 * (moe_layers ? moe_layers : 1) * r * top_k) &&

@@ -34,6 +34,9 @@ STEPS_MIN = 16
 _BESIDES_S = 300e-6
 """Initial estimate of the overhead per token at each node of the route: Python, sampling and thread wake-ups."""
 
+_SHRUNK_S = 900.0
+"""For so long, a shorter context counts as a passing fault, such as a machine that restarts."""
+
 _MISS_STEP = 0.2
 """The measured cost of paging is published again when it has changed by this share."""
 
@@ -61,6 +64,7 @@ class PipelineRoutes:
         self.budget = PassBudget(engine.is_computing)
         self._overhead_s = _BESIDES_S
         self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
+        self._context_until_s = 0.0
         self.expected_s = 0.0
         self.is_disk_in_doubt = False
         self.miss_percent = 100
@@ -69,6 +73,7 @@ class PipelineRoutes:
         """Work until cancelled."""
         while True:
             await self.update()
+            self._remember_context()
             loads = (view.load for view in self._peers.serving().values() if view.load is not None)
             others = [work for load in loads for work in load.routed]
             self._backend.route_offers = offers_of(self._peers.node, self.router.speeds, others)
@@ -99,6 +104,13 @@ class PipelineRoutes:
             self._measure_paging(routes, own.miss_percent)
         self._measure_overhead(routes)
 
+    def _remember_context(self) -> None:
+        """Keep `Backend.tokens_max_before` at the longest context of the last `_SHRUNK_S`."""
+        backend = self._backend
+        if backend.tokens_max >= backend.tokens_max_before or trio.current_time() > self._context_until_s:
+            backend.tokens_max_before = backend.tokens_max
+            self._context_until_s = trio.current_time() + _SHRUNK_S
+
     def _apply(self, before: Routes, routes: Routes) -> None:
         backend = self._backend
         if routes.decode != before.decode:
@@ -115,6 +127,9 @@ class PipelineRoutes:
         infos = {name: view.info for name, view in self._peers.serving().items()}
         backend.peer_tokens_max = {
             name: info.kv_tokens_max for name, info in infos.items() if info and info.kv_tokens_max
+        }
+        backend.peer_kv_bytes = {
+            name: info.kv_blocks_bytes for name, info in infos.items() if info and info.kv_blocks_bytes
         }
         backend.gpu_shares = self.router.gpu_shares
         backend.link_s = routes.link_s

@@ -51,7 +51,7 @@ def read_outline(source: WeightSource, weights: str = "published", dtype: str = 
     if sizes.total_bytes != needs.expert_bytes:  # the options make the experts smaller or larger
         scaled = sizes.expert_bytes * (needs.expert_bytes / sizes.total_bytes)
         sizes = replace(sizes, expert_bytes=scaled.astype(np.int64))
-    return ModelOutline(needs, sizes, source.context_length)
+    return ModelOutline(needs, replace(sizes, needs=needs), source.context_length)
 
 
 def encode_outlines(outlines: dict[str, ModelOutline]) -> bytes:
@@ -168,7 +168,7 @@ def _machine(status: NodeStatus, peer: PeerStatus, offer: MemoryOffer, needs: Mo
     memory_bytes = holdable_bytes(offer, needs)
     fast_s = 1 / (peer.read_bytes_per_s or READ_BYTES_PER_S)
     if offer.gpu_bytes is None:
-        return Machine(memory_bytes, fast_s, math.inf)
+        return Machine(memory_bytes, fast_s, math.inf, offer=offer)
     gpu_bytes = memory_bytes if peer.gpu_unified_bytes else max(0, offer.gpu_bytes - needs.trunk_bytes)
     ram_bytes_per_s = status.gpu.memory_bytes_per_s if peer.is_self and status.gpu else 0  # peers do not report it
     read_s = max(fast_s, 1 / (ram_bytes_per_s or READ_BYTES_PER_S))

@@ -14,6 +14,7 @@ from meshmoe.switching.fit import (
     MEMORY_SHARE,
     MemoryOffer,
     ModelNeeds,
+    divide_memory,
     expert_memory_bytes,
     holdable_bytes,
     missing_bytes,
@@ -25,10 +26,11 @@ class MeshFit(msgspec.Struct):
 
     Attributes:
         machines: The number of machines that run a node.
-        capacity_bytes: The memory that their nodes have for experts together, each beside the trunk.
+        capacity_bytes: The memory that their nodes have for experts together, beside the trunk and a small context.
         missing_bytes: How much more the experts need, when expanded; 0 if they fit.
-        trunk_too_large: The nodes whose memory cannot hold the trunk and one expert.
+        trunk_too_large: The nodes whose memory cannot hold their part of the trunk and one expert.
         survives_a_failure: Whether the experts also fit without the largest machine.
+        context_tokens: The context that they give together; 0 if that is not known.
     """
 
     machines: int
@@ -36,6 +38,7 @@ class MeshFit(msgspec.Struct):
     missing_bytes: int
     trunk_too_large: list[str]
     survives_a_failure: bool
+    context_tokens: int = 0
 
     @property
     def fits(self) -> bool:
@@ -49,7 +52,8 @@ class MeshFit(msgspec.Struct):
             return f"does not fit: the trunk is too large for {', '.join(self.trunk_too_large)}"
         if self.missing_bytes:
             return f"does not fit in memory: {format_size(self.missing_bytes)} is missing ({room})"
-        return f"fits, even if a machine fails ({room})" if self.survives_a_failure else f"fits ({room})"
+        fits = f"fits with a context of {self.context_tokens:,} tokens" if self.context_tokens else "fits"
+        return f"{fits}, and also if a machine fails ({room})" if self.survives_a_failure else f"{fits} ({room})"
 
 
 def mesh_fit(
@@ -67,7 +71,7 @@ def running_fit(status: NodeStatus, needs: ModelNeeds) -> MeshFit | None:
 
 def machine_fit(needs: ModelNeeds, offer: MemoryOffer | None = None) -> MeshFit:
     """Decide whether a model fits one machine: by default this one's free RAM, with default options and no GPU."""
-    return _fit([("this machine", "", offer or MemoryOffer(memory().available_bytes))], needs)
+    return _fit([("this machine", "", offer or MemoryOffer(memory().available_bytes, maps_trunk=True))], needs)
 
 
 def offers_of(status: NodeStatus) -> list[tuple[PeerStatus, MemoryOffer]]:
@@ -118,4 +122,5 @@ def _fit(nodes: Sequence[tuple[str, str, MemoryOffer]], needs: ModelNeeds) -> Me
         missing_bytes=missing_bytes((size for _, size in holdable), needs),
         trunk_too_large=too_small,
         survives_a_failure=not any(missing_bytes(sizes, needs) for sizes in without_one),
+        context_tokens=divide_memory(needs, [offer for *_, offer in nodes]).context_tokens,
     )

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
+from operator import mul
 
 import numpy as np
 import torch
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.context_needs import estimated_context_needs, loaded_context_needs
 from meshmoe.engine.loaded_model import LoadedModel, packed_expert_bytes
 from meshmoe.model.formats.quantization import WEIGHT
 from meshmoe.model.formats.tensors import TensorSpec
@@ -19,7 +23,8 @@ from meshmoe.native.build import NativeError
 from meshmoe.native.library import Kind
 from meshmoe.native.matrix import FLOATS, GGUF_BLOCKS, Scheme, packed_bytes, packed_kind
 from meshmoe.placement.cost.inputs import ModelBytes
-from meshmoe.switching.fit import ModelNeeds
+from meshmoe.placement.cost.request_time import REPORTED_PROMPT_TOKENS
+from meshmoe.switching.fit import ContextNeeds, ModelNeeds
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 
@@ -42,7 +47,7 @@ def needs_of(source: WeightSource, weights: str = "published", dtype: str = "aut
     try:
         full = packed_expert_bytes(source, own_dtype, rounded)
         compact = packed_expert_bytes(source, own_dtype, rounded, compact=True)
-        return _needs(source, _trunk_bytes(source, own_dtype, rounded), full, compact)
+        return _needs(source, _trunk_bytes(source, own_dtype, rounded), full, compact, own_dtype)
     except (CheckpointError, NativeError):
         return stored_needs(source)
 
@@ -51,13 +56,16 @@ def needs_of_loaded(model: LoadedModel) -> ModelNeeds:
     """Return `needs_of` a model that a node has loaded."""
     assert model.source is not None
     trunk_bytes = _trunk_bytes(model.source, model.dtype, model.rounded)
-    return _needs(model.source, trunk_bytes, model.expert_bytes, model.compact_bytes or model.expert_bytes)
+    needs = _needs(
+        model.source, trunk_bytes, model.expert_bytes, model.compact_bytes or model.expert_bytes, model.dtype
+    )
+    return replace(needs, context=loaded_context_needs(model))
 
 
 def stored_needs(source: WeightSource) -> ModelNeeds:
     """Return a model's sizes in its files, which most formats keep in memory."""
     sizes = [layer.expert_bytes for layer in source.layers]
-    return _needs(source, source.trunk_bytes - source.table_bytes, sizes, sizes)
+    return _needs(source, source.trunk_bytes - source.table_bytes, sizes, sizes, source.dtype)
 
 
 def placement_sizes(source: WeightSource, dtype: torch.dtype | None = None, rounded: Kind | None = None) -> ModelBytes:
@@ -79,7 +87,7 @@ def placement_sizes(source: WeightSource, dtype: torch.dtype | None = None, roun
     expert_bytes = np.zeros((len(layers), max(layer.n_experts for layer in layers)), np.int64)
     for layer in layers:
         expert_bytes[layer.ordinal, : layer.n_experts] = full[layer.ordinal]
-    needs = _needs(source, 0, full, compact)
+    needs = _needs(source, _trunk_bytes(source, dtype, rounded), full, compact, dtype)
     kv_bytes, attention_bytes = context_costs(shape, dtype.itemsize)
     return ModelBytes(
         expert_bytes=expert_bytes,
@@ -95,24 +103,34 @@ def placement_sizes(source: WeightSource, dtype: torch.dtype | None = None, roun
         recurrent_bytes=_STATE_NUMBER_BYTES * shape.recurrent_numbers / len(layers),
         loop=shape.loop,
         loop_visits=max(shape.visits),
+        needs=needs,
     )
 
 
 def context_costs(shape: ModelShape, number_bytes: int) -> tuple[int, float]:
     """Return a token's KV cache in bytes, and the bytes of weights that take as long as attending to it, in all layers.
 
-    KV blocks also hold the layers with a sliding window. Those take the same time in any context, though.
+    Layers with a sliding window take the same time in any context. Their KV cache counts as in a long prompt.
     """
-    kv_bytes = number_bytes * sum(layer.cached_numbers for layer in shape.attention)
+    kept = (min(1.0, layer.window_tokens / REPORTED_PROMPT_TOKENS) or 1.0 for layer in shape.attention)
+    kv_bytes = round(number_bytes * sum(map(mul, kept, (layer.cached_numbers for layer in shape.attention))))
     products = sum(layer.heads * (layer.key_size + layer.value_size) for layer in shape.attention if layer.is_full)
     return kv_bytes, products * _WEIGHT_BYTES
 
 
-def _needs(source: WeightSource, trunk_bytes: int, full: Sequence[int], compact: Sequence[int]) -> ModelNeeds:
+def _needs(
+    source: WeightSource, trunk_bytes: int, full: Sequence[int], compact: Sequence[int], dtype: torch.dtype
+) -> ModelNeeds:
     """Sum up the sizes of one expert in each layer, expanded and compact."""
     full_bytes = sum(full[layer.ordinal] * layer.n_experts for layer in source.layers)
     compact_bytes = sum(compact[layer.ordinal] * layer.n_experts for layer in source.layers)
-    return ModelNeeds(trunk_bytes, full_bytes, max(full), compact_bytes)
+    context = estimated_context_needs(source.shape, source.context_length, dtype.itemsize)
+    if source.family not in FAMILIES:  # The transformers backend has all layers of the trunk and of the KV cache.
+        token_bytes = context.token_bytes + context.window_token_bytes
+        context = ContextNeeds(context.tokens_max, token_bytes, state_bytes=context.state_bytes)
+        return ModelNeeds(trunk_bytes, full_bytes, max(full), compact_bytes, None, context)
+    head_bytes = source.head_bytes * trunk_bytes // max(1, source.trunk_bytes - source.table_bytes)
+    return ModelNeeds(trunk_bytes, full_bytes, max(full), compact_bytes, min(trunk_bytes, head_bytes), context)
 
 
 def _trunk_bytes(source: WeightSource, dtype: torch.dtype, rounded: Kind | None) -> int:

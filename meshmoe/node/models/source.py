@@ -39,7 +39,7 @@ from meshmoe.node.models.removal import mark_in_use
 from meshmoe.node.paths import NAME_FILE, PACKED, model_name, name_of_store, store_for
 from meshmoe.node.settings import NodeSettings, memory_offer
 from meshmoe.node.weights.transfer import UnitClient, from_any_peer
-from meshmoe.switching.fit import ModelNeeds, expert_memory_bytes
+from meshmoe.switching.fit import ModelNeeds, expert_memory_bytes, holds_whole_model
 from meshmoe.switching.records import ModelRef
 from meshmoe.transport.messages import Welcome
 
@@ -149,7 +149,7 @@ def _must_map_trunk(settings: NodeSettings, needs: ModelNeeds) -> bool:
     """Return whether a node cannot hold the whole model. One that can needs no packed copy of the trunk on its disk."""
     free_bytes = memory().available_bytes
     offers = (memory_offer(one, free_bytes) for one in (settings, replace(settings, capacity=None)))
-    return any(expert_memory_bytes(offer, needs) < needs.expert_bytes for offer in offers)
+    return not all(holds_whole_model(offer, needs) for offer in offers)
 
 
 async def open_model(

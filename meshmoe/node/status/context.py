@@ -1,4 +1,4 @@
-"""Explains a starting node's context length, which follows free memory unless ``--kv-cache`` is given."""
+"""Explains a starting node's context length, which follows the mesh's free memory unless an option sets it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ _FILE = "context"
 """The file in the state directory with the model's digest and the context length of the last start."""
 
 
-def context_note(model: ModelStatus, state_dir: Path, kv_cache_bytes: int | None) -> str:
+def context_note(
+    model: ModelStatus, state_dir: Path, kv_cache_bytes: int | None, context_tokens: int | None = None
+) -> str:
     """Describe the context and how it differs from that of the last start, and record it for the next. Blocks."""
     file = state_dir / _FILE
     before = None
@@ -26,7 +28,11 @@ def context_note(model: ModelStatus, state_dir: Path, kv_cache_bytes: int | None
             note += f" ({before:,} at the last start)"
     if model.context_tokens >= model.model_context_tokens:
         return note
-    why = "free memory limits it, and --kv-cache SIZE sets it"
+    why = "free memory limits it: another machine adds to it, and --context TOKENS sets it"
     if kv_cache_bytes is not None:
         why = "--kv-cache limits it"
+    elif context_tokens is not None and model.context_tokens >= context_tokens:
+        why = "--context limits it"
+    elif context_tokens is not None:
+        why = f"the machines so far have too little memory for --context {context_tokens}"
     return f"{note}; the model allows {model.model_context_tokens:,}, but {why}"

@@ -72,6 +72,8 @@ def describe(source: ModelSource, loaded: LoadedModel | None = None, needs: Mode
         expert_bytes_total=needs.expert_bytes,
         expert_bytes_max=needs.expert_bytes_max,
         compact_percent=needs.compact_percent,
+        head_bytes=needs.head_bytes,
+        context=needs.context,
     )
 
 

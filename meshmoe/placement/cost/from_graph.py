@@ -5,6 +5,7 @@ Two machines without a direct link use the fastest path through others.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -34,6 +35,7 @@ from meshmoe.placement.cost.inputs import (
     Wires,
 )
 from meshmoe.placement.cost.routing_sample import uniform_calls
+from meshmoe.switching.fit import divide_memory
 
 _DENSE_CALLS = 2
 """The sample's tokens in a dense model, where all tokens are alike. `MeshCosts.hit_shares` needs two."""
@@ -57,7 +59,8 @@ def mesh_of(
         response_tokens: The length of a response.
     """
     names = tuple(graph)
-    machines: list[Machine] = [graph.nodes[name][MACHINE_KEY] for name in names]
+    machines, layer_limits, context_tokens = _divided(model, [graph.nodes[name][MACHINE_KEY] for name in names])
+    lacks_layers = layer_limits < len(model.expert_bytes)
 
     def each(field: str) -> Floats:
         return np.array([getattr(machine, field) for machine in machines], np.float64)
@@ -107,7 +110,7 @@ def mesh_of(
         tokens_per_s=float(tokens_per_s.sum()),
         calls=sample,
         context_bytes=sum(machine.context_bytes for machine in machines),
-        wires=_wires(graph, each("row_share"), prompt_rows),
+        wires=_wires(graph, each("row_share"), prompt_rows, lacks_layers),
         always_grouped=_always_grouped(graph),
         storing=those("stores_model"),
         saturated=those("saturated"),
@@ -118,6 +121,8 @@ def mesh_of(
         chunk_limits=each("rows_max").astype(np.int64),
         kv_tokens=each("kv_tokens"),
         mtp_readers=those("mtp_reads_prompts"),
+        layer_limits=layer_limits if lacks_layers.any() else None,
+        context_tokens=context_tokens,
     )
     return with_capacity(mesh, capacity_bytes)
 
@@ -135,8 +140,27 @@ def _always_grouped(graph: nx.Graph[NodeId]) -> frozenset[NodeId]:
     return frozenset(name for pair in pairs for name in pair)
 
 
-def _wires(graph: nx.Graph[NodeId], row_share: Floats, prompt_rows: float) -> Wires | None:
-    wired = nx.get_edge_attributes(graph, "exchange")
+def _divided(model: ModelBytes, machines: list[Machine]) -> tuple[list[Machine], Ints, int]:
+    """Return the machines with the experts' part of their memory, their limits of layers, and the context."""
+    layers = len(model.expert_bytes)
+    limits = np.full(len(machines), layers)
+    offers = {at: machine.offer for at, machine in enumerate(machines) if machine.offer is not None}
+    if model.needs is None or not offers:
+        return machines, limits, 0
+    other_bytes = sum(machine.memory_bytes for machine in machines if machine.offer is None)
+    division = divide_memory(model.needs, list(offers.values()), other_bytes)
+    machines = machines.copy()
+    for at, own in zip(offers, division.nodes, strict=True):
+        machines[at] = replace(machines[at], memory_bytes=min(machines[at].memory_bytes, own.expert_bytes))
+        limits[at] = math.ceil(own.layers_share * layers)
+    return machines, limits, division.context_tokens
+
+
+def _wires(graph: nx.Graph[NodeId], row_share: Floats, prompt_rows: float, lacks_layers: Mask) -> Wires | None:
+    """Return the links for groups. A member needs the trunk and the KV cache of all of the group's layers."""
+    unable = {name for name, lacks in zip(graph, lacks_layers, strict=True) if lacks} - _always_grouped(graph)
+    exchanges = nx.get_edge_attributes(graph, "exchange")
+    wired = {pair: times_s for pair, times_s in exchanges.items() if unable.isdisjoint(pair)}
     if not wired:
         return None
     place = {name: at for at, name in enumerate(graph)}

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import CHUNK_ROWS_MAX
+from meshmoe.switching.fit import MemoryOffer, ModelNeeds
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -101,6 +102,7 @@ class ModelBytes:
             weights.
         recurrent_bytes: The same for updating the recurrent state, in the mean over all layers.
         loop: The layers that a token passes through ``loop_visits`` times. One node computes them all.
+        needs: Its memory, for dividing that of the machines that make an offer.
     """
 
     expert_bytes: Ints
@@ -116,6 +118,7 @@ class ModelBytes:
     recurrent_bytes: float = 0.0
     loop: range = range(0)
     loop_visits: int = 1
+    needs: ModelNeeds | None = None
 
     @property
     def visits(self) -> Ints:
@@ -150,7 +153,7 @@ class ModelBytes:
     @property
     def is_dense(self) -> bool:
         """Whether every token calls all experts."""
-        return self.top_k >= self.expert_bytes.shape[1]
+        return self.top_k >= int(self.expert_bytes.shape[1])
 
     @property
     def expert_scale(self) -> Floats:
@@ -210,6 +213,8 @@ class Machine:
         rows_max: The largest chunk of a prompt that it accepts.
         kv_tokens: The longest sequence that its KV cache can hold.
         mtp_reads_prompts: Whether its MTP layer needs the final hidden states of all tokens of its prompts.
+        offer: Its memory for the whole model. With that, ``memory_bytes`` is only an upper limit, and the trunk and
+            the context of its layers come before second copies; see `meshmoe.switching.fit.divide_memory`.
     """
 
     memory_bytes: int
@@ -235,6 +240,7 @@ class Machine:
     rows_max: int = CHUNK_ROWS_MAX
     kv_tokens: float = math.inf
     mtp_reads_prompts: bool = False
+    offer: MemoryOffer | None = None
 
     @property
     def has_gpu(self) -> bool:
@@ -386,6 +392,8 @@ class MeshCosts:
         chunk_limits: The largest chunk of a prompt that each node accepts; None if they accept all.
         kv_tokens: The longest sequence that each node's KV cache can hold; None if they can hold all.
         mtp_readers: The nodes with `Machine.mtp_reads_prompts`.
+        layer_limits: The most layers for whose trunk and KV cache each node has memory; None if they have it for all.
+        context_tokens: The context that the nodes' memory gives at least; 0 if that is not known.
     """
 
     model: ModelBytes
@@ -414,6 +422,15 @@ class MeshCosts:
     chunk_limits: Ints | None = None
     kv_tokens: Floats | None = None
     mtp_readers: frozenset[NodeId] = frozenset()
+    layer_limits: Ints | None = None
+    context_tokens: int = 0
+
+    @property
+    def lacks_layers(self) -> Mask:
+        """The nodes that lack the memory to compute all layers, as the members of a team or a group do."""
+        if self.layer_limits is None:
+            return np.zeros(len(self.nodes), bool)
+        return self.layer_limits < len(self.model.expert_bytes)
 
     @property
     def rows_max(self) -> Ints:
@@ -540,6 +557,7 @@ class MeshCosts:
             gpus=self.gpus and GpuCosts._make(each[at] for each in self.gpus),
             chunk_limits=self.rows_max[at],
             kv_tokens=None if self.kv_tokens is None else self.kv_tokens[at],
+            layer_limits=None if self.layer_limits is None else self.layer_limits[at],
         )
 
     def at_usual_speeds(self) -> MeshCosts:

@@ -12,7 +12,7 @@ import math
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import Floats, Mask, MeshCosts
+from meshmoe.placement.cost.inputs import DISK_BYTES_PER_S, Floats, Mask, MeshCosts
 
 
 def paged_shares(mesh: MeshCosts, held: Mask) -> Floats:
@@ -31,6 +31,27 @@ def paged_shares(mesh: MeshCosts, held: Mask) -> Floats:
         sizes = layer_bytes[node, order]
         paged[node, order] = np.clip(excess_bytes[node] - (np.cumsum(sizes) - sizes), 0, sizes) / np.maximum(1, sizes)
     return paged
+
+
+def trunk_miss_times(mesh: MeshCosts, held: Mask) -> Floats:
+    """Return the time that each node would read each layer's trunk from disk in a step, as ``[nodes, layers]``.
+
+    A node has memory for the layers of which it holds the most experts, up to its limit. A layer that it holds whole
+    beyond that is already charged for paging.
+    """
+    if mesh.layer_limits is None:
+        return np.zeros(held.shape[:2])
+    parts = held.sum(axis=2) / mesh.model.exists.sum(axis=1)
+    rank = np.argsort(-parts, axis=1, kind="stable").argsort(axis=1)
+    is_forced = np.array([name in mesh.always_grouped for name in mesh.nodes])
+    is_beyond = (rank >= mesh.layer_limits[:, None]) & (parts < 1) & ~is_forced[:, None]
+    times_s: Floats = is_beyond * trunk_read_s(mesh)
+    return times_s
+
+
+def trunk_read_s(mesh: MeshCosts) -> float:
+    """Return the time to read one layer's trunk from a usual disk."""
+    return mesh.model.trunk_bytes / DISK_BYTES_PER_S
 
 
 def miss_times(mesh: MeshCosts, held: Mask, paged: Floats) -> Floats:

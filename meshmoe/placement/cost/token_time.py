@@ -1,10 +1,11 @@
 """The cost model of decode: predicts the seconds per token for a placement, and the routes that tokens take.
 
 A token starts at its home node, passes through the layers, and returns. The node that computes a layer reads its trunk.
-The holders of the called experts read those in parallel, from memory or from disk, and the slowest one counts. Every
-node has the trunk and so can compute any layer, but it waits one round trip for experts that it lacks. Alternatively,
-the hidden states move to another node for the cost of one hop. A token takes the route that its home node chooses, plus
-the output head there. Each home node is judged on the experts that its own requests call.
+The holders of the called experts read those in parallel, from memory or from disk, and the slowest one counts. Any
+node can compute any layer, but it waits one round trip for experts that it lacks, and for its disk if it has no memory
+for that layer's trunk. Alternatively, the hidden states move to another node for the cost of one hop. A token takes the
+route that its home node chooses, plus the output head there. Each home node is judged on the experts that its own
+requests call.
 
 Where wired nodes would form a group, its layers take the group's time on its leader (`meshmoe.placement.cost.groups`).
 Steps queue at a busy node (`meshmoe.placement.cost.contention`). `meshmoe.placement.cost.request_time` adds the prompt.
@@ -23,7 +24,7 @@ from meshmoe.placement.cost.contention import RouteChoices, queues
 from meshmoe.placement.cost.gpu_memory import expert_times, gpu_shares
 from meshmoe.placement.cost.groups import Group, groups_of, speed_up
 from meshmoe.placement.cost.inputs import CALLS, LARGE, OWN_CALLS_MIN, Floats, Ints, Mask, MeshCosts
-from meshmoe.placement.cost.paging import miss_times, paged_shares
+from meshmoe.placement.cost.paging import miss_times, paged_shares, trunk_miss_times
 
 LACK_S = 1.0
 """The penalty for a called expert that no node holds, because it must be loaded first."""
@@ -92,7 +93,7 @@ def layer_costs(
     readers, calls, plain_s = _calls_and_times(mesh, held, paged, on_gpu)
     groups = groups_of(mesh, held, plain_s.mean(axis=2)) if groups is None else groups
     time_s, head_s = speed_up(mesh, held, plain_s, groups)
-    time_s = time_s * mesh.model.visits[:, None]
+    time_s = time_s * mesh.model.visits[:, None] + trunk_miss_times(mesh, held)[:, :, None]
     weights = _token_weights(mesh)
     called = np.maximum(1, (mesh.calls[_simulated(mesh)] >= 0).sum(axis=2).T)
     own = calls[nodes, :, :, nodes] / called

@@ -20,7 +20,7 @@ import numpy as np
 
 from meshmoe.placement.cost.groups import divided_s, prefill_wire_s, wired_team
 from meshmoe.placement.cost.inputs import DISK_BYTES_PER_S, LARGE, Floats, Ints, Mask, MeshCosts
-from meshmoe.placement.cost.paging import mean_miss_times
+from meshmoe.placement.cost.paging import mean_miss_times, trunk_read_s
 from meshmoe.placement.cost.prefill import row_times
 from meshmoe.placement.cost.token_time import LACK_S
 from meshmoe.placement.settings import SETTINGS
@@ -272,7 +272,10 @@ class _Search:
         asked_s = mesh.ask_s[np.ix_(some, some)][:, None] + count * mesh.expert_s[some]
         read_s = np.where(count > 0, asked_s, 0.0).max(axis=2).mean(axis=1)
         best = int((mesh.trunk_s[some] + read_s).argmin())
-        found = int(some[best]), float(mesh.trunk_s[some[best]]), float(read_s[best])
+        trunk_s = float(mesh.trunk_s[some[best]])
+        if len(team) > 1 and mesh.lacks_layers[some[best]]:  # The team's range is longer than its own.
+            trunk_s += trunk_read_s(mesh)
+        found = int(some[best]), trunk_s, float(read_s[best])
         if len(team) > 1 and len(wired_team(mesh, team)) == len(team):
             trunk_s, expert_s = divided_s(mesh, team)
             trunk_s += mesh.prompt_rows * prefill_wire_s(mesh, team)

@@ -30,8 +30,8 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, Prefix, layer_mask, layers_in
-from meshmoe.engine.kvcache.remote import Route, RoutedPrefix, local_layers
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, Prefix, layers_in
+from meshmoe.engine.kvcache.remote import Route, RoutedPrefix, layers_by_node, local_layers
 from meshmoe.remote.kv.link import STALL_S, KvLink
 from meshmoe.remote.kv.plan import pack_mask, unpack_digests, unpack_mask
 from meshmoe.remote.kv.pull import GRACE_S_MAX, Puller, Want, is_worth_copying
@@ -237,8 +237,8 @@ class KvExchange:
     def _shares(self, context: RoutedPrefix) -> dict[NodeId, int]:
         """Return the layers that each node of a route computes, starting with this node."""
         shares = {self._node: self._all_layers & context.layers & local_layers(context.pipelines)}
-        for layers in chain(*context.pipelines, context.followers):
-            shares[layers.node] = shares.get(layers.node, 0) | layer_mask(layers.begin, layers.end)
+        for node, layers in layers_by_node(chain(*context.pipelines, context.followers)).items():
+            shares[node] = shares.get(node, 0) | layers
         return shares
 
     # -- before prefill, and before a change of route ----------------------------------------------------------------
@@ -271,8 +271,7 @@ class KvExchange:
         limit_s = math.inf if token_s is None else count * BLOCK_TOKENS * token_s + GRACE_S_MAX + STALL_S
         deadline_s = trio.current_time() + limit_s
         for _ in range(ROUNDS_MAX):
-            # A recurrent model resumes only at a snapshot, so a longer prefix does not imply a shorter one.
-            exact = self.link.store.recurrent
+            exact = not self.link.store.resumes_anywhere
             open_nodes = [node for node in shares if node not in has or (exact and has[node] != count)]
             if not count or not open_nodes:
                 return count
@@ -337,7 +336,7 @@ class KvExchange:
         nodes = [self._node]
         problems = []
         if own:
-            # The route's nodes come first: they have a block for each of these already, and see the request anyway.
+            # The route's nodes come first: they see the request anyway.
             keepers = self.link.peers.keepers() if self._offers else []
             nodes = sorted(keepers, key=lambda node: (node != standby.node, node not in shares))
 

@@ -49,12 +49,12 @@ def plan_copies(
         early still leaves a usable prefix.
     """
     count = layers.reach([own, *peers.values()])
-    places = [(False, at) for at in range(count)]
+    places = [(False, at, needed) for at, needed in enumerate(layers.needed(count))]
     if count > 0:
-        places.append((True, count - 1))
+        places.append((True, count - 1, layers.states))
     streams: dict[tuple[NodeId, bool, int], list[int]] = {}
-    for state, at in places:
-        lacking = layers[state] & ~own[state][at]
+    for state, at, needed in places:
+        lacking = needed & ~own[state][at]
         for peer, holdings in peers.items():
             if offered := lacking & holdings[state][at]:
                 streams.setdefault((peer, state, offered), []).append(at)

@@ -175,7 +175,7 @@ class _Pull:
         self._spared = frozenset(names)
         self._names = names[usable:]
         self._digests = want.prefix.digests[usable:]
-        self._layers = self._store.layers(want.layers)
+        self._layers = self._store.layers(want.layers, usable)
         self._block_s = math.inf if want.token_s is None else BLOCK_TOKENS * want.token_s
         self._grace_s = min(GRACE_S_MAX, max(GRACE_S_MIN, len(self._names) * self._block_s / 4))
         self._scope = trio.CancelScope()
@@ -229,7 +229,7 @@ class _Pull:
         prefix = self._all_names[: len(self._all_names) - len(self._names) + count]
         with self._announced(copies):
             # A waiting request gains from a part of its prefix. A standby copy must fit whole to evict anything.
-            if not await self._store.touch(prefix, beside_lent=self._want.paced):
+            if not await self._store.touch(prefix, beside_lent=self._want.paced, layers=self._want.layers):
                 raise _FullError("the KV cache is full")
             with self._measured(list(sizes)):
                 await self._fetch(copies)

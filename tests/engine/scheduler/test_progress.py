@@ -147,7 +147,7 @@ def test_a_busy_conversation_does_not_evict_the_snapshot_of_another(output_token
         assert (await complete(engine, tokens(1, 310), max_tokens=1)).finish.stats.shared_tokens == 256
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("meshmoe.engine.kvcache.pool.STATES_MAX", 5)
+        patch.setattr("meshmoe.engine.kvcache.state.STATES_MAX", 5)
         on_a_node(case, kind="linear attention", layer_s=0.001, kv_cache_bytes=(8 << 20) + 10 * state_bytes)
 
 

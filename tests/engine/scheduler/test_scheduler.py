@@ -150,7 +150,7 @@ def test_a_prompt_that_can_never_fit_in_the_kv_cache():
     async def main():
         limits = EngineLimits(kv_cache_bytes=4 * block_bytes(edge()[1]))
         async with open_engine(edge()[1], edge_pool(), None, limits) as engine:
-            with pytest.raises(RequestError, match=r"has 100 tokens; .* holds 96 tokens.*--kv-cache"):
+            with pytest.raises(RequestError, match=r"has 100 tokens; .* holds 96 tokens.*--context"):
                 await complete(engine, (5,) * 100)
             assert len((await complete(engine, (5,) * 80, ignore_eos=True)).ids) == 16
 

@@ -124,7 +124,8 @@ def test_unified_memory_counts_once():
     without_gpu = described(ram="64GB").capacity
     for keys in ({"gpu": "Strix Halo"}, {"profile": "unified-128gb"}):
         profile, capacity, _ = described(ram="64GB", **keys)
-        assert capacity == without_gpu and profile.gpu_bytes == capacity.size_bytes
+        assert 0.85 * without_gpu.size_bytes < capacity.size_bytes <= without_gpu.size_bytes
+        assert profile.gpu_bytes == capacity.size_bytes
 
 
 def test_a_gpu_that_is_too_small_for_the_trunk_is_unused():

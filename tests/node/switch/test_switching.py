@@ -92,7 +92,7 @@ def test_a_node_reports_no_more_context_than_its_kv_cache_holds(tmp_path: Path, 
             with a.pinned() as pinned:
                 assert pinned.context_tokens == a.status().model.context_tokens == tokens
             assert len(await written(a, (5,) * (tokens - 1), GREEDY)) == 1
-            with pytest.raises(RequestError, match="by at least 1, or give the node a larger --kv-cache"):
+            with pytest.raises(RequestError, match="by at least 1, or give the node a larger --context"):
                 PromptEncoder(a).check_ids([5] * tokens)
 
     trio.run(main)

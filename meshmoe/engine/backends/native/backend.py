@@ -28,6 +28,7 @@ from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.native.bidirectional import causal_until, run_on_cpu
 from meshmoe.engine.backends.native.drafters.mtp import MtpDrafts, MtpModel
 from meshmoe.engine.backends.native.group import Leader, SharedPass
+from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts as ResidentExperts
 from meshmoe.engine.kvcache.blocks import (
     BLOCK_TOKENS,
@@ -39,8 +40,8 @@ from meshmoe.engine.kvcache.blocks import (
     NoBlocksError,
     Row,
 )
-from meshmoe.engine.kvcache.layout import BlockLayout
 from meshmoe.engine.kvcache.remote import within
+from meshmoe.engine.kvcache.state import split_budget
 from meshmoe.engine.remote_interface import Pipeline, PipelineError, RemoteExperts
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import AUTO, DraftMode
@@ -87,16 +88,16 @@ class NativeBackend(Backend):
         mtp: MtpModel | None = None,
     ) -> None:
         model = residents.native
+        self._mtp_block_bytes = 0 if mtp is None else mtp.native.block_bytes
+        blocks_bytes, states_bytes = _divided(model, kv_bytes, self._mtp_block_bytes)
         # The MTP layer gets a KV cache for as many tokens as the other layers.
-        own_bytes = 0 if mtp is None else mtp.native.block_bytes
-        mtp_bytes = kv_bytes * own_bytes // (own_bytes + model.block_bytes)
-        memories = residents.memory, partial(residents.memory, states=True)
-        blocks = BlockPool.for_sequences(model.block_bytes, model.state_bytes, kv_bytes - mtp_bytes, *memories)
-        sparse = any(layer.compressed or layer.blocks for layer in model.layers)  # Their pages have unused slots.
-        blocks.layout = BlockLayout([*(layer.cache_at for layer in model.layers), model.block_bytes], gaps=sparse)
-        if blocks.states is not None:  # A snapshot leaves the buffers for rolling back unwritten.
-            offsets = [*(layer.state_at for layer in model.layers), model.state_bytes]
-            blocks.states.layout = BlockLayout(offsets, gaps=True)
+        mtp_bytes = kv_bytes * self._mtp_block_bytes // (self._mtp_block_bytes + model.block_bytes)
+        # In RAM, reserving is free, and lets `resize_kv_cache` give the blocks the states' part too.
+        reserved_bytes = max(blocks_bytes, kv_bytes - mtp_bytes) if residents.use() is None else blocks_bytes
+        blocks = BlockPool(model.block_bytes, reserved_bytes, residents.regions(), model.block_layout)
+        blocks.resize(blocks_bytes)
+        if model.state_bytes:
+            blocks.states = BlockPool(model.state_bytes, states_bytes, residents.regions(), model.state_layout)
         super().__init__(model, blocks, remote, threads, drafts)
         self.mtp = None if mtp is None else MtpDrafts(mtp, mtp_bytes, threads, ref(self))
         self.model = model
@@ -143,6 +144,13 @@ class NativeBackend(Backend):
         edges = [0, *(edge for one in route for edge in (one[0].begin, one[-1].end)), len(self.model.layers)]
         return found + tuple(chain.from_iterable(map(partial(within, own), edges[::2], edges[1::2])))
 
+    def resize_kv_cache(self, kv_bytes: int, blocks_bytes: int = 0) -> None:
+        """See `Backend.resize_kv_cache`."""
+        blocks_bytes, states_bytes = _divided(self.model, kv_bytes, self._mtp_block_bytes, blocks_bytes)
+        self.blocks.resize(blocks_bytes)
+        if self.blocks.states is not None:
+            self.blocks.states.resize(states_bytes)
+
     def refresh(self) -> None:
         """Call `ResidentExperts.refresh` between passes. If a GPU fails during it, continue without that GPU."""
         try:
@@ -167,7 +175,7 @@ class NativeBackend(Backend):
         if self.residents is before:
             return False
         try:
-            self.blocks.lose(self.residents.memory, partial(self.residents.memory, states=True))
+            self.blocks.lose(self.residents.regions(), self.residents.regions())
         except GpuError as another:  # the remaining GPUs have too little memory for the KV cache
             return self._reduce_gpu_use(another)
         if self.relay is not None:
@@ -197,6 +205,7 @@ class NativeBackend(Backend):
         """Fill in the positions, RoPE tables and KV cache addresses of a sequence's ``ROW`` entries."""
         positions = self.model.positions
         rows["pages"] = sequence.table_at
+        rows["table_stride"] = sequence.table_stride
         rows["state"] = sequence.state_at
         rate = self.model.pooled_tokens if sequence.has_positions else 1
         first = begin - begin % rate
@@ -293,7 +302,7 @@ class NativeBatch(Batch):
                 for at, one in enumerate(sequences):
                     place = one.length
                     if not place % BLOCK_TOKENS:
-                        one.reserve(1)
+                        one.reserve(1, decode=True)
                     snapshot = one.snapshot(place, place + 1, decode=True).get(place, 0)
                     self._write_row(at, one, place, tokens[at], True, 0, snapshot)
                 workspace.flags[0] = 0  # no indexer has run for these rows
@@ -324,7 +333,8 @@ class NativeBatch(Batch):
         assert isinstance(turned, int)
         addresses = sequence.table_at, sequence.state_at, snapshot, *positions.rotations(turned, long=sequence.long)
         scale = positions.query_scale(place)
-        _ROW.pack_into(self._table, at * _ROW.size, *addresses, place, token, logits, scale, ahead, 0)
+        numbers = place, token, logits, scale, ahead, sequence.table_stride
+        _ROW.pack_into(self._table, at * _ROW.size, *addresses, *numbers)
         if self._model.pooled_tokens > 1 and sequence.has_positions:
             self._engine.place_rows(np.frombuffer(self._table, ROW)[at : at + 1], sequence, place, place + 1)
 
@@ -512,6 +522,14 @@ class NativeBatch(Batch):
         addresses = self._engine.residents.addresses
         held: NDArray[np.bool_] = (chosen >= 0) & (addresses[np.arange(len(chosen))[:, None, None], chosen] != 0)
         return held
+
+
+def _divided(model: NativeModel, kv_bytes: int, mtp_block_bytes: int, blocks_bytes: int = 0) -> tuple[int, int]:
+    """Return the parts of a KV cache for the model's blocks and for its states. The MTP layer has the rest."""
+    own_bytes, least_bytes = (
+        size - size * mtp_block_bytes // (mtp_block_bytes + model.block_bytes) for size in (kv_bytes, blocks_bytes)
+    )
+    return split_budget(own_bytes, model.block_bytes, model.state_bytes, least_bytes)
 
 
 def _view(address: int, size_bytes: int) -> memoryview:

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from meshmoe.engine.backends.base import Run
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, BlockPool, KvSequence
+from meshmoe.engine.kvcache.layout import Windows
 from meshmoe.native.library import LayerTable, Mixer, ModelTable, WorkspaceTable, library
 
 _CHUNK_TOKENS = 256
@@ -53,13 +54,11 @@ def run_on_cpu(
     """
     layers = (LayerTable * model.layer_count).from_address(model.layers)
     source = at - layers[at].kv_distance
-    end = layers[source + 1].cache_at if source + 1 < len(layers) else pool.block_bytes
-    part = range(layers[source].cache_at, end)
     written = dict[KvSequence, range]()
     for sequence, first, last, position in runs:
         start = written[sequence].start if sequence in written else position
         written[sequence] = range(start, position + last - first)
-    copies = {one: _WindowCopy(pool, one, part, places, layers[at].window) for one, places in written.items()}
+    copies = {one: _WindowCopy(pool, one, source, places, layers[at].window) for one, places in written.items()}
     with _with_tables(rows, runs, copies):
         found = int(library().meshmoe_run(byref(model), byref(workspace), at, at + 1))
     for copy in copies.values():
@@ -74,34 +73,36 @@ class _WindowCopy:
         table: A block table that leads to the copy. Its other entries lead to a page of zeros.
     """
 
-    def __init__(self, pool: BlockPool, sequence: KvSequence, part: range, written: range, window: int) -> None:
-        """Copy the bytes ``part`` of each block that is within ``window`` positions of those that are ``written``."""
-        first_seen = max(0, written.start - window) // _CHUNK_TOKENS * _CHUNK_TOKENS
-        seen = range(first_seen // BLOCK_TOKENS, -(-written.stop // BLOCK_TOKENS))
-        self._memory = pool.memory
-        self._pages = torch.zeros(len(seen) + 1, len(part), dtype=torch.uint8)
+    def __init__(self, pool: BlockPool, sequence: KvSequence, layer: int, written: range, window: int) -> None:
+        """Copy a layer's page of each block that is within ``window`` positions of those that are ``written``."""
+        first = Windows({layer: window}).first_needed(written.start)
+        seen = range(first, -(-written.stop // BLOCK_TOKENS))
+        offset = pool.layout.pages[layer][0]
+        self._pool = pool
+        self._layers = 1 << layer
+        self._pages = torch.zeros(len(seen) + 1, pool.layout.page_bytes(layer), dtype=torch.uint8)
         self._changed = dict[int, torch.Tensor]()
-        self.table = np.full(len(sequence.table), self._pages[-1].data_ptr() - part.start, np.int64)
+        self.table = np.full(seen.stop + _CHUNK_TOKENS // BLOCK_TOKENS, self._pages[-1].data_ptr() - offset, np.int64)
         for at, page in zip(seen, self._pages, strict=False):
-            place = sequence.blocks[at] * pool.block_bytes + part.start
-            page.copy_(pool.memory.get(place, len(part)))
-            self.table[at] = page.data_ptr() - part.start
+            page.copy_(pool.read(sequence.blocks[at], self._layers))
+            self.table[at] = page.data_ptr() - offset
             if at >= written.start // BLOCK_TOKENS:
-                self._changed[place] = page
+                self._changed[sequence.blocks[at]] = page
 
     def write_back(self) -> None:
         """Copy the pages with new positions to the GPUs."""
-        for place, page in self._changed.items():
-            self._memory.put(place, page)
+        for block, page in self._changed.items():
+            self._pool.fill(block, page, self._layers)
 
 
 @contextmanager
 def _with_tables(rows: NDArray[np.void], runs: Sequence[Run], copies: dict[KvSequence, _WindowCopy]) -> Iterator[None]:
     """Point the rows to the copies' block tables for the duration of the block."""
-    before = rows["pages"].copy()
+    before = rows.copy()
+    rows["table_stride"] = 0
     for sequence, first, last, _ in runs:
         rows["pages"][first:last] = copies[sequence].table.ctypes.data
     try:
         yield
     finally:
-        rows["pages"] = before
+        rows[:] = before

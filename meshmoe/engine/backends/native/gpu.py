@@ -38,6 +38,8 @@ from meshmoe.engine.backends.native.gpu_blocks import MultiGpuMemory, allocation
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, Memory
+from meshmoe.engine.kvcache.layout import layer_mask
+from meshmoe.engine.kvcache.pages import Region
 from meshmoe.native.gpu import Device, GpuError, GpuModel, GpuUse
 from meshmoe.native.library import ModelTable, WorkspaceTable, library, locked_library
 from meshmoe.native.matrix import Matrix
@@ -401,6 +403,14 @@ class GpuResidentExperts(ResidentExperts):
         ends = [int(layer.state_at if states else layer.cache_at) for layer in self.native.layers] + [block_bytes]
         parts = [(one.gpu, one.device, ends[one.layers.stop] - ends[one.layers.start]) for one in self.gpus]
         self._memories.append(MultiGpuMemory(parts, blocks, states=states))
+        return self._memories[-1]
+
+    def regions(self) -> list[Region]:
+        """See `ResidentExperts.regions`."""
+        return [Region(layer_mask(one.layers.start, one.layers.stop), partial(self._slabs, one)) for one in self.gpus]
+
+    def _slabs(self, one: GpuLayers, count: int, size_bytes: int) -> Memory:
+        self._memories.append(MultiGpuMemory([(one.gpu, one.device, size_bytes)], count, states=False))
         return self._memories[-1]
 
     def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:

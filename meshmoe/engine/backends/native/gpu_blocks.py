@@ -83,6 +83,15 @@ class MultiGpuMemory:
             gpu.keep_blocks(table, states=states)
             begin += size_bytes
 
+    def address_of(self, place: int) -> int:
+        """See `Memory`. The byte must be on the first GPU."""
+        block, begin = divmod(place, self._block_bytes)
+        there, at = self._parts[0].locate(block)
+        return there.address + at + begin
+
+    def discard(self, place: int) -> None:
+        """Do nothing, because VRAM is freed only as a whole."""
+
     def close(self) -> None:
         """Free the VRAM, even if something still refers to this object."""
         for part in self._parts:
@@ -115,7 +124,7 @@ class MultiGpuMemory:
             own_begin += part.size_bytes
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """See `Memory`. Both ranges have the same offset within their blocks."""
+        """See `Memory`. With several GPUs, both ranges have the same offset within their blocks."""
         pairs = zip(self._pieces(to, size_bytes), self._pieces(source, size_bytes), strict=True)
         for (there, at, part), (other, source_at, _) in pairs:
             with self._writing(there.device):

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from meshmoe.engine.backends.native.block_layout import block_layout
 from meshmoe.engine.backends.native.compressed import StreamsTable, block_entries, block_numbers, by_token, stream_count
 from meshmoe.engine.backends.native.families import FAMILIES, activation_of, describe, round_parameters, value_of
 from meshmoe.engine.backends.native.gated import BlocksTable, index_numbers
@@ -31,6 +32,7 @@ from meshmoe.engine.backends.native.weights import (
 )
 from meshmoe.engine.backends.transformers.model import CacheTraits
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
+from meshmoe.engine.kvcache.layout import BlockLayout
 from meshmoe.model.architecture import ExpertsModule
 from meshmoe.native.library import Kind, LayerTable, Mixer, ModelTable, Norm, QkNorm, library
 from meshmoe.native.matrix import PANEL, StoredMatrix
@@ -73,6 +75,7 @@ class NativeModel:
         cache: The size and properties of the KV cache.
         block_bytes: KV cache size of one block of tokens.
         token_bytes: KV cache size of one token.
+        block_layout, state_layout: The layers' pages in a block, and in a recurrent state.
         state_bytes: Size of one sequence's recurrent state, which does not depend on its length.
         token_trunk_bytes: Trunk weights that are read for each token. Embeddings count only if tied to the head.
         layer_bytes: The size of each layer's trunk.
@@ -174,6 +177,11 @@ class NativeModel:
         # Blocks also identify cached prefixes, so a model with only recurrent layers needs some too.
         self.block_bytes = self.block_bytes or BLOCK_TOKENS * _LINE_BYTES
         self.token_bytes = self.block_bytes // BLOCK_TOKENS
+        self.block_layout = block_layout(self.layers, self.block_bytes)
+        # A snapshot leaves the buffers for rolling back unwritten.
+        self.state_layout = BlockLayout([*(layer.state_at for layer in self.layers), self.state_bytes], gaps=True)
+        for layer, source in zip(self.layers, self.block_layout.sources, strict=True):
+            layer.cache_table = source
         self.moe = [int(layer.moe) for layer in self.layers]
         self.expert_hidden = int(getattr(config, "moe_latent_size", None) or table.hidden)
         sparse_layers = {

@@ -14,6 +14,8 @@ from meshmoe.engine.backends.native.drafters.gpu import DrafterParts, GpuDrafter
 from meshmoe.engine.backends.native.layer_use import LayerUse
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, HostMemory, Memory
+from meshmoe.engine.kvcache.layout import ALL_LAYERS
+from meshmoe.engine.kvcache.pages import Region
 from meshmoe.native.gpu import GpuError, GpuUse
 from meshmoe.native.library import LayerTable, ModelTable, WorkspaceTable, library
 
@@ -65,6 +67,10 @@ class ResidentExperts:
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
         """Allocate the memory for KV blocks, or with `states` for recurrent states."""
         return HostMemory(blocks, block_bytes)
+
+    def regions(self) -> list[Region]:
+        """Return where each layer's KV cache and recurrent state are allocated."""
+        return [Region(ALL_LAYERS, self.memory)]
 
     def refresh(self) -> None:
         """Update the table if the pool has changed, and release the trunk of layers that are no longer computed."""

@@ -287,12 +287,8 @@ class _Runner:
     def skip(self, tokens: Sequence[Sequence[int]], other: _Runner) -> None:
         """Advance without computing, and copy the KV cache of a runner that has computed the same passes."""
         self._batch.compute_layers(list(self._rows(tokens)), 0, 0, [])
-        ours = self._backend.blocks
-        theirs = other._backend.blocks
-        for to, source in ((ours, theirs), (ours.states, theirs.states)):
-            if to is not None and source is not None:
-                for place in range(0, to.capacity * to.block_bytes, to.block_bytes):
-                    to.memory.put(place, source.memory.get(place, to.block_bytes))
+        for ours, theirs in zip(self._sequences, other._sequences, strict=True):
+            ours.copy_from(theirs)
 
     def _rows(self, tokens: Sequence[Sequence[int]]) -> Iterator[Row]:
         for sequence, own in zip(self._sequences, tokens, strict=False):

@@ -27,6 +27,7 @@ _RIVALS_ROWS = (
     "burst",
     "apart",
     "pipeline",
+    "memory",
 )
 
 
@@ -139,6 +140,7 @@ def rivals(
       burst       six requests at one of two nodes that both hold the model and form no group
       apart       the limit of that: three requests at each of two nodes that form no mesh
       pipeline    the prefill of two nodes, against the same with --groups off
+      memory      the context of 512 MiB of KV cache per node, alone and in a pipeline, and each machine's RAM
     """
     _require_linux()
     from meshmoe.lab.bench.lifecycle.llama import cpu_features, find_llama

@@ -147,6 +147,10 @@ class Host:
         """Return how much the running programs have read from the disk."""
         return sum(psutil.Process(process.pid).io_counters().read_bytes for process in self._processes)
 
+    def resident_bytes(self) -> int:
+        """Return the RAM that the running programs use, including huge pages and the files that they have mapped."""
+        return sum(psutil.Process(process.pid).memory_info().rss for process in self._processes)
+
     def cpu_s(self) -> float:
         """Return the CPU time of the running programs, and of their children that have ended."""
         times = (psutil.Process(process.pid).cpu_times() for process in self._processes)

@@ -42,6 +42,8 @@ class RivalFigures(msgspec.Struct):
         grouped: Whether two nodes were a group during all timed prefills.
         early_tokens_per_s: The speed of consecutive responses right after the first token of a first start.
         later_tokens_per_s: The same, once the node has settled.
+        context_tokens: The context of a fixed KV cache on each node. llama.cpp is given the same context.
+        ram_gib: The RAM that the fullest machine then uses, after one request.
     """
 
     setting: str
@@ -61,6 +63,8 @@ class RivalFigures(msgspec.Struct):
     grouped: bool = False
     early_tokens_per_s: float = 0.0
     later_tokens_per_s: float = 0.0
+    context_tokens: int = 0
+    ram_gib: float = 0.0
 
 
 _COSTS = {
@@ -71,6 +75,7 @@ _COSTS = {
     "restart_cpu_s": "CPU time of a restart, s",
     "restart_read_gib": "read by a restart, GiB",
     "disk_gib": "disk with the download, GiB",
+    "ram_gib": "RAM of the fullest machine, GiB",
 }
 _SPEEDS = {
     "prefill_tokens_per_s": "prefill, tokens/s",
@@ -85,7 +90,7 @@ def rivals_table(figures: Sequence[RivalFigures]) -> str:
     ours = {one.setting: one for one in figures if one.program == MESHMOE}
     theirs = [one for one in figures if one.program != MESHMOE]
     packing = _against_later(ours.pop(PACKING, None))
-    tables = _against_llama(ours, theirs), _against_one_node(ours), _against_pipeline(ours), packing
+    tables = _against_llama(ours, theirs), _against_one_node(ours), _against_pipeline(ours), _contexts(ours), packing
     return "\n\n".join(filter(None, tables))
 
 
@@ -128,6 +133,16 @@ def _against_pipeline(ours: Mapping[str, RivalFigures]) -> str:
         ["the nodes were a group", *("yes" if one.grouped else "no" for one in pairs)],
     ]
     return table(["meshmoe / with --groups off", *(_title(one.setting) for one in pairs)], rows)
+
+
+def _contexts(ours: Mapping[str, RivalFigures]) -> str:
+    measured = [one for one in ours.values() if one.context_tokens]
+    if not measured:
+        return ""
+    rows = [["tokens", *(f"{one.context_tokens:,}" for one in measured)]]
+    if ALONE in ours:
+        rows.append(["against one node", *(_ratio(one.context_tokens, ours[ALONE].context_tokens) for one in measured)])
+    return table(["meshmoe's context", *(_title(one.setting) for one in measured)], rows)
 
 
 def _against_later(own: RivalFigures | None) -> str:

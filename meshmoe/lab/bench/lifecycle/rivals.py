@@ -46,6 +46,8 @@ _SHORT_PROMPT_TOKENS = 8
 _CONCURRENT_REQUESTS = 4
 _CONTEXT_TOKENS_MIN = 8192
 
+_MEMORY_KV_CACHE = "512MiB"
+
 _BURST_REQUESTS = 6
 _BURST_PROMPT_TOKENS = 128
 _BURST_RESPONSE_TOKENS = 48
@@ -114,6 +116,8 @@ class Rivals:
         found = []
         if rows := self._rows & {*_COMPARED_ROWS, "burst"}:
             found += [self._meshmoe(ALONE, None, rows), *self._llamas(ALONE, None)]
+        if "memory" in self._rows:
+            _merge_memory(found, self._memory(ALONE, None))
         if "threads" in self._rows and (rows := self._rows & _SPEED_ROWS):
             found.append(self._meshmoe(LIMIT, None, rows, "--threads", str(2 * contest.threads)))
         if "packing" in self._rows:
@@ -126,7 +130,15 @@ class Rivals:
                 if link == "gbe":
                     wires = cleanup.enter_context(open_wires(parse_topology(_GIGABIT, link), "--link gbe"))
                 found += [self._two_nodes(link, wires), *self._llamas(link, wires)]
+                if "memory" in self._rows:
+                    _merge_memory(found, self._memory(link, wires))
         return found
+
+    def _memory(self, setting: str, wires: Wires | None) -> list[RivalFigures]:
+        """Measure meshmoe's context and RAM, and llama.cpp's RAM with the same context."""
+        halves = ["--groups", "off", "--capacity", "52%"] if _machine_count(setting) > 1 else []
+        ours = self._meshmoe(setting, wires, {"memory"}, "--kv-cache", _MEMORY_KV_CACHE, *halves)
+        return [ours, *self._llamas(setting, wires, ours.context_tokens)]
 
     def _two_nodes(self, link: str, wires: Wires | None) -> RivalFigures:
         """Measure two nodes. The pipeline and the burst each need a mesh of their own."""
@@ -172,7 +184,10 @@ class Rivals:
             timer = _Timer(contest, self._files, self._vocabulary, machines, start)
             if setting == APART:
                 timer.homes = machines
-            return timer.measure(figures, rows, settle, is_grouped)
+            timer.measure(figures, rows, settle, is_grouped)
+            if "memory" in rows and (status := first.status()) is not None and status.model is not None:
+                figures.context_tokens = status.model.context_tokens
+            return figures
 
     def _as_download(self, directory: Path) -> Path:
         """Link the model's files into a directory that a node takes for a download. Returns the first of them."""
@@ -182,24 +197,28 @@ class Rivals:
             (directory / file.name).symlink_to(file)
         return directory / self._files[0].name
 
-    def _llamas(self, setting: str, wires: Wires | None) -> Iterator[RivalFigures]:
-        """Measure llama.cpp in each way that works with this build and this model."""
+    def _llamas(self, setting: str, wires: Wires | None, context_tokens: int = 0) -> Iterator[RivalFigures]:
+        """Measure llama.cpp in each way that works with this build and this model; with a context, only its RAM."""
         programs = self._contest.llama
-        if programs is None or not self._rows & _COMPARED_ROWS:
+        if programs is None or not (context_tokens or self._rows & _COMPARED_ROWS):
             return
         for way in llama_ways(_machine_count(setting), self._layers):
             try:
-                yield self._llama(programs, setting, wires, way)
+                yield self._llama(programs, setting, wires, way, context_tokens)
             except MeshmoeError as error:
                 show_progress(f"llama.cpp ({way.name}) is left out: {error}")
 
-    def _llama(self, programs: LlamaPrograms, setting: str, wires: Wires | None, way: LlamaWay) -> RivalFigures:
+    def _llama(
+        self, programs: LlamaPrograms, setting: str, wires: Wires | None, way: LlamaWay, context_tokens: int
+    ) -> RivalFigures:
         contest = self._contest
         server, rpc_server = programs
         if way.rpc_machines and rpc_server is None:
             raise MeshmoeError(f"{server.parent} has no RPC server: build it with -DGGML_RPC=ON")
-        context_tokens = max(_CONTEXT_TOKENS_MIN, _CONCURRENT_REQUESTS * (contest.prompt_tokens + 1))
-        flags = ["-m", str(self._files[0]), "-t", str(contest.threads), "-c", str(context_tokens), *way.flags]
+        rows = {"memory"} if context_tokens else self._rows & _COMPARED_ROWS
+        slots = ["-np", "1"] if context_tokens else []
+        context_tokens = context_tokens or max(_CONTEXT_TOKENS_MIN, _CONCURRENT_REQUESTS * (contest.prompt_tokens + 1))
+        flags = ["-m", str(self._files[0]), "-t", str(contest.threads), "-c", str(context_tokens), *slots, *way.flags]
 
         def make(name: str, home: Path, memory_bytes: int) -> LlamaMachine:
             return LlamaMachine(f"llama-{name}", home, free_port(), memory_bytes)
@@ -217,7 +236,7 @@ class Rivals:
             figures = RivalFigures(setting, f"llama.cpp ({way.name})")
             show_progress(f"{setting}: {figures.program}")
             timer = _Timer(contest, self._files, self._vocabulary, machines, start)
-            return timer.measure(figures, self._rows & _COMPARED_ROWS, lambda: None, lambda: False)
+            return timer.measure(figures, rows, lambda: None, lambda: False)
 
     @contextmanager
     def _machines(
@@ -306,6 +325,8 @@ class _Timer:
             figures.concurrent_tokens_per_s = self._median("concurrent", self._concurrent_rate)
         if "burst" in rows:
             figures.burst_tokens_per_s = self._median("burst", self._burst_rate)
+        if "memory" in rows:
+            figures.ram_gib = max(machine.resident_bytes() for machine in self._machines) / (1 << 30)
         if "start" in rows:
             model_bytes = sum(file.stat().st_size for file in self._files)
             figures.disk_gib = (model_bytes + self._machines[0].disk_bytes()) / (1 << 30)
@@ -378,6 +399,17 @@ class _Timer:
         with ThreadPoolExecutor(requests) as clients:
             times_s = clients.map(Host.time_completion, cycle(self.homes), prompts, [tokens] * requests)
             return requests * tokens / max(times_s)
+
+
+def _merge_memory(found: list[RivalFigures], measured: Sequence[RivalFigures]) -> None:
+    """Add the figures of the row ``memory`` to those of the same setting and program."""
+    for one in measured:
+        other = next((other for other in found if (other.setting, other.program) == (one.setting, one.program)), None)
+        if other is None:
+            found.append(one)
+        else:
+            other.context_tokens = one.context_tokens
+            other.ram_gib = one.ram_gib
 
 
 def _groups(status: NodeStatus | None) -> list[tuple[list[str], str]]:

@@ -13,6 +13,7 @@ from unittest import mock
 
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache import state as recurrent
+from meshmoe.engine.kvcache.pages import PageStore
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.scheduler import layer_server
 from meshmoe.engine.scheduler.emitter import EventQueue
@@ -67,8 +68,8 @@ def leftovers(engine: Engine, client: Client, server: Server) -> dict[str, int]:
     layers = engine._layer_server
     assert layers is not None
     found = {
-        "blocks": sum(pool.capacity - len(pool._free) - len(pool._kept) for pool in _pools(engine)),
-        "lent blocks": sum(abs(pool.lent) for pool in _pools(engine)),
+        "blocks": sum(bool(block.users) for pool in _pools(engine) for block in pool._blocks),
+        "lent bytes": sum(abs(pool.lent_bytes) for pool in _pools(engine)),
         "admitted requests": engine._admission.active + engine._admission.queued + len(engine._running),
         "scheduled requests": scheduler._serving + len(scheduler._requests) + len(scheduler._arrivals),
         "jobs": engine.compute.live - layer_server.WORKERS,
@@ -92,12 +93,25 @@ def leftovers(engine: Engine, client: Client, server: Server) -> dict[str, int]:
 
 def damage(engine: Engine) -> str:
     """Describe a broken invariant of a node's block pools, or return an empty string."""
-    for pool in _pools(engine):
-        unused = sorted([*pool._free, *pool._kept])
-        if unused != [block for block, users in enumerate(pool._users) if not users]:
-            return "the blocks that can be allocated are not those that nobody uses"
-        if pool._published != {digest: block for block, digest in enumerate(pool._digests) if digest is not None}:
-            return "the index of the prefix cache disagrees with its blocks"
+    return next(filter(None, map(pool_damage, _pools(engine))), "")
+
+
+def pool_damage(pool: BlockPool) -> str:
+    """Describe a broken invariant of one pool, or return an empty string."""
+    live = {at: block for at, block in enumerate(pool._blocks) if block.users or block.digest is not None}
+    if sorted(pool._free) != [at for at in range(len(pool._blocks)) if at not in live]:
+        return "the blocks that can be allocated are not those that nobody uses"
+    if pool._published != {block.digest: at for at, block in live.items() if block.digest is not None}:
+        return "the index of the prefix cache disagrees with its blocks"
+    allocated_bytes = sum(pool.cost_bytes(block.allocated) for block in live.values())
+    used_bytes = sum(pool.cost_bytes(block.used) for block in live.values() if block.users)
+    if (allocated_bytes, used_bytes) != (pool._allocated_bytes, pool._used_bytes):
+        return "the KV cache has miscounted its pages"
+    if allocated_bytes > pool.budget_bytes:
+        return "the KV cache exceeds its budget"
+    evictable = {item.block for item in pool._kept.candidates(0)}
+    if evictable != {at for at, block in live.items() if not block.users or block.allocated & ~block.used}:
+        return "the pages that can be evicted are not those that nobody uses"
     return ""
 
 
@@ -168,8 +182,14 @@ def watching_calls(counts: Counter[str], fail: Callable[[str], None]) -> Iterato
         count("copies on write", pool.is_shared(block))
 
     def owned(block: int, pool: BlockPool) -> None:
-        if pool.is_shared(block) or pool._digests[block] is not None:
+        if pool.is_shared(block) or pool._blocks[block].digest is not None:
             fail("a sequence writes to a block that is shared or published")
+
+    def give_window(*_: object) -> None:
+        counts["released window blocks"] += 1
+
+    def move(*_: object) -> None:
+        counts["moved pages"] += 1
 
     def announced(_: None, events: EventQueue) -> None:
         count("full event queues", events.room < 2)
@@ -183,6 +203,8 @@ def watching_calls(counts: Counter[str], fail: Callable[[str], None]) -> Iterato
         stack.enter_context(_spying(Request, "restart", before=restart))
         stack.enter_context(_spying(RemoteSequences, "enter", before=enter))
         stack.enter_context(_spying(BlockPool, "own", before=own, after=owned))
+        stack.enter_context(_spying(BlockPool, "give_window", before=give_window))
+        stack.enter_context(_spying(PageStore, "_move", before=move))
         stack.enter_context(_spying(EventQueue, "announce", after=announced))
         stack.enter_context(_spying(recurrent.State, "begin", after=began))
         stack.enter_context(_spying(CallLimiter, "enter", after=lambda fits, _: count("refused calls", not fits)))

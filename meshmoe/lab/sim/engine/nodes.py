@@ -87,6 +87,7 @@ class Mesh:
         failure_chance: The probability that a forward pass runs out of memory, or that an expert call finds no holder.
         scheduling_failure_chance: The probability that a scheduler runs out of memory while it chooses a step.
         audit_chance: The probability that a compute thread is checked for a missing wake-up before it sleeps.
+        publishes_budgets: Whether nodes know their peers' KV caches, and so take requests that only a route can hold.
         counts: How often each noteworthy event has happened.
         fail: Is called with a description of each problem that a node's audit finds.
     """
@@ -100,6 +101,7 @@ class Mesh:
         self.failure_chance = 0.0
         self.scheduling_failure_chance = 0.0
         self.audit_chance = 0.0
+        self.publishes_budgets = False
         self.fail: Callable[[str], None] = lambda _problem: None
         self.counts = Counter[str]()
         self._changed = trio.Event()
@@ -113,7 +115,11 @@ class Mesh:
         return True
 
     def changed(self) -> None:
-        """Wake the calls that wait for an expert's holder."""
+        """Wake the calls that wait for an expert's holder, and tell the nodes the sizes of each other's KV caches."""
+        backends = {name: node.engine.backend for name, node in self.members.items()}
+        if self.publishes_budgets:
+            for backend in backends.values():
+                backend.peer_kv_bytes = {name: other.blocks.budget_bytes for name, other in backends.items()}
         self._changed.set()
         self._changed = trio.Event()
 

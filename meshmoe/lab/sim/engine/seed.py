@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 import trio
 
-from meshmoe.core.errors import ExpertUnavailableError, OverloadedError
+from meshmoe.core.errors import CapacityError, ExpertUnavailableError, OverloadedError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.engine import Engine, EngineLimits
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
@@ -100,6 +100,7 @@ class _Run(logging.Handler):
         self.problem = ""
         self.counts = Counter[str]()
         self.digest = hashlib.sha256()
+        self._seed = seed
         self._rng = Random(seed)
         self.kind = self._rng.choices(list(KINDS), [kind.share for kind in KINDS.values()])[0]
         self._model = load_kind(self.kind)
@@ -147,6 +148,7 @@ class _Run(logging.Handler):
         mesh.counts = self.counts
         mesh.fail = self.fail
         mesh.audit_chance = rng.choice((0.0, 0.1, 0.5))  # A needless wake-up could hide another fault.
+        mesh.publishes_budgets = self._seed % 3 == 1
         self._say(f"{self._focus.name}, {self.thresholds}")
         with self._scope:
             async with trio.open_nursery() as nursery:
@@ -211,8 +213,10 @@ class _Run(logging.Handler):
             node = mesh.members.get(name)
             if node is None or node.life.cancel_called:
                 return
-            room_tokens = min(node.engine.backend.tokens_max, node.engine.model.context_length)
-            if self.thresholds:
+            backend = node.engine.backend
+            room_tokens = backend.tokens_max if mesh.publishes_budgets else backend.blocks.tokens_max()
+            room_tokens = min(room_tokens, node.engine.model.context_length)
+            if self.thresholds and not backend.blocks.layout.windows.layers:  # The kernels' chunks cannot be scaled.
                 room_tokens = min(room_tokens, SMALL_CONTEXT_TOKENS)
             if exchange is None:
                 request = workload.draw(room_tokens, is_long=self._focus in (Focus.FAILOVER, Focus.PREFILL_ROUTE))
@@ -236,6 +240,10 @@ class _Run(logging.Handler):
             self._say(f"{exchange} fails: {error!r}")
             if isinstance(error, OverloadedError):  # A failed scheduler also ends requests that arrive just after.
                 was_hit = node.scheduler_failed_s > began_s - 1.0
+            elif isinstance(error, CapacityError):
+                self.counts["requests without room"] += 1
+                tokens = len(request.prompt_ids) + len(exchange.response.token_ids)
+                was_hit = tokens >= node.engine.backend.blocks.tokens_max()
             else:
                 was_hit = isinstance(error, MemoryError | ExpertUnavailableError) and exchange.events in node.doomed
             if not was_hit and not node.life.cancel_called:

@@ -121,7 +121,7 @@ void meshmoe_gpu_draft(Gpu *c, const Gpu *served, const Drafter *d, const Draft 
     Workspace b = {.rows = draft->rows, .count = draft->count};
     int64_t staged_bytes = 0;
     for (int step = 0; step < greater_of(1, draft->steps) && !c->error; step++) {
-        const int32_t *wanted = send_rows_and(c, &b, inputs, &staged_bytes);
+        const int32_t *wanted = send_rows_and(c, &b, d->first_layer, m->layer_count, inputs, &staged_bytes);
         begin_draft_gpu(c, d, &in, b.count);
         c->picks_gpu = 0;
         if (!draft->steps) {

@@ -188,73 +188,114 @@ static int averaged_tokens(const Model *m) {
     }
     return 0;
 }
-/* Upload the batch's rows, with their block tables and RoPE tables in one piece, and the hidden states `x`. Returns the
- * GPU address of the list of rows that need logits.
+/* Return whether a layer's rows need a block table. */
+static int has_pages(const Layer *l) { return l->mixer != NO_MIXER && l->mixer != RECURRENT; }
+/* The staged rows of a pass, of which those for the first layer are complete but for their KV cache and state. */
+typedef struct {
+    const Gpu *c;
+    const Workspace *b;
+    uint8_t *staged;
+    int64_t tables_at;   /* the byte offset of the first block table */
+    int64_t table_bytes; /* of all sequences in one layer */
+} StagedRows;
+/* Stage the rows and block tables for the layers [begin, end), counted from `rows_begin`. */
+static void stage_layers(const StagedRows *s, int begin, int end) {
+    const Gpu *c = s->c;
+    const Workspace *b = s->b;
+    const GpuRow *common = (const GpuRow *)(void *)s->staged;
+    int64_t next = s->tables_at;
+    for (int index = 0; index < end; index++) {
+        const int at = c->rows_begin + index;
+        const int has_table = !c->layer_rows || has_pages(c->model->layers + at);
+        if (index < begin) {
+            next += has_table * s->table_bytes;
+            continue;
+        }
+        GpuRow *to = (GpuRow *)(void *)s->staged + (int64_t)index * b->count;
+        for (int r = 0; r < b->count; r += common[r].run) {
+            const Row first = row_gpu(c, at, b->rows + r);
+            const int count = has_table * (b->rows[r + common[r].run - 1].position / PAGE + 1);
+            int64_t *pages = (int64_t *)(void *)(s->staged + next);
+            memcpy(pages, first.pages, 8 * (size_t)count);
+            for (int i = 0; i < count && !c->layer_rows; i++) {
+                pages[i] = (int64_t)block_gpu(&c->pages, (uint64_t)pages[i]);
+            }
+            for (int i = r; i < r + common[r].run; i++) {
+                to[i] = common[i];
+                to[i].pages = (const int64_t *)(uintptr_t)(c->buffers[IN_ROWS] + (uint64_t)next);
+                to[i].state = first.state;
+                to[i].snapshot = b->rows[i].snapshot ? row_gpu(c, at, b->rows + i).snapshot : 0;
+            }
+            next += 8 * (int64_t)count;
+        }
+    }
+}
+static void stage_later_layers(void *what, int begin, int end) { stage_layers(what, begin + 1, end + 1); }
+/* Upload the batch's rows for layers [begin, end), with their block tables and RoPE tables in one piece, and the hidden
+ * states `x`. Returns the GPU address of the list of rows that need logits.
  *
  * `staged_bytes` is how much of the staging buffer earlier uploads may still be reading, and grows by this one's part.
  *
  * A model that averages index keys has only one RoPE table. In place of a second, a row that ends a block gets the
  * rotation of the block's first token. */
-static const int32_t *send_rows_and(Gpu *c, const Workspace *b, Between x, int64_t *staged_bytes) {
+static const int32_t *send_rows_and(Gpu *c, const Workspace *b, int begin, int end, Between x, int64_t *staged_bytes) {
+    enum { PARALLEL_ROWS = 256 };
     const int rows = b->count;
+    const int by_layer = rows && b->rows->table_stride;
+    c->rows_begin =
+        is_within_loop(c->model, begin) ? c->model->loop_begin : least_of_two(begin, greater_of(0, end - 1));
+    c->layer_rows = by_layer ? rows : 0;
+    const int layers = by_layer ? greater_of(1, end - c->rows_begin) : 1;
+    int tables = !by_layer;
+    for (int i = 0; i < layers && by_layer; i++) {
+        tables += has_pages(c->model->layers + c->rows_begin + i);
+    }
     int dims[2] = {0, 0}; /* of the model's two RoPE tables */
-    int64_t bytes = (int64_t)sizeof(GpuRow) * rows;
     for (int i = 0; i < c->model->layer_count; i++) {
         at_least_int(dims + c->model->layers[i].rotary, c->model->layers[i].rotary_dim);
     }
     const int averaged = averaged_tokens(c->model);
     dims[1] = averaged ? dims[0] : dims[1];
     const int64_t rotary = greater_of(dims[0], dims[1]);
-    const int64_t wanted_at = bytes + 16 * rotary * rows;
-    bytes = (wanted_at + 4 * rows + 7) / 8 * 8;
-    int64_t at = bytes;
+    const int64_t rotations_at = (int64_t)sizeof(GpuRow) * rows * layers;
+    const int64_t wanted_at = rotations_at + 16 * rotary * rows;
+    const int64_t tables_at = (wanted_at + 4 * rows + 7) / 8 * 8;
+    int64_t table_bytes = 0;
     for (int r = 0; r < rows;) {
         r += run_at(b, r);
-        at += 8 * (b->rows[r - 1].position / PAGE + 1);
+        table_bytes += 8 * (b->rows[r - 1].position / PAGE + 1);
     }
-    const int64_t x_at = in_lines(at);
+    const int64_t bytes = tables_at + tables * table_bytes;
+    const int64_t x_at = in_lines(bytes);
     uint8_t *staged = pinned(c, STAGED_ROWS, *staged_bytes + x_at + x.bytes);
     if (c->error) {
         return 0;
     }
     staged += *staged_bytes;
     *staged_bytes += x_at + in_lines(x.bytes);
-    room_for_use(c, IN_ROWS, at);
+    room_for_use(c, IN_ROWS, bytes);
     const uint64_t there = c->buffers[IN_ROWS];
     GpuRow *to = (GpuRow *)(void *)staged;
-    int64_t next = bytes;
     for (int r = 0, run; r < rows; r += run) {
-        const Row *first = b->rows + r;
         run = run_at(b, r);
-        const int count = first[run - 1].position / PAGE + 1;
-        int64_t *pages = (int64_t *)(void *)(staged + next);
-        for (int i = 0; i < count; i++) {
-            pages[i] = (int64_t)block_gpu(&c->pages, (uint64_t)first->pages[i]);
-        }
         for (int i = r; i < r + run; i++) {
             const Row *row = b->rows + i;
-            to[i] = (GpuRow){(const int64_t *)(uintptr_t)(there + (uint64_t)next),
-                             (uint8_t *)(uintptr_t)block_gpu(&c->states, (uint64_t)(uintptr_t)row->state),
-                             (uint8_t *)(uintptr_t)block_gpu(&c->states, (uint64_t)(uintptr_t)row->snapshot),
-                             {0},
-                             0,
-                             row->position,
-                             r,
-                             run,
-                             row->scale};
+            to[i] = (GpuRow){.position = row->position, .first = r, .run = run, .scale = row->scale};
             const float *rotations[4];
             memcpy(rotations, row->rotations, sizeof rotations);
             for (int j = 0; j < 2 && averaged; j++) {
                 rotations[2 + j] = (row->position + 1) % averaged ? 0 : block_rotation(row, j, averaged, dims[0]);
             }
             for (int j = 0; j < 4 && rotations[j]; j++) {
-                const int64_t place = (int64_t)sizeof(GpuRow) * rows + 4 * rotary * (4 * (int64_t)i + j);
+                const int64_t place = rotations_at + 4 * rotary * (4 * (int64_t)i + j);
                 memcpy(staged + place, rotations[j], 4 * (size_t)dims[j / 2]);
                 to[i].rotations[j] = (const float *)(uintptr_t)(there + (uint64_t)place);
             }
         }
-        next += 8 * (int64_t)count;
     }
+    StagedRows staging = {c, b, staged, tables_at, table_bytes};
+    stage_layers(&staging, 0, 1);
+    parallel_for(rows >= PARALLEL_ROWS ? b->threads : 0, stage_later_layers, &staging, layers - 1);
     int32_t *wanted = (int32_t *)(void *)(staged + wanted_at);
     for (int r = 0; r < rows; r++) {
         if (b->rows[r].wants_logits) {
@@ -262,15 +303,15 @@ static const int32_t *send_rows_and(Gpu *c, const Workspace *b, Between x, int64
         }
     }
     parallel_copy(b->threads, staged + x_at, x.host, x.bytes);
-    transfer(c, 1, (GpuCopies){{{AT(void, IN_ROWS), staged, next}, {AT(void, x.use), staged + x_at, x.bytes}}});
+    transfer(c, 1, (GpuCopies){{{AT(void, IN_ROWS), staged, bytes}, {AT(void, x.use), staged + x_at, x.bytes}}});
     if (b->visit) {
         SEND(LAYER_INPUTS, b->layer_inputs, previous_sums_bytes(c->model, rows));
     }
     return (const int32_t *)(uintptr_t)(there + (uint64_t)wanted_at);
 }
 /* Upload the rows and hidden states of a pass that begins while the GPU is idle. */
-static const int32_t *send_rows(Gpu *c, const Workspace *b) {
-    return send_rows_and(c, b, between_of(c->model, b->x, b->streams, b->count), &(int64_t){0});
+static const int32_t *send_rows(Gpu *c, const Workspace *b, int begin, int end) {
+    return send_rows_and(c, b, begin, end, between_of(c->model, b->x, b->streams, b->count), &(int64_t){0});
 }
 /* If a call ends in a later round of a loop, download the previous round's sums. */
 static void fetch_previous_sums(Gpu *c, Workspace *b) {
@@ -455,7 +496,7 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     }
     reserve_gpu(c, rows);
     send_ngrams(c, b, begin, end);
-    const int32_t *wanted = send_rows(c, b);
+    const int32_t *wanted = send_rows(c, b, begin, end);
     if (m->layer_embedding.outputs) {
         const int64_t bytes = 4 * layer_inputs_at(m, rows, m->layer_count);
         room_for_use(c, LAYER_INPUTS, bytes);
@@ -526,7 +567,7 @@ int meshmoe_gpu_join(Gpu *c, Workspace *b, int at) {
     parallel_for(b->threads, join_rows, &(LayerContext){m, m->layers + at, b, 0, 0}, b->count);
     TRY(c->driver.enter(c->driver.context));
     reserve_gpu(c, b->count);
-    send_rows(c, b);
+    send_rows(c, b, at, at + 1);
     if (c->error) {
         return 0;
     }

@@ -121,6 +121,9 @@ typedef struct {
     Expert *forms;       /* [layers]: the shapes and formats common to a layer's experts */
     GpuBlocks pages;
     GpuBlocks states;
+    /* IN_ROWS has `layer_rows` rows for each layer from `rows_begin` on, or with 0 the same rows for all layers. */
+    int32_t rows_begin;
+    int32_t layer_rows;
     float norms_eps;
     uint64_t norm;
     uint64_t norm_bias;
@@ -517,6 +520,19 @@ static uint64_t block_gpu(const GpuBlocks *b, uint64_t at) {
     }
     const uint64_t block = (at - b->from) / b->from_bytes;
     return block < b->count ? b->to[block] : 0;
+}
+/* Return a row with one layer's state at its address on this GPU. Tables for single layers have such addresses. */
+static Row row_gpu(const Gpu *c, int at, const Row *row) {
+    Row own = row_for_layer(c->model, at, row);
+    if (!row->table_stride) {
+        own.state = (uint8_t *)(uintptr_t)block_gpu(&c->states, (uint64_t)(uintptr_t)row->state);
+        own.snapshot = (uint8_t *)(uintptr_t)block_gpu(&c->states, (uint64_t)(uintptr_t)row->snapshot);
+    }
+    return own;
+}
+/* Return the uploaded rows as a layer reads them. */
+static GpuRow *rows_gpu(const Gpu *c, const Layer *t) {
+    return AT(GpuRow, IN_ROWS) + (t - c->layers - c->rows_begin) * c->layer_rows;
 }
 /* Return the total size of the working buffers allocated so far. */
 int64_t meshmoe_gpu_working_bytes(const Gpu *c) {

@@ -10,7 +10,7 @@ static GpuAttention attention_of(Gpu *c, const Layer *t, int rows) {
                           .attn_out = AT(float, ATTENDED),
                           .q8 = t->mixer != LATENT && takes_q8(&t->o) && t->value_dim % BLOCK == 0 ? AT(Q8Block, Q8_ON)
                                                                                                    : 0,
-                          .rows = AT(GpuRow, IN_ROWS),
+                          .rows = rows_gpu(c, t),
                           .q_norm = t->q_norm,
                           .k_norm = t->k_norm,
                           .key_factors = t->key_factors,
@@ -272,7 +272,7 @@ static void recurrence_gpu(Gpu *c, const Layer *t, const Workspace *b) {
                        .beta = AT(float, BETA),
                        .attn_out = AT(float, ATTENDED),
                        .gates = gates,
-                       .rows = AT(GpuRow, IN_ROWS),
+                       .rows = rows_gpu(c, t),
                        .conv_weight = t->conv_weight,
                        .taps_bias = t->taps_bias,
                        .decay_rate = t->decay_rate,

@@ -9,7 +9,7 @@ static GpuConvolution convolution_of(Gpu *c, const Layer *t, const Workspace *b,
     const float *weights[] = {t->relative->k_taps, t->relative->v_taps, t->residuals->mixer_taps,
                               t->residuals->experts_taps};
     const int channels = ring <= RING_V ? t->k.outputs : c->model->hidden;
-    return (GpuConvolution){.ring = {.rows = AT(GpuRow, IN_ROWS),
+    return (GpuConvolution){.ring = {.rows = rows_gpu(c, t),
                                      .inputs = {AT(float, use)},
                                      .strides = {channels},
                                      .state_at = ring_at(t, b, ring),

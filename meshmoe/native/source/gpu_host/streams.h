@@ -103,7 +103,7 @@ static void fetch_tokens(Gpu *c, const Layer *l, const Workspace *b, int32_t *to
     const Ngrams *g = ngrams_of(l);
     for (int r = 0; r < b->count; r++) {
         const Row *row = b->rows + r;
-        uint8_t *state = (uint8_t *)(uintptr_t)block_gpu(&c->states, (uint64_t)(uintptr_t)row->state);
+        uint8_t *state = row_gpu(c, (int)(l - c->model->layers), row).state;
         for (int back = 0; back < g->size; back++, tokens++) {
             if (row->position < back) {
                 *tokens = g->end;
@@ -147,7 +147,7 @@ static void ngrams_gpu(Gpu *c, const Layer *t, int rows) {
     const int all = g->key.outputs;
     const float *embeddings = AT(float, NGRAMS) + ngrams_at(c->model, (int)(t - c->layers), rows);
     const GpuNgrams args = {.of = streams_of(c, t, rows, SUM),
-                            .ring = {.rows = AT(GpuRow, IN_ROWS),
+                            .ring = {.rows = rows_gpu(c, t),
                                      .inputs = {AT(float, ATTENDED), embeddings + g->key.inputs},
                                      .strides = {all, ngram_stride(g)},
                                      .state_at = t->state_at + state_of(t, 0).bytes,

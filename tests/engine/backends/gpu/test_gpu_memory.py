@@ -171,7 +171,7 @@ def test_a_cpu_node_counts_its_loaded_trunk_once(monkeypatch):
     monkeypatch.setattr(worker, "needs_of_loaded", lambda _: ModelNeeds(10 * GIB, 200 * GIB, GIB, GIB))
     model = SimpleNamespace(gpus=[], draft_model=None, expert_bytes=[GIB], experts=[SimpleNamespace(layer=0)] * 200)
     model.maps_trunk = False
-    assert worker.make_pool(SETTINGS, None, model, EngineLimits(), maps=True).capacity_bytes == 70 * GIB
+    assert worker.make_pool(SETTINGS, None, model, EngineLimits(), maps=True).capacity_bytes == 80 * GIB
 
 
 def test_a_large_kv_cache_takes_unified_memory_from_experts(monkeypatch):
@@ -209,13 +209,13 @@ def test_blocks_are_copied_between_allocations(tiny):
     size_bytes = gpus[0].allocation_bytes_max = model.native.block_bytes
     residents = GpuResidentExperts(model.native, pool_of(checkpoint, model, []), equal_shares(model.native, 0, *gpus))
     with ThreadPool(1) as threads:
-        memory = NativeBackend(residents, None, 7 * size_bytes, threads).blocks.memory
-    blocks = torch.randint(256, (7, size_bytes), dtype=torch.uint8)
-    for number, content in enumerate(blocks):
-        memory.put(number * size_bytes, content)
-    memory.copy(6 * size_bytes, size_bytes, size_bytes)
-    blocks[6] = blocks[1]
-    assert torch.equal(torch.stack([memory.get(number * size_bytes, size_bytes) for number in range(7)]), blocks)
+        pool = NativeBackend(residents, None, 7 * size_bytes, threads).blocks
+    blocks = [pool.take() for _ in range(6)]
+    contents = torch.randint(256, (6, size_bytes), dtype=torch.uint8)
+    for block, content in zip(blocks, contents, strict=True):
+        pool.fill(block, content)
+    blocks.append(pool.copy(blocks[1]))
+    assert torch.equal(torch.stack([pool.read(block) for block in blocks]), contents[[0, 1, 2, 3, 4, 5, 1]])
 
 
 def test_only_the_head_must_fit_in_one_allocation():

@@ -144,13 +144,13 @@ def test_a_damaged_expert_does_not_keep_a_node_from_starting(checkpoint, short, 
 
 
 def test_experts_leave_memory_for_the_kv_cache_of_the_test(checkpoint, short, monkeypatch):
-    memory, placed_before = self_test.GpuResidentExperts.memory, []
+    regions, placed_before = self_test.GpuResidentExperts.regions, []
 
     def watched(self, *arguments, **keywords):
         placed_before.append(self.used_bytes)
-        return memory(self, *arguments, **keywords)
+        return regions(self, *arguments, **keywords)
 
-    monkeypatch.setattr(self_test.GpuResidentExperts, "memory", watched)
+    monkeypatch.setattr(self_test.GpuResidentExperts, "regions", watched)
     assert start(checkpoint, EmulatedGpu()) == (True, "", None)
     assert placed_before == [0, 0], "for the test, then for serving"
 

@@ -121,7 +121,7 @@ class Assistant:
         return DrafterParts(self.table, weights, size_bytes, layers_read=self.layers_read)
 
     def _layer(self, at: int, read: LayerTable, distance: int) -> LayerTable:
-        layer = LayerTable(moe=-1, mixer=Mixer.ATTENTION, kv_distance=distance)
+        layer = LayerTable(moe=-1, mixer=Mixer.ATTENTION, kv_distance=distance, cache_table=read.cache_table)
         for name in _GEOMETRY:
             setattr(layer, name, getattr(read, name))
         for name in ("in_norm", "mixer_out_norm", "post_norm", "out_norm"):
@@ -183,7 +183,7 @@ class AssistantDrafts:
     def row(self, cache: KvSequence, position: int) -> tuple[Any, ...]:
         """Return the ``ROW`` entry of a token at a position, which attends to the tokens in ``cache`` before that."""
         rotations = self.model.main.positions.rotations(position, long=False)
-        return cache.table_at, 0, 0, *rotations, position - 1, 0, 1, 1.0, 0, 0
+        return cache.table_at, 0, 0, *rotations, position - 1, 0, 1, 1.0, 0, cache.table_stride
 
     def read(self, cache: KvSequence, position: int, token: int, hidden: Floats) -> tuple[Tensor, Floats]:
         """Run the assistant on the CPU for a token at a position; see `row`.

@@ -1,4 +1,4 @@
-"""Gives a node a usable context even if its model's KV cache is large, as that of Inkling 2 or Gemma 4 is.
+"""An estimate of a paging node's KV cache. Nodes use `meshmoe.switching.fit.divide_memory` instead.
 
 A node of a mesh fills its spare memory with second copies of experts, which leaves little for the KV cache. If it maps
 its experts from files, the two can share memory: the KV cache takes pages only as it fills, and the operating system
@@ -15,6 +15,9 @@ from meshmoe.engine.engine import EngineLimits, default_kv_cache_bytes
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.kvcache.state import STATES_ENOUGH
 from meshmoe.engine.loaded_model import LoadedModel
+
+KV_CACHE_BYTES_MIN = 64 << 20
+"""The smallest default KV cache, however little memory is free."""
 
 _CONTEXT_TOKENS_WANTED = 16_384
 

@@ -1,0 +1,74 @@
+"""Sizes this node's KV cache by `meshmoe.switching.fit.divide_memory`, whose answer changes as nodes come and go.
+
+The planner asks the same function for the experts' part of the memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+import trio
+
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.engine.engine import Engine
+from meshmoe.node.cluster.peers import Peers
+from meshmoe.switching.fit import MemoryOffer, ModelNeeds, NodeMemory, divide_memory
+
+_INTERVAL_S = 0.5
+"""The shortest interval between two divisions."""
+
+
+class MemoryDriver:
+    """Keeps the KV cache at its part of the memory. Use it only on the trio thread.
+
+    Attributes:
+        offer: The memory that this node had for the model at its start.
+    """
+
+    def __init__(
+        self, offer: MemoryOffer, needs: ModelNeeds, engine: Engine, peers: Peers, pinned_bytes: Callable[[], int]
+    ) -> None:
+        """``pinned_bytes`` returns the size of the planned experts that the operating system could not page out."""
+        self.offer = offer
+        self._needs = needs
+        self._engine = engine
+        self._peers = peers
+        self._pinned_bytes = pinned_bytes
+        self._applied: NodeMemory | None = None
+        self._inputs: object = None
+        self._divided: NodeMemory | None = None
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        while True:
+            await self._peers.wait_changed()
+            with suppress(MeshmoeError):  # The node is overloaded or stopping, and the next change tries again.
+                await self.update()
+            await trio.sleep(_INTERVAL_S)
+
+    async def update(self) -> None:
+        """Resize the KV cache if its part has changed. Raises `MeshmoeError` if the compute thread is overloaded.
+
+        It shrinks only once experts need the memory, so that long requests and standby copies outlast a failure.
+        """
+        if self.offer.kv_cache_bytes is not None:
+            return
+        own = self._own_part()
+        applied = self._applied
+        is_smaller = applied is not None and own.kv_bytes < applied.kv_bytes
+        if applied is not None and is_smaller and self._pinned_bytes() <= applied.expert_bytes:
+            return
+        if own != applied:
+            await self._engine.resize_kv_cache(own.kv_bytes, own.blocks_bytes)
+            # Running requests keep their blocks, and the cache then shrinks further at a later change.
+            self._applied = own if self._engine.backend.blocks.budget_bytes <= own.kv_bytes else applied
+
+    def _own_part(self) -> NodeMemory:
+        infos = [view.info for name, view in self._peers.serving().items() if name != self._peers.node and view.info]
+        offers = [self.offer, *(info.memory for info in infos if info.memory is not None)]
+        other_bytes = sum(info.capacity_bytes for info in infos if info.memory is None)
+        if self._divided is None or self._inputs != (offers, other_bytes):
+            self._inputs = offers, other_bytes
+            self._divided = divide_memory(self._needs, offers, other_bytes).nodes[0]
+        return self._divided

@@ -1,0 +1,94 @@
+"""The context belongs to the route: each node's KV cache has only its own layers, and of some only a window."""
+
+import msgspec
+import pytest
+import torch
+import trio
+
+from meshmoe.core.errors import CapacityError
+from meshmoe.engine.kvcache.layout import ALL_LAYERS
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.speculative import parse_draft_mode
+from meshmoe.model.checkpoint import Checkpoint
+from tests.node.support import SEEDED
+from tests.remote.kv.prefixes import at
+from tests.remote.kv.support import ENDLESS, LONG, ask, expected, is_protected, long_model, run_mesh, until
+from tests.remote.pipelines import run_pipelines
+
+
+def kv_bytes_for(model, tokens):
+    return load_model(Checkpoint.open(model)).native.block_layout.sequence_bytes(ALL_LAYERS, tokens)
+
+
+async def divide(a, b):
+    run_pipelines(a, at(b, 2, 4))
+    await until(lambda: "b" in a.worker.engine.backend.peer_kv_bytes)
+
+
+@pytest.fixture(scope="module")
+def four_layers(tmp_path_factory):
+    return long_model("qwen3_moe", tmp_path_factory.mktemp("context") / "model", num_hidden_layers=4)
+
+
+def test_two_nodes_hold_twice_the_context_and_one_says_that_it_cannot(tmp_path, four_layers, monkeypatch):
+    monkeypatch.setattr("meshmoe.engine.scheduler.kv_transfers._ROOM_WAIT_S", 0.0)
+
+    async def case(mesh, a, b):
+        alone = a.context_tokens
+        await divide(a, b)
+        assert a.context_tokens >= 2 * alone > len(LONG) > alone
+        assert (await ask(a, LONG)).tokens == await expected(four_layers, LONG)
+        await until(lambda: a.worker.engine.backend.tokens_max_before > alone)
+
+        async def crash():
+            await mesh.remove(b)
+            run_pipelines(a, ())
+
+        with pytest.raises(CapacityError, match=f"have a KV cache for only {alone}"):
+            await ask(a, LONG, ENDLESS, crash)
+        with pytest.raises(CapacityError, match="context has shrunk"):
+            await ask(a, LONG)
+        assert (await ask(a, LONG[:300])).tokens == await expected(four_layers, LONG[:300])
+
+    run_mesh(tmp_path, four_layers, case, kv_cache_bytes=kv_bytes_for(four_layers, 640), kv_sharing="off")
+
+
+@pytest.mark.slow
+def test_requests_take_turns_in_a_peers_smaller_cache(tmp_path, four_layers):
+    async def case(mesh, a, b):
+        await divide(a, b)
+        answers = []
+
+        async def one(prompt):
+            answers.append(await ask(a, prompt, msgspec.structs.replace(SEEDED, max_tokens=40)))
+
+        async with trio.open_nursery() as nursery:
+            for first in range(4):
+                nursery.start_soon(one, LONG[first : first + 300])
+        assert [answer.stats.retries for answer in answers] == [0] * 4
+
+    run_mesh(tmp_path, four_layers, case, b={"kv_cache_bytes": kv_bytes_for(four_layers, 400)})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["gemma4_text", "inkling2_loop_text"])
+def test_a_standby_copy_with_only_the_last_window_continues_with_the_same_tokens(tmp_path, family):
+    model = long_model(family, tmp_path / "model", torch.bfloat16)
+    prompt = (*LONG, *LONG[:500])
+
+    async def case(mesh, a, b):
+        native = a.worker.model.native
+        begin = max(layer for layer in range(len(native.layers) - 1) if layer not in native.tied)
+        run_pipelines(a, at(b, begin, len(native.layers)))
+
+        async def crash():
+            await until(lambda: is_protected(a, 1536))
+            whole_bytes = native.block_layout.size_bytes(-1 << begin) * 1536 // 32
+            assert a.worker.kv.status().received_bytes < whole_bytes + 4 * native.state_bytes
+            await mesh.remove(b)
+
+        answer = await ask(a, prompt, ENDLESS, crash)
+        assert answer.tokens == await expected(model, prompt, ENDLESS)
+        assert answer.stats.retries and answer.stats.recomputed_tokens < 512
+
+    run_mesh(tmp_path, model, case, drafts=parse_draft_mode("lookup"))

@@ -1,0 +1,92 @@
+"""Memory goes to the weights once, then to the context, then to second copies, and every machine adds to it."""
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from meshmoe.switching.fit import (
+    CONTEXT_TOKENS_WANTED,
+    ContextNeeds,
+    MemoryOffer,
+    ModelNeeds,
+    divide_memory,
+    expert_memory_bytes,
+    holdable_bytes,
+    kv_bytes_reserved,
+    missing_bytes,
+)
+
+GIB = 1 << 30
+
+
+def needs_of(trunk_gib, experts_gib, head_gib, context):
+    experts = int(experts_gib * GIB)
+    return ModelNeeds(int(trunk_gib * GIB), experts, 4 << 20, experts, int(head_gib * GIB), context)
+
+
+GEMMA = needs_of(2.4, 13.6, 0.73, ContextNeeds(262_144, 20_640, 208_000, 1600, layer_share=1 / 5))
+INKLING = needs_of(1.6, 14.7, 0.4, ContextNeeds(1 << 20, 33_792, 168_960, 1600, 25_559_040, 1 / 8))
+DENSE = needs_of(6.0, 9.3, 1.0, ContextNeeds(262_144, 66_560, 0, 0, 190 << 20, 1 / 16))
+MODELS = st.sampled_from([GEMMA, INKLING, DENSE])
+
+
+def machine(free_gib, **options):
+    return MemoryOffer(int(free_gib * GIB), maps_trunk=True, **options)
+
+
+def fits(needs, division):
+    return not missing_bytes([node.expert_bytes for node in division.nodes], needs)
+
+
+def used_bytes(needs, node):
+    trunk_bytes = needs.head_bytes + node.layers_share * (needs.trunk_bytes - needs.head_bytes)
+    return trunk_bytes + min(node.expert_bytes, needs.expert_bytes) + node.kv_bytes
+
+
+@pytest.mark.parametrize("needs", [GEMMA, INKLING])
+def test_two_machines_with_12_gib_free_give_a_coding_agent_its_context(needs):
+    division = divide_memory(needs, [machine(12)] * 2)
+    assert fits(needs, division) and division.context_tokens >= 64_000
+
+
+MESHES = st.lists(st.floats(2, 64), min_size=1, max_size=5)
+
+
+@settings(derandomize=True, deadline=None, max_examples=60)
+@given(MODELS, MESHES, st.floats(2, 64))
+def test_no_node_exceeds_its_memory_and_a_further_machine_takes_no_context_away(needs, sizes, added):
+    offers = [machine(size) for size in sizes]
+    division = divide_memory(needs, offers)
+    assert fits(needs, division) == (not missing_bytes([expert_memory_bytes(one, needs) for one in offers], needs))
+    for offer, node in zip(offers, division.nodes, strict=True):
+        assert node.kv_bytes <= 1.01 * kv_bytes_reserved(offer, needs) or node.kv_bytes > offer.usable_bytes / 2
+        if fits(needs, division) and node.expert_bytes:
+            assert used_bytes(needs, node) <= offer.free_bytes
+    more = divide_memory(needs, [*offers, machine(added)])
+    if fits(needs, division) and min(*sizes, added) >= 8:
+        assert more.context_tokens >= min(CONTEXT_TOKENS_WANTED, division.context_tokens) - 64
+
+
+def test_the_context_gives_way_to_the_weights_but_not_to_second_copies():
+    contexts = [divide_memory(DENSE, [machine(size)] * 2).context_tokens for size in (6, 12, 14, 20)]
+    assert 0 < contexts[0] <= 16_384 < contexts[1] < CONTEXT_TOKENS_WANTED <= contexts[3]
+    assert contexts == sorted(contexts)
+
+
+def test_nodes_pay_for_all_layers_only_if_the_memory_suffices():
+    assert all(node.layers_share < 0.7 for node in divide_memory(DENSE, [machine(14)] * 2).nodes)
+    assert all(node.layers_share == 1 for node in divide_memory(DENSE, [machine(24)] * 2).nodes)
+
+
+def test_a_machine_with_less_memory_than_the_trunk_takes_a_few_layers():
+    assert holdable_bytes(machine(4), DENSE) > GIB
+    assert 0 < divide_memory(DENSE, [machine(4), machine(64)]).nodes[0].layers_share < 0.2
+
+
+def test_a_wish_for_more_context_counts_for_the_mesh_and_one_for_less_for_the_node():
+    plain = machine(14)
+    more, less = (msgspec.structs.replace(plain, context_tokens=tokens) for tokens in (131_072, 8192))
+    assert divide_memory(GEMMA, [more, plain]).context_tokens >= 131_000
+    small, usual = divide_memory(GEMMA, [less, plain]).nodes
+    assert small.kv_bytes < usual.kv_bytes / 2 and small.expert_bytes > usual.expert_bytes
