@@ -569,3 +569,14 @@ def test_the_chat_asks_the_chosen_model(url: str, opened: Opened, service: Three
     page.reload()
     expect(page.locator("#model")).to_have_value("Org/Small")
     expect(page.locator(".theirs .who")).to_have_text("Org/Small")
+
+
+@pytest.mark.slow
+def test_a_node_that_only_dials_out_names_the_machine_that_it_needs(
+    url: str, opened: Opened, service: ThreeNodes
+) -> None:
+    status = service.status()
+    needed = status.peers[0].node
+    status.peers[1] = replace(status.peers[1], dials_out_only=True, depends_on=[needed])
+    service.status = lambda: status  # type: ignore[method-assign]
+    expect(opened(url).get_by_text(f"only dials out, and depends on {needed}")).to_have_count(1)

@@ -31,7 +31,7 @@ function nodeRow(status, peer, index, picked, onPick) {
   const figures = peer.capacity_bytes ? `${size(peer.held_bytes)} of ${size(peer.capacity_bytes)}` : "–";
   const cells = [
     element("td", { children: [swatch, pick, peer.is_self ? element("span", { text: " this node", className: "muted detail" }) : ""] }),
-    element("td", { className: WORDS[peer.state] ?? "", children: [peer.state, ...absence(status, peer)] }),
+    element("td", { className: WORDS[peer.state] ?? "", children: [peer.state, ...absence(status, peer), ...connection(peer)] }),
     element("td", { children: [
       held(status, peer, index),
       element("span", { text: benefit(status, peer, index), className: "muted detail" }),
@@ -51,6 +51,15 @@ function absence(status, peer) {
   const models = peer.only_models?.length ? `, has the only copy of ${peer.only_models.join(", ")}` : "";
   const seen = ago(Math.max(0, Date.now() / 1000 - peer.last_seen_s));
   return [element("span", { text: ` last seen ${seen}${needed}${models}`, className: "muted detail" })];
+}
+
+/** Say that a node cannot be dialed, and which members it needs to reach the others. */
+function connection(peer) {
+  const facts = [
+    ...(peer.dials_out_only ? ["only dials out"] : []),
+    ...(peer.depends_on?.length ? [`depends on ${peer.depends_on.join(", ")}`] : []),
+  ];
+  return facts.length ? [element("span", { text: ` ${facts.join(", and ")}`, className: "muted detail" })] : [];
 }
 
 const COSTS = {
