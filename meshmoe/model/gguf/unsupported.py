@@ -62,11 +62,9 @@ def check_supported(data: Metadata, config: Mapping[str, Any], origin: str) -> N
 
 
 def _attention(data: Metadata, _config: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the unsupported keys about attention masks, norms and looped layers."""
+    """Yield the unsupported keys about attention masks and norms."""
     if not data.get("attention.causal", True):
         yield "attention.causal"
-    if data.get("loop.varying"):
-        yield "loop.varying"
     window = data.get("attention.sliding_window")
     if data.architecture == "lfm2" and window:
         yield "attention.sliding_window"

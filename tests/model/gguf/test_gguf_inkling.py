@@ -168,7 +168,6 @@ def contents():
 @pytest.mark.parametrize(
     ("key", "value", "problem"),
     [
-        ("loop.varying", True, "loop.varying = True is not supported"),
         ("rope.dimension_count", 32, "rope.dimension_count = 32 is not supported"),
         ("attention.log_scale_floor", None, "incomplete.*attention.log_scale_floor"),
         ("loop.end", 4, "has a tensor blk.4.loop_"),
@@ -179,6 +178,13 @@ def test_a_file_that_would_compute_wrongly_is_refused(contents, key, value, prob
     changed = {name: one for name, one in (metadata | {f"inkling2_loop.{key}": value}).items() if one is not None}
     with pytest.raises(CheckpointError, match=problem):
         Checkpoint.open(rewrite_gguf(tmp_path / "model.gguf", changed, tensors))
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_variable_loop_runs_as_often_as_the_file_says(contents, count, tmp_path):
+    metadata, tensors = contents
+    changed = metadata | {"inkling2_loop.loop.varying": True, "inkling2_loop.loop.count": count}
+    assert max(Checkpoint.open(rewrite_gguf(tmp_path / "model.gguf", changed, tensors)).shape.visits) == count
 
 
 @pytest.mark.slow
