@@ -168,6 +168,8 @@ def test_the_layers_of_a_manifest_are_read_and_damage_is_named(tmp_path):
     assert (modelfile.system, modelfile.renderer) == ("Be\r\nbrief.", "gemma4")
     assert sampling_of(modelfile) == {"top_k": 64, "repetition_penalty": 1.1, "repeat_last_n": 64}
     assert sampling_of(Modelfile("m:1", parameters='{"num_predict": -2, "seed": 0}')) == {"seed": 0}
+    for penalty in ("presence_penalty", "frequency_penalty"):
+        assert sampling_of(Modelfile("m:1", parameters=json.dumps({penalty: 1.5})))["repeat_last_n"] == 64
     assert messages_of(modelfile) == (("user", "Hi"),)
     with pytest.raises(CheckpointError, match="invalid messages"):
         messages_of(Modelfile("m:1", messages='[{"role": "narrator"}]'))

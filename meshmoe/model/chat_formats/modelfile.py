@@ -57,7 +57,8 @@ def sampling_of(modelfile: Modelfile) -> dict[str, float]:
     """Return the sampling parameters by the names of their request fields. Raises `CheckpointError`."""
     parameters = _decode(modelfile, "parameters", _Parameters)
     parameters.repetition_penalty = parameters.repetition_penalty or None  # 0 means none
-    if parameters.repetition_penalty and parameters.repeat_last_n is None:
+    has_penalty = parameters.repetition_penalty or parameters.presence_penalty or parameters.frequency_penalty
+    if has_penalty and parameters.repeat_last_n is None:
         parameters.repeat_last_n = REPEAT_LAST_N_DEFAULT
     if parameters.max_tokens is not None and parameters.max_tokens < 1:  # no limit
         parameters.max_tokens = None
