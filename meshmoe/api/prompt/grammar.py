@@ -1,14 +1,15 @@
 """Builds grammars for constrained decoding: required or strict tool calls, and JSON answers that follow reasoning.
 
-The engine samples only tokens that the grammar allows. The grammar is written in llguidance's dialect of Lark and uses
-the model's own tool call syntax, so the output is parsed like any other answer.
-
-llguidance matches text with ordinary tokens only. Added tokens, which most markers are, must be referenced by id.
+The engine samples only tokens that the grammar allows. The grammar uses the model's own syntax for a turn, so the
+output is parsed like any other answer. Text around the calls is free, except that nothing in it may begin a call.
 
 For JSON schemas:
 
-- Keywords that cannot be enforced (``not``, ``if``, ``uniqueItems``) are rejected.
+- Keywords that cannot be enforced (``not``, ``if``, ``uniqueItems``) are rejected. In a format whose arguments are not
+  JSON, they are ignored at the top level and on strings, as is ``format``. Gemma's ignores them everywhere.
 - If a schema lists ``properties`` and says nothing about additional ones, none are generated.
+- A string that is not escaped cannot contain a tag that would end it or begin the next argument.
+- The keys of a JSON answer have the schema's order. Those of a call may have any.
 - After 64 digits, a number ends as soon as its schema allows. The same applies to a string whose pattern allows digits
   but no letters. Strings and arrays are limited only by ``maxLength``, ``maxItems`` and ``max_tokens``.
 - Non-standard formats (``path``, ``binary``) and patterns with lookahead or lookbehind are not enforced.
@@ -17,32 +18,18 @@ For JSON schemas:
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from typing import Any
 
+from meshmoe.api.prompt.argument_grammar import arguments_grammar
 from meshmoe.api.prompt.chat_body import FunctionTool
-from meshmoe.api.tools.call_syntax import GEMMA_QUOTE
+from meshmoe.api.prompt.lark import ANY_TEXT, LarkWriter, literal, one_of
 from meshmoe.api.tools.model_formats import ToolCallFormat
-from meshmoe.api.tools.schemas import closed, simple_schemas, text_patterns, values_of, without_annotations
+from meshmoe.api.tools.schemas import closed, without_annotations
 
 _SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-_ANY_OBJECT: dict[str, Any] = {"type": "object"}
-_NESTED_MAX = 4
-"""How many levels of nested lists and objects are expanded. A limit is needed because a schema may be recursive."""
-_SPACES_MAX = 16
-"""Whitespace characters allowed after the reasoning. Without a limit, a weak model could generate them forever."""
-_GEMMA_VALUES = r"""
-value: quoted | number | boolean | null | array | object
-integer: /-?[0-9]+/
-number: /-?[0-9]+(\.[0-9]+)?/
-boolean: "true" | "false"
-null: "null"
-array: "[" (value ("," value)*)? "]"
-object: "{" members "}"
-members: (member ("," member)*)?
-member: (/[\w$-]+/ | quoted) ":" value
-"""
+_SPACES = r"/\s{1,16}/?"
+"""Whitespace between the parts of a turn. Without a limit, a weak model could generate it forever."""
 
 
 def grammar(
@@ -56,7 +43,7 @@ def grammar(
     one_call: bool,
     is_subset: bool = False,
 ) -> str | None:
-    """Return the JSON schema or Lark grammar that the output must follow.
+    """Return the JSON schema or Lark grammar that the output must follow, or None if it is unconstrained.
 
     Args:
         tokenizer: The model's tokenizer.
@@ -67,221 +54,149 @@ def grammar(
         required: Whether a tool call is required.
         one_call: Whether at most one call is allowed.
         is_subset: Whether the prompt lists other tools too, which must not be called.
-
-    Returns:
-        None if the output is unconstrained, or if the format has no token that marks the start of a call.
     """
     if schema is not None and (form is None or (not tools and not form.reasons(tokenizer))):
         return json.dumps(schema)
-    is_limited = any(tool.strict or is_subset for tool in tools)
-    if form is None or not (schema is not None or required or is_limited):
+    tools = tools if form is not None and form.calls_tools else ()
+    is_limited = any(required or tool.strict or is_subset for tool in tools)
+    if form is None or not (schema is not None or is_limited):
         return None
-    lark = _Lark(tokenizer, form)
-    calls = lark.calls(tools, one_call=one_call) if tools else ""
-    if required:
-        return lark.grammar(f"{lark.thoughts(opening)} {calls}")
+    turn = _Turn(tokenizer, form, opening, tools, one_call=one_call)
+    if required and tools:
+        return turn.grammar(f"{_SPACES} {turn.thoughts()} {turn.only_calls()}")
     if schema is not None:
-        answer = f"{lark.text(form.answer)} {_json(schema)}"
-        return lark.grammar(f"{lark.thoughts(opening)} ({answer}{' | ' * bool(calls)}{calls})")
-    if form.answer:
-        return lark.grammar(f"{lark.thoughts(opening)} ({lark.text(form.answer)} <[*]>* | {calls})")
-    mark = lark.first_mark()
-    return None if mark is None else lark.grammar(f"(<[^{mark}]>* {calls}){'?' if one_call else '*'} <[^{mark}]>*")
+        answers = [turn.document(schema), *([turn.only_calls()] if tools else [])]
+        return turn.grammar(f"{turn.thoughts()} {one_of(answers)}")
+    return turn.grammar(turn.blocks() if form.answer else turn.text_with_calls())
 
 
 def without_calls(tokenizer: Any, form: ToolCallFormat, opening: str) -> str | None:
     """Return a grammar for any output except a call, or None if no token marks the start of one. See `grammar`."""
-    lark = _Lark(tokenizer, form)
+    turn = _Turn(tokenizer, form, opening, (), one_call=False)
     if form.answer:
-        has_begun = form.answer.strip() in opening
-        return None if has_begun else lark.grammar(f"{lark.thoughts(opening)} {lark.text(form.answer)} <[*]>*")
-    mark = lark.opening_mark() if form.calls_tools else None
-    return None if mark in (None, tokenizer.eos_token_id) else lark.grammar(f"<[^{mark}]>*")
+        return turn.grammar(turn.blocks())
+    marks = {turn.first_mark(start) for start in form.call_starts} - {None, tokenizer.eos_token}
+    return turn.grammar(turn.free_text(form.call_starts)) if marks else None
 
 
-class _Lark:
-    """Builds a Lark grammar for one model."""
+class _Turn(LarkWriter):
+    """Builds the expressions for the parts of a model's turn. `grammar` describes the arguments."""
 
-    def __init__(self, tokenizer: Any, form: ToolCallFormat) -> None:
+    def __init__(
+        self, tokenizer: Any, form: ToolCallFormat, opening: str, tools: Sequence[FunctionTool], *, one_call: bool
+    ) -> None:
+        super().__init__(tokenizer)
         self._form = form
-        self._marks: dict[str, int] = tokenizer.added_tokens_encoder
-        longest_first = sorted(self._marks, key=len, reverse=True)
-        self._split = re.compile("(" + "|".join(map(re.escape, longest_first)) + ")")
+        self._opening = opening
         self._reasons = form.reasons(tokenizer)
-        self._rules: list[str] = []
-        if GEMMA_QUOTE in self._marks:
-            self._rules += [f"quoted: {self.text(GEMMA_QUOTE)} {self.up_to(GEMMA_QUOTE)}", _GEMMA_VALUES]
+        self._arguments = {tool.name: self.rule(arguments_grammar(self, form, tool)) for tool in tools}
+        self._one_call = one_call or not form.parallel
 
-    def grammar(self, start: str) -> str:
-        """Return the complete grammar with ``start`` as its start rule."""
-        return "\n".join([f"start: {start}", *self._rules])
+    def document(self, schema: dict[str, Any]) -> str:
+        """Match an answer that is a JSON document."""
+        options = {**_SPACING, "lenient": False}
+        compiled = json.dumps({**closed(without_annotations(schema)), "x-guidance": options})
+        return f"{self.text(self._form.answer)} %json {compiled}"
 
-    def text(self, text: str, **said: str) -> str:
-        """Match a string of the format, with its markers as tokens. ``said`` fills placeholders with plain text."""
-        words = {word: json.dumps(value, ensure_ascii=False) for word, value in said.items()}
-        words["INDEX"] = "/[0-9]+/"
-        pieces = re.split(f"({'|'.join(words)})", text)
-        return " ".join(words.get(piece) or " ".join(map(self._part, self._parts(piece))) for piece in pieces)
-
-    def _part(self, part: str) -> str:
-        """Match a marker or a literal. Whitespace around a literal is optional, since related models differ in it."""
-        if part in self._marks:
-            return f"<[{self._marks[part]}]>"
-        text = part.strip(" \n")
-        before, _, behind = part.partition(text) if text else (part, "", "")
-        optional = [[f"{json.dumps(space)}?" for space in spaces] for spaces in (before, behind)]
-        literal = [json.dumps(text, ensure_ascii=False)] if text else []
-        return " ".join([*optional[0], *literal, *optional[1]])
-
-    def _parts(self, text: str) -> list[str]:
-        # The lexer never backtracks, so "to=self" as one literal would rule out a call of the tool "search".
-        return [each for part in self._split.split(text) for each in re.split("(?<= to=)", part) if each]
-
-    def up_to(self, end: str, allowed: Sequence[str] = ()) -> str:
-        """Match any text up to and including ``end``. The text must match every regular expression in ``allowed``."""
-        parts = self._parts(end)
-        marks = [at for at, part in enumerate(parts) if part in self._marks]
-        if marks and not allowed:
-            mark = self._marks[parts[marks[0]]]
-            return f"<[^{mark}]>* <[{mark}]> {self.text(''.join(parts[marks[0] + 1 :]))}"
-        name = f"until{len(self._rules)}"
-        if marks:
-            self._rules.append(f"{name}: {' & '.join(f'/{each}/' for each in allowed)}")
-            return f"{name} {self.text(end)}"
-        escaped = r"\n?" + re.sub(r"([^\w\s<>])", r"\\\1", end.strip("\n"))
-        self._rules.append(f"{name}[lazy]: {' & '.join(f'/{each}{escaped}/' for each in allowed or ['(?s:.*)'])}")
-        return f"{name} {self.text(end[len(end.rstrip(chr(10))) :])}"
-
-    def thoughts(self, opening: str) -> str:
+    def thoughts(self) -> str:
         """Match the reasoning, if the model may still start it or the prompt ends inside it."""
         begin, end = self._form.thoughts
+        opening = self._opening
         if begin.strip() not in opening and not self._reasons:
             return ""
-        rest = f"{self.up_to(end)} {self.text(self._form.after_thoughts)} /\\s{{1,{_SPACES_MAX}}}/?"
+        rest = f"{self._up_to(end)} {self.text(self._form.after_thoughts)} {_SPACES}"
         if begin.strip() in opening:
             return "" if end in opening[opening.rindex(begin.strip()) :] else rest
-        return "" if end in opening else f"({self.text(begin)} {rest})?"
-
-    def first_mark(self) -> int | None:
-        """Return the token that every call begins with, if there is one."""
-        return self._marks.get(self._parts(self._form.around[0] + self._form.call[0])[0])
-
-    def opening_mark(self) -> int | None:
-        """Return the first marker token in the opening of a call. DeepSeek's has plain text before it."""
-        opening = (self._form.around[0] + self._form.call[0]).partition("NAME")[0]
-        return next((self._marks[part] for part in self._parts(opening) if part in self._marks), None)
-
-    def calls(self, tools: Sequence[FunctionTool], *, one_call: bool) -> str:
-        """Match one or more calls of these tools."""
-        first, between, last = self._form.around
-        begin, rest = self._form.call[0].split("NAME", 1)
-        any_call = self._rule(" | ".join(self._call(tool, rest) for tool in tools))
-        # The separator and the start of a call form one literal. Otherwise the lexer confuses it with the closing text.
-        more = "" if one_call or self._form.answer else f"({self.text(between + begin)} {any_call})*"
-        return f"({self.text(first + begin)} {any_call} {more} {self.text(last)})"
-
-    def _rule(self, written: str) -> str:
-        name = f"rule{len(self._rules)}"
-        self._rules.append(f"{name}: {written}")
-        return name
-
-    def _call(self, tool: FunctionTool, rest: str) -> str:
-        name = json.dumps(tool.name, ensure_ascii=False)
-        return f"{name} {self.text(rest, NAME=tool.name)} {self._arguments(tool)} {self.text(self._form.call[1])}"
-
-    def _arguments(self, tool: FunctionTool) -> str:
-        schema: dict[str, Any] = tool.parameters or _ANY_OBJECT
-        if self._form.parameter is None:
-            return _json(schema, lenient=not tool.strict)
-        return self._members(next(iter(simple_schemas(schema, schema)), {}), schema)
-
-    def _members(self, simple: dict[str, Any], whole: dict[str, Any], depth: int = 0) -> str:
-        """Match the listed properties of an object, in the schema's order."""
-        required = simple.get("required", [])
-        listed = simple.get("properties", {}).items()
-        written = {name: self._parameter(name, of, whole, depth) for name, of in listed if of is not False}
-        comma = self.text(self._form.comma)
-        if not comma:
-            return " ".join(each if name in required else f"({each})?" for name, each in written.items())
-        needed = [each for name, each in written.items() if name in required]
-        others = [self._rule(each) for name, each in written.items() if name not in required]
-        if needed:
-            return f" {comma} ".join(needed) + "".join(f" ({comma} {each})?" for each in others)
-        begun = [" ".join([each, *(f"({comma} {one})?" for one in others[at + 1 :])]) for at, each in enumerate(others)]
-        if begun:
-            return f"({' | '.join(begun)})?"
-        return "members" if GEMMA_QUOTE in self._marks else ""
-
-    def _parameter(self, name: str, schema: Any, whole: dict[str, Any], depth: int = 0) -> str:
-        """Match one argument. Strings are unquoted, and other values are JSON or use the format's own syntax."""
-        assert self._form.parameter is not None
-        begin, end = self._form.parameter
-        if GEMMA_QUOTE in self._marks:
-            return f"{self.text(begin, KEY=name)} {self._gemma_value(schema, whole, depth)}"
-        if not end:  # this format quotes its strings
-            return f"{self.text(begin, KEY=name)} {_json(_with_definitions(schema, whole), lenient=True)}"
-        last = self.text(end, KEY=name)
-        texts = list[str]()
-        others = list[str]()
-        free = list[str]()
-        for simple in simple_schemas(schema, whole):
-            values = values_of(simple)
-            if values is not None:
-                texts += [json.dumps(value, ensure_ascii=False) for value in values if isinstance(value, str)]
-                others += [json.dumps(json.dumps(value)) for value in values if not isinstance(value, str)]
-            elif simple.get("type") in (None, "string"):
-                free.append(self.up_to(end.replace("KEY", name), text_patterns(simple)))
-            else:
-                others.append(
-                    self._nested(simple, whole, depth) or _json(_with_definitions(simple, whole), lenient=True)
-                )
-        as_text = free or ([f"({' | '.join(texts)}) {last}"] if texts else [])
-        # If any string is allowed and the format does not state the type, every value is parsed as a string.
-        as_json = [f"({' | '.join(others)}) {last}"] if others and ("IS_STRING" in begin or not free) else []
-        if "IS_STRING" not in begin:
-            return f"{self.text(begin, KEY=name)} ({' | '.join(as_text + as_json)})"
-        kinds = [("true", each) for each in as_text] + [("false", each) for each in as_json]
-        return "(" + " | ".join(f"{self.text(begin, KEY=name, IS_STRING=tells)} {each}" for tells, each in kinds) + ")"
-
-    def _gemma_value(self, schema: Any, whole: dict[str, Any], depth: int) -> str:
-        quote = self.text(GEMMA_QUOTE)
-        found = list[str]()
-        for simple in simple_schemas(schema, whole):
-            kind = simple.get("type")
-            values = values_of(simple)
-            if values is not None:
-                found += [
-                    f"{quote} {json.dumps(value, ensure_ascii=False)} {quote}"
-                    if isinstance(value, str)
-                    else json.dumps(json.dumps(value))
-                    for value in values
-                ]
-            elif kind == "array" and "items" in simple and depth < _NESTED_MAX:
-                item = self._gemma_value(simple["items"], whole, depth + 1)
-                found.append(f'"[" ({item} ("," {item})*)? "]"')
-            elif kind == "object" and simple.get("properties") and depth < _NESTED_MAX:
-                found.append(f'"{{" {self._members(simple, whole, depth + 1)} "}}"')
-            else:
-                known = "quoted" if kind == "string" else str(kind)
-                found.append(known if f"\n{known}: " in f"\nquoted: {_GEMMA_VALUES}" else "value")
-        return f"({' | '.join(dict.fromkeys(found))})"
-
-    def _nested(self, simple: dict[str, Any], whole: dict[str, Any], depth: int) -> str:
-        """Match a list or object in formats that nest their argument syntax. Returns "" for formats that use JSON."""
-        if not self._form.nested or depth > _NESTED_MAX:
+        if end in opening:
             return ""
-        if simple.get("type") == "array":
-            return f"({self._parameter('item', simple.get('items', {}), whole, depth + 1)})*"
-        return self._members(simple, whole, depth + 1) if simple.get("properties") else ""
+        # Some models skip their reasoning by only ending it.
+        is_hidden = end in self._form.template["fields"]["unseen"]["open"] and not self._form.answer
+        skipped = [f"{self.text(end)} {_SPACES}"] if is_hidden else []
+        return f"{one_of([f'{self.text(begin)} {rest}', *skipped])}?"
 
+    def _up_to(self, end: str) -> str:
+        """Match reasoning up to and including ``end``."""
+        mark = self.first_mark(end)
+        stops = [end, *(self._form.call_starts if self._form.calls_end_thoughts else ())]
+        if mark is None:
+            return self.lexeme(f"{ANY_TEXT} {literal(end)}", is_lazy=True)
+        return f"{self.any_token(stops)}* {self.text(end[end.index(mark) :])}"
 
-def _with_definitions(schema: Any, whole: dict[str, Any]) -> dict[str, Any]:
-    schema = schema if isinstance(schema, dict) else {}
-    return {**{name: whole[name] for name in ("$defs", "definitions") if name in whole}, **schema}
+    def only_calls(self) -> str:
+        """Match the calls of a turn that has no text. Some templates repeat the outer tags for each."""
+        form = self._form
+        before = f"({self.text(form.before_calls)})?" if form.before_calls else ""
+        is_repeatable = form.has_end_tag and not form.answer and not self._one_call
+        more = f"({_SPACES} {self._calls()})*" if is_repeatable else ""
+        return f"{before} {self._calls()} {more}"
 
+    def _calls(self, written: int = 0) -> str:
+        """Match one or more calls, without the first ``written`` characters."""
+        first, _, _ = self._form.around
+        return self.rule(f"{self._call(first, written)} {self._more_calls()}")
 
-def _json(schema: dict[str, Any], *, lenient: bool = False) -> str:
-    """Match a JSON document. Keywords that cannot be enforced are an error, or are ignored if ``lenient``."""
-    return "%json " + json.dumps(
-        {**closed(without_annotations(schema)), "x-guidance": {**_SPACING, "lenient": lenient}}
-    )
+    def _call(self, before: str, written: int = 0) -> str:
+        """Match one call and the text ``before`` it, without the first ``written`` characters."""
+        found = []
+        for opening, closing in (self._form.call, *self._form.other_calls):
+            begin, rest = opening.split("NAME", 1)
+            named = (
+                f"{literal(name)} {self.text(rest, NAME=literal(name))} {arguments}"
+                for name, arguments in self._arguments.items()
+            )
+            # What precedes a name forms one literal. Otherwise the lexer confuses it with the text after the last call.
+            found.append(f"{self.text((before + begin)[written:])} {self.rule(one_of(named))} {self.text(closing)}")
+        return self.rule(one_of(found))
+
+    def _more_calls(self) -> str:
+        """Match all that follows the first call."""
+        _, between, last = self._form.around
+        return self.text(last) if self._one_call else f"{self._call(between)}* {self.text(last)}"
+
+    def blocks(self) -> str:
+        """Match a turn of a format with channels: blocks of reasoning and text, and then any calls."""
+        form = self._form
+        begin, end = form.thoughts
+        headers = (form.answer, *form.other_answers)
+        block = self.rule(self.up_to(end, form.call_starts))
+        gap = self.text(form.after_thoughts)
+        last = [block, self.free_text([end, *form.call_starts])]
+        if self._arguments:
+            last.append(f"{block} {gap} {self._calls()}")
+        from_text = f"({block} {gap} {one_of(map(self.text, (*headers, begin)))})* {one_of(last)}"
+        latest = self._opening.rpartition(end)[2]
+        if any(header.strip() in latest for header in headers):
+            return from_text
+        starts = [f"{one_of(map(self.text, headers))} {from_text}", *([self._calls()] if self._arguments else [])]
+        return f"{self.thoughts()} {one_of(starts)}"
+
+    def text_with_calls(self) -> str:
+        """Match any text with calls in it."""
+        form = self._form
+        patterns = [f"/{form.unmarked_start}/"] if form.unmarked_start else []
+        text = self.free_text(form.call_starts, patterns)
+        calls = self._text_and_unmarked_calls(patterns) if patterns else self._text_and_calls()
+        if not form.has_end_tag:  # Later text would be parsed as further calls.
+            token = self.added_token(form.call_starts)
+            return f"{text} | {calls} {_SPACES} ({token} {_SPACES})?" if token else f"{text} | {calls} {_SPACES}"
+        return f"({calls}){'?' if self._one_call else '*'} {text}"
+
+    def _text_and_calls(self) -> str:
+        """Match text and then calls. One lexeme must take the text and whatever plain text begins the calls."""
+        form = self._form
+        opening = form.around[0] + form.call[0]
+        start = min((each for each in form.call_starts if each in opening), key=opening.index)
+        mark = self.first_mark(start)
+        written = opening.index(start) + (len(start) if mark is None else start.index(mark))
+        *_, ending = ["", *self.parts(opening[:written])]
+        text = self.free_text(form.call_starts, ending=None if ending in self.marks else ending.lstrip())
+        return f"{text} {self._calls(written)}"
+
+    def _text_and_unmarked_calls(self, patterns: Sequence[str]) -> str:
+        """Like `_text_and_calls`, for a format in which only the name and what follows it show that a call begins."""
+        opening = self._form.around[0] + self._form.call[0]
+        found = [
+            f'{self.free_text((), patterns, opening.replace("NAME", name).rstrip())} " "? {arguments}'
+            for name, arguments in self._arguments.items()
+        ]
+        return f"{one_of(found)} {self.text(self._form.call[1])} {self._more_calls()}"

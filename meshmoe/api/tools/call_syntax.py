@@ -13,6 +13,8 @@ from meshmoe.api.tools.schemas import member_schema, possible_types, read_value,
 Ending = Literal["tag", "stop", "length"]
 """What ended the text of a call: its end tag, or else the end of the output, with this finish reason."""
 
+_FIRST_TAG = re.compile(r"<[^<>]*>?|\[[A-Z_]+\]")
+
 
 @dataclass(frozen=True)
 class ToolCallFormat:
@@ -35,6 +37,14 @@ class ToolCallFormat:
         marked: Whether calls have markers. If not, text that looks like a call is one if the request has tools.
         to_json: Converts arguments from the model's syntax to JSON. The schema supplies types that the syntax omits.
         slip: The format of the region ``slipped_calls``, if that has another syntax than JSON.
+        other_calls: Other spellings of ``call`` that published templates have. IDENTIFIER stands for a call's id.
+        other_answers: Other spellings of ``answer``.
+        before_calls: What a template writes before the calls of a turn without text.
+        parallel: Whether a turn may have several calls.
+        sorts_keys: Whether the template shows the model a schema with sorted keys.
+        starts: See `call_starts`, if they are not the first tags of ``around`` and ``call``.
+        unmarked_start: A regular expression for the start of a call that has no marker.
+        calls_end_thoughts: Whether the start of a call also ends the reasoning.
     """
 
     marks: tuple[str, ...]
@@ -52,6 +62,14 @@ class ToolCallFormat:
     marked: bool = True
     to_json: Callable[[str, dict[str, Any]], str] = lambda written, _: written.strip()
     slip: ToolCallFormat | None = None
+    other_calls: tuple[tuple[str, str], ...] = ()
+    other_answers: tuple[str, ...] = ()
+    before_calls: str = ""
+    parallel: bool = True
+    sorts_keys: bool = False
+    starts: tuple[str, ...] = ()
+    unmarked_start: str = ""
+    calls_end_thoughts: bool = False
 
     def reasons(self, tokenizer: Any) -> bool:
         """Return whether the model may reason before it answers."""
@@ -75,6 +93,18 @@ class ToolCallFormat:
         is_text = isinstance(value, str)
         text = value if is_text and end else json.dumps(value, ensure_ascii=False)
         return begin.replace("IS_STRING", "true" if is_text else "false") + text + end
+
+    @property
+    def call_starts(self) -> tuple[str, ...]:
+        """The markers of which every call has at least one, even if the model omits its outer tag."""
+        lines = [line for text in (self.around[0], self.call[0].partition("NAME")[0]) for line in text.splitlines()]
+        tags = [tag[0] for tag in map(_FIRST_TAG.match, lines) if tag]
+        return self.starts or tuple(dict.fromkeys(tags))
+
+    @property
+    def has_end_tag(self) -> bool:
+        """Whether a tag follows the last call."""
+        return "<" in self.call[1] + self.around[2]
 
     @property
     def calls_tools(self) -> bool:

@@ -125,6 +125,17 @@ _HARMONY = ToolCallFormat(
     thoughts=("<|channel|>analysis<|message|>", "<|end|>"),
     after_thoughts="<|start|>assistant",
     answer="<|channel|>final<|message|>",
+    other_calls=((" to=functions.NAME<|channel|>commentary json<|message|>", ""),),
+    other_answers=("<|channel|>commentary<|message|>",),
+    parallel=False,
+    starts=("<|message|>",),
+)
+_LLM_JP = replace(
+    _HARMONY,
+    marks=("<|channel|>", "<|constrain|> json"),
+    around=("", "<|end|><|start|>assistant", ""),
+    other_calls=((" to=functions.NAME<|channel|>commentary <|constrain|> json<|message|>", ""),),
+    parallel=True,
 )
 _MUSE = ToolCallFormat(
     marks=("<atem:invoke", "to=self"),
@@ -138,7 +149,11 @@ _MUSE = ToolCallFormat(
         ),
         ["<|start|>assistant", "<|eom|>", "<|eot|>", "<atem:function_calls>", "</atem:function_calls>"],
         reasoning_content={"open_pattern": r"\s*to=self<\|message\|>", "close": "<|eom|>", **_TEXT},
-        content={"open_pattern": r"(?:\s*to=user)?<\|message\|>", "close": ["<|eom|>", "<|eot|>"], **_TEXT},
+        content={
+            "open_pattern": r"(?:\s*to=(?:user|commentary))?<\|message\|>",
+            "close": ["<|eom|>", "<|eot|>"],
+            **_TEXT,
+        },
         text=_TEXT,
     ),
     call=(
@@ -150,6 +165,8 @@ _MUSE = ToolCallFormat(
     thoughts=(" to=self<|message|>", "<|eom|>"),
     after_thoughts="<|start|>assistant",
     answer=" to=user<|message|>",
+    other_answers=(" to=commentary<|message|>",),
+    starts=("<|message|>", "<atem:invoke "),
 )
 _INKLING = ToolCallFormat(
     marks=("<|content_invoke_tool_json|>", "add_generation_prompt"),
@@ -165,6 +182,9 @@ _INKLING = ToolCallFormat(
     thoughts=("<|content_thinking|>", "<|end_message|>"),
     after_thoughts="<|message_model|>",
     answer="<|content_text|>",
+    before_calls="<|content_text|><|end_message|><|message_model|>",
+    sorts_keys=True,
+    starts=("<|content_invoke_tool_json|>",),
 )
 _INKLING_2 = replace(  # Its template has no generation prompt, so the model begins its first block itself.
     _INKLING,
@@ -173,6 +193,7 @@ _INKLING_2 = replace(  # Its template has no generation prompt, so the model beg
     thoughts=("<|message_model|><|content_thinking|>", "<|end_message|>"),
     after_thoughts="",
     answer="<|message_model|><|content_text|>",
+    before_calls="",
 )
 _GEMMA = ToolCallFormat(
     marks=("<|tool_call>call:",),
@@ -227,6 +248,7 @@ _MINIMAX_TAGGED = ToolCallFormat(
     nested=True,
     thoughts=("<mm:think>", "</mm:think>"),
     to_json=minimax_json,
+    starts=(MINIMAX_TAG,),
 )
 _DEEPSEEK_MARKUP = ToolCallFormat(
     marks=("｜DSML｜",),
@@ -245,6 +267,7 @@ _DEEPSEEK_MARKUP = ToolCallFormat(
     call=('<｜DSML｜invoke name="NAME">\n', "</｜DSML｜invoke>"),
     around=("<｜DSML｜function_calls>\n", "\n", "\n</｜DSML｜function_calls>"),
     parameter=('<｜DSML｜parameter name="KEY" string="IS_STRING">', "</｜DSML｜parameter>\n"),
+    starts=("｜DSML｜",),
 )
 _DEEPSEEK_V4 = replace(
     _DEEPSEEK_MARKUP,
@@ -289,8 +312,15 @@ _MISTRAL = ToolCallFormat(
     around=("", "", ""),
     thoughts=("[THINK]", "[/THINK]"),
     more_marks=("[CALL_ID]", "[ARGS]"),
+    other_calls=(("[TOOL_CALLS]NAME[CALL_ID]IDENTIFIER[ARGS]", ""),),
 )
-_MISTRAL_LIST = replace(_MISTRAL, marks=("[TOOL_CALLS]",), call=_JSON_CALL, around=("[TOOL_CALLS] [", ", ", "]"))
+_MISTRAL_LIST = replace(
+    _MISTRAL,
+    marks=("[TOOL_CALLS]",),
+    call=_JSON_CALL,
+    around=("[TOOL_CALLS] [", ", ", "]"),
+    other_calls=((_JSON_CALL[0], ', "id": "IDENTIFIER"}'),),
+)
 _GLM = ToolCallFormat(
     marks=("<arg_key>",),
     template=_template(
@@ -351,6 +381,7 @@ _KIMI = ToolCallFormat(
     ),
     call=("<|tool_call_begin|>functions.NAME:INDEX<|tool_call_argument_begin|>", "<|tool_call_end|>"),
     around=("<|tool_calls_section_begin|>", "", "<|tool_calls_section_end|>"),
+    calls_end_thoughts=True,
 )
 _LFM = ToolCallFormat(
     marks=("List of tools: ",),
@@ -369,6 +400,7 @@ _GRANITE = ToolCallFormat(
     call=_JSON_CALL,
     around=("<|tool_call|>[", ", ", "]"),
     result_role="tool_response",
+    starts=("<|tool_call|>", "<tool_call>"),
 )
 _GIGACHAT = ToolCallFormat(
     marks=("<|function_call|>",),
@@ -386,6 +418,7 @@ _GIGACHAT_ROLE = replace(
         ["</think>"],
     ),
     around=("<|message_sep|>\n\nfunction call<|role_sep|>\n",) * 2 + ("",),
+    starts=("<|role_sep|>",),
 )
 _COHERE = ToolCallFormat(
     marks=("<|START_ACTION|>",),
@@ -450,16 +483,18 @@ _ERNIE = replace(
     marks=("<tool_call>", "<response>"),
     template=_template(_json_call("<tool_call>", "</tool_call>"), ["</think>", "<response>", "</response>"]),
 )
+_LLAMA_START = r'\{\s*(?:"type"\s*:\s*"function"\s*,\s*)?"name"\s*:\s*"[^"]+"\s*,\s*"parameters"\s*:'
 _LLAMA = ToolCallFormat(
     marks=("ipython", '"parameters": '),
     template=_template(
         # Calls have no marker, so any text that looks like a call is one.
-        {"open_pattern": r'(?=\{\s*(?:"type"\s*:\s*"function"\s*,\s*)?"name"\s*:\s*"[^"]+"\s*,\s*"parameters"\s*:)'},
+        {"open_pattern": f"(?={_LLAMA_START})"},
         ["<|python_tag|>", "<|python_start|>", "<|python_end|>", "<|eom_id|>"],
     ),
     call=('{"name": "NAME", "parameters": ', "}"),
     around=("", "; ", ""),
     marked=False,
+    unmarked_start=_LLAMA_START.replace(r"\s", r"[ \t\r\n]"),
 )
 _LLAMA_PYTHON = replace(
     _LLAMA,
@@ -472,6 +507,7 @@ _LLAMA_PYTHON = replace(
     around=("[", ", ", "]"),
     parameter=("KEY=", ""),
     comma=", ",
+    unmarked_start=r"\[[A-Za-z0-9_.-]+\(",
 )
 _THOUGHTS_ONLY = ToolCallFormat(marks=("</think>",), template=_template({"open": "\0"}, ["</think>"]), call=("", ""))
 
@@ -514,6 +550,7 @@ def _with_inline_values(form: ToolCallFormat) -> ToolCallFormat:
 
 
 _FORMS = (
+    _LLM_JP,
     _HARMONY,
     _MUSE,
     _INKLING,

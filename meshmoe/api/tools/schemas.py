@@ -36,11 +36,7 @@ def simple_schemas(schema: Any, whole: dict[str, Any], depth: int = 0) -> list[d
     if not isinstance(schema, dict) or depth > _DEPTH_MAX:
         return [{}]
     if isinstance(reference := schema.get("$ref"), str):
-        found: Any = whole
-        for step in unquote(reference).removeprefix("#").split("/")[1:]:
-            if isinstance(found, list):
-                found = {str(index): item for index, item in enumerate(found)}
-            found = found.get(step.replace("~1", "/").replace("~0", "~")) if isinstance(found, dict) else None
+        found = referenced(reference, whole)
         rest = {key: value for key, value in schema.items() if key != "$ref"}
         return simple_schemas(_combined(found, rest), whole, depth + 1) if found is not False else []
     for name in _CHOICES:
@@ -59,7 +55,47 @@ def simple_schemas(schema: Any, whole: dict[str, Any], depth: int = 0) -> list[d
     types = schema.get("type")
     if schema.get("nullable") is True and types and "null" not in types:
         types = [*([types] if isinstance(types, str) else types), "null"]
+    if schema.get("nullable") is True and isinstance(schema.get("enum"), list):
+        schema = {**schema, "enum": [*schema["enum"], None]}
     return [{**schema, "type": each} for each in types] if isinstance(types, list) else [schema]
+
+
+def referenced(reference: Any, whole: dict[str, Any]) -> Any:
+    """Return the part of a root schema that a ``$ref`` points to, or None if there is none."""
+    if not isinstance(reference, str) or (reference != "#" and not reference.startswith("#/")):
+        return None
+    found: Any = whole
+    for step in unquote(reference).split("/")[1:]:
+        if isinstance(found, list):
+            found = {str(index): item for index, item in enumerate(found)}
+        found = found.get(step.replace("~1", "/").replace("~0", "~")) if isinstance(found, dict) else None
+    return found
+
+
+def standalone(part: dict[str, Any], whole: dict[str, Any]) -> dict[str, Any]:
+    """Return a part of a root schema as a schema of its own, with definitions for all that it refers to."""
+    targets = list[Any]()
+
+    def moved(schema: Any) -> Any:
+        if isinstance(schema, list):
+            return [moved(each) for each in schema]
+        if not isinstance(schema, dict):
+            return schema
+        found = {name: moved(value) for name, value in schema.items()}
+        if referenced(reference := schema.get("$ref"), whole) is not None:
+            if reference not in targets:
+                targets.append(reference)
+            found["$ref"] = f"#/$defs/{targets.index(reference)}"
+        return found
+
+    found = moved(part)
+    definitions = {str(at): moved(referenced(target, whole)) for at, target in enumerate(targets)}  # it grows meanwhile
+    return {**found, "$defs": definitions} if definitions else dict(found)
+
+
+def with_sorted_members(schema: Any) -> Any:
+    """Return a schema in which the keys of every object are sorted."""
+    return json.loads(json.dumps(schema, sort_keys=True))
 
 
 def _combined(first: Any, second: Any) -> Any:

@@ -192,20 +192,7 @@ def test_a_tool_may_begin_like_another_recipient(tool: str) -> None:
     assert follows("muse", call, tools=[msgspec.structs.replace(WEATHER, name=tool)]) == (call, True)
 
 
-UNMARKED = (
-    "deepseek, markup",
-    "deepseek 4.1",
-    "llama",
-    "llama, python",
-    "hunyuan",
-    "minimax, text",
-    "nemotron 2",
-    "minicpm",
-)
-"""Here calls begin with ordinary tokens."""
-
-
-@pytest.mark.parametrize("name", [name for name in CALLS if name not in UNMARKED])
+@pytest.mark.parametrize("name", CALLS)
 def test_a_strict_tool_leaves_other_text_alone(name: str) -> None:
     said = ANSWERS[name] + "No {need}." if name in ANSWERS else "No <|im_end|> {need}. "
     assert follows(name, said) == (said, True)
@@ -213,6 +200,106 @@ def test_a_strict_tool_leaves_other_text_alone(name: str) -> None:
     assert follows(name, before + CALLS[name])[1]
     wrong = before + CALLS[name].replace("days", "past")
     assert follows(name, wrong)[0] == wrong[: wrong.index("past")]
+
+
+BETWEEN_BLOCKS = {
+    "harmony": "<|end|><|start|>assistant",
+    "muse": "<|eom|><|start|>assistant",
+    "inkling": "<|end_message|><|message_model|>",
+    "inkling 2": "<|end_message|>",
+}
+
+
+@pytest.mark.parametrize("name", ANSWERS)
+def test_a_call_after_a_block_of_text_follows_its_schema(name: str) -> None:
+    before = ANSWERS[name] + "Wait." + BETWEEN_BLOCKS[name]
+    assert follows(name, before + CALLS[name]) == (before + CALLS[name], True)
+    wrong = before + CALLS[name].replace("days", "past")
+    assert follows(name, wrong)[0] == wrong[: wrong.index("past")]
+    rest = wrong.removeprefix(ANSWERS[name])
+    assert follows(name, rest, opening=ANSWERS[name])[0] == rest[: rest.index("past")], "the same after a prefill"
+    tokenizer, known = model(name)
+    written = without_calls(tokenizer, tool_format_of(tokenizer), "")
+    ids = tokenizer.encode(before + CALLS[name], add_special_tokens=False)
+    allowed = tokenizer.decode(ids[: LLMatcher(known, written, log_level=0).try_consume_tokens(ids)])
+    assert allowed.startswith(before) and "get_weather" not in allowed
+
+
+def test_a_call_cannot_escape_by_omitting_its_outer_tag() -> None:
+    assert follows("qwen-coder", CALLS["qwen-coder"].removeprefix("<tool_call>\n"))[0] == "<function"
+
+
+def is_allowed(name: str, schema: dict[str, Any], arguments: dict[str, Any], *, strict: bool = True) -> bool:
+    """Whether a required call may have these arguments, in a format whose calls `ToolCallFormat.written` renders."""
+    call = tool_format_of(model(name)[0]).written([{"name": "f", "arguments": arguments}])
+    return follows(name, call, tools=[FunctionTool("f", None, schema, strict)], required=True) == (call, True)
+
+
+NUMBER = {"type": "integer", "maximum": 9}
+PAIR = {"type": "object", "properties": {"offset": NUMBER, "limit": NUMBER}, "required": ["offset"]}
+MANY = {f"k{at}": NUMBER for at in range(70)}
+
+
+@pytest.mark.parametrize(
+    ("schema", "valid", "invalid"),
+    [
+        (PAIR, [{"limit": 5, "offset": 7}, {"offset": 7}], [{"limit": 5}, {"offset": 10}, {"offset": 1, "x": 1}]),
+        ({"properties": {"a": {"items": PAIR}}}, [{"a": [{"limit": 5, "offset": 7}]}, {}], [{"a": [{"limit": 5}]}]),
+        ({"properties": {"a": NUMBER, "b": {"$ref": "#"}}}, [{"b": {"b": {}, "a": 1}}], [{"b": {"b": {"a": 10}}}]),
+        (
+            {"properties": {"a": PAIR, "b": {"$ref": "#/properties/a", "minProperties": 1}}},
+            [{"b": {"offset": 1}}],
+            [{"b": {"offset": 10}}],
+        ),
+        ({"properties": {"a": NUMBER}, "additionalProperties": True}, [{"x": 10, "a": 1, "ab": 10}], [{"a": 10}]),
+        ({"type": "object"}, [{}, {"x": [1, {"y": None}]}], []),
+        ({"type": "object", "properties": {}}, [{}], [{"x": 1}]),
+        ({"properties": MANY, "required": ["k0"]}, [{"k0": 1, "k69": 2}], [{"k69": 2}]),
+        ({"anyOf": [PAIR, {"properties": {"x": NUMBER}}]}, [{"x": 1}, {"offset": 1}], [{"x": 1, "offset": 1}]),
+        (
+            {"properties": {"a": {"type": ["string", "null"], "minLength": 2, "maxLength": 3}}},
+            [{"a": "abc"}, {"a": None}],
+            [{"a": "a"}, {"a": "abcd"}],
+        ),
+        (
+            {"properties": {"a": {"type": "array", "minItems": 2, "maxItems": 5000}}},
+            [{"a": [1, "b", 3]}],
+            [{"a": []}, {"a": [1]}],
+        ),
+    ],
+)
+@pytest.mark.parametrize("name", ["hermes", "qwen-coder", "lfm"])
+def test_arguments_may_have_any_order_and_must_fit(name, schema, valid, invalid) -> None:
+    assert [arguments for arguments in (*valid, *invalid) if is_allowed(name, schema, arguments)] == valid
+
+
+def test_no_argument_is_given_twice() -> None:
+    call = CALLS["hermes"].replace('"unit": "C"', '"days": 4')
+    assert follows("hermes", call, required=True)[0] == call[: call.rindex("days")]
+
+
+def test_a_rare_keyword_keeps_the_order_that_the_model_sees() -> None:
+    schema = {**PAIR, "minProperties": 1}
+    assert is_allowed("inkling 2", schema, {"limit": 5, "offset": 7})
+    assert is_allowed("hermes", schema, {"offset": 7, "limit": 5})
+
+
+@pytest.mark.parametrize("name", ["hermes", "qwen-coder"])
+def test_only_a_strict_tool_is_refused_for_a_keyword_that_cannot_be_enforced(name: str) -> None:
+    schema = {"properties": {"a": {"type": "array", "uniqueItems": True}}}
+    assert is_allowed(name, schema, {"a": [1]}, strict=False)
+    with pytest.raises(AssertionError, match="uniqueItems"):
+        is_allowed(name, schema, {"a": [1]})
+
+
+@pytest.mark.parametrize(
+    "of", [{"items": 3}, {"minItems": "x"}, {"required": True}, {"anyOf": 5}, {"$ref": 1}, {"enum": 2}, [], {"type": 1}]
+)
+@pytest.mark.parametrize("name", ["hermes", "qwen-coder", "gemma", "minimax, tagged"])
+def test_a_malformed_schema_is_left_to_the_engine(name: str, of: Any) -> None:
+    tokenizer, _ = model(name)
+    tool = FunctionTool("f", None, {"properties": {"a": {"type": "array", "items": of}}})
+    assert grammar(tokenizer, tool_format_of(tokenizer), "", [tool], None, required=True, one_call=False)
 
 
 @pytest.mark.parametrize("name", ["hermes", "gemma", "mistral", *ANSWERS])
