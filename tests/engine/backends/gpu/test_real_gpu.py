@@ -29,6 +29,7 @@ from tests.engine.backends.gpu.gpu_drafts import (
     check_scripted_drafts,
 )
 from tests.engine.backends.gpu.gpu_outputs import DECODE, different, outputs, small_model
+from tests.engine.backends.native.test_windows import compare
 from tests.native.gpu.gpu_attention import GPU_SHAPES, has_the_librarys_bits
 from tests.native.schemes import SCHEMES
 from tests.node.support import SEEDED, open_test_mesh, written, written_alone
@@ -56,6 +57,11 @@ def published_layers(tmp_path, name, weights, layers):
 @pytest.mark.parametrize("family", GPU_FAMILIES)
 def test_bits_of_a_family(family, gpu):
     assert differences(family, gpu) == []
+
+
+@pytest.mark.parametrize(("family", "gpus"), [("gemma4_text", 1), ("gpt_oss", 1), ("gpt_oss", 2), ("mistral", 1)])
+def test_a_cache_that_keeps_only_the_windows_gives_the_cpus_logits(family, gpus, tmp_path):
+    compare(family, torch.bfloat16, tmp_path, [CudaGpu() for _ in range(gpus)])
 
 
 @pytest.mark.parametrize("family", FAMILIES)
