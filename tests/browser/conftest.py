@@ -2,10 +2,15 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, Page, Playwright, expect, sync_playwright
+from playwright.sync_api import Browser, ConsoleMessage, Page, Playwright, expect, sync_playwright
+
+from tests.api.scripted import tokenizer
+from tests.api.serving import Served
+from tests.browser.support import ThreeNodes, url_of
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 
@@ -32,15 +37,24 @@ def browser(playwright: Playwright) -> Iterator[Browser]:
 
 @pytest.fixture
 def opened(browser: Browser) -> Iterator[Callable[..., Page]]:
-    """Open a page; at the end nothing may have gone wrong in it, and nothing been asked of another host."""
+    """Open a page, in the browser profile of the page ``beside`` if that is given.
+
+    At the end nothing may have gone wrong in it, and nothing been asked of another host.
+    """
     pages: list[Page] = []
     problems: list[str] = []
     hosts: set[str] = set()
 
-    def open_page(url: str, **options: Any) -> Page:
-        page = browser.new_page(**{"viewport": {"width": 1280, "height": 1000}, **options})
+    def note(said: ConsoleMessage) -> None:
+        has_outlived_node = "net::ERR_" in said.text and said.location["url"].endswith("/mesh/status")
+        if said.type in ("error", "warning") and not has_outlived_node:
+            problems.append(said.text)
+
+    def open_page(url: str, beside: Page | None = None, **options: Any) -> Page:
+        options = {"viewport": {"width": 1280, "height": 1000}, **options}
+        page = (browser.new_context(**options) if beside is None else beside.context).new_page()
         page.on("pageerror", lambda error: problems.append(str(error)))
-        page.on("console", lambda said: problems.append(said.text) if said.type in ("error", "warning") else None)
+        page.on("console", note)
         page.on("request", lambda request: hosts.add(request.url.split("/")[2]))
         page.goto(url)
         pages.append(page)
@@ -49,7 +63,19 @@ def opened(browser: Browser) -> Iterator[Callable[..., Page]]:
 
     open_page.problems = problems  # type: ignore[attr-defined]
     yield open_page
-    for page in pages:
-        page.close()
+    for context in {page.context for page in pages}:
+        context.close()
     assert not problems
     assert len(hosts) <= 1, hosts
+
+
+@pytest.fixture
+def service() -> ThreeNodes:
+    tokenizer()  # importing transformers would else be a wait in the first chat
+    return ThreeNodes()
+
+
+@pytest.fixture
+def url(service: ThreeNodes, tmp_path: Path) -> Iterator[str]:
+    with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0)) as served:
+        yield url_of(served)

@@ -1,6 +1,6 @@
 """The page of a real node: three processes, one of which dies while somebody watches and chats.
 
-With MESHMOE_SCREENSHOTS=DIR, `test_screenshots` saves the images for docs/images there. It may download 2.7 GB.
+With MESHMOE_SCREENSHOTS=DIR, `test_screenshots` saves the images for docs/images there. It may download 0.7 GB.
 """
 
 from __future__ import annotations
@@ -18,20 +18,18 @@ from typing import Any
 
 import pytest
 import trio
-from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
 from playwright.sync_api import Page, expect
 
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.local_mesh import LocalMesh, open_local_mesh
+from tests.browser.support import assert_accessible, limit, send
 
 pytestmark = [pytest.mark.mesh, pytest.mark.soak]
 
 NAMES = ("attic", "desk", "shop")
 
-PICTURED = (
-    "--model ibm-granite/granite-3.1-1b-a400m-instruct --weights 8bit --packed-copy off --local-memory off --groups off"
-)
+PICTURED = "--model HuggingFaceTB/SmolLM2-360M-Instruct --packed-copy off --local-memory off --groups off"
 """The options for the screenshots. Three nodes on two cores would stall each other in a group."""
 
 
@@ -65,7 +63,7 @@ def mesh(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalMesh]:
 
     thread = threading.Thread(target=run)
     thread.start()
-    assert started.wait(240)
+    assert started.wait(900)
     if "error" in running:
         raise running["error"]
     yield running["mesh"]
@@ -76,63 +74,63 @@ def mesh(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalMesh]:
 def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) -> None:
     page = opened(_url(mesh))
     expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes", timeout=15_000)
-    expect(page.locator("#legend")).to_contain_text("shop")
-    page.locator("#max-tokens").fill("48")
+    expect(page.locator("#mode")).to_have_value("continue")
+    limit(page, 48)
     page.locator("#send").click()
     expect(page.locator(".after").first).to_contain_text("48 tokens", timeout=30_000)
+    page.locator("#state").click()
+    expect(page.locator("#legend")).to_contain_text("shop")
     # Each figure over time has had a sample with a finished request in it.
     expect(page.locator("#charts")).not_to_contain_text("no request has finished yet", timeout=15_000)
-    _assert_accessible(page)
+    assert_accessible(page)
     mesh.nodes[NodeId("shop")].send_signal(signal.SIGKILL)
     row = page.locator("#nodes tbody tr", has=page.locator("[data-node=shop]"))
     expect(row).to_contain_text("dead", timeout=30_000)
     expect(page.locator("#graph")).to_have_attribute("aria-label", re.compile("shop dead"))
     # The two that are left hold every expert, or soon do.
     expect(page.locator("#state")).to_have_text("serving, 2 of 3 nodes", timeout=60_000)
+    page.go_back()
     page.locator("#send").click()
     expect(page.locator(".after").nth(1)).to_contain_text("48 tokens", timeout=60_000)
-    texts = page.locator(".message.theirs span:nth-child(2)").all_text_contents()
+    texts = page.locator(".answer").all_text_contents()
     assert texts[0] == texts[1]
     page.emulate_media(color_scheme="dark")
-    _assert_accessible(page)
+    assert_accessible(page)
     assert "shop is down" in _printed_status(mesh)
 
 
 @pytest.mark.skipif("MESHMOE_SCREENSHOTS" not in os.environ, reason="it only takes the screenshots for the docs")
 @pytest.mark.parametrize("mesh", [PICTURED.split()], indirect=True)
 def test_screenshots(mesh: LocalMesh, opened: Callable[..., Page]) -> None:
-    page = opened(_url(mesh), viewport={"width": 1440, "height": 1000})
+    page = opened(_url(mesh), viewport={"width": 1280, "height": 760})
 
     def ask(question: str) -> None:
-        page.locator("#prompt").fill(question)
-        page.locator("#send").click()
-        expect(page.locator(".after").last).to_contain_text("tokens/s", timeout=120_000)
+        answers = page.locator(".after").count()
+        send(page, question)
+        expect(page.locator(".after").nth(answers)).to_contain_text("tokens/s", timeout=600_000)
 
-    expect(page.locator("#mode")).to_have_value("chat", timeout=15_000)
-    page.locator("#max-tokens").fill("100")
-    page.locator("[name=temperature]").evaluate("field => { field.value = 0; }")  # for the same answers every time
-    expect(page.locator("#agreement")).to_contain_text("no better plan found", timeout=120_000)
+    expect(page.locator("#state")).to_contain_text("3 of 3 nodes")
+    limit(page, 100)
+    page.locator("[name=temperature]").fill("0")  # for the same answers every time
     ask("What is the capital of France? Answer in one sentence.")
+    page.get_by_role("link", name="New chat").click()
     ask("Write a Python function that reverses a string. No explanation.")
-    _image(page, "page-light.png", until=".experts")
+    page.locator("#settings summary").click()
+    _image(page, "page-light.png")
     mesh.nodes[NodeId("shop")].send_signal(signal.SIGKILL)
-    expect(page.locator("#state")).to_have_text("serving, 2 of 3 nodes", timeout=60_000)
+    expect(page.locator("#state")).to_have_text(re.compile("serving.*2 of 3 nodes"), timeout=600_000)
     ask("Which planet is the largest? Answer in one short sentence.")
+    page.locator("#state").click()
     expect(page.locator("#nodes")).to_contain_text("dead", timeout=30_000)
     page.emulate_media(color_scheme="dark")
-    _image(page, "page-dark.png", until="main")
+    page.set_viewport_size({"width": 1440, "height": 900})
+    _image(page, "page-dark.png")
 
 
 def _url(mesh: LocalMesh) -> str:
     url = re.search(r"page: (http\S+)", mesh.nodes[NodeId("attic")].log_path.read_text())
     assert url is not None
     return url[1]
-
-
-def _assert_accessible(page: Page) -> None:
-    found: dict[str, Any] = Axe().run(page).response
-    assert [(each["id"], each["nodes"][0]["target"]) for each in found["violations"]] == []
-    assert len(found["passes"]) > 20
 
 
 def _printed_status(mesh: LocalMesh) -> str:
@@ -142,10 +140,9 @@ def _printed_status(mesh: LocalMesh) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
-def _image(page: Page, name: str, until: str) -> None:
-    """Save the page down to the end of an element, in 128 colors: small enough to be kept with the source."""
-    page.wait_for_timeout(1500)  # for the next status
-    bottom = page.locator(until).evaluate("box => box.getBoundingClientRect().bottom + scrollY")
-    taken = page.screenshot(full_page=True, clip={"x": 0, "y": 0, "width": 1440, "height": bottom + 18})
-    image = Image.open(io.BytesIO(taken)).convert("RGB").quantize(128)
+def _image(page: Page, name: str) -> None:
+    """Save the window in 128 colors: small enough to be kept with the source."""
+    page.mouse.move(0, 0)
+    page.wait_for_timeout(2500)  # for the next status
+    image = Image.open(io.BytesIO(page.screenshot())).convert("RGB").quantize(128, Image.Quantize.FASTOCTREE)
     image.save(Path(os.environ["MESHMOE_SCREENSHOTS"]) / name, optimize=True)

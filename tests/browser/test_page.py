@@ -1,110 +1,33 @@
-"""The topology page in a real Chromium, against a service whose mesh does what a test wants."""
+"""The page in a real Chromium, against a service whose mesh does what a test wants."""
 
 from __future__ import annotations
 
 import random
 import re
-from collections.abc import Callable, Iterator
 from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import httpx
 import pytest
-from axe_playwright_python.sync_playwright import Axe
 from msgspec.structs import replace
-from playwright.sync_api import Page, expect
+from playwright.sync_api import expect
 
 from meshmoe.api.prompt.content import IMAGE
 from meshmoe.model.vision.encoder import PreparedImage
-from meshmoe.node.serving.requests import HistorySample
-from meshmoe.node.status.groups import GroupsStatus, GroupStatus
-from meshmoe.node.status.schema import (
-    AgreementStatus,
-    ExchangeStatus,
-    LinkStatus,
-    LocalModelStatus,
-    NodeStatus,
-    PlacementStatus,
-)
 from meshmoe.node.status.slowdowns import find_slowdowns
-from tests.api.chatting import ChattingService
-from tests.api.scripted import ScriptedService, tokenizer
+from tests.api.scripted import tokenizer
 from tests.api.serving import Served
+from tests.browser.support import Opened, ThreeNodes, assert_accessible, chat_of, limit, send, url_of
 from tests.variants import slow_except
-
-Opened = Callable[..., Page]
-
-
-_EXCHANGE = ExchangeStatus(
-    at_s=0.0,
-    partner="b",
-    plan_version=4,
-    adds=["0/1", "0/2"],
-    drops=["1/1"],
-    gained=1,
-    given=0,
-    gain_ms_per_token=1.2345,
-    cost_bytes=3 << 20,
-    cost_s=0.25,
-)
-
-
-class ThreeNodes(ScriptedService):
-    """The scripted service with a third node, and states that a test sets."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.states = {"a": "alive", "b": "alive", "c": "alive"}
-        self.samples = [
-            HistorySample(at_s=1000.0 + 5 * i, tokens_per_s=10.0 + i % 7, hit_ratio=0.4 + i / 200, rounds_per_token=7.0)
-            for i in range(100)
-        ]
-
-    def status(self) -> NodeStatus:
-        status = super().status()
-        me, other = status.peers
-        third = super().status().peers[1]
-        other.node, third.node = "b", "c"
-        status.peers = [me, other, third]
-        for peer in status.peers:
-            peer.state = self.states[peer.node]
-        status.links = [
-            LinkStatus(nodes=pair, rtt_ms=5.25, rate_bytes_per_s=12.5e6)
-            for pair in (("a", "b"), ("a", "c"), ("b", "c"))
-        ]
-        status.local_models = [
-            LocalModelStatus(name="Org/Vectors", node="c", kind="embed", size_bytes=3 << 20, modified_s=0, stamp="")
-        ]
-        group = GroupStatus(["a", "b"], "0-1", [0.6, 0.4], 1.5)
-        status.groups = GroupsStatus(groups=[group], waited_s=2.5, reasons={"c": "open TCP port 7"}, blocked=["c"])
-        status.agreement = AgreementStatus(digest="ab", equal=False, differ=["c"])
-        status.placement = PlacementStatus(
-            rule="exchange", plan_version=4, quiet=True, settled=1, decision_ms_max=2.0, exchanges=[_EXCHANGE]
-        )
-        assert status.coverage is not None
-        status.coverage.holders_by_layer = [[[0], [0, 1], [1], [2]], [[0], [0], [1, 2], []]]
-        return status
-
-
-@pytest.fixture
-def service() -> ThreeNodes:
-    tokenizer()  # importing transformers would else be a wait in the first chat
-    return ThreeNodes()
-
-
-@pytest.fixture
-def url(service: ThreeNodes, tmp_path: Path) -> Iterator[str]:
-    with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0)) as served:
-        assert served.addresses is not None
-        assert served.addresses.http is not None
-        yield f"http://127.0.0.1:{served.addresses.http[1]}/"
 
 
 def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     page = opened(url)
     expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
+    expect(page.locator("#prompt")).to_be_focused()
+    expect(page.locator("#graph")).to_be_hidden()
+    page.locator("#state").click()
     expect(page.locator("#nodes tbody tr")).to_have_count(3)
     expect(page.locator("#graph")).to_have_attribute("aria-label", re.compile("3 nodes: a alive, b alive, c alive"))
     expect(page.locator("#graph canvas").first).to_be_visible()
@@ -131,7 +54,7 @@ def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
 
 @pytest.mark.slow
 def test_a_node_that_dies_turns_and_one_that_comes_appears(url: str, opened: Opened, service: ThreeNodes) -> None:
-    page = opened(url)
+    page = opened(f"{url}#mesh")
     expect(page.locator("#nodes tbody tr").nth(2)).to_contain_text("alive")
     service.states["c"] = "dead"
     expect(page.locator("#nodes tbody tr").nth(2)).to_contain_text("dead")
@@ -146,7 +69,7 @@ def test_a_chat_streams(url: str, opened: Opened, service: ThreeNodes, mode: str
     service.stays_at = 20
     page = opened(url)
     page.locator("#mode").select_option(mode)
-    page.locator("#max-tokens").fill("40")
+    limit(page, 40)
     page.locator("#prompt").fill(given)
     page.locator("#prompt").press("Enter")
     answer = page.locator(".message.theirs")
@@ -173,9 +96,9 @@ def test_images_go_with_a_message(url: str, opened: Opened, service: ThreeNodes)
         unsupported_reason="", places=(), look=look, mark=mark, place=lambda request, _: request
     )
     page = opened(url)
-    expect(page.locator("#add-image")).to_be_visible()
+    expect(page.locator("#mode")).to_have_value("continue")  # The page has asked what the model can do.
     files = [{"name": f"{name}.png", "mimeType": "image/png", "buffer": name.encode()} for name in ("one", "two")]
-    page.locator("#image").set_input_files(files)
+    page.locator("#file").set_input_files(files)
     expect(page.locator("#shown img")).to_have_count(2)
     page.get_by_role("button", name="Remove image 1").click()
     for kind, where in (("paste", "#prompt"), ("drop", "#chat-form")):
@@ -202,6 +125,7 @@ def test_images_go_with_a_message(url: str, opened: Opened, service: ThreeNodes)
 def test_a_chat_stops_and_errors_are_words(url: str, opened: Opened, service: ThreeNodes) -> None:
     service.stays_at = 20
     page = opened(url)
+    expect(page.locator("#mode")).to_have_value("continue")
     page.locator("#send").click()
     expect(page.locator(".message.theirs")).to_contain_text("the mesh")
     page.locator("#stop").click()
@@ -209,22 +133,6 @@ def test_a_chat_stops_and_errors_are_words(url: str, opened: Opened, service: Th
     service.fail_after = (3, RuntimeError("it broke"))
     page.locator("#send").click()
     expect(page.locator(".after").nth(1)).to_contain_text("see the node's log")
-
-
-def send(page: Page, text: str) -> None:
-    page.locator("#prompt").fill(text)
-    page.locator("#prompt").press("Enter")
-
-
-def chat_of(*answers: str, path: Path) -> Served:
-    """A model that was taught to chat, and says this."""
-    return Served(ChattingService(*answers), path / "m.sock", ("127.0.0.1", 0))
-
-
-def url_of(served: Served) -> str:
-    assert served.addresses is not None
-    assert served.addresses.http is not None
-    return f"http://127.0.0.1:{served.addresses.http[1]}/"
 
 
 @pytest.mark.slow
@@ -269,7 +177,7 @@ def test_a_conversation_goes_on_after_a_reload(opened: Opened, tmp_path: Path) -
         page.get_by_role("button", name="Regenerate").click()
         expect(page.locator(".answer").nth(1)).to_have_text("Yes.")
         assert served.service.prompt() == before
-        page.get_by_role("button", name="New chat").click()
+        page.get_by_role("link", name="New chat").click()
         expect(page.locator(".message")).to_have_count(0)
         send(page, "Hello?")
         expect(page.locator(".answer")).to_have_text("Yes.")
@@ -287,7 +195,7 @@ def test_what_was_stopped_can_go_on(url: str, opened: Opened, service: ThreeNode
     page.locator("#stop").click()
     expect(page.locator(".after")).to_have_text("stopped")
     written = page.locator(".answer").text_content() or ""
-    page.locator("#max-tokens").fill("3")
+    limit(page, 3)
     page.get_by_role("button", name="Continue").click()
     expect(page.locator(".after")).to_contain_text("3 tokens")
     prompt = tokenizer().decode(service.requests[1].prompt_ids)
@@ -391,13 +299,13 @@ def test_markdown_is_shown_and_html_is_text(opened: Opened, tmp_path: Path) -> N
 @pytest.mark.slow
 def test_by_keyboard_alone(url: str, opened: Opened) -> None:
     page = opened(url)
-    expect(page.locator("#nodes tbody tr")).to_have_count(3)
-    page.keyboard.press("Tab")
-    expect(page.locator(".skip")).to_be_focused()
-    page.keyboard.press("Enter")
-    page.keyboard.press("Tab")
-    page.keyboard.press("Tab")
     expect(page.locator("#prompt")).to_be_focused()
+    expect(page.locator("#base-hint")).to_be_visible()
+    for _ in range(3):
+        page.keyboard.press("Shift+Tab")
+    expect(page.locator("#state")).to_be_focused()
+    page.keyboard.press("Enter")
+    expect(page.locator("#nodes tbody tr")).to_have_count(3)
     page.locator("[data-node=b]").focus()
     page.keyboard.press("Enter")
     expect(page.locator("[data-node=b]")).to_have_attribute("aria-pressed", "true")
@@ -417,15 +325,20 @@ def test_by_keyboard_alone(url: str, opened: Opened) -> None:
 @pytest.mark.parametrize("width", slow_except([1280, 390], 1280))
 def test_accessible(url: str, opened: Opened, service: ThreeNodes, scheme: str, width: int) -> None:
     page = opened(url, color_scheme=scheme, viewport={"width": width, "height": 900}, reduced_motion="reduce")
-    expect(page.locator("#nodes tbody tr")).to_have_count(3)
     page.locator("#mode").select_option("chat")
     service.text, service.once = MARKDOWN, True
     send(page, "hello")
     expect(page.locator(".after")).not_to_be_empty()
-    found: dict[str, Any] = Axe().run(page).response
-    assert [(each["id"], each["nodes"][0]["target"]) for each in found["violations"]] == []
-    assert len(found["passes"]) > 20
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    assert_accessible(page)
+    page.locator("#state").click()
+    expect(page.locator("#nodes tbody tr")).to_have_count(3)
+    assert_accessible(page)
+    if width < 760:
+        page.locator("#menu").click()
+        assert_accessible(page)
+    page.get_by_role("link", name="Models").click()
+    expect(page.locator(".card .facts").first).to_contain_text("context")
+    assert_accessible(page)
 
 
 @pytest.mark.slow
@@ -473,11 +386,9 @@ def test_the_files_and_their_headers(url: str) -> None:
 @pytest.mark.slow
 def test_a_phone_begins_with_the_chat_and_nothing_is_cut_off(url: str, opened: Opened) -> None:
     page = opened(url, viewport={"width": 390, "height": 780})
+    expect(page.locator("#send")).to_be_in_viewport(ratio=1)
+    page.locator("#state").click()
     expect(page.locator("#nodes tbody tr")).to_have_count(3)
-    send, mesh = page.locator("#send").bounding_box(), page.locator(".mesh").bounding_box()
-    assert send is not None
-    assert mesh is not None
-    assert send["y"] + send["height"] < min(780, mesh["y"]), "it can be used without scrolling"
     assert page.evaluate("document.documentElement.scrollWidth") == 390
     assert page.locator(".scroll").evaluate_all(OVERFLOW) == [0, 0]
     labels = page.locator(".mesh td").evaluate_all(
@@ -489,7 +400,6 @@ def test_a_phone_begins_with_the_chat_and_nothing_is_cut_off(url: str, opened: O
 @pytest.mark.slow
 def test_send_is_visible_on_small_laptops(url: str, opened: Opened) -> None:
     page = opened(url)
-    expect(page.locator("#nodes tbody tr")).to_have_count(3)
     page.select_option("#mode", "chat")
     for width, height in ((1366, 768), (1366, 625), (1280, 585), (1024, 640), (820, 1000)):  # also less toolbars
         page.set_viewport_size({"width": width, "height": height})
@@ -514,9 +424,10 @@ def test_held_experts_transfers_and_a_full_context(url: str, opened: Opened, ser
     status = service.status()
     status.peers[1] = replace(status.peers[1], layers="0-23", loading_bytes=1 << 30, loading_bytes_per_s=10 << 20)
     service.status = lambda: status  # type: ignore[method-assign]
-    page = opened(url)
+    page = opened(f"{url}#mesh")
     expect(page.locator("#nodes td:nth-child(3)").nth(1)).to_contain_text("3 in layers 0-1")
     expect(page.locator("#moving")).to_contain_text("b is loading experts for layers 0-23: 1 GiB to go at 10 MiB/s")
+    page.get_by_role("link", name="New chat").click()
     page.select_option("#mode", "chat")
     send(page, "hello")
     expect(page.locator(".after")).to_contain_text("the context is full")
@@ -539,7 +450,7 @@ def test_figures_tables_and_map_of_a_deep_model(url: str, opened: Opened, servic
     for peer in status.peers:
         peer.layers, peer.saves_ms = "0-3, 5-11, 14-29 (67% of each)", None
     service.status = lambda: status  # type: ignore[method-assign]
-    page = opened(url, viewport={"width": 1440, "height": 900})
+    page = opened(f"{url}#mesh", viewport={"width": 1440, "height": 900})
     expect(page.locator("#figure-speed")).to_have_text("34.2")
     expect(page.locator("#state")).to_have_text("serving from disk, 3 of 3 nodes")
     expect(page.locator("#slowdowns")).to_contain_text("61.0 MiB of memory is missing")
@@ -560,6 +471,7 @@ def test_the_chat_asks_the_chosen_model(url: str, opened: Opened, service: Three
     card = {"template": "{{ messages }}", "capabilities": ["completion"], "parameters": ""}
     page.route("**/api/show", lambda route: route.fulfill(json=card))
     page.route("**/v1/chat/completions", lambda route: route.fulfill(body="data: [DONE]\n\n"))
+    expect(page.locator("#mode")).to_have_value("continue")
     page.locator("#model").select_option("Org/Small")
     expect(page.locator("#mode")).to_have_value("chat")
     with page.expect_request("**/v1/chat/completions") as asked:
@@ -579,4 +491,4 @@ def test_a_node_that_only_dials_out_names_the_machine_that_it_needs(
     needed = status.peers[0].node
     status.peers[1] = replace(status.peers[1], dials_out_only=True, depends_on=[needed])
     service.status = lambda: status  # type: ignore[method-assign]
-    expect(opened(url).get_by_text(f"only dials out, and depends on {needed}")).to_have_count(1)
+    expect(opened(f"{url}#mesh").get_by_text(f"only dials out, and depends on {needed}")).to_have_count(1)

@@ -8,21 +8,28 @@
   ``{"remaining", "total", "text", "is_warning"}``, then ``{"done": true}`` or ``error``.
 - ``POST /mesh/forget``: Does the same as ``meshmoe forget``, only on the local socket. The body has the ``node``.
   One that the mesh needs is refused with ``member_needed``, or with ``force`` forgotten with a ``warning``.
-- ``POST /mesh/model``: Does the same as ``meshmoe model use``, without downloading, and only on the local socket. The
-  body has an absolute ``path`` or the ``name`` of an earlier model, and optionally ``force``. It streams ``switch``
-  objects, then ``{"done": true, "model", "switched"}`` or ``error``.
+- ``POST /mesh/model``: Does the same as ``meshmoe model use``, without downloading, and needs the permission that
+  ``/api/pull`` needs. The body has the ``name`` of a model from ``/mesh/models`` or of an earlier one, or on the local
+  socket an absolute ``path``, and optionally ``force``. It streams ``switch`` objects, then
+  ``{"done": true, "model", "switched"}`` or ``error``.
+- ``GET /mesh/models`` and ``/mesh/models/NAME``: See `meshmoe.api.admin.choices`.
 - ``GET /health`` gives the same answer as the status and ``meshmoe_ready``. For a minute after the scheduler has
   stalled, the ``reason`` of a 200 says so.
 
 The web page follows the system's light or dark theme, and works with a keyboard.
 
 The chat offers the mesh's model and the local models. It uses the model's chat template, or continues your text if the
-model has none. A tab keeps its conversation across reloads and node restarts until you choose *New chat*. With a vision
-model, you can attach, paste or drop images. Shift+Enter starts a new line, and the *Reasoning* menu turns reasoning off
-or sets its effort. *System prompt and sampling* opens the settings, where an empty field means the model's default.
+model has none. You can attach, paste or drop text files of up to 4 MiB, and with a vision model images. Shift+Enter
+starts a new line, and the *Reasoning* menu turns reasoning off or sets its effort. *System prompt and sampling* opens
+the chat's settings, where an empty field means the model's default.
 
-Markdown is rendered, but HTML is shown as text and images become links. Model output can therefore never run code or
-load anything.
+Chats are in the browser's IndexedDB, which is separate for each address of a node. Editing an earlier message continues
+in a copy of the chat, and so does the slower of two tabs that write to one chat at once. A tab asks for the status only
+while it is visible, and keeps a connection open only for an answer, a download or a switch. Browsers allow six of those
+at a time.
+
+Markdown, code and TeX are rendered, but HTML is shown as text and images become links. Model output can therefore never
+run code or load anything.
 
 ``GET /mesh/events`` streams server-sent events to at most 256 clients:
 
@@ -30,7 +37,7 @@ load anything.
   new ``status``.
 - ``patch`` comes every second and holds the fields that changed. Objects are patched recursively, lists are replaced
   whole, and null is an ordinary value.
-- ``sample`` comes every five seconds and holds the data for the web page's charts.
+- ``sample`` comes every five seconds and holds the latest sample of the history.
 
 ``GET /mesh/history`` returns the samples of the last hour. Each has ``at_s`` and ``tokens_per_s``, and the
 ``hit_ratio`` (the share of expert calls computed on this node; in a group, its share of the work) and

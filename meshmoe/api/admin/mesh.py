@@ -33,6 +33,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshmoe.api.errors import JsonResponse, error_answer
 from meshmoe.api.models import local_models, registry_of
 from meshmoe.api.prompt.request_body import defaults_of, require_model
+from meshmoe.api.pulling import may_change_models
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.core.ids import NodeId
@@ -40,6 +41,7 @@ from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.models.dependents import Member, what_depends_on
 from meshmoe.node.node import Node
 from meshmoe.node.status.schema import LocalModelStatus, NodeStatus
+from meshmoe.switching.records import ModelRef
 
 
 async def list_models(request: Request) -> JsonResponse:
@@ -214,7 +216,7 @@ async def forget(request: Request) -> JsonResponse:
 
 
 class UseModelBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Body of ``POST /mesh/model``: a ``path`` on the node's machine, or the ``name`` of one of the mesh's models."""
+    """Body of ``POST /mesh/model``: a ``path`` on the node's machine, or the ``name`` of a listed or earlier model."""
 
     path: Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*\Z")] = ""
     name: Annotated[str, Meta(max_length=500, pattern=r"^[^\x00]*\Z")] = ""
@@ -230,14 +232,22 @@ async def mesh_model(request: Request) -> ASGIApp:
     The lines are `SwitchStatus` objects. The last one is ``{"done":true,"model":NAME,"switched":BOOL}``, or an error in
     OpenAI's format. A switch that has been proposed continues if the client disconnects.
     """
-    _require_socket(request, "the mesh's model can be switched")
+    if not may_change_models(request):
+        _require_socket(request, "without an API key or --allow-pull, the mesh's model can be switched")
     body = await _body(request, UseModelBody)
+    if body.path:
+        _require_socket(request, "a path can be given")
     if bool(body.path) == bool(body.name) or (body.path and not Path(body.path).is_absolute()):
         raise RequestError("give either an absolute path or a name")
     switcher = request.app.state.service.switcher
-    known = switcher.history.called(body.name) if body.name else None
-    if body.name and known is None:
-        raise RequestError(f"this mesh has not served a model named {body.name!r}", http_status=404)
+    wanted: Path | ModelRef = Path(body.path)
+    if body.name:
+        if (files := (await request.app.state.choices.on_disk(request)).get(body.name)) is not None:
+            wanted = files.path
+        elif (known := switcher.history.called(body.name)) is not None:
+            wanted = known.ref
+        else:
+            raise RequestError(f"this mesh has not served a model named {body.name!r}", http_status=404)
 
     async def switch(scope: Scope, receive: Receive, send: Send) -> None:
         pieces = StreamedResponse(send, b"application/x-ndjson")
@@ -252,7 +262,7 @@ async def mesh_model(request: Request) -> ASGIApp:
         try:
             async with watching(request), trio.open_nursery() as nursery:
                 nursery.start_soon(report)
-                name, switched = await switcher.use(Path(body.path) if known is None else known.ref, forced=body.force)
+                name, switched = await switcher.use(wanted, forced=body.force)
                 nursery.cancel_scope.cancel()
             await pieces.send(encode_line({"done": True, "model": name, "switched": switched}) + b"\n", more=False)
         except Exception as group:

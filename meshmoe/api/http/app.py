@@ -23,6 +23,7 @@ from starlette.types import ASGIApp
 from meshmoe import __version__
 from meshmoe.admission.status import TokenStatus
 from meshmoe.api import ollama, ollama_models, pulling
+from meshmoe.api.admin.choices import ModelChoices, list_choices, one_choice
 from meshmoe.api.admin.fallbacks import mesh_address, mesh_fallbacks
 from meshmoe.api.admin.mesh import (
     ExpelBody,
@@ -98,6 +99,7 @@ def build_app(
     app.state.api_key = api_key
     app.state.vector_queue = VectorQueue()
     app.state.downloads = set()
+    app.state.choices = ModelChoices()
     app.state.tokenizers = WeakKeyDictionary()
     # Anything that implements `ServedModel` can be served too, without local models.
     app.state.models = getattr(service, "models", None) or ModelRegistry(service)
@@ -131,6 +133,7 @@ _TYPES = {
     "css": "text/css; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
+    "woff2": "font/woff2",
     "txt": "text/plain; charset=utf-8",
 }
 
@@ -138,7 +141,7 @@ _HEADERS = {
     # Scripts load only from this server, and no string is ever parsed as HTML, whatever a model generates. Scripts may
     # set styles, which Cytoscape.js does.
     "content-security-policy": "default-src 'none'; script-src 'self'; require-trusted-types-for 'script'; "
-    "trusted-types 'none'; style-src 'self' 'unsafe-inline'; "
+    "trusted-types 'none'; style-src 'self' 'unsafe-inline'; font-src 'self'; "
     "img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "x-content-type-options": "nosniff",
     "referrer-policy": "no-referrer",
@@ -157,8 +160,8 @@ class _File(NamedTuple):
 def _files() -> dict[str, _File]:
     """Return all files of the web page by name. They are read once, and nothing else is served.
 
-    The page needs no build step and loads nothing from other hosts. ``vendor/`` holds Cytoscape.js and marked with
-    their licenses, unchanged from their npm packages.
+    The page needs no build step and loads nothing from other hosts. ``vendor/`` holds Cytoscape.js, highlight.js,
+    marked and Temml with their licenses, unchanged from their npm packages.
     """
     found: dict[str, _File] = {}
 
@@ -255,6 +258,8 @@ def description() -> dict[str, Any]:
         "/infill": {"post": operation("Complete code between a prefix and a suffix", _OBJECT, of[InfillBody])},
         "/mesh/status": {"get": operation("Get the status of this node and its mesh", of[NodeStatus])},
         "/mesh/history": {"get": operation("Get recent performance samples", _list(of[HistorySample]))},
+        "/mesh/models": {"get": operation("List the downloaded and the recommended models", _OBJECT)},
+        "/mesh/models/{name}": {"get": operation("Estimate a model's fit and speed", _OBJECT, **named("name"))},
         "/mesh/tokens": {
             "get": operation("List the join tokens that were issued", listed),
             "post": operation("Create a join token", of[TokenStatus], of[NewTokenBody]),
@@ -336,4 +341,6 @@ _ROUTES = [
     Route("/mesh/trace", mesh_trace),
     Route("/mesh/leave", mesh_leave, methods=["POST"]),
     Route("/mesh/model", mesh_model, methods=["POST"]),
+    Route("/mesh/models", list_choices),
+    Route("/mesh/models/{name:path}", one_choice),
 ]

@@ -31,19 +31,8 @@ export class Charts {
     });
   }
 
-  start(samples) {
+  show(samples) {
     this.samples = samples.slice(-SAMPLES_MAX);
-    this.draw();
-  }
-
-  add(sample) {
-    if (this.samples.at(-1)?.at_s >= sample.at_s) return;
-    this.samples.push(sample);
-    if (this.samples.length > SAMPLES_MAX) this.samples.shift();
-    this.draw();
-  }
-
-  draw() {
     for (const part of this.parts) this.drawOne(part);
   }
 

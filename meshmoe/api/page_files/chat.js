@@ -1,424 +1,261 @@
-// The chat panel: a conversation or a plain completion, with the output streamed as it is generated.
-//
-// An exchange is one request and its output: {model, mode, text, images, answer, reasoning, note, failed, cut}. `model` is
-// empty for the mesh's model, `cut` is true if the output can be continued, and images are data URLs. Exchanges are stored
-// in the tab's sessionStorage, so a conversation survives a page reload and a restart of the node.
+// The chat view: the form for the next message, and the conversation that is shown.
 
-import { ask, events } from "./feed.js";
-import { element } from "./format.js";
-import { Markdown, copyText } from "./markdown.js";
+import { Attachments } from "./attachments.js";
+import { CONTINUED_TOKENS, Conversation } from "./conversation.js";
+import { ask, post } from "./feed.js";
+import { onEnter } from "./format.js";
+import { exportChat } from "./history.js";
+import { loadChat, onChange } from "./store.js";
 
-const KEPT = "meshmoe-chat";
-const SETTINGS_KEPT = "meshmoe-chat-settings";
+const SETTINGS_KEPT = "meshmoe-settings";
 const COMMAND = /^\/(set|show|clear|bye|help|\?)(\s|$)/; // those of `meshmoe run`; others, such as /no_think, are for the model
-const CONTINUED_TOKENS = 32; // unlike a chat answer, a completion does not end by itself, and a small model soon repeats itself
 
 export class Chat {
-  constructor(root) {
+  /** `onShow` is called with the conversation that is shown, whenever that or its id changes. */
+  constructor(root, onShow) {
     const find = (id) => root.getElementById(id);
+    this.onShow = onShow;
     this.form = find("chat-form");
     this.prompt = find("prompt");
     this.model = find("model");
     this.mode = find("mode");
-    this.effort = find("reasoning");
-    this.maxTokens = find("max-tokens");
     this.messages = find("messages");
     this.hint = find("chat-hint");
+    this.baseHint = find("base-hint");
+    this.notice = find("notice");
+    this.unsaved = find("unsaved");
     this.send = find("send");
     this.stop = find("stop");
-    this.fresh = find("new-chat");
-    this.larger = find("larger");
-    this.addImage = find("add-image");
-    this.shown = find("shown");
     this.settings = find("settings");
-    this.system = find("system");
-    this.sampling = [...this.settings.querySelectorAll("input")];
-    this.restoreSettings();
-    for (const field of [this.settings, this.effort]) field.addEventListener("input", () => this.keepSettings());
+    this.fields = [...this.form.querySelectorAll("[name]")];
+    this.attachments = new Attachments(find("shown"), () => this.showMode(), (text) => { this.notice.textContent = text; });
+    this.held = new Set(); // the conversations that the store does not have as they are: running, or not saved
+    this.modeChosen = false;
+    this.listenToForm();
+    this.listenForFiles(find("view-chat"), find("attach"), find("file"));
+    find("export-unsaved").addEventListener("click", () => exportChat(this.open, "json"));
+    onChange((change) => this.changed(change));
+    addEventListener("pagehide", () => this.held.forEach((conversation) => conversation.save()));
+    addEventListener("beforeunload", (event) => [...this.held].some(({ problem }) => problem) && event.preventDefault());
+    this.show(new Conversation(this, earlierChat() ?? { settings: keptSettings() }));
+    this.open.save().then(() => this.open.problem || sessionStorage.removeItem("meshmoe-chat"));
+  }
+
+  listenToForm() {
+    for (const field of this.fields) field.addEventListener("input", () => this.keepSettings());
+    this.settings.addEventListener("change", () => this.open.save());
     this.settings.addEventListener("invalid", () => { this.settings.open = true; }, true);
     this.prompt.addEventListener("input", () => this.prompt.setCustomValidity(""));
-    this.mode.addEventListener("change", () => this.prompt.setCustomValidity(""));
-    this.images = []; // attached to the next message
-    this.running = null;
-    this.modeChosen = false;
-    this.exchanges = restored(KEPT);
-    this.views = this.exchanges.map((exchange) => this.view(exchange));
-    this.mode.value = this.exchanges.at(-1)?.mode ?? "continue";
+    onEnter(this.prompt, () => this.say());
     this.form.addEventListener("submit", (event) => {
       event.preventDefault();
       this.say();
     });
-    this.prompt.addEventListener("keydown", (event) => {
-      if (event.key === "Enter" && !event.shiftKey && !event.isComposing) {
-        event.preventDefault();
-        this.say();
-      }
-    });
-    const file = find("image");
-    this.addImage.addEventListener("click", () => file.click());
-    file.addEventListener("change", () => {
-      this.take(file.files);
-      file.value = "";
-    });
-    this.prompt.addEventListener("paste", (event) => {
-      if (this.take(event.clipboardData.files)) event.preventDefault();
-    });
-    this.form.addEventListener("dragover", (event) => event.preventDefault());
-    this.form.addEventListener("drop", (event) => {
-      if (event.dataTransfer.files.length) event.preventDefault(); // otherwise the browser would navigate to the file
-      this.take(event.dataTransfer.files);
-    });
     this.mode.addEventListener("change", () => {
+      this.prompt.setCustomValidity("");
       this.modeChosen = true;
       this.showMode();
     });
-    this.model.addEventListener("change", () => {
-      this.modeChosen = false;
-      this.suit(true).catch(() => {});
+    this.model.addEventListener("change", () => this.choose(this.model.value));
+    this.stop.addEventListener("click", () => this.open.running?.abort());
+  }
+
+  listenForFiles(view, attach, chooser) {
+    const take = (files, event) => {
+      if (!files.length) return;
+      event?.preventDefault(); // after a drop, the browser would navigate to the file
+      this.notice.textContent = "";
+      this.attachments.add(files);
+    };
+    attach.addEventListener("click", () => chooser.click());
+    chooser.addEventListener("change", () => {
+      take(chooser.files);
+      chooser.value = "";
     });
-    this.stop.addEventListener("click", () => this.running?.abort());
-    this.fresh.addEventListener("click", () => this.clear());
-    this.larger.addEventListener("click", () => {
-      const large = root.querySelector("main").classList.toggle("talking");
-      this.larger.setAttribute("aria-pressed", String(large));
-      this.form.scrollIntoView({ block: "nearest" });
+    // Spreadsheets and word processors copy an image of a selection along with its text.
+    this.prompt.addEventListener("paste", (event) => {
+      if (!event.clipboardData.types.includes("text/html") || !event.clipboardData.getData("text/plain")) take(event.clipboardData.files, event);
     });
-    addEventListener("pagehide", () => {
-      if (this.running) Object.assign(this.exchanges.at(-1), { note: "stopped", cut: true });
-      this.keep();
-    });
+    view.addEventListener("dragover", (event) => event.preventDefault());
+    view.addEventListener("drop", (event) => take(event.dataTransfer.files, event));
+  }
+
+  /** Show a stored conversation, or a new one if `id` is empty or unknown. */
+  async visit(id) {
+    this.wanted = id;
+    if (id ? id === this.open.id : !this.open.exchanges.length) return;
+    const held = [...this.held].find((conversation) => conversation.id === id);
+    const stored = id && !held ? await loadChat(id).catch(() => null) : null;
+    if (id === this.wanted) this.show(held ?? new Conversation(this, stored ?? { settings: keptSettings() }));
+  }
+
+  show(conversation) {
+    this.open?.box.remove();
+    this.open = conversation;
+    this.messages.append(conversation.box);
+    for (const field of this.fields) field.value = conversation.settings[field.name] ?? "";
+    // A setting that takes effect must be visible.
+    this.settings.open = this.fields.some((field) => field.value && this.settings.contains(field));
+    const last = conversation.exchanges.at(-1);
+    if (last) this.mode.value = last.mode;
+    if (last && last.model !== this.model.value) this.select(last.model);
+    this.notice.textContent = "";
+    this.suit();
     this.showMode();
     this.showState();
+    requestAnimationFrame(() => { this.messages.scrollTop = this.messages.scrollHeight; });
+    this.onShow(conversation);
+  }
+
+  /** Follow a change in the store, by the list of chats or by another tab. */
+  async changed({ id, isDeleted, isOwn }) {
+    const conversation = [this.open, ...this.held].find((one) => one.id === id);
+    if (isDeleted && conversation) {
+      conversation.isDeleted = true;
+      conversation.running?.abort();
+      this.held.delete(conversation);
+      if (conversation === this.open) this.show(new Conversation(this, { settings: keptSettings() }));
+    }
+    if (isDeleted) this.held.forEach((one) => one.problem && one.save()); // there may be space for it now
+    if (isDeleted || !conversation) return;
+    const stored = await loadChat(id).catch(() => null);
+    conversation.title = stored?.title ?? conversation.title;
+    const isStale = !isOwn && stored && stored.revision !== conversation.revision;
+    if (isStale && conversation === this.open && !this.held.has(conversation)) this.show(new Conversation(this, stored));
   }
 
   /** Offer the mesh's model and the local models that generate text. A chosen model stays, even if its node is down. */
   showModels(status) {
-    const chosen = this.model.options.length ? this.model.value : this.exchanges.at(-1)?.model ?? "";
-    const local = status.local_models.filter(({ kind }) => kind === "generate").map(({ name }) => name);
-    const names = [status.model?.name ?? "the mesh's model", ...new Set([...local, chosen].filter(Boolean).sort())];
-    if (names.join("\n") === this.offered) return;
+    this.meshModel = status.model?.name;
+    this.localModels = status.local_models.filter(({ kind }) => kind === "generate").map(({ name }) => name);
+    this.select(this.model.value);
+  }
+
+  select(chosen) {
+    const names = [this.meshModel ?? "the mesh's model", ...new Set([...this.localModels ?? [], chosen].filter(Boolean).sort())];
+    if (names.join("\n") !== this.offered) this.model.replaceChildren(...names.map((name, i) => new Option(name, i ? name : "")));
     this.offered = names.join("\n");
-    this.model.replaceChildren(...names.map((name, i) => new Option(name, i ? name : "")));
-    this.model.value = chosen;
+    if (this.model.value !== chosen) this.model.value = chosen;
+  }
+
+  /** Send the next messages to a local model, or to the mesh's if the name is empty. */
+  choose(name) {
+    this.select(name);
+    this.modeChosen = false;
+    this.suit(true);
   }
 
   /** Adapt to the model. Unless the user has chosen a mode, use chat if it has a chat template and completion if not. */
   async suit(isChosen = false) {
+    if (!this.meshModel) return;
     const model = this.model.value;
-    const { chat_template: chats, images, sampling } = await abilities(model);
-    if (model !== this.model.value) return;
-    this.addImage.hidden = !images;
-    this.greedy = !chats && !sampling; // greedy decoding suits a base model without recommended sampling settings
-    if (this.modeChosen || (this.exchanges.length && !isChosen)) return;
-    this.mode.value = chats ? "chat" : "continue";
+    const found = await abilities(model).catch(() => null);
+    if (!found || model !== this.model.value) return;
+    this.attachments.takesImages = Boolean(found.images);
+    this.greedy = !found.chat_template && !found.sampling; // greedy decoding suits a base model without recommended sampling settings
+    this.baseHint.hidden = Boolean(found.chat_template);
+    if (this.modeChosen || (this.open.exchanges.length && !isChosen)) return;
+    this.mode.value = found.chat_template ? "chat" : "continue";
     this.showMode();
   }
 
-  /** Attach the images among `files` to the next message if the model takes images. Returns whether there were any. */
-  take(files) {
-    const images = this.addImage.hidden ? [] : [...files].filter((file) => file.type.startsWith("image/"));
-    for (const image of images) {
-      const reader = new FileReader();
-      reader.addEventListener("load", () => {
-        this.images.push(reader.result);
-        this.showImages();
-      });
-      reader.readAsDataURL(image);
-    }
-    return images.length > 0;
-  }
-
-  showImages() {
-    if (this.images.length && this.mode.value !== "chat") {
-      this.mode.value = "chat";
-      this.showMode();
-    }
-    this.shown.replaceChildren(...this.images.map((url, i) => {
-      const attributes = { type: "button", "aria-label": `Remove image ${i + 1}` };
-      const button = element("button", { attributes, children: [imageOf(url)] });
-      button.addEventListener("click", () => {
-        this.images.splice(i, 1);
-        this.showImages();
-      });
-      return button;
-    }));
-  }
-
-  say() {
+  async say() {
+    await this.attachments.reading;
     const mode = this.mode.value;
     const text = this.prompt.value || (mode === "continue" ? this.prompt.placeholder : "");
-    const images = mode === "chat" ? this.images : [];
-    if (!(text.trim() || images.length) || this.running) return;
+    if ((!text.trim() && this.attachments.isEmpty) || this.open.running) return;
     if (mode === "chat" && COMMAND.test(text)) {
       this.prompt.setCustomValidity("This page has no commands: the settings are below. To send this text, begin it with a space.");
     }
     if (!this.form.reportValidity()) return;
     this.prompt.value = "";
-    this.images = [];
-    this.showImages();
-    this.begin(mode, text, images);
+    this.notice.textContent = "";
+    this.open.begin({ mode, text, ...this.attachments.take() });
   }
 
-  /** Regenerate the last answer. */
-  again() {
-    const { mode, text, images } = this.exchanges.pop();
-    this.views.pop().remove();
-    this.begin(mode, text, images);
-  }
-
-  begin(mode, text, images = []) {
-    this.exchanges.push({ model: this.model.value, mode, text, images, answer: "", reasoning: "" });
-    this.views.push(this.view(this.exchanges.at(-1)));
-    this.write();
-  }
-
-  clear() {
-    this.running?.abort();
-    for (const view of this.views) view.remove();
-    this.exchanges = [];
-    this.views = [];
-    this.keep();
-    this.showState();
-    this.prompt.focus();
-  }
-
-  /** Generate the answer of the last exchange, or continue it. */
-  async write() {
-    const exchange = this.exchanges.at(-1), view = this.views.at(-1), running = new AbortController();
-    this.running = running;
-    const limit = Number(this.maxTokens.value) || (exchange.mode === "chat" ? undefined : CONTINUED_TOKENS);
-    view.begin();
+  started(conversation) {
+    this.held.add(conversation);
     this.showState();
     this.messages.scrollTop = this.messages.scrollHeight;
-    try {
-      for await (const chunk of this.chunks(exchange, limit, running.signal)) this.follow(() => view.add(chunk));
-      const isFull = exchange.cut && view.report?.completion_tokens !== limit;
-      this.follow(() => view.end(isFull ? "Cut off, because the context is full. Choose New chat to start again." : "", isFull));
-      exchange.cut &&= !isFull;
-    } catch (error) {
-      const stopped = error.name === "AbortError";
-      const words = error instanceof TypeError ? "the node does not answer" : error.message; // browsers word this differently
-      const advice = /context (length )?is \d+ tokens|KV cache holds/.test(words) && this.exchanges.length > 1 ? "; or choose New chat" : "";
-      view.end(stopped ? "stopped" : words + advice, !stopped);
-    }
-    this.running = null;
-    this.keep();
+    this.onShow(this.open);
+  }
+
+  saved(conversation) {
+    if (conversation.problem) this.held.add(conversation);
+    else if (!conversation.running) this.held.delete(conversation);
     this.showState();
-    this.prompt.focus({ preventScroll: true });
+    this.onShow(this.open);
   }
 
-  async *chunks(exchange, limit, signal) {
-    const chatting = exchange.mode === "chat";
-    const response = await ask(chatting ? "v1/chat/completions" : "v1/completions", {
-      method: "POST",
-      headers: { "content-type": "application/json" },
-      signal,
-      body: JSON.stringify({
-        ...(chatting ? this.said() : { prompt: exchange.text + exchange.answer, temperature: this.greedy ? 0 : undefined }),
-        ...Object.fromEntries(this.sampling.filter(({ value }) => value).map(({ name, value }) => [name, Number(value)])),
-        reasoning_effort: (chatting && this.effort.value) || undefined,
-        model: exchange.model || undefined, max_tokens: limit, stream: true, stream_options: { include_usage: true }, return_progress: true,
-      }),
-    });
-    for await (const { data } of events(response)) {
-      if (data === "[DONE]") return;
-      const chunk = JSON.parse(data);
-      if (chunk.error) throw new Error(chunk.error.message);
-      yield chunk;
-    }
-    throw new Error("the node ended the stream before the answer was complete");
+  ended(conversation) {
+    const wasAtStop = document.activeElement === this.stop;
+    this.follow(conversation, () => this.saved(conversation));
+    if (wasAtStop) this.prompt.focus({ preventScroll: true });
   }
 
-  /** Build the messages of the next request. Earlier messages that got no answer are left out. */
-  said() {
-    const open = this.exchanges.at(-1);
-    const exchanges = this.exchanges.filter((each) => each === open || (each.mode === "chat" && each.answer));
-    const messages = exchanges.flatMap(({ text, images = [], answer }) => [
-      { role: "user", content: images.length ? [
-        ...images.map((url) => ({ type: "image_url", image_url: { url } })), { type: "text", text },
-      ] : text },
-      { role: "assistant", content: answer },
-    ]);
-    if (this.system.value.trim()) messages.unshift({ role: "system", content: this.system.value });
-    return open.answer ? { messages, continue_final_message: true } : { messages: messages.slice(0, -1) };
-  }
-
-  view(exchange) {
-    return new Exchange(this.messages, exchange, () => this.write(), () => this.again());
-  }
-
-  /** Apply a change to the messages, and keep scrolling to the end if the reader is already there. */
-  follow(change) {
+  /** Apply a change to a conversation, and keep scrolling to its end if the reader is already there. */
+  follow(conversation, change) {
     const { scrollHeight, scrollTop, clientHeight } = this.messages;
     change();
-    if (scrollHeight - scrollTop - clientHeight < 60) {
+    if (conversation === this.open && scrollHeight - scrollTop - clientHeight < 60) {
       requestAnimationFrame(() => { this.messages.scrollTop = this.messages.scrollHeight; });
     }
   }
 
-  keep() {
-    try {
-      sessionStorage.setItem(KEPT, JSON.stringify(this.exchanges));
-    } catch {
-      // The conversation exceeds the storage quota, so it lasts only until the page is reloaded.
-    }
-  }
-
+  /** Apply the form's settings to this conversation, and keep them for new ones. */
   keepSettings() {
+    this.open.settings = Object.fromEntries(this.fields.map(({ name, value }) => [name, value]));
     try {
-      sessionStorage.setItem(SETTINGS_KEPT, JSON.stringify([this.system, ...this.sampling, this.effort].map(({ value }) => value)));
+      localStorage.setItem(SETTINGS_KEPT, JSON.stringify(this.open.settings));
     } catch {
-      // The storage is full, so the settings last only until the page is reloaded.
+      // The storage is full, so new conversations begin with the earlier settings.
     }
-  }
-
-  restoreSettings() {
-    const values = restored(SETTINGS_KEPT);
-    [this.system, ...this.sampling, this.effort].forEach((field, i) => { field.value = values[i] ?? ""; });
-    this.settings.open = [this.system, ...this.sampling].some(({ value }) => value); // a setting that takes effect must be visible
   }
 
   showMode() {
+    if (!this.attachments.isEmpty) this.mode.value = "chat";
     const chatting = this.mode.value === "chat";
     this.prompt.placeholder = chatting ? "Ask the mesh something" : "telescope: an";
-    this.effort.hidden = !chatting;
-    this.maxTokens.placeholder = chatting ? "any" : String(CONTINUED_TOKENS);
+    this.form.elements.reasoning.hidden = !chatting;
+    this.form.elements.max_tokens.placeholder = chatting ? "any" : String(CONTINUED_TOKENS);
   }
 
   showState() {
-    const busy = this.running !== null;
-    this.send.hidden = busy;
-    this.stop.hidden = !busy;
-    this.hint.hidden = this.exchanges.length > 0;
-    this.fresh.hidden = !this.exchanges.length;
-    this.messages.setAttribute("aria-busy", String(busy)); // screen readers wait for the complete answer
-    this.views.forEach((view, i) => view.showActions(!busy, i === this.views.length - 1));
-  }
-}
-
-/** One exchange on the page. */
-class Exchange {
-  constructor(messages, exchange, onGoOn, onAgain) {
-    this.exchange = exchange;
-    const chatting = exchange.mode === "chat";
-    this.reasoning = element("div", { className: "thought" });
-    this.summary = element("summary", { text: "Reasoning" });
-    this.fold = element("details", { className: "reasoning", children: [this.summary, this.reasoning] });
-    this.fold.hidden = true;
-    this.answer = element(chatting ? "div" : "span", { className: "answer" });
-    this.markdown = chatting ? new Markdown(this.answer) : null;
-    this.after = element("span", { className: "after" });
-    const button = (text, act) => {
-      const made = element("button", { text, className: "quiet", attributes: { type: "button" } });
-      made.addEventListener("click", act);
-      return made;
-    };
-    this.copy = button("Copy", () => copyText(exchange.answer, this.copy));
-    this.goOn = button("Continue", onGoOn);
-    this.again = button("Regenerate", onAgain);
-    const foot = element("div", { className: "foot", children: [this.after, this.copy, this.goOn, this.again] });
-    const who = (name) => element("span", { text: name, className: "who" });
-    this.parts = chatting
-      ? [
-        element("div", { className: "message mine", children: [
-          who("you"),
-          ...(exchange.images?.length
-            ? [element("div", { className: "images", children: exchange.images.map(imageOf) })] : []),
-          exchange.text,
-        ] }),
-        element("div", { className: "message theirs", children: [who(exchange.model || "the mesh"), this.fold, this.answer, foot] }),
-      ]
-      : [element("div", {
-        className: "message theirs text",
-        children: [element("span", { text: exchange.text, className: "given" }), this.answer, foot],
-      })];
-    messages.append(...this.parts);
-    this.show(exchange.answer, exchange.reasoning);
-    this.showNote();
-  }
-
-  begin() {
-    Object.assign(this.exchange, { note: "", failed: false, cut: false });
-    this.showNote();
-  }
-
-  add(chunk) {
-    const { exchange } = this;
-    this.report = chunk.meshmoe ?? this.report;
-    const progress = chunk.prompt_progress;
-    exchange.note = progress && progress.processed < progress.total
-      ? `prefill: ${progress.processed.toLocaleString("en")} of ${progress.total.toLocaleString("en")} tokens`
-      : "";
-    for (const { text, delta, finish_reason: reason } of chunk.choices) {
-      exchange.cut = reason === "length";
-      const answer = text ?? delta?.content ?? "", reasoning = delta?.reasoning_content ?? "";
-      exchange.answer += answer;
-      exchange.reasoning += reasoning;
-      this.show(answer, reasoning);
-    }
-    this.summary.textContent = exchange.answer ? "Reasoning" : "Thinking";
-    this.showNote();
-  }
-
-  show(answer, reasoning) {
-    if (reasoning) {
-      this.fold.hidden = false;
-      this.reasoning.append(reasoning);
-    }
-    if (!answer) return;
-    if (this.markdown) this.markdown.append(answer);
-    else this.answer.append(answer);
-  }
-
-  end(note = "", failed = false) {
-    this.exchange.note = note || (this.report ? reportLine(this.report) : "");
-    this.exchange.failed = failed;
-    this.exchange.cut ||= Boolean(note);
-    this.summary.textContent = "Reasoning";
-    this.markdown?.end();
-    this.showNote();
-  }
-
-  showNote() {
-    this.after.textContent = this.exchange.note ?? "";
-    this.after.classList.toggle("bad", this.exchange.failed === true);
-  }
-
-  showActions(idle, last) {
-    this.copy.hidden = !idle || !this.exchange.answer;
-    this.goOn.hidden = !idle || !last || !this.exchange.cut || !this.exchange.answer;
-    this.again.hidden = !idle || !last;
-  }
-
-  remove() {
-    for (const part of this.parts) part.remove();
+    const { running, exchanges, views, problem } = this.open;
+    this.send.hidden = Boolean(running);
+    this.stop.hidden = !running;
+    this.hint.hidden = exchanges.length > 0;
+    this.unsaved.hidden = !problem;
+    if (this.unsaved.firstElementChild.textContent !== problem) this.unsaved.firstElementChild.textContent = problem;
+    this.messages.setAttribute("aria-busy", String(Boolean(running))); // screen readers wait for the complete answer
+    views.forEach((view, i) => view.showActions(!running, i === views.length - 1));
   }
 }
 
 /** Describe a local model, or the mesh's if the name is empty. /v1/models lists local models without their abilities. */
 async function abilities(model) {
-  if (!model) return (await (await ask("v1/models")).json()).data[0]?.meshmoe ?? {};
-  const request = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify({ model }) };
-  const { template, capabilities, parameters } = await (await ask("api/show", request)).json();
+  if (!model) return (await (await ask("v1/models")).json()).data[0]?.meshmoe;
+  const { template, capabilities, parameters } = await (await ask("api/show", post({ model }))).json();
   return { chat_template: template !== "{{ .Prompt }}", images: capabilities.includes("vision"), sampling: parameters };
 }
 
-function imageOf(url) {
-  return element("img", { attributes: { src: url, alt: "attached image" } });
-}
-
-function restored(key) {
+function parsed(read) {
   try {
-    return JSON.parse(sessionStorage.getItem(key)) ?? [];
+    return JSON.parse(read());
   } catch {
-    return [];
+    return null;
   }
 }
 
-function reportLine(report) {
-  return [
-    `${report.completion_tokens} tokens`, `${report.tokens_per_s.toFixed(1)} tokens/s`,
-    ...(report.rounds_per_token ? [`${report.rounds_per_token.toFixed(2)} round trips per token`] : []),
-    ...(report.acceptance === null ? [] : [`${report.tokens_per_pass.toFixed(2)} tokens per step`]),
-  ].join(" · ");
+function keptSettings() {
+  return parsed(() => localStorage.getItem(SETTINGS_KEPT)) ?? {};
+}
+
+/** Return the conversation that the page of an earlier release has left in this tab, or null. */
+function earlierChat() {
+  const exchanges = parsed(() => sessionStorage.getItem("meshmoe-chat"));
+  if (!exchanges?.length) return null;
+  const values = parsed(() => sessionStorage.getItem("meshmoe-chat-settings")) ?? [];
+  const names = ["system", "temperature", "top_p", "top_k", "min_p", "seed", "reasoning"];
+  return { title: exchanges[0].text.slice(0, 60) || "Image", exchanges, settings: Object.fromEntries(names.map((name, i) => [name, values[i]])) };
 }

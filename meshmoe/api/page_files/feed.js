@@ -1,4 +1,6 @@
-// Requests to the node, and its events. Server-sent events are read with fetch, because EventSource cannot send a key.
+// Requests to the node. Streams are read with fetch, because EventSource cannot send a key.
+
+const STATUS_MS_MAX = 30_000;
 
 let key = sessionStorage.getItem("meshmoe-key") ?? "";
 
@@ -13,70 +15,69 @@ export async function ask(path, options = {}) {
   const response = await fetch(path, { ...options, headers });
   if (!response.ok) {
     const body = await response.json().catch(() => null);
-    const error = new Error(body?.error?.message ?? `the node answers with HTTP ${response.status}`);
+    const error = new Error(errorIn(body) ?? `the node answers with HTTP ${response.status}`);
     error.status = response.status;
     throw error;
   }
   return response;
 }
 
-/** Yield the server-sent events of a response as {name, data}, where data is a string. */
-export async function* events(response) {
+/** Return the options with which `ask` posts a JSON body. */
+export function post(body, signal) {
+  return { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body), signal };
+}
+
+/** Return the message of an error in OpenAI's format or in Ollama's, if the body is one. */
+export function errorIn(body) {
+  return body?.error?.message ?? body?.error;
+}
+
+/** Describe a failed request. Browsers have different words for a broken connection. */
+export function reason(error) {
+  return error instanceof TypeError || error.name === "TimeoutError" ? "the node does not answer" : error.message;
+}
+
+/** Yield the lines of a response as they arrive. */
+export async function* lines(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   try {
     while (true) {
       const { done, value } = await reader.read();
       if (done) return;
-      const blocks = (rest + value).split("\n\n");
-      rest = blocks.pop();
-      for (const block of blocks) {
-        const event = { name: "message", data: "" };
-        for (const line of block.split("\n")) {
-          if (line.startsWith("event: ")) event.name = line.slice(7);
-          if (line.startsWith("data: ")) event.data += line.slice(6);
-        }
-        if (event.data) yield event; // keep-alive comments have no data
-      }
+      const complete = (rest + value).split("\n");
+      rest = complete.pop();
+      yield* complete.filter(Boolean);
     }
   } finally {
     reader.cancel().catch(() => {});
   }
 }
 
-/** Apply a status patch to `shown`. Objects are patched recursively, and lists are replaced. */
-export function applyPatch(shown, patch) {
-  for (const [name, value] of Object.entries(patch)) {
-    const known = shown[name];
-    const bothObjects = [value, known].every((one) => one !== null && typeof one === "object" && !Array.isArray(one));
-    if (bothObjects) applyPatch(known, value);
-    else shown[name] = value;
+/** Yield the data of a response's server-sent events, which the node writes on one line each. */
+export async function* events(response) {
+  for await (const line of lines(response)) {
+    if (line.startsWith("data: ")) yield line.slice(6);
   }
 }
 
 /**
- * Follow the node's status feed for as long as the page is open, and reconnect when it ends.
- * @param {{status: function(object), sample: function(object), lost: function(Error)}} told
+ * Ask for the node's status again and again while the tab is visible. A browser opens only six connections to an address,
+ * for all of its tabs together, so the page must not keep one open for /mesh/events.
+ * @param {{status: function(object), lost: function(Error), pauseMs: function(): number}} told
  */
 export async function follow(told) {
-  let wait = 1;
+  let wake = () => {};
+  document.addEventListener("visibilitychange", () => wake());
+  let retryMs = 500;
   while (true) {
-    try {
-      let shown = null;
-      for await (const { name, data } of events(await ask("mesh/events"))) {
-        wait = 1;
-        const content = JSON.parse(data);
-        if (name === "sample") told.sample(content);
-        else if (name === "status") shown = content;
-        else if (name === "patch" && shown) applyPatch(shown, content);
-        else continue;
-        if (shown && name !== "sample") told.status(shown);
-      }
-      throw new Error("the node has stopped");
-    } catch (error) {
-      told.lost(error);
-    }
-    await new Promise((resolve) => setTimeout(resolve, wait * 1000));
-    wait = Math.min(wait * 2, 15);
+    const asking = ask("mesh/status", { signal: AbortSignal.timeout(STATUS_MS_MAX) }).then((response) => response.json());
+    const status = await asking.catch(told.lost);
+    if (status) queueMicrotask(() => told.status(status)); // an error in a view must not end this loop
+    retryMs = status ? 500 : Math.min(2 * retryMs, 15_000);
+    await new Promise((resolve) => {
+      wake = resolve;
+      if (!document.hidden) setTimeout(resolve, status ? told.pauseMs() : retryMs);
+    });
   }
 }

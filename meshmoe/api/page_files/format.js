@@ -1,4 +1,4 @@
-// Formats sizes, rates and times with the same units as `meshmoe status`.
+// Formats sizes, rates and times with the same units as `meshmoe status`, and builds the elements that all views use.
 
 export function size(bytes) {
   let value = bytes;
@@ -48,6 +48,43 @@ export function element(name, { text = "", className = "", attributes = {}, chil
   for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
   made.append(...children);
   return made;
+}
+
+export function button(text, act, className = "quiet") {
+  const made = element("button", { text, className, attributes: { type: "button" } });
+  made.addEventListener("click", act);
+  return made;
+}
+
+/** Call `act` for Enter, but not for Shift+Enter, nor for the Enter that confirms a word in an input method. */
+export function onEnter(field, act) {
+  field.addEventListener("keydown", (event) => {
+    // Safari ends the composition before this event, which then has only the key code 229 to show it.
+    if (event.key !== "Enter" || event.shiftKey || event.isComposing || event.keyCode === 229) return;
+    event.preventDefault();
+    act();
+  });
+}
+
+/** Copy `text` and confirm it on `pressed`. Over plain HTTP from another machine, only the legacy clipboard API works. */
+export async function copyText(text, pressed) {
+  const before = pressed.textContent;
+  try {
+    if (navigator.clipboard) await navigator.clipboard.writeText(text);
+    else {
+      const field = element("textarea", { className: "visually-hidden" });
+      field.value = text;
+      pressed.after(field);
+      field.select();
+      document.execCommand("copy");
+      field.remove();
+      pressed.focus();
+    }
+    pressed.textContent = "Copied";
+  } catch {
+    pressed.textContent = "Not allowed";
+  }
+  setTimeout(() => { pressed.textContent = before; }, 1500);
 }
 
 /** Return the color of the node at this index in the status. */

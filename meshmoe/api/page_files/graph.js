@@ -13,7 +13,7 @@ export class Graph {
     this.names = "";
     this.view = null;
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.restyle());
-    new ResizeObserver(() => this.view && this.arrange()).observe(container);
+    new ResizeObserver(() => this.view && container.clientWidth && this.arrange()).observe(container);
   }
 
   show(status, picked) {

@@ -48,6 +48,7 @@ export class HeatMap {
   }
 
   draw() {
+    if (!this.canvas.clientWidth) return; // its view is hidden
     const columns = this.columns(), width = this.canvas.clientWidth, scale = devicePixelRatio || 1;
     this.left = 28;
     this.cell = (width - this.left) / columns;

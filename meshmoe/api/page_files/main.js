@@ -1,88 +1,78 @@
-// The page's entry point: follows the node's status feed and passes each status to all panels.
+// The page's entry point: shows the view that the address names, and passes the node's status to it.
+//
+// The addresses are #chat for a new conversation, #chat/ID, #models and #mesh.
 
-import { Charts } from "./charts.js";
 import { Chat } from "./chat.js";
-import { ask, follow, setKey } from "./feed.js";
-import { duration, partWord, percent, three } from "./format.js";
-import { Graph } from "./graph.js";
-import { HeatMap } from "./heat.js";
-import { showAgreement, showGroups, showIndispensable, showLocalModels, showMoves, showNodes } from "./tables.js";
+import { follow, reason, setKey } from "./feed.js";
+import { History } from "./history.js";
+import { showMesh } from "./mesh.js";
+import { Models } from "./models.js";
+
+const VIEWS = ["chat", "models", "mesh"];
+const SWITCHING = ["checking", "preparing", "draining", "loading"];
 
 const find = (id) => document.getElementById(id);
-const graph = new Graph(find("graph"), pick);
-const heat = new HeatMap(find("heat"), find("legend"), find("heat-reading"));
-const charts = new Charts(find("charts"));
-const chat = new Chat(document);
+const viewNow = () => VIEWS.find((name) => location.hash === `#${name}`) ?? "chat";
 
-let picked = null;
 let latest = null;
 let served = null; // the digest of the model that the chat has adapted to
+let isRouted = false; // false while the address names a conversation that is still being loaded
 
-function pick(node) {
-  picked = node;
+const chats = new History(find("chats"), () => [...chat.held]);
+const chat = new Chat(document, showAddress);
+const models = new Models(document, (name) => {
+  chat.choose(name);
+  if (name || viewNow() === "models") location.hash = "#chat";
+});
+
+/** Put the conversation that is shown into the address, so that a reload and the Back button find it. */
+function showAddress({ id, exchanges }) {
+  if (!isRouted) return;
+  const isShown = viewNow() === "chat", address = exchanges.length ? `#chat/${id}` : "#chat";
+  if (isShown && location.hash !== address) history.replaceState(null, "", address);
+  chats.mark(isShown ? id : "");
+}
+
+/** Show what the address names. At first, an address without an id keeps the conversation that the chat has begun with. */
+async function route(isFirst = false) {
+  const view = viewNow(), id = location.hash.match(/^#chat\/(\w+)$/)?.[1] ?? "";
+  for (const name of VIEWS) find(`view-${name}`).hidden = name !== view;
+  for (const link of document.querySelectorAll("[data-view]")) link.ariaCurrent = link.dataset.view === view ? "page" : null;
+  find("menu").ariaExpanded = "false";
+  models.forget();
   if (latest) show(latest);
+  const address = location.hash;
+  isRouted = false;
+  if (view === "chat" && (id || !isFirst)) await chat.visit(id);
+  if (address !== location.hash) return; // another call has taken over
+  isRouted = true;
+  showAddress(chat.open);
+  if (view === "chat" && !id) find("prompt").focus();
 }
 
 function show(status) {
   latest = status;
   document.title = `${status.node}: meshmoe`;
   find("node-name").textContent = status.node;
-  const model = status.model;
-  find("model-line").textContent = model
-    ? `${model.name}, ${model.experts} ${partWord(status)}s in ${model.moe_layers} layers, meshmoe ${status.software}`
-    : `meshmoe ${status.software}`;
-  for (const heading of document.querySelectorAll("[data-of]")) {
-    const words = `${partWord(status)}s${heading.dataset.of}`;
-    heading.textContent = heading.tagName === "H2" ? words[0].toUpperCase() + words.slice(1) : words;
-  }
+  setState(...health(status));
   chat.showModels(status);
-  if (status.serving.ready && served !== (model?.digest ?? "")) {
-    served = model?.digest ?? "";
-    chat.suit().catch(() => {});
+  if (status.serving.ready && served !== status.model?.digest) {
+    served = status.model?.digest;
+    chat.suit();
   }
-  const alive = status.peers.filter((peer) => peer.state === "alive").length;
-  const serving = status.serving;
-  const slowdowns = status.slowdowns;
-  find("slowdowns").hidden = !slowdowns.length;
-  find("slowdowns").textContent = slowdowns.map(sentence).join(" ");
-  const slowly = slowdowns.some(({ cause }) => cause === "paging") ? " from disk" : " slowly";
-  const nodes = `${alive} of ${status.peers.length} nodes`;
-  const isComplete = status.coverage && status.coverage.covered === status.coverage.total; // then loading only adds copies
-  if (!serving.ready) setState(serving.reason || status.phase, "bad");
-  else if (slowdowns.some(({ cause }) => cause !== "loading" || !isComplete)) setState(`serving${slowly}, ${nodes}`, "warn");
-  else setState(`serving, ${nodes}`, "good");
-  find("figure-speed").textContent = serving.decode_tokens_per_s ? serving.decode_tokens_per_s.toFixed(1) : "–";
-  find("figure-total").textContent = serving.active > 1 ? `${three(serving.tokens_per_s_now)} in total now` : "recent average";
-  find("figure-rounds").textContent = serving.rounds_per_token === null ? "–" : serving.rounds_per_token.toFixed(2);
-  find("figure-pass").textContent = serving.tokens_per_pass === null ? "–" : serving.tokens_per_pass.toFixed(2);
-  find("figure-drafts").textContent = serving.acceptance === null
-    ? "no drafts"
-    : `${percent(serving.acceptance)} of drafts accepted`;
-  find("figure-hit").textContent = serving.hit_ratio === null ? "–" : percent(serving.hit_ratio);
-  const p99 = serving.latency.token_ms_p99;
-  find("figure-p99").textContent = p99 === null ? "–" : duration(p99 / 1000);
-  graph.show(status, picked);
-  showNodes(document.querySelector("#nodes tbody"), status, picked, pick);
-  showIndispensable(find("indispensable"), status);
-  showGroups(find("groups"), status);
-  showLocalModels(find("local-models"), status.local_models);
-  heat.show(status, picked);
-  showAgreement(find("agreement"), status);
-  showMoves(find("moving"), find("moved"), status);
-  const own = status.peers.find((peer) => peer.is_self);
-  const isReachable = own && !/^(127\.|\[::1\])/.test(own.address);
-  find("join").textContent = isReachable ? "To add a machine, run “meshmoe token new” on this one." : "";
+  if (viewNow() === "models") models.show(status);
+  if (viewNow() === "mesh") showMesh(status);
 }
 
-// The chat fills the window below the header, whose height depends on how its figures wrap.
-new ResizeObserver(() => {
-  const top = document.querySelector("main").getBoundingClientRect().top + scrollY;
-  requestAnimationFrame(() => document.documentElement.style.setProperty("--main-top", `${Math.ceil(top)}px`));
-}).observe(document.body);
-
-/** Turn a slowdown's text into a sentence. A node's name at its beginning keeps its spelling. */
-function sentence({ text, nodes }) {
-  return nodes.some((node) => text.startsWith(node)) ? `${text}.` : `${text[0].toUpperCase()}${text.slice(1)}.`;
+/** Return the mesh's health as one line, and whether that is good, a warning or bad. */
+function health({ peers, serving, slowdowns, coverage, phase, switch: change }) {
+  const nodes = `${peers.filter((peer) => peer.state === "alive").length} of ${peers.length} ${peers.length > 1 ? "nodes" : "node"}`;
+  const isComplete = coverage && coverage.covered === coverage.total; // then loading only adds copies
+  const slowly = slowdowns.some(({ cause }) => cause === "paging") ? "from disk" : "slowly";
+  if (SWITCHING.includes(change?.stage)) return [`switching to ${change.model}`, "warn"];
+  if (!serving.ready) return [serving.reason || phase, "bad"];
+  if (slowdowns.some(({ cause }) => cause !== "loading" || !isComplete)) return [`serving ${slowly}, ${nodes}`, "warn"];
+  return [`serving, ${nodes}`, "good"];
 }
 
 function setState(text, kind) {
@@ -91,20 +81,20 @@ function setState(text, kind) {
   find("state").className = `state ${kind}`;
 }
 
-async function start() {
-  charts.start(await (await ask("mesh/history")).json());
-}
-
 follow({
   status: show,
-  sample: (sample) => charts.add(sample),
+  pauseMs: () => (viewNow() === "mesh" ? 1000 : 2000),
   lost: (error) => {
-    setState(error.status ? error.message : "the node does not answer", "bad");
+    latest = null;
+    setState(reason(error), "bad");
     find("key-form").hidden = error.status !== 401;
   },
 });
-start().catch(() => {});
+addEventListener("hashchange", () => route());
+route(true);
 
+find("menu").addEventListener("click", ({ currentTarget: menu }) => { menu.ariaExpanded = String(menu.ariaExpanded !== "true"); });
+find("side").addEventListener("click", ({ target }) => target.hash === location.hash && route());
 find("key-form").addEventListener("submit", (event) => {
   event.preventDefault();
   setKey(find("key").value);

@@ -1,10 +1,14 @@
 // Renders a model's Markdown. marked only tokenizes it. The DOM is built here from elements and text nodes, so HTML in
 // the output is never interpreted. Nothing is loaded from other hosts: images become links.
 
-import { element } from "./format.js";
-import { lexer } from "./vendor/marked.esm.js";
+import { button, copyText, element } from "./format.js";
+import { MATH, formula } from "./math.js";
+import hljs from "./vendor/highlight.min.js";
+import { Marked } from "./vendor/marked.esm.js";
 
 const DEPTH_MAX = 30;
+const COLORED_CHARS_MAX = 30_000; // longer code would take too long, because it is colored again at each frame while it grows
+const marked = new Marked({ gfm: true, breaks: true, ...MATH }); // models write poems and addresses with single line breaks
 const ENTITIES = { amp: "&", lt: "<", gt: ">", quot: '"', apos: "'", nbsp: "\u00a0", ndash: "–", mdash: "—", hellip: "…", times: "×" };
 
 /** Streamed Markdown in `container`. Only its end is parsed again, which preserves the scroll position and selection. */
@@ -24,9 +28,9 @@ export class Markdown {
     requestAnimationFrame(() => this.draw()); // draw once per frame, however many tokens arrive
   }
 
-  /** Parse the whole text again if it has reference links, whose definitions may come after them. */
+  /** Parse the whole text again if it has reference links or displayed formulas, whose ends may come much later. */
   end() {
-    if (!/^ {0,3}\[[^\]]+\]:/m.test(this.text)) return;
+    if (!/^ {0,3}\[[^\]]+\]:|\$\$|\\\[/m.test(this.text)) return;
     this.readChars = this.readParts = 0;
     this.draw();
   }
@@ -49,7 +53,7 @@ const isShown = ({ type }) => type !== "space" && type !== "def";
 
 function partsOf(text) {
   try {
-    return lexer(text, { gfm: true, breaks: true }); // models write poems and addresses with single line breaks
+    return marked.lexer(text);
   } catch {
     return [{ type: "text", raw: text, text }]; // it is nested too deeply for marked itself
   }
@@ -60,7 +64,8 @@ function block(token, depth = 0) {
   if (depth > DEPTH_MAX) return element("p", { text: token.raw });
   switch (token.type) {
     case "heading": return element(`h${Math.min(6, token.depth + 2)}`, { children: inline(token.tokens) }); // below the page's own
-    case "code": return code(token);
+    case "code": return token.lang === "math" ? formula({ ...token, isDisplayed: true }) : code(token);
+    case "displayedMath": return formula(token);
     case "blockquote": return element("blockquote", { children: blocks(token.tokens, depth) });
     case "hr": return element("hr");
     case "list": return element(token.ordered ? "ol" : "ul", {
@@ -98,6 +103,7 @@ function inline(tokens) {
     switch (token.type) {
       case "strong": case "em": case "del": return element(token.type, { children: inline(token.tokens) });
       case "codespan": return element("code", { text: token.text });
+      case "math": return formula(token);
       case "br": return element("br");
       case "link": return link(token.href, inline(token.tokens));
       case "image": return link(token.href, [token.text || token.href]);
@@ -116,39 +122,30 @@ function link(address, children) {
 /** Decode the HTML entities in a text, as Markdown requires. */
 function characters(text) {
   return text.replace(/&(?:#(\d{1,7})|#x([0-9a-f]{1,6})|(\w+));/gi, (whole, decimal, hexadecimal, name) => {
-    if (name) return ENTITIES[name] ?? whole;
+    if (name) return Object.hasOwn(ENTITIES, name) ? ENTITIES[name] : whole;
     const code = decimal ? Number(decimal) : parseInt(hexadecimal, 16);
     return code > 0 && code <= 0x10ffff ? String.fromCodePoint(code) : whole;
   });
 }
 
 function code({ lang, text }) {
-  const copy = element("button", { text: "Copy", className: "quiet", attributes: { type: "button" } });
-  const written = element("code", { text });
-  copy.addEventListener("click", () => copyText(text, copy));
+  const language = lang?.split(/\s/)[0] ?? "";
+  const copy = button("Copy", () => copyText(text, copy));
   return element("div", { className: "code", children: [
-    element("div", { className: "caption", children: [element("span", { text: lang?.split(/\s/)[0] || "code" }), copy] }),
-    element("pre", { attributes: { tabindex: "0", role: "region", "aria-label": "Code" }, children: [written] }),
+    element("div", { className: "caption", children: [element("span", { text: language || "code" }), copy] }),
+    element("pre", { attributes: { tabindex: "0", role: "group", "aria-label": "Code" }, children: [colored(text, language)] }),
   ] });
 }
 
-/** Copy `text` and confirm it on `button`. Over plain HTTP from another machine, only the legacy clipboard API works. */
-export async function copyText(text, button) {
-  const before = button.textContent;
-  try {
-    if (navigator.clipboard) await navigator.clipboard.writeText(text);
-    else {
-      const field = element("textarea", { className: "visually-hidden" });
-      field.value = text;
-      button.after(field);
-      field.select();
-      document.execCommand("copy");
-      field.remove();
-      button.focus();
-    }
-    button.textContent = "Copied";
-  } catch {
-    button.textContent = "Not allowed";
+/** Color code. highlight.js returns spans and escaped text, from which only the spans' classes are taken over. */
+function colored(text, language) {
+  if (text.length > COLORED_CHARS_MAX || !hljs.getLanguage(language)) return element("code", { text });
+  const open = [element("code")];
+  const { value } = hljs.highlight(text, { language, ignoreIllegals: true });
+  for (const [piece, className] of value.matchAll(/<span class="([^"]*)">|<\/span>|[^<]+/g)) {
+    if (className !== undefined) open.push(open.at(-1).appendChild(element("span", { className })));
+    else if (piece === "</span>") open.pop();
+    else open.at(-1).append(characters(piece));
   }
-  setTimeout(() => { button.textContent = before; }, 1500);
+  return open[0];
 }

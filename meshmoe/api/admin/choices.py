@@ -1,0 +1,208 @@
+"""``GET /mesh/models``: the models that the mesh could serve, for the web page to choose from.
+
+The list is quick. Each model's fit and speed are a request of their own, because they need its headers and a planning
+pass. Nothing here contacts a hub.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+import trio
+from starlette.requests import Request
+
+from meshmoe.api.errors import JsonResponse
+from meshmoe.api.models import registry_of
+from meshmoe.api.pulling import may_change_models
+from meshmoe.core.errors import RequestError
+from meshmoe.core.system import system
+from meshmoe.model.hub.local import weight_files
+from meshmoe.model.store.partial import open_model
+from meshmoe.node.local.catalog import Catalog
+from meshmoe.node.models.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
+from meshmoe.node.models.matching import NAME_CHARS_MAX, best_match, is_among
+from meshmoe.node.models.mesh_fit import running_fit, shared_options
+from meshmoe.node.models.recommended import RECOMMENDED, RecommendedModel
+from meshmoe.node.status.schema import NodeStatus
+
+_OUTLINES_MAX = 256
+
+
+class ModelChoice(msgspec.Struct, kw_only=True):
+    """A model in ``GET /mesh/models``.
+
+    Attributes:
+        name: The name for ``/api/pull``, ``POST /mesh/model`` and ``GET /mesh/models/NAME``.
+        state: ``served`` by the mesh, ``downloaded`` to this machine, or ``missing`` and recommended.
+        size_bytes: The size of its weights, or of the download.
+        command: The command that switches the mesh to it.
+        short_name, description: Empty unless it is recommended.
+    """
+
+    name: str
+    state: Literal["served", "downloaded", "missing"]
+    size_bytes: int
+    command: str
+    short_name: str = ""
+    description: str = ""
+
+
+class ModelEstimate(msgspec.Struct, kw_only=True):
+    """The response of ``GET /mesh/models/NAME``.
+
+    Attributes:
+        fits: Whether the running nodes can hold it in memory. None if one of them does not report its memory.
+        verdict: That in words, with the memory that is missing.
+        context_tokens: The context that it has or would get, or else its own limit.
+        is_context_known: Whether that takes the nodes' memory into account.
+        tokens_per_s: The decode speed of one request: as measured if the mesh has served some, and otherwise predicted.
+            None if it does not fit, or if this node has not measured its speed yet.
+    """
+
+    fits: bool | None
+    verdict: str
+    context_tokens: int
+    is_context_known: bool = False
+    tokens_per_s: float | None = None
+
+
+class _Files(msgspec.Struct, frozen=True):
+    """A model on this machine. ``stamp`` changes when its files do."""
+
+    path: Path
+    size_bytes: int
+    stamp: str
+
+
+class ModelChoices:
+    """Finds the models on a node's machine, and caches what their headers say."""
+
+    def __init__(self) -> None:
+        self._catalog: Catalog | None = None
+        self._outlines: dict[tuple[_Files, tuple[str, str]], ModelOutline] = {}
+        self._scanning = trio.CapacityLimiter(1)
+        self._estimating = trio.CapacityLimiter(1)
+
+    async def on_disk(self, request: Request) -> dict[str, _Files]:
+        """Return the models that generate text, by name: the node's local models, and the mesh's earlier ones."""
+        host = registry_of(request).host
+        if host is None:
+            return {}
+        # The registry's own catalog is empty with --local-memory off, which does not prevent a switch.
+        settings = host.settings
+        catalog = self._catalog = self._catalog or Catalog(
+            settings.models_dir, settings.local_models, settings.ollama_dirs
+        )
+        history = request.app.state.service.switcher.history
+
+        def scan() -> dict[str, _Files]:
+            entries = [entry for entry in catalog.scan().values() if entry.kind == "generate"]
+            found = {entry.name: _Files(entry.path, entry.size_bytes, entry.stamp) for entry in entries}
+            for known in reversed(history.models):
+                path = Path(known.path)
+                if known.has_files() and not any(one.path in (path, path.parent) for one in found.values()):
+                    with suppress(OSError):
+                        size_bytes = sum(file.stat().st_size for file in weight_files(path))
+                        found.setdefault(known.ref.name, _Files(path, size_bytes, known.ref.digest))
+            return found
+
+        return await trio.to_thread.run_sync(scan, limiter=self._scanning, abandon_on_cancel=True)
+
+    async def estimate(self, request: Request, model: _Files | RecommendedModel, status: NodeStatus) -> ModelEstimate:
+        """Estimate how a model would do on the mesh. Raises `MeshmoeError` if it is damaged or not supported."""
+
+        def work() -> ModelEstimate:
+            if isinstance(model, RecommendedModel):
+                return _estimate(outline_of(model), status)
+            key = model, shared_options(status)
+            if key not in self._outlines:
+                if len(self._outlines) >= _OUTLINES_MAX:
+                    self._outlines.clear()
+                source = open_model(model.path, request.app.state.service.settings.cache_dir)
+                self._outlines[key] = read_outline(source, *key[1])
+            return _estimate(self._outlines[key], status)
+
+        return await trio.to_thread.run_sync(work, limiter=self._estimating, abandon_on_cancel=True)
+
+
+def _estimate(outline: ModelOutline, status: NodeStatus) -> ModelEstimate:
+    fit = running_fit(status, outline.needs)
+    if fit is None:
+        return ModelEstimate(
+            fits=None, verdict="not all nodes have reported their memory", context_tokens=outline.context_tokens
+        )
+    if not fit.fits:
+        return ModelEstimate(fits=False, verdict=str(fit), context_tokens=outline.context_tokens)
+    return ModelEstimate(
+        fits=True,
+        verdict=str(fit),
+        context_tokens=fit.context_tokens or outline.context_tokens,
+        is_context_known=fit.context_tokens > 0,
+        tokens_per_s=predicted_tokens_per_s(status, outline),
+    )
+
+
+async def list_choices(request: Request) -> JsonResponse:
+    """Answer ``GET /mesh/models``. ``may_change`` says whether this client may download models and switch to them."""
+    served = request.app.state.feed.status().model
+    mesh_names = _mesh_names(request)
+    models = []
+    if served is not None:
+        recommended = next((model for model in RECOMMENDED if is_among(model.hub_name, mesh_names)), None)
+        models.append(_choice(served.name, "served", served.trunk_bytes + served.expert_bytes_total, recommended))
+    on_disk = await request.app.state.choices.on_disk(request)
+    by_hub_name = {model.hub_name.lower(): model for model in RECOMMENDED}
+    for name, files in sorted(on_disk.items()):
+        if not is_among(name, mesh_names):
+            models.append(_choice(name, "downloaded", files.size_bytes, by_hub_name.get(name.lower())))
+    models += [
+        _choice(model.hub_name, "missing", round(1e9 * model.download_gb), model)
+        for model in RECOMMENDED
+        if best_match(model.hub_name, [[*mesh_names, *on_disk]]) is None
+    ]
+    return JsonResponse({"models": models, "may_change": may_change_models(request)})
+
+
+def _mesh_names(request: Request) -> list[str]:
+    registry = registry_of(request)
+    return [registry.mesh.model_name] if registry.host is None else registry.mesh_names()
+
+
+def _choice(
+    name: str, state: Literal["served", "downloaded", "missing"], size_bytes: int, model: RecommendedModel | None
+) -> ModelChoice:
+    command = f"meshmoe model use {system.shell_word(name if model is None else model.name)}"
+    about = {} if model is None else {"short_name": model.name, "description": model.description}
+    return ModelChoice(name=name, state=state, size_bytes=size_bytes, command=command, **about)
+
+
+async def one_choice(request: Request) -> JsonResponse:
+    """Answer ``GET /mesh/models/NAME`` with a `ModelEstimate`."""
+    name = request.path_params["name"]
+    choices: ModelChoices = request.app.state.choices
+    status: NodeStatus = request.app.state.feed.status()
+    if status.model is not None and name == status.model.name:
+        return JsonResponse(_of_served(status, status.model.context_tokens))
+    on_disk = await choices.on_disk(request)
+    model = on_disk.get(name) or next((one for one in RECOMMENDED if name in (one.name, one.hub_name)), None)
+    if model is None:
+        what = f"the model {name[:NAME_CHARS_MAX]!r} is neither on this machine nor recommended"
+        raise RequestError(what, code="model_not_found", http_status=404)
+    return JsonResponse(await choices.estimate(request, model, status))
+
+
+def _of_served(status: NodeStatus, context_tokens: int) -> ModelEstimate:
+    """Describe the mesh's model by what the status reports, which is better than any estimate."""
+    coverage = status.coverage
+    fits = coverage is None or not (coverage.missing_bytes or coverage.paged_bytes)
+    expected_ms = status.placement.expected_ms if status.placement is not None else None
+    return ModelEstimate(
+        fits=fits,
+        verdict="fits" if fits else "does not fit in memory",
+        context_tokens=context_tokens,
+        is_context_known=True,
+        tokens_per_s=status.serving.decode_tokens_per_s or (1e3 / expected_ms if expected_ms else None),
+    )

@@ -1,0 +1,66 @@
+// Formulas in a model's output: finds TeX between dollar signs or brackets, and has Temml turn it into MathML.
+
+import { element } from "./format.js";
+
+const CHARS_MAX = 5000;
+
+const DISPLAYED = /^(?:\$\$((?:\\[^]|[^\\])+?)\$\$|\\\[((?:\\[^]|[^\\])+?)\\\])/;
+const OPENING = /\n {0,3}(?:\$\$|\\\[) *\n/;
+// Pandoc's rule keeps prices apart from formulas: no space inside either dollar sign, and no digit after the second.
+const INLINE = /^(?:\$(?![\s$])((?:\\.|[^\\$`\n])*?(?:\\\S|[^\s\\$`]))\$(?!\w)|\\\(((?:\\[^]|[^\\])+?)\\\))/;
+
+function token(type, pattern, source, isDisplayed) {
+  const match = pattern.exec(source.slice(0, CHARS_MAX));
+  return match ? { type, raw: match[0], text: match[1] ?? match[2], isDisplayed } : undefined;
+}
+
+/** A formula on lines of its own is a block, or its lines could pass for lists and headings. */
+const extensions = [
+  {
+    name: "displayedMath",
+    level: "block",
+    start: (source) => OPENING.exec(source)?.index,
+    tokenizer(source) {
+      const indent = /^ {0,3}/.exec(source)[0];
+      const found = token("displayedMath", DISPLAYED, source.slice(indent.length), true);
+      const end = found && /^ *(?:\n|$)/.exec(source.slice(indent.length + found.raw.length));
+      return end ? { ...found, raw: indent + found.raw + end[0] } : undefined;
+    },
+  },
+  {
+    name: "math",
+    level: "inline",
+    start: (source) => /\$|\\[[(]/.exec(source)?.index,
+    tokenizer(source) {
+      if (/^\$\d[\d,.]* +\p{L}{2}/u.test(source)) return undefined; // a price with words after it
+      if (/^\\\[[\w\s,.]*\\\]/.test(source)) return undefined; // escaped brackets, as around a citation
+      return token("math", DISPLAYED, source, true) ?? token("math", INLINE, source, false);
+    },
+  },
+];
+
+/** The options for marked. A line with only "=" in a formula does not underline the text before it as a heading. */
+export const MATH = {
+  extensions,
+  tokenizer: {
+    lheading(source) {
+      return OPENING.test(this.rules.block.lheading.exec(source)?.[0] ?? "") ? undefined : false; // false asks marked's own
+    },
+  },
+};
+
+/** Typeset a token. TeX that is not valid stays as it was written. */
+export function formula({ raw, text, isDisplayed }) {
+  const made = element("span", { className: isDisplayed ? "formula displayed" : "formula" });
+  try {
+    temml.render(text, made, { displayMode: isDisplayed, throwOnError: true, trust: false, maxSize: [20, 200] });
+  } catch {
+    return element("span", { text: raw, className: "unset" });
+  }
+  for (const named of made.querySelectorAll("[id], [href]")) { // \label and \ref could take the page's own names
+    named.removeAttribute("id");
+    named.removeAttribute("href");
+  }
+  if (isDisplayed) made.tabIndex = 0; // it may scroll
+  return made;
+}

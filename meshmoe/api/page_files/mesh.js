@@ -1,0 +1,74 @@
+// The mesh view: the picture of the nodes, the counters below it, the map of experts, the charts and the transfers.
+
+import { Charts } from "./charts.js";
+import { ask } from "./feed.js";
+import { duration, partWord, percent, three } from "./format.js";
+import { Graph } from "./graph.js";
+import { HeatMap } from "./heat.js";
+import { showAgreement, showGroups, showIndispensable, showLocalModels, showMoves, showNodes } from "./tables.js";
+
+const find = (id) => document.getElementById(id);
+const graph = new Graph(find("graph"), pick);
+const heat = new HeatMap(find("heat"), find("legend"), find("heat-reading"));
+const charts = new Charts(find("charts"));
+
+const SAMPLE_MS = 5000; // how often the node adds a sample to its history
+
+let picked = null;
+let latest = null;
+let sampledMs = -Infinity;
+
+function pick(node) {
+  picked = node;
+  if (latest) showMesh(latest);
+}
+
+async function showHistory() {
+  if (performance.now() - sampledMs < SAMPLE_MS) return;
+  sampledMs = performance.now();
+  charts.show(await (await ask("mesh/history")).json());
+}
+
+/** Show a status. The view must be visible, because the picture and the map take their sizes from it. */
+export function showMesh(status) {
+  latest = status;
+  showHistory().catch(() => {}); // the next status reports a node that is gone
+  const model = status.model;
+  find("model-line").textContent = model
+    ? `${model.name}, ${model.experts} ${partWord(status)}s in ${model.moe_layers} layers, meshmoe ${status.software}`
+    : `meshmoe ${status.software}`;
+  for (const heading of document.querySelectorAll("[data-of]")) {
+    const words = `${partWord(status)}s${heading.dataset.of}`;
+    heading.textContent = heading.tagName === "H2" ? words[0].toUpperCase() + words.slice(1) : words;
+  }
+  const serving = status.serving;
+  const slowdowns = status.slowdowns;
+  find("slowdowns").hidden = !slowdowns.length;
+  find("slowdowns").textContent = slowdowns.map(sentence).join(" ");
+  find("figure-speed").textContent = serving.decode_tokens_per_s ? serving.decode_tokens_per_s.toFixed(1) : "–";
+  find("figure-total").textContent = serving.active > 1 ? `${three(serving.tokens_per_s_now)} in total now` : "recent average";
+  find("figure-rounds").textContent = serving.rounds_per_token === null ? "–" : serving.rounds_per_token.toFixed(2);
+  find("figure-pass").textContent = serving.tokens_per_pass === null ? "–" : serving.tokens_per_pass.toFixed(2);
+  find("figure-drafts").textContent = serving.acceptance === null
+    ? "no drafts"
+    : `${percent(serving.acceptance)} of drafts accepted`;
+  find("figure-hit").textContent = serving.hit_ratio === null ? "–" : percent(serving.hit_ratio);
+  const p99 = serving.latency.token_ms_p99;
+  find("figure-p99").textContent = p99 === null ? "–" : duration(p99 / 1000);
+  graph.show(status, picked);
+  showNodes(document.querySelector("#nodes tbody"), status, picked, pick);
+  showIndispensable(find("indispensable"), status);
+  showGroups(find("groups"), status);
+  showLocalModels(find("local-models"), status.local_models);
+  heat.show(status, picked);
+  showAgreement(find("agreement"), status);
+  showMoves(find("moving"), find("moved"), status);
+  const own = status.peers.find((peer) => peer.is_self);
+  const isReachable = own && !/^(127\.|\[::1\])/.test(own.address);
+  find("join").textContent = isReachable ? "To add a machine, run “meshmoe token new” on this one." : "";
+}
+
+/** Turn a slowdown's text into a sentence. A node's name at its beginning keeps its spelling. */
+function sentence({ text, nodes }) {
+  return nodes.some((node) => text.startsWith(node)) ? `${text}.` : `${text[0].toUpperCase()}${text.slice(1)}.`;
+}

@@ -1,0 +1,182 @@
+// The models view: the downloaded and the recommended models, how each would do on this mesh, and downloads and switches.
+
+import { ask, errorIn, lines, post, reason } from "./feed.js";
+import { button, copyText, element, size, three } from "./format.js";
+
+const STAGES = { checking: "Checking the files", preparing: "Copying to the other nodes", draining: "Waiting for running requests", loading: "Loading" };
+
+export class Models {
+  /** `onChosen` is called with the name of a local model to chat with, or with nothing after a switch of the mesh. */
+  constructor(root, onChosen) {
+    this.lists = { here: root.getElementById("models-here"), missing: root.getElementById("models-recommended") };
+    this.note = root.getElementById("models-note");
+    Object.assign(this, { onChosen, cards: new Map(), round: 0, mesh: "", local: [] });
+  }
+
+  /** Refresh the list if the mesh has changed since it was shown. */
+  show(status) {
+    const nodes = status.peers.map((peer) => [peer.node, peer.state, peer.read_bytes_per_s > 0]);
+    this.local = status.local_models.map(({ name }) => name);
+    const mesh = JSON.stringify([status.model?.digest, status.serving.ready, nodes, this.local]);
+    if (mesh !== this.mesh) this.refresh();
+    this.mesh = mesh;
+  }
+
+  /** Have the next status refresh the list. */
+  forget() {
+    this.mesh = "";
+  }
+
+  async refresh() {
+    const round = ++this.round;
+    try {
+      const { models, may_change: mayChange } = await (await ask("mesh/models")).json();
+      if (round !== this.round) return;
+      this.note.textContent = mayChange ? "" : "This page may not download or switch models, so it shows the commands to run on the "
+        + "node's machine. To allow it on that machine, run “meshmoe settings set allow-pull true” and restart the node.";
+      this.arrange(models, mayChange);
+      for (const model of models) { // one at a time, because the node reads each model's headers and plans for it
+        await this.cards.get(model.name).estimate();
+        if (round !== this.round) return;
+      }
+    } catch (error) {
+      this.note.textContent = reason(error);
+      this.forget();
+    }
+  }
+
+  arrange(models, mayChange) {
+    const cards = models.map(({ name }) => this.cards.get(name) ?? new Card(this));
+    cards.forEach((card, i) => card.show(models[i], mayChange));
+    this.cards = new Map(cards.map((card) => [card.model.name, card]));
+    for (const [kind, list] of Object.entries(this.lists)) {
+      const items = cards.filter(({ model }) => (model.state === "missing") === (kind === "missing")).map(({ item }) => item);
+      if (items.length !== list.children.length || items.some((item, i) => item !== list.children[i])) list.replaceChildren(...items);
+    }
+  }
+}
+
+/** One model in the list. */
+class Card {
+  constructor(view) {
+    this.view = view;
+    this.title = element("h3");
+    this.about = element("p", { className: "muted" });
+    this.facts = element("p", { className: "facts", text: "Checking whether it fits …" });
+    this.actions = element("div", { className: "actions" });
+    this.progress = element("progress", { attributes: { "aria-label": "Progress" } });
+    this.step = element("p", { className: "step" });
+    this.problem = element("p", { className: "word-bad", attributes: { role: "alert" } });
+    this.progress.hidden = true;
+    this.item = element("li", { className: "card", children: [
+      element("div", { className: "about", children: [this.title, this.about, this.facts] }),
+      this.actions, this.progress, this.step, this.problem,
+    ] });
+  }
+
+  show(model, mayChange) {
+    Object.assign(this, { model, mayChange });
+    this.title.textContent = model.short_name || model.name;
+    const amount = model.state === "missing" ? `${model.size_bytes / 1e9} GB to download` : size(model.size_bytes);
+    this.about.textContent = [model.description, amount, model.short_name && model.name].filter(Boolean).join(" · ");
+    this.item.classList.toggle("served", model.state === "served");
+    this.showActions();
+  }
+
+  async estimate() {
+    try {
+      this.fit = await (await ask(`mesh/models/${encodeURIComponent(this.model.name)}`)).json();
+    } catch (error) {
+      this.fit = { fits: null, verdict: reason(error) };
+    }
+    const { fits, verdict, context_tokens: context, is_context_known: isKnown, tokens_per_s: speed } = this.fit;
+    const facts = [
+      context && `context of ${isKnown ? "" : "up to "}${context.toLocaleString("en")} tokens`,
+      speed && `about ${three(Number(speed.toPrecision(2)))} tokens/s`,
+    ];
+    const words = fits ? "Fits this mesh" : verdict[0].toUpperCase() + verdict.slice(1);
+    const shown = element("span", { text: words, className: fits ? "word-good" : "word-warn", attributes: { title: verdict } });
+    this.facts.replaceChildren(shown, ...facts.filter(Boolean).map((fact) => ` · ${fact}`));
+    this.showActions();
+  }
+
+  showActions() {
+    const { state, name, command } = this.model, fits = this.fit?.fits !== false;
+    const chat = this.view.local.includes(name) ? [button("Chat", () => this.view.onChosen(name))] : [];
+    let actions;
+    if (this.running) {
+      actions = this.isDownloading ? [button("Pause", () => this.running.abort())] : [];
+    } else if (state === "served") {
+      actions = [element("span", { text: "In use", className: "badge" })];
+    } else if (!this.mayChange) {
+      const copy = button("Copy", () => copyText(command, copy));
+      actions = [...chat, element("code", { text: command }), copy];
+    } else if (state === "missing") {
+      actions = [button("Download", () => this.act(true, false)), ...(fits ? [button("Download and use", () => this.act(true, true), "primary")] : [])];
+    } else {
+      actions = [...chat, ...(fits ? [button("Use on the mesh", () => this.act(false, true), "primary")] : [])];
+    }
+    // Equal buttons stay, so that they keep the focus and a click is not lost.
+    const labels = (all) => [...all].map((one) => one.textContent).join("\n");
+    if (labels(actions) !== labels(this.actions.children)) this.actions.replaceChildren(...actions);
+  }
+
+  async act(downloads, switches) {
+    this.running = new AbortController();
+    this.problem.textContent = "";
+    let last = "";
+    try {
+      if (downloads) await this.download();
+      if (switches) await this.switch();
+      if (switches) this.view.onChosen("");
+    } catch (error) {
+      if (error.name === "AbortError") last = "Paused. The next download resumes here.";
+      else this.problem.textContent = reason(error);
+    }
+    this.running = null;
+    this.progress.hidden = true;
+    this.step.textContent = last;
+    this.showActions();
+    this.view.refresh();
+  }
+
+  async download() {
+    this.isDownloading = true;
+    this.showStep("Starting the download");
+    for await (const line of this.stream("api/pull", { model: this.model.name })) {
+      if (line.status === "success") return;
+      if (line.total) this.showStep("Downloading", line.completed, line.total);
+      else this.showStep(line.status === "pulling manifest" ? "Starting the download" : "Checking the files");
+    }
+  }
+
+  async switch() {
+    this.isDownloading = false;
+    this.showStep(STAGES.checking);
+    for await (const line of this.stream("mesh/model", { name: this.model.name })) {
+      if (line.done) return;
+      if (Object.hasOwn(STAGES, line.stage)) this.showStep(STAGES[line.stage], line.done_bytes, line.total_bytes);
+    }
+  }
+
+  /** Yield a response's lines of JSON. The caller must stop at the last one, or this throws. */
+  async *stream(path, body) {
+    const response = await ask(path, post(body, this.running.signal));
+    const isStream = response.headers.get("content-type").includes("ndjson"); // a pull with nothing to do is not
+    for await (const text of isStream ? lines(response) : [await response.text()]) {
+      const line = JSON.parse(text);
+      if (line.error) throw new Error(errorIn(line));
+      yield line;
+    }
+    throw new Error("the node went away before it had finished");
+  }
+
+  showStep(words, doneBytes = 0, totalBytes = 0) {
+    const isCounted = doneBytes < totalBytes;
+    this.progress.hidden = false;
+    if (isCounted) this.progress.value = doneBytes / totalBytes;
+    else this.progress.removeAttribute("value");
+    this.step.textContent = isCounted ? `${words}: ${size(doneBytes)} of ${size(totalBytes)}` : `${words} …`;
+    this.showActions();
+  }
+}

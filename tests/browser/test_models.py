@@ -1,0 +1,95 @@
+"""Choosing a model on the page, from an empty machine to an answer."""
+
+import os
+import re
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+import pytest
+from playwright.sync_api import expect
+
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.node.models.recommended import RECOMMENDED
+from meshmoe.switching.fit import MemoryOffer
+from tests.browser.support import limit, send
+from tests.docs.machine import Machine
+from tests.model.hub.hub_support import open_hub
+
+SMALLEST = RECOMMENDED[0]
+
+
+def card(page, name):
+    return page.locator(".card", has=page.get_by_role("heading", name=name, exact=True))
+
+
+def test_without_permission_the_list_has_estimates_and_commands(url, opened, service):
+    status = service.status()
+    status.model.name = "<img src=x onerror=alert(1)>"
+    for peer in status.peers:
+        peer.memory_offer = MemoryOffer(3 << 30)
+        peer.read_bytes_per_s = 20 * 10**9
+    service.status = lambda: status
+    page = opened(f"{url}#models")
+    expect(card(page, status.model.name)).to_contain_text("In use")
+    expect(page.locator("#model option")).to_have_text([status.model.name])
+    assert page.locator("img").count() == 0
+    facts = r"Fits this mesh · context of .*\d tokens · about \d+ tokens/s"
+    expect(card(page, SMALLEST.name).locator(".facts")).to_have_text(re.compile(facts))
+    expect(card(page, "gemma4:26b")).to_contain_text("Does not fit")
+    expect(card(page, "gemma4:26b").locator("code")).to_have_text("meshmoe model use gemma4:26b")
+    expect(page.get_by_role("button", name="Download")).to_have_count(0)
+
+
+@pytest.mark.slow
+@pytest.mark.mesh
+def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
+    with ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # short, because it gets a socket
+        repository = make_tiny_checkpoint("qwen3_moe", root / "repository")
+        (repository / "chat_template.jinja").write_text("{% for one in messages %}{{ one.content }}\n{% endfor %}")
+        hub = stack.enter_context(open_hub(repository, SMALLEST.hub_name))
+        environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"}
+        machine = Machine("laptop", root / "laptop", environment)
+        stack.callback(machine.cut_power)
+        machine.type("meshmoe join --http 127.0.0.1:11434 --allow-pull")
+        url = f"http://127.0.0.1:{machine.port}/"
+        page = opened(url)
+        page.get_by_role("link", name="Choose a chat model").click()
+        smallest = card(page, SMALLEST.name)
+        expect(smallest).to_contain_text("Fits this mesh")
+
+        card(page, "qwen3.5:4b").get_by_role("button", name="Download", exact=True).click()  # this hub lacks it
+        expect(card(page, "qwen3.5:4b").get_by_role("alert")).to_contain_text("Qwen3.5-4B", timeout=300_000)
+        hub.stall_after_bytes = 100_000
+        smallest.get_by_role("button", name="Download and use").click()
+        expect(smallest.locator(".step")).to_contain_text("Downloading", timeout=300_000)
+        smallest.get_by_role("button", name="Pause").click()
+        expect(smallest.locator(".step")).to_contain_text("Paused")
+        hub.stall_after_bytes = None
+        hub.released.set()
+        smallest.get_by_role("button", name="Download and use").click()
+
+        expect(page.locator("#prompt")).to_be_visible(timeout=300_000)
+        expect(page.locator("#model option")).to_have_text(["Qwen3.5-2B-GGUF"])
+        expect(page.locator("#mode")).to_have_value("chat")
+        limit(page, 8)
+        send(page, "Hello")
+        expect(page.locator(".after")).to_contain_text("8 tokens", timeout=300_000)
+        expect(page.locator("#send")).to_be_visible()
+        answer = page.locator(".answer").text_content()
+        page.close()
+
+        page = opened(url, beside=page)
+        page.get_by_role("link", name="Hello").click()
+        expect(page.locator(".after")).to_contain_text("8 tokens")
+        assert page.locator(".answer").text_content() == answer
+        page.get_by_role("link", name="Models").click()
+        expect(card(page, SMALLEST.name)).to_contain_text("In use")
+        expect(card(page, "edge-12m").locator(".facts")).to_contain_text("Fits this mesh", timeout=300_000)
+
+        # The permission covers listed models, but neither paths nor the mesh's membership.
+        for path, body in (("mesh/model", {"path": str(repository)}), ("mesh/tokens", {})):
+            assert httpx.post(url + path, json=body).json()["error"]["code"] == "socket_only"
+        assert httpx.post(f"{url}mesh/model", json={"name": str(repository)}).status_code == 404
