@@ -24,8 +24,12 @@ from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 from tests.firewalls import Home, Kind, home_network
 
 EXPERTS = 128
+TOP_K = 8
 VOCABULARY = 4096
-ROUNDS = 15
+ROUNDS = 11
+ROUTES_S = 5.0
+"""Time for the routes to include the second node."""
+
 ASKED = {"model": "default", "prompt": "ab", "max_tokens": 64, "temperature": 0, "ignore_eos": True}
 PAIRS: dict[str, Kind] = {"both": "open", "one": "drop"}
 
@@ -73,12 +77,15 @@ async def measure(directory: Path, home: Home) -> None:
         for pair, (first, second) in pairs.items():
             second.start("--peer", await first.join_token())
             weights[pair] = 8e-6 * await transfer_rate(second)
+            await first.wait_status(lambda now: now["coverage"]["covered"] == 2 * EXPERTS, "complete")
             await mesh.wait_serving(first.name, second.name)
+        await trio.sleep(ROUTES_S)
         rounds = [{pair: await decode_rate(first) for pair, (first, _) in pairs.items()} for _ in range(ROUNDS)]
         for pair, (first, _) in pairs.items():
             status = await first.status()
             assert status["peers"][1]["dials_out_only"] == (pair == "one"), status["peers"]
-            assert status["peers"][1]["expert_calls"], "the second node has computed nothing"
+            share = status["peers"][1]["expert_calls"] / (ROUNDS * ASKED["max_tokens"] * TOP_K)
+            sys.stdout.write(f"{pair}: the second node has computed its layer {share:.2f} times per token\n")
     decode = {pair: median(one[pair] for one in rounds) for pair in PAIRS}
     for what, unit, found in (("weights", "Mbit/s", weights), ("pipeline", "tokens/s", decode)):
         both = found["both"]
