@@ -1,6 +1,7 @@
 """``meshmoe doctor``: diagnose problems with this machine or its mesh, and suggest fixes.
 
-Each check is a function that returns findings. None of them changes anything.
+Each check is a function that returns findings, and changes nothing but caches. A finding is a failure only if a start
+or a request would fail. Anything else is a note.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ from rich.console import Console
 
 from meshmoe import __version__
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.join_options import join_parameters
+from meshmoe.cli.join_options import dry_run, join_parameters
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.settings.schema import checked_settings
-from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
+from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir, check_length, settings_path, storage_dir, user_dir
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
 from meshmoe.core.system import UserDir, system
@@ -46,6 +47,8 @@ _MARKS = {"ok": ("ok  ", "green"), "note": ("note", "yellow"), "fail": ("FAIL", 
 
 
 _MEMORY_BYTES_MIN = 768 << 20
+_TORCH_BYTES = 300 << 20
+"""The memory that a node takes before it loads a model."""
 DISK_BYTES_MIN = 1 << 30
 _FILES_MIN = 1024
 """A node with 50 peers uses about 500 file descriptors."""
@@ -55,6 +58,8 @@ _PLACE_ADVICE = {
     "cache": "`meshmoe join` will use its state directory; fix the owner or permissions, or set $XDG_CACHE_HOME",
     "socket": "fix its owner or permissions, or choose another path with --socket",
 }
+
+_START_ADVICE = "start one with `meshmoe join`"
 
 _GPU = "card"
 _TITLES = {_GPU: "gpu"}
@@ -86,7 +91,7 @@ _DEFAULT_PORTS = range(DEFAULT_PORT - 1, DEFAULT_PORT + 3)
 def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool = False) -> None:
     """Check this machine, its node and its mesh, and suggest fixes.
 
-    The exit code is 1 if a check fails.
+    The exit code is 1 if `meshmoe join` would not start with the stored settings, or if the node refuses requests.
 
     \b
       meshmoe doctor               run it before the first start, or to troubleshoot
@@ -103,7 +108,13 @@ def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool = Fals
     if self_test:
         _self_test(add)
     else:
-        for finding in (*machine_findings(socket_path, ports=ports), *_mesh_findings(socket_path, ports=ports)):
+        for finding in machine_findings(socket_path, ports=ports):
+            add(finding)
+        can_start = all(finding.state != "fail" for finding in findings)
+        of_mesh = list(_mesh_findings(socket_path, ports=ports))
+        if can_start:
+            add(_start())
+        for finding in of_mesh:
             add(finding)
     if as_json:
         sys.stdout.write(msgspec.json.encode(findings).decode() + "\n")
@@ -176,11 +187,12 @@ def _mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
     """Check what this machine's node reports about itself and its mesh. With ``ports``, also connect to each peer."""
     try:
         status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
-    except NoNodeError as error:
-        yield Finding("node", "note", str(error).partition(":")[0], "start one with `meshmoe join`")
-        return
     except MeshmoeError as error:
-        yield Finding("node", "fail", str(error))
+        problem, _, advice = str(error).partition(": ")
+        if advice.startswith(_START_ADVICE):
+            yield Finding("node", "note", problem, _START_ADVICE)
+        else:  # there is a node, which is still starting or does not answer
+            yield Finding("node", "fail", str(error))
         return
     yield _node(status)
     yield from _coverage(status)
@@ -188,6 +200,16 @@ def _mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
         if not peer.is_self:
             yield _peer(peer, status, ports=ports)
     yield from _faults(status)
+
+
+def _start() -> Finding:
+    from meshmoe.cli.join import join
+
+    try:
+        dry_run(join, checked_settings(join.params))
+    except (MeshmoeError, click.ClickException, OSError) as error:
+        return Finding("start", "fail", f"`meshmoe join` would fail: {error}")
+    return Finding("start", "ok", "the settings are valid")
 
 
 def _software() -> Finding:
@@ -279,7 +301,8 @@ def _memory() -> Finding:
         words += ", which is the limit of this container or service"
     words += f"; experts can use {format_size(auto_capacity_bytes(0))} minus the size of the trunk"
     if found.available_bytes < _MEMORY_BYTES_MIN:
-        return Finding("memory", "fail", words, "stop other programs, or raise the limit; torch alone takes 300 MiB")
+        advice = f"stop other programs, or raise the limit; torch alone takes {format_size(_TORCH_BYTES)}"
+        return Finding("memory", "fail" if found.total_bytes < _TORCH_BYTES else "note", words, advice)
     return Finding("memory", "ok", words)
 
 
@@ -310,14 +333,13 @@ def _directories(socket_path: Path) -> Iterator[Finding]:
         while not there.exists() and there != there.parent:
             there = there.parent
         if not os.access(there, os.W_OK | os.X_OK):
-            state: Literal["fail", "note"] = "note" if what == "cache" else "fail"
-            yield Finding(what, state, f"{path} cannot be written", _PLACE_ADVICE[what])
+            yield Finding(what, "note" if what == "cache" else "fail", f"{path} cannot be written", _PLACE_ADVICE[what])
             continue
         free = shutil.disk_usage(there).free
         short = what == "state" and free < DISK_BYTES_MIN
         words = f"{path}, {format_size(free)} free"
         advice = "fetched weights are stored there: free some disk space, or use --state" if short else ""
-        yield Finding(what, "fail" if short else "ok", words, advice)
+        yield Finding(what, "note" if short else "ok", words, advice)
 
 
 def _files() -> Finding:
@@ -332,7 +354,7 @@ def _files() -> Finding:
 def _clock() -> Finding:
     now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     if time.gmtime().tm_year < 2025:
-        return Finding("clock", "fail", now, "set the clock: generations and tokens depend on it")
+        return Finding("clock", "note", now, "set the clock: generations and tokens depend on it")
     synchronized = system.is_clock_synchronized()
     if synchronized is None:
         return Finding("clock", "note", now, "this system does not report whether the clock is synchronized")
@@ -372,13 +394,14 @@ def _own_ports() -> Finding:
 
 
 def _node(status: NodeStatus) -> Finding:
-    words = f"{status.node} is {status.phase}, up {status.uptime_s:.0f} s"
+    """Report the node's own answer to whether it would serve a request, which ``/health`` gives too."""
+    words = f"{status.node}, up {status.uptime_s:.0f} s,"
+    advice = ""
     if status.software != __version__:
         advice = f"it runs meshmoe {status.software}, this command is {__version__}: restart the node"
-        return Finding("node", "note", words, advice)
     if not status.serving.ready:
-        return Finding("node", "note", f"{words}, not serving: {status.serving.reason}")
-    return Finding("node", "ok", f"{words}, serving")
+        return Finding("node", "fail", f"{words} refuses requests: {status.serving.reason}", advice)
+    return Finding("node", "note" if advice else "ok", f"{words} is serving", advice)
 
 
 def _coverage(status: NodeStatus) -> Iterator[Finding]:
@@ -388,7 +411,7 @@ def _coverage(status: NodeStatus) -> Iterator[Finding]:
     words = f"{coverage.covered} of {coverage.total} {status.part}s have a holder"
     if coverage.missing_bytes:
         advice = f"the mesh lacks {format_size(coverage.missing_bytes)}: add a machine, or raise --capacity"
-        yield Finding("experts", "fail", words, advice)
+        yield Finding("experts", "note" if status.serving.ready else "fail", words, advice)
     elif paging := paging_note(status):
         yield Finding("experts", "note", f"{words}; {paging}", "add a machine, or raise --capacity")
     else:
@@ -396,10 +419,14 @@ def _coverage(status: NodeStatus) -> Iterator[Finding]:
 
 
 def _peer(peer: PeerStatus, status: NodeStatus, *, ports: bool) -> Finding:
+    from meshmoe.node.models.dependents import Member, what_depends_on
+
     rtt = "" if peer.rtt_ms is None else f", {peer.rtt_ms:.1f} ms"
     words = f"{peer.state} at {peer.address}{rtt}, meshmoe {peer.software or '?'}"
     if peer.state in ("dead", "left"):
-        return Finding(peer.node, "note", words, "it is not running; start it again if it should be in the mesh")
+        loss = what_depends_on(Member(status, peer.node))
+        advice = f"{loss}: start it" if loss else "it is not running; start it again if it should be in the mesh"
+        return Finding(peer.node, "note", words, advice)
     if peer.connection not in ("", DIRECT):
         words += f"; it cannot be dialed, which does no harm (connection: {peer.connection})"
     elif ports:
@@ -407,10 +434,10 @@ def _peer(peer: PeerStatus, status: NodeStatus, *, ports: bool) -> Finding:
         if closed:
             advice = "open them on that machine, or open this machine's ports"
             advice += f"; {system.no_route_advice}" if system.no_route_advice else ""
-            return Finding(peer.node, "fail", f"{words}; cannot reach port {', '.join(map(str, closed))}", advice)
+            return Finding(peer.node, "note", f"{words}; cannot reach port {', '.join(map(str, closed))}", advice)
         if loses_large_packets(peer.address):
             advice = "set the right MTU for the tunnel or VPN on both machines, or let ICMP through the firewalls"
-            return Finding(peer.node, "fail", f"{words}; small packets pass, large ones get lost", advice)
+            return Finding(peer.node, "note", f"{words}; small packets pass, large ones get lost", advice)
     if peer.state == "suspect":
         return Finding(peer.node, "note", words, "it has not answered lately: it may be busy, asleep or unreachable")
     if peer.software and peer.software != status.software:

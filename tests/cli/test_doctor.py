@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,10 +10,24 @@ import msgspec
 import pytest
 from click.testing import Result
 
+from meshmoe import __version__
 from meshmoe.cli import doctor
 from meshmoe.cli.doctor import closed_ports, loses_large_packets
+from meshmoe.core.errors import CapacityError, ExpertUnavailableError, NotReadyError
+from meshmoe.core.files import forget_settings
+from meshmoe.core.starting import starting_note
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
+from tests.cli.conftest import start
+
+
+@pytest.fixture(autouse=True)
+def _own_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "STATE"))
+    monkeypatch.setenv("MESHMOE_SETTINGS", str(tmp_path / "settings.toml"))
+    forget_settings()
+    yield
+    forget_settings()
 
 
 def findings(result: Result) -> dict[str, dict[str, Any]]:
@@ -25,10 +39,52 @@ def test_without_a_node(invoke: Callable[..., Result], tmp_path: Path) -> None:
     assert found["node"]["state"] == "note"
     assert "meshmoe join" in found["node"]["advice"]
     assert "torch" in found["software"]["text"]
-    assert found["state"]["state"] in ("ok", "fail")
+    assert found["start"]["state"] == "ok"
+    assert not (tmp_path / "STATE").exists()
+
+
+@pytest.mark.parametrize("problem", [None, NotReadyError("it is loading"), ExpertUnavailableError("start cellar")])
+@pytest.mark.parametrize("software", [__version__, "0.0.9"])
+def test_it_fails_exactly_when_the_node_refuses_requests(served, invoke, monkeypatch, problem, software) -> None:
+    served.service.not_ready = problem
+    status = msgspec.structs.replace(served.service.status(), software=software)
+    monkeypatch.setattr(served.service, "status", lambda: status)
+    monkeypatch.setattr(doctor, "_MEMORY_BYTES_MIN", 1 << 60)
+    result = invoke("doctor", "--no-ports", "--json")
+    with served.client() as client:
+        assert result.exit_code == (client.get("/health").status_code != 200) == (problem is not None)
+    assert str(problem or "is serving") in findings(result)["node"]["text"]
+
+
+def test_a_node_that_is_still_starting_fails(invoke, tmp_path: Path) -> None:
+    with starting_note(tmp_path / "m.sock"):
+        assert findings(invoke("doctor", "--no-ports", "--json"))["node"]["state"] == "fail"
+
+
+OBSTACLES = {
+    "missing-model": lambda root, _: f"model = '{root / 'gone'}'",
+    "contradiction": lambda *_: "trust-network = '127.0.0.0/8'",
+}
+
+
+@pytest.mark.parametrize("starts_too", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+def test_it_fails_with_the_error_of_a_start(invoke, tmp_path: Path, obstacle: str, starts_too: bool) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        line = OBSTACLES[obstacle](tmp_path, taken.getsockname()[1])
+        (tmp_path / "settings.toml").write_text(f"state = '{tmp_path / 'state'}'\nlisten = '127.0.0.1:0'\n{line}")
+        result = invoke("doctor", "--json")
+        found = findings(result)["start"]
+        assert (result.exit_code, found["state"]) == (1, "fail")
+        if starts_too:
+            with start("join") as process:
+                _, error = process.communicate(timeout=300)
+            assert process.returncode != 0
+            assert found["text"].partition(": ")[2] in " ".join(error.decode().split())
 
 
 def test_what_a_mesh_lacks_is_said(served: Served, invoke: Callable[..., Result]) -> None:
+    served.service.not_ready = CapacityError("the mesh cannot hold the whole model")
     result = invoke("doctor", "--no-ports", "--json")
     found = findings(result)
     assert result.exit_code == 1
@@ -57,7 +113,7 @@ def test_version_skew_is_said(
 
 def test_for_people(served: Served, invoke: Callable[..., Result]) -> None:
     lines = invoke("doctor", "--no-ports").stdout.splitlines()
-    assert any(line.startswith("FAIL  experts: 7 of 8") for line in lines)
+    assert any(line.startswith("note  experts: 7 of 8") for line in lines)
 
 
 def test_a_full_disk_and_a_wrong_clock(
@@ -67,7 +123,7 @@ def test_a_full_disk_and_a_wrong_clock(
     monkeypatch.setattr(doctor.time, "gmtime", lambda: __import__("time").struct_time((1970, 1, 1, 0, 0, 5, 3, 1, 0)))
     found = findings(invoke("doctor", "--no-ports", "--json", "--socket", str(tmp_path / "none.sock")))
     assert "free some disk space" in found["state"]["advice"]
-    assert found["clock"]["state"] == "fail"
+    assert (found["clock"]["state"], found["start"]["state"]) == ("note", "ok")
 
 
 def test_ports_that_cannot_be_reached() -> None:
