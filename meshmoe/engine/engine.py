@@ -470,7 +470,8 @@ async def open_engine(
             compute.threads.tune(limits.threads)
         backend.remote_layers = remote_layers
         attach_drafters(backend, model, compute.hub.flush)
-        if backend.gpu is not None:
+        can_hold_all = pool.capacity_bytes >= sum(model.expert_bytes[expert.layer] for expert in model.experts)
+        if backend.gpu is not None and can_hold_all:  # in a larger mesh, this node may never take a request
             await trio.to_thread.run_sync(move_mtp_to_gpu, backend)
         if limits.kv_disk is not None and model.modules is None:  # The transformers backend has no prefix caching.
             files = KvFiles(

@@ -94,7 +94,6 @@ _OF_KIND = len(QUANTIZED) + len(PLAIN)
 _MIXED_AT = len(GENERAL) + _MIXED_KINDS * _OF_KIND
 
 _ENTER = CFUNCTYPE(c_int, c_void_p)
-_UPLOADED = CFUNCTYPE(None, c_int)
 _COPY = CFUNCTYPE(c_int, c_uint64, c_uint64, c_size_t, c_void_p)
 _SERVE = CFUNCTYPE(c_int, *(c_void_p, c_void_p, c_int), *(c_void_p, c_void_p, c_int, c_void_p, c_void_p, c_void_p))
 
@@ -242,7 +241,7 @@ class GpuUse(NamedTuple):
     Attributes:
         name: The GPUs' names.
         memory_bytes: Their total memory.
-        room_bytes: The part of it that experts may use.
+        room_bytes: The part of it that experts may use, if the node computes as many layers as fit there whole.
         experts: The number of experts in GPU memory.
         expert_bytes: Their size.
         unified_bytes: The part of ``memory_bytes`` that is the machine's RAM.
@@ -446,6 +445,8 @@ class GpuModel:
         model: ModelTable,
         layers: range | None = None,
         uploaded: Callable[[int], None] | None = None,
+        *,
+        lazy: bool = False,
     ) -> None:
         """Copy the trunk to the device and compile its kernels.
 
@@ -454,6 +455,7 @@ class GpuModel:
             model: The C library's description of the model, which must outlive this object.
             layers: The layers to compute, with the head if the last layer is among them; None for all.
             uploaded: Called with a layer's number once the GPU has it, and with the number of layers for the head.
+            lazy: Whether to leave the trunk's matrices to `load`.
 
         Raises:
             GpuError: The trunk does not fit, a kernel would not fit in shared memory, or the driver reports an error.
@@ -464,9 +466,8 @@ class GpuModel:
         error = c_int()
         layers = layers or range(model.layer_count)
         self._blocks = dict[bool, BlocksTable]()
-        callback = _UPLOADED(uploaded or (lambda _: None))
         self.address = library().meshmoe_gpu_new(
-            byref(device.driver), self._kernels, byref(model), layers.start, layers.stop, callback, byref(error)
+            byref(device.driver), self._kernels, byref(model), layers.start, layers.stop, byref(error)
         )
         if not self.address:
             raise GpuError(f"{device.name} cannot take the model's trunk (error {error.value})", error.value)
@@ -480,6 +481,8 @@ class GpuModel:
                 f"{device.name} has {device.driver.shared_bytes >> 10} KiB of shared memory per thread block, and "
                 f"this model needs {-(-needed_bytes // 1024)} KiB: use another GPU, or --device cpu"
             )
+        if not lazy:
+            self._load_all(range(layers.start, layers.stop + (layers.stop == model.layer_count)), uploaded)
         kinds = [kind for kind in Kind if library().meshmoe_gpu_kinds(self.address) >> kind & 1]
         with ThreadPoolExecutor(cores()) as compilers:
             list(compilers.map(self._load, _trunk_modules(model, kinds, device.driver)))
@@ -498,6 +501,24 @@ class GpuModel:
         """Free the GPU memory now instead of when this object is collected."""
         self._free()
 
+    def part_bytes(self, part: int) -> int:
+        """Return the size of a part of the trunk: a layer, or with the number of layers the head."""
+        return int(library().meshmoe_gpu_part_bytes(self.address, part))
+
+    def load(self, part: int) -> None:
+        """Copy a part of the trunk to the GPU. Raises `GpuError`, and then nothing of it stays there."""
+        library().meshmoe_gpu_load(self.address, part)
+        try:
+            self._check()
+        except GpuError:
+            self.unload(part)
+            raise
+
+    def unload(self, part: int) -> None:
+        """Free a part of the trunk. Raises `GpuError`."""
+        library().meshmoe_gpu_unload(self.address, part)
+        self._check()
+
     def keep_blocks(self, blocks: BlocksTable, *, states: bool) -> None:
         """Set where this GPU stores its layers' part of all KV blocks, or of all recurrent states."""
         self._blocks[states] = blocks  # it owns the array of addresses
@@ -515,7 +536,7 @@ class GpuModel:
         return size_bytes
 
     def run(self, workspace: Structure, begin: int, end: int) -> int:
-        """Run ``meshmoe_run`` on the GPU.
+        """Run ``meshmoe_run`` on the GPU, which must have the parts of the trunk that it reads.
 
         Raises:
             GpuError: The GPU has failed. The workspace is unchanged.
@@ -549,6 +570,18 @@ class GpuModel:
         """Run ``meshmoe_gpu_draft``, with the arguments of `keep_drafter`. Raises `GpuError`."""
         library().meshmoe_gpu_draft(self.address, served.address, byref(weights), byref(draft))
         self._check()
+
+    def _load_all(self, parts: range, uploaded: Callable[[int], None] | None) -> None:
+        try:
+            for part in parts:
+                self.load(part)
+                if uploaded is not None:
+                    uploaded(part)
+        except GpuError as error:
+            self.close()
+            raise GpuError(
+                f"{self._device.name} cannot take the model's trunk (error {error.code})", error.code
+            ) from error
 
     def _check(self) -> None:
         error = int(library().meshmoe_gpu_error(self.address))

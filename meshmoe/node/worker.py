@@ -282,8 +282,10 @@ class Worker:
         gpu = self.engine.backend.gpu
         if gpu is None:
             return memory_offer(settings, free_bytes)
+        assert isinstance(self.engine.backend, NativeBackend)
+        room_bytes = self.engine.backend.residents.vram_beside_trunk_bytes
         # Unified memory that holds no expert is part of the free RAM.
-        gpu_bytes = max(gpu.expert_bytes, gpu.room_bytes - gpu.unified_bytes)
+        gpu_bytes = max(min(gpu.expert_bytes, room_bytes), room_bytes - gpu.unified_bytes)
         return _with_kv_cache(memory_offer(settings, free_bytes, gpu_bytes + self.trunk_bytes), self.engine)
 
     def _trunk_used_bytes(self) -> int:

@@ -185,9 +185,16 @@ async def measure_ram_rows(engine: Engine) -> float:
 
 
 def whole_run(engine: Engine) -> range:
-    """Return the longest range of layers whose experts are all resident, outside a loop, which runs only whole."""
+    """Return the longest range of layers whose experts are all resident, outside a loop, which runs only whole.
+
+    Layers that the routes do not expect on this node's GPU are left out, because their trunk would displace experts.
+    """
     counts = Counter(expert.layer for expert in engine.pool.weights())
     lacks = [moe >= 0 and counts[moe] < engine.model.layers[moe].n_experts for moe in engine.backend.sizes.moe]
+    if any(shares := engine.backend.gpu_shares):
+        lacks = [
+            lack or (moe >= 0 and not shares[moe]) for lack, moe in zip(lacks, engine.backend.sizes.moe, strict=True)
+        ]
     for at in engine.model.native.loop if engine.model.native else ():
         lacks[at] = True
     ends = [-1, *(at for at, lack in enumerate(lacks) if lack), len(lacks)] if engine.model.divisible else [-1, 0]

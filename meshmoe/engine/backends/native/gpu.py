@@ -1,14 +1,15 @@
 """The native backend on GPUs: how a model is divided among them, and which experts are offloaded to the CPU.
 
-The trunk, the KV cache and the most used experts are in GPU memory (VRAM). The other experts stay in RAM, where the CPU
-computes them at the same time. `GpuLayers` periodically swaps the least used experts in VRAM for more used ones, and
-evicts experts when other programs need VRAM. In a mesh, the layers that the routes give to this node come first.
+GPU memory (VRAM) holds the KV cache, then the trunk of the layers that the node computes (`GpuTrunk`), and in the rest
+the most used experts. The other experts stay in RAM, where the CPU computes them at the same time. `GpuLayers`
+periodically swaps the least used experts in VRAM for more used ones, and evicts experts when other programs need VRAM.
+In a mesh, the layers that the routes give to this node come first.
 
 With several GPUs, each gets a range of layers in proportion to its memory, and hidden states pass between them through
 RAM. A model that fits on fewer GPUs leaves the others unused, and so does one with looped layers.
 
-An integrated GPU's memory is the machine's RAM (unified memory). The CPU maps the weights from files, and releases each
-one's pages once the GPU has it, so only the GPU's copy stays in memory.
+The CPU maps the weights from files, and releases each one's pages once the GPU has it, so only the GPU's copy stays in
+memory. That matters most for an integrated GPU, whose memory is the machine's RAM (unified memory).
 
 GPUs compute the CPU's bits, so no output depends on where an expert is. When a GPU fails, the node continues without
 it and prefills the running requests again.
@@ -23,6 +24,7 @@ from contextlib import suppress
 from ctypes import POINTER, c_uint64, c_void_p, cast
 from functools import partial
 from itertools import accumulate, pairwise
+from operator import add
 from time import perf_counter
 from typing import NamedTuple
 
@@ -35,6 +37,7 @@ from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.backends.native.drafters.gpu import DrafterParts, GpuDrafter
 from meshmoe.engine.backends.native.gpu_blocks import MultiGpuMemory, allocation_bytes_max, blame
+from meshmoe.engine.backends.native.gpu_trunk import GpuTrunk
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, Memory
@@ -78,6 +81,10 @@ _KV_SHARE = 0.25
 
 _KV_BYTES_MIN = 64 << 20
 
+_TRUNK_SHARE_MIN = 0.5
+"""A GPU is used only if this share of its layers' trunk fits. A node may have to compute all layers, and would then
+copy the rest to the GPU for every token."""
+
 _DRAFTER_SHARE = 1 / 3
 """The share of the experts' VRAM that an MTP layer or an assistant may take."""
 
@@ -103,7 +110,7 @@ class ModelNeeds(NamedTuple):
 
 
 class GpuShare(NamedTuple):
-    """The layers that one GPU computes, and the VRAM for their experts."""
+    """The layers that one GPU computes, and the VRAM for experts beside their whole trunk, which may be negative."""
 
     device: Device
     layers: range
@@ -111,7 +118,7 @@ class GpuShare(NamedTuple):
 
 
 class GpuShares(NamedTuple):
-    """How the memory of all GPUs is divided. The trunk has the rest."""
+    """How the memory of all GPUs is divided if the node computes all layers. The trunk has the rest."""
 
     kv_bytes: int
     expert_bytes: int
@@ -129,8 +136,13 @@ def _reserve_of(memory_bytes: int) -> int:
 
 def default_expert_bytes(memory_bytes: Sequence[int], trunk_bytes: int) -> int:
     """Return the least that `divide` gives to experts on idle GPUs of these sizes; below 0 if the trunk is larger."""
-    left_bytes = sum(size - _reserve_of(size) for size in memory_bytes) - trunk_bytes
-    return int((1 - _KV_SHARE) * left_bytes)
+    free_bytes = sum(size - _reserve_of(size) for size in memory_bytes)
+    return free_bytes - trunk_bytes - _kv_share_bytes(free_bytes, trunk_bytes)
+
+
+def _kv_share_bytes(free_bytes: int, trunk_bytes: int) -> int:
+    """Return `_KV_SHARE` of what a trunk leaves. A large one counts less, since a node may compute only part of it."""
+    return int(_KV_SHARE * max(free_bytes - trunk_bytes, free_bytes // 2))
 
 
 def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_bytes: int | None = None) -> GpuShares:
@@ -149,7 +161,7 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
         chosen = sorted(largest[:count])
         some = [devices[at] for at in chosen]
         left_bytes = sum(rooms[at] for at in chosen) - trunk_bytes
-        share_bytes = int(min(_KV_SHARE * left_bytes, _KV_SHARE * memory().total_bytes))
+        share_bytes = min(_kv_share_bytes(left_bytes + trunk_bytes, trunk_bytes), int(_KV_SHARE * memory().total_bytes))
         if any(device.integrated for device in some):
             share_bytes = min(share_bytes, _unified_kv_bytes(some, trunk_bytes, sum(sizes.experts)))
         room_bytes = min(kv_most_bytes, max(_KV_BYTES_MIN, share_bytes)) if kv_bytes is None else kv_bytes
@@ -167,15 +179,24 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
         [own + experts for own, experts in zip(fixed, sizes.experts, strict=True)], [rooms[at] for at in chosen]
     )
     left = [rooms[at] - sum(fixed[part.start : part.stop]) for at, part in zip(chosen, parts, strict=True)]
-    if min(left) < 0:
+    optional = [int((1 - _TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
+    if min(map(add, left, optional)) < 0:
         free_bytes, reserved_bytes = (sum(map(of, some)) for of in (lambda one: one.free_bytes(), reserve_bytes))
         raise GpuError(
             f"{names_of(some)} has {format_size(free_bytes)} free, too little for this model's trunk "
-            f"({format_size(trunk_bytes)}), {format_size(room_bytes)} of KV cache, and "
+            f"(at least {format_size(trunk_bytes - sum(optional))}), {format_size(room_bytes)} of KV cache, and "
             f"a reserve of {format_size(reserved_bytes)}"
         )
     gpus = tuple(GpuShare(*one) for one in zip(some, parts, left, strict=True))
     return GpuShares(room_bytes, sum(left), gpus)
+
+
+def _expert_room_bytes(share: GpuShare, sizes: LayerBytes) -> int:
+    """Return a GPU's memory for experts if it computes as many of its layers as fit whole, and has the head."""
+    trunk_bytes = sum(sizes.trunk[share.layers.start : share.layers.stop])
+    expert_bytes = sum(sizes.experts[share.layers.start : share.layers.stop])
+    room_bytes = (share.expert_bytes + trunk_bytes) * expert_bytes // max(1, trunk_bytes + expert_bytes)
+    return max(room_bytes, share.expert_bytes)
 
 
 def added_capacity_bytes(shares: GpuShares, spare_bytes: int) -> int:
@@ -186,7 +207,7 @@ def added_capacity_bytes(shares: GpuShares, spare_bytes: int) -> int:
     """
     devices = [share.device for share in shares.gpus]
     if not any(device.integrated for device in devices):
-        return shares.expert_bytes
+        return max(0, shares.expert_bytes)
     return min(sum(map(_own_bytes, devices)), _added_bytes(devices) + spare_bytes - shares.kv_bytes)
 
 
@@ -236,10 +257,13 @@ class GpuLayers:
 
     Attributes:
         device: The GPU.
-        gpu: The layers' trunk and kernels on it.
+        gpu: The layers' kernels on it.
+        trunk: The parts of their trunk that are in VRAM.
         layers: The layer numbers.
         placed: The experts in VRAM, with their sizes in bytes.
         used_bytes: The sum of those sizes.
+        weights_bytes: The VRAM that the trunk and the experts share. The trunk goes first.
+        most_bytes: The most of it that experts may ever use.
         room_bytes: The VRAM that experts may use at present.
     """
 
@@ -250,8 +274,9 @@ class GpuLayers:
         moe: Sequence[int],
         calls: NDArray[np.float64],
         uploaded: Callable[[int], None] | None = None,
+        sizes: LayerBytes | None = None,
     ) -> None:
-        """Copy the layers' trunk to the GPU.
+        """Prepare the GPU for some layers. Their trunk is uploaded by the passes that need it.
 
         Args:
             share: The GPU's layers and expert memory.
@@ -259,17 +284,23 @@ class GpuLayers:
             moe: The layer number of each MoE layer.
             calls: The decayed count of each expert's uses.
             uploaded: See `GpuModel`.
+            sizes: The model's sizes. Without them, experts get no more than their share beside the whole trunk.
 
         Raises:
-            GpuError: The trunk does not fit, or its kernels cannot be compiled.
+            GpuError: The GPU has failed, or the kernels cannot be compiled.
         """
         self.device = share.device
         self.layers = share.layers
         with blame(share.device):
-            self.gpu = GpuModel(share.device, model, share.layers, uploaded)
+            self.gpu = GpuModel(share.device, model, share.layers, lazy=True)
+        self.trunk = GpuTrunk(self.gpu, model, share.layers, uploaded)
         self.placed: dict[ExpertId, int] = {}
         self.used_bytes = 0
-        self.most_bytes = self.room_bytes = share.expert_bytes
+        self.weights_bytes = self.trunk.most_bytes = share.expert_bytes + sum(self.trunk.sizes.values())
+        self.most_bytes = max(0, share.expert_bytes if sizes is None else _expert_room_bytes(share, sizes))
+        self.room_bytes = self.most_bytes
+        self._available_bytes = self.weights_bytes
+        """The VRAM that other programs left for the weights at the last check."""
         self._at = moe
         self._calls = calls
         self._kept: Mapping[ExpertId, Expert] = {}
@@ -286,6 +317,41 @@ class GpuLayers:
         self._kept = {expert: weights for expert, weights in kept.items() if self._at[expert.layer] in self.layers}
         self._drop(self.placed.keys() - self._kept.keys())
         self._outside = self._by_use(self._kept.keys() - self.placed.keys())
+
+    def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
+        """Call `GpuModel.run`, after uploading the parts of the trunk that are missing. Raises `GpuError`."""
+        return self.trunk.run(workspace, begin, end, self._make_room)
+
+    def make_room_for_drafter(self, size_bytes: int) -> None:
+        """Upload the head, and free some VRAM beside it. Raises `GpuError`."""
+        trunk = self.trunk
+        trunk.load(range(trunk.head, trunk.head + 1), self._make_room)
+        for layer in self.layers:
+            if trunk.used_bytes + size_bytes > self.weights_bytes:
+                trunk.unload(layer)
+        self.room_bytes = min(self.room_bytes, self.most_bytes - size_bytes)
+        self._make_room(size_bytes)
+
+    def give_to_drafter(self, size_bytes: int) -> None:
+        """Take VRAM from the weights for good. The head then stays in place."""
+        self.trunk.keeps_head = True
+        self.trunk.most_bytes -= size_bytes
+        self.weights_bytes -= size_bytes
+        self.most_bytes -= size_bytes
+        self._available_bytes -= size_bytes
+
+    def _make_room(self, size_bytes: int) -> None:
+        """Evict experts until so many bytes are free beside them and the trunk."""
+        self.room_bytes = max(0, min(self.room_bytes, self._left_bytes() - size_bytes))
+        self.shrink()
+
+    def _left_bytes(self) -> int:
+        return min(self.weights_bytes, self._available_bytes) - self.trunk.used_bytes
+
+    @property
+    def beside_trunk_bytes(self) -> int:
+        """The VRAM that the whole trunk would leave for experts; negative if it does not fit."""
+        return self.weights_bytes - sum(self.trunk.sizes.values())
 
     def rows_for(self, rows: int) -> int:
         """Return how many rows a pass may have within the reserve, extrapolated from a pass of ``rows`` rows."""
@@ -305,7 +371,8 @@ class GpuLayers:
         # Working buffers are part of the reserve, but some of it always stays free.
         others_bytes = max(reserved_bytes - working_bytes, int(reserved_bytes * (1 - _WORKING_SHARE)))
         free_bytes = self.device.free_bytes() + self.gpu.spare_bytes
-        self.room_bytes = max(0, min(self.most_bytes, self.used_bytes + free_bytes - others_bytes))
+        self._available_bytes = self.trunk.used_bytes + self.used_bytes + free_bytes - others_bytes
+        self.room_bytes = max(0, min(self.most_bytes, self._left_bytes()))
         self.shrink()
         if len(self.placed) == len(self._kept):
             return
@@ -367,19 +434,20 @@ class GpuResidentExperts(ResidentExperts):
         pool: ExpertPool,
         gpus: Sequence[GpuShare],
         go_on: Callable[[Sequence[Device]], tuple[GpuResidentExperts, int]] | None = None,
+        sizes: LayerBytes | None = None,
     ) -> None:
-        """Copy a model's trunk to GPUs, whose shares are in layer order.
+        """Prepare GPUs for a model. Their shares are in layer order, and ``sizes`` is as for `GpuLayers`.
 
         ``go_on`` divides the model among the remaining GPUs when one fails. With None, the CPU takes over.
 
         Raises:
-            GpuError: The trunk does not fit on a GPU, or its kernels cannot be compiled.
+            GpuError: A GPU has failed, or its kernels cannot be compiled.
         """
         super().__init__(model, pool)
         self._at = [at for at, moe in enumerate(model.moe) if moe >= 0]
         self._calls: NDArray[np.float64] = np.zeros(self.addresses.shape)
         self._calls_at = int(self._calls.ctypes.data)
-        self.gpus = [GpuLayers(share, self.model, self._at, self._calls, model.release_pages) for share in gpus]
+        self.gpus = [GpuLayers(share, self.model, self._at, self._calls, model.release_pages, sizes) for share in gpus]
         self._shares: tuple[float, ...] = ()
         self._least_calls = np.zeros((len(self._calls), 1))
         self._seen = self._kept
@@ -398,6 +466,16 @@ class GpuResidentExperts(ResidentExperts):
         """The size of all experts in VRAM."""
         return sum(one.used_bytes for one in self.gpus)
 
+    @property
+    def mapped_trunk_bytes(self) -> int:
+        """See `ResidentExperts.mapped_trunk_bytes`. The GPUs have the layers instead."""
+        return 0
+
+    @property
+    def vram_beside_trunk_bytes(self) -> int:
+        """See `ResidentExperts.vram_beside_trunk_bytes`."""
+        return sum(one.beside_trunk_bytes for one in self.gpus)
+
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
         """See `ResidentExperts.memory`."""
         ends = [int(layer.state_at if states else layer.cache_at) for layer in self.native.layers] + [block_bytes]
@@ -415,11 +493,12 @@ class GpuResidentExperts(ResidentExperts):
 
     def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
         """See `ResidentExperts.run`."""
+        self._use.add(begin, end)
         for one in self.gpus:
             stop = min(end, one.layers.stop)
             if begin < stop or (begin == stop and one is self.gpus[-1]):  # peers leave it the logits alone
                 try:
-                    found = one.gpu.run(workspace, begin, stop)
+                    found = one.run(workspace, begin, stop)
                 except GpuError:
                     with blame(one.device):
                         raise
@@ -460,12 +539,12 @@ class GpuResidentExperts(ResidentExperts):
         needed_bytes = parts.size_bytes + parts.blocks * parts.block_bytes
         if parts.weights.embedding.panels != self.model.head.panels:
             needed_bytes += Matrix(parts.weights.embedding).size_bytes
-        if needed_bytes > _DRAFTER_SHARE * one.most_bytes:
+        displaces_trunk = 0 <= one.beside_trunk_bytes < needed_bytes
+        if displaces_trunk or needed_bytes > _DRAFTER_SHARE * one.most_bytes:
             raise GpuError(f"it needs {format_size(needed_bytes)} of VRAM, more than a third of what the experts have")
-        one.room_bytes = min(one.room_bytes, one.most_bytes - needed_bytes)
-        one.shrink()
+        one.make_room_for_drafter(needed_bytes)
         self._drafters.append(GpuDrafter(one.device, one.gpu, parts))
-        one.most_bytes -= needed_bytes
+        one.give_to_drafter(needed_bytes)
         return self._drafters[-1]
 
     def use(self) -> GpuUse | None:
@@ -487,7 +566,7 @@ class GpuResidentExperts(ResidentExperts):
         locked_library().meshmoe_count_calls(chosen.ctypes.data, layers, rows * top_k, counts, wide)
 
     def expect(self, shares: tuple[float, ...]) -> None:
-        """See `ResidentExperts.expect`. Earlier uses of the layers that have gone to other nodes are forgotten."""
+        """See `ResidentExperts.expect`. Layers that have gone to other nodes lose their trunk and their uses."""
         if shares == self._shares:
             return
         self._shares = shares
@@ -495,6 +574,16 @@ class GpuResidentExperts(ResidentExperts):
         self._least_calls = _EXPECTED_USES * (by_layer - by_layer.min()) / max(1e-9, by_layer.max())
         self._calls *= by_layer > 0
         self._looked_s = -LOOK_S
+        if any(shares):
+            for layer, share in zip(self._at, shares, strict=True):
+                if not share:
+                    self._release(layer)
+
+    def _release(self, layer: int) -> None:
+        super()._release(layer)
+        for one in self.gpus:
+            with blame(one.device):
+                one.trunk.unload(layer)
 
     def after(self, error: GpuError) -> ResidentExperts:
         """See `ResidentExperts.after`. A GPU that ran out of memory evicts experts; one that failed is dropped."""
@@ -568,7 +657,7 @@ def on_gpus(
         try:
             if check is not None:
                 check(shares.gpus)
-            return GpuResidentExperts(model, pool, shares.gpus, left), shares.kv_bytes
+            return GpuResidentExperts(model, pool, shares.gpus, left, needs.sizes), shares.kv_bytes
         except GpuError as error:
             devices = [device for device in devices if device is not error.device]
             if not devices or error.device is None:

@@ -64,6 +64,11 @@ class ResidentExperts:
         """The RAM that the layers in use take of a mapped trunk. Any thread may read this."""
         return sum(self.native.layer_bytes[at] for at in self._use.layers) if self.native.mapped_files else 0
 
+    @property
+    def vram_beside_trunk_bytes(self) -> int:
+        """The GPU memory that the whole trunk would leave for experts; negative if it does not fit."""
+        return 0
+
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
         """Allocate the memory for KV blocks, or with `states` for recurrent states."""
         return HostMemory(blocks, block_bytes)

@@ -60,6 +60,9 @@ _log = logging.getLogger(__name__)
 _SEQUENCES = 3
 _LONGEST_TOKENS = 320
 
+_EXPERT_SHARE = 0.25
+"""The share of VRAM that experts get in the test if the whole trunk would leave them none."""
+
 _LARGE_TILES_ROWS = 40
 """From this size on, the test's passes take the matrix kernels of long prompts, which would take minutes on the CPU."""
 
@@ -213,6 +216,10 @@ def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuSh
             share.device.driver.large_tiles_rows = _LARGE_TILES_ROWS
             stack.callback(setattr, share.device.driver, "large_tiles_rows", 0)
         residents = stack.enter_context(closing(GpuResidentExperts(model, pool, shares)))
+        for one in residents.gpus:
+            if not one.most_bytes:  # a node that computes fewer layers does have experts there
+                one.most_bytes = int(_EXPERT_SHARE * one.weights_bytes)
+                one.trunk.most_bytes -= one.most_bytes
         # Recurrent states can make the test's KV cache larger than the one for serving, so experts get only the rest.
         gpu = stack.enter_context(closing(_Runner(residents, threads)))
         residents.refresh()

@@ -20,7 +20,8 @@ typedef struct {
 
 static int streams_per_token(const Model *m) { return greater_of(1, count_streams(m)); }
 
-/* Replace the addresses in `d` by those on the GPU. The drafter `c` uses the head of `served` unless it has its own. */
+/* Replace the addresses in `d` by those on the GPU. The drafter `c` uses the head of `served` unless it has its own.
+ * That head must be on the GPU, and stay there. */
 void meshmoe_gpu_keep_drafter(Gpu *c, const Gpu *served, Drafter *d) {
     const int n = d->embedding.inputs;
     TRY(c->driver.enter(c->driver.context));
@@ -34,8 +35,10 @@ void meshmoe_gpu_keep_drafter(Gpu *c, const Gpu *served, Drafter *d) {
     d->embedding.panels = is_tied
                               ? served->head.panels
                               : (const uint8_t *)(uintptr_t)upload(c, d->embedding.panels, matrix_bytes(&d->embedding));
-    d->joining = keep_matrix(c, &d->joining);
-    d->post = keep_matrix(c, &d->post);
+    c->part = c->model->layer_count;
+    keep_matrix(c, &d->joining);
+    keep_matrix(c, &d->post);
+    meshmoe_gpu_load(c, c->part);
     d->embedding_norm = keep_floats(c, d->embedding_norm, n);
     d->hidden_norm = keep_floats(c, d->hidden_norm, (int64_t)streams_per_token(c->model) * n);
 }

@@ -473,7 +473,7 @@ static void keep_routing(const Model *m, Workspace *b, int at, const uint8_t *ch
         memcpy(b->chosen + m->layers[at].moe * picks, chosen + 4 * m->layers[at].moe * picks, 4 * (size_t)picks);
     }
 }
-/* The GPU version of meshmoe_run. */
+/* The GPU version of meshmoe_run. If a part of the trunk is missing, it does nothing, and reports a lack of memory. */
 int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     enum { NO_MEMORY = -1000000 };
     fit_threads(b->threads, b->count);
@@ -486,6 +486,9 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     int count = 0;
     for (int r = 0; r < rows && end == m->layer_count; r++) {
         count += b->rows[r].wants_logits != 0;
+    }
+    if (!has_trunk(c, begin, end, count)) {
+        return NO_MEMORY;
     }
     const int64_t logit_bytes = 4 * count * padded(m->head.outputs);
     TRY(c->driver.enter(c->driver.context));

@@ -1,4 +1,7 @@
-/* GPU memory: the model's trunk, and the working buffers. */
+/* GPU memory: the model's trunk, and the working buffers.
+ *
+ * The trunk's vectors are small, and always on the GPU. Its matrices are uploaded and freed in parts. A part is a
+ * layer, or the head, which has the number after the last layer's. meshmoe.engine.backends.native.gpu decides which. */
 #pragma once
 #include "gpu_host/args.h"
 #include "gpu_host/driver.h"
@@ -104,6 +107,17 @@ typedef struct Slabs {
     Slot slots[];
 } Slabs;
 
+/* A matrix of the trunk, or one for each attention head, whose panels are on the GPU while its part is. */
+typedef struct {
+    Matrix *there;       /* the description that launches use */
+    const Matrix *heads; /* [count], on the host; null for a single matrix */
+    const uint8_t *panels;
+    int64_t bytes; /* of each matrix */
+    uint64_t address;
+    int32_t count;
+    int32_t part;
+} TrunkMatrix;
+
 typedef struct {
     Driver driver;
     Graph graphs[GRAPHS];
@@ -133,7 +147,10 @@ typedef struct {
     int64_t sizes[USES];
     uint64_t *kept; /* allocations that live as long as this struct */
     int64_t kept_count;
-    int64_t used_bytes;
+    TrunkMatrix *trunk;
+    int32_t trunk_count;
+    int32_t part;      /* the part that keep_matrix() adds to */
+    uint8_t *has_part; /* [layers + 1] */
     uint8_t *staged[STAGED_USES];
     int64_t staged_sizes[STAGED_USES];
     Slabs *slabs;   /* a linked list with one entry per expert size */
@@ -175,50 +192,35 @@ static uint64_t upload(Gpu *c, const void *what, int64_t bytes) { /* freed only 
         c->kept = realloc(c->kept, sizeof(uint64_t) * (size_t)(c->kept_count + 256));
     }
     c->kept[c->kept_count++] = at;
-    c->used_bytes += bytes + 256;
     return at;
 }
 static const float *keep_floats(Gpu *c, const float *x, int64_t n) {
     return (const float *)(uintptr_t)upload(c, x, 4 * n);
 }
 static int64_t matrix_bytes(const Matrix *m) { return m->panel_bytes * ((m->outputs + PANEL - 1) / PANEL); }
-static Matrix keep_matrix(Gpu *c, const Matrix *m) {
-    Matrix there = *m;
-    if (!m->outputs) {
-        return there;
-    }
-    c->kinds |= 1ull << m->kind;
-    there.panels = (const uint8_t *)(uintptr_t)upload(c, m->panels, matrix_bytes(m));
-    there.bias = keep_floats(c, m->bias, m->outputs);
-    there.perm = (const int32_t *)(uintptr_t)upload(c, m->perm, 4 * (int64_t)m->inputs);
-    return there;
-}
-/* Upload the matrices of all heads contiguously. They have the same format, because they are slices of one matrix. */
-static const Matrix *keep_heads(Gpu *c, const Matrix *m, int heads) {
-    if (!m) {
-        return 0;
-    }
-    const int64_t size = matrix_bytes(m);
-    uint8_t *all = malloc((size_t)(size * heads));
-    Matrix *there = malloc(sizeof(Matrix));
-    if (!all || !there) {
-        free(all);
-        free(there);
-        c->error = -1;
-        return 0;
-    }
-    for (int h = 0; h < heads; h++) {
-        if (m[h].kind != m->kind || m[h].factor != m->factor || m[h].panel_bytes != m->panel_bytes || m[h].perm ||
-            m[h].bias) {
-            c->error = -2;
-        } else {
-            memcpy(all + h * size, m[h].panels, (size_t)size);
+static void add_to_trunk(Gpu *c, Matrix *there, const Matrix *heads, int count) {
+    if (c->trunk_count % 256 == 0) {
+        TrunkMatrix *larger = realloc(c->trunk, sizeof *larger * (size_t)(c->trunk_count + 256));
+        if (!larger) {
+            c->error = -1;
+            return;
         }
+        c->trunk = larger;
     }
-    c->kinds |= 1ull << m->kind;
-    *there = *m, there->panels = (const uint8_t *)(uintptr_t)upload(c, all, size * heads);
-    free(all);
-    return there;
+    c->trunk[c->trunk_count++] = (TrunkMatrix){there, heads, there->panels, matrix_bytes(there), 0, count, c->part};
+    c->kinds |= 1ull << there->kind;
+    there->panels = 0;
+}
+/* Turn a copy of a host matrix into the GPU's. It must stay at its address. meshmoe_gpu_load() uploads its panels. */
+static void keep_matrix(Gpu *c, Matrix *m) {
+    if (!m->outputs) {
+        return;
+    }
+    m->bias = keep_floats(c, m->bias, m->outputs);
+    m->perm = (const int32_t *)(uintptr_t)upload(c, m->perm, 4 * (int64_t)m->inputs);
+    if (m->panels) {
+        add_to_trunk(c, m, 0, 1);
+    }
 }
 
 /* Return a copy of a host struct, which meshmoe_gpu_free() frees. Returns null if `from` is null or memory runs out. */
@@ -229,14 +231,29 @@ static void *copy_struct(Gpu *c, const void *from, size_t bytes) {
     }
     return to ? memcpy(to, from, bytes) : 0;
 }
+/* The matrices of all heads lie contiguously. They have the same format, because they are slices of one matrix. */
+static const Matrix *keep_heads(Gpu *c, const Matrix *m, int heads) {
+    Matrix *there = copy_struct(c, m, sizeof *m);
+    if (!there) {
+        return 0;
+    }
+    for (int h = 0; h < heads; h++) {
+        if (m[h].kind != m->kind || m[h].factor != m->factor || m[h].panel_bytes != m->panel_bytes || m[h].perm ||
+            m[h].bias) {
+            c->error = -2;
+        }
+    }
+    add_to_trunk(c, there, m, heads);
+    return there;
+}
 static const Blocks *keep_blocks(Gpu *c, const Layer *l) {
     const Blocks *b = l->blocks;
     Blocks *there = copy_struct(c, b, sizeof *b);
     if (!there) {
         return 0;
     }
-    there->q = keep_matrix(c, &b->q);
-    there->k = keep_matrix(c, &b->k);
+    keep_matrix(c, &there->q);
+    keep_matrix(c, &there->k);
     there->q_norm = keep_floats(c, b->q_norm, b->k.outputs);
     there->k_norm = keep_floats(c, b->k_norm, b->k.outputs);
     if (b->near && l->kv_heads % (b->q.outputs / b->k.outputs)) {
@@ -248,7 +265,7 @@ static const Blocks *keep_blocks(Gpu *c, const Layer *l) {
 static const Compressed *keep_pooling(Gpu *c, const Compressed *f) {
     Compressed *there = copy_struct(c, f, sizeof *f);
     if (there) {
-        there->index.gate = keep_matrix(c, &f->index.gate);
+        keep_matrix(c, &there->index.gate);
         there->index.bias = keep_floats(c, f->index.bias, (int64_t)f->rate * f->index.kv.outputs);
     }
     return there;
@@ -257,8 +274,8 @@ static const Compressed *keep_pooling(Gpu *c, const Compressed *f) {
 static const Ngrams *keep_ngrams(Gpu *c, const Ngrams *g) {
     Ngrams *there = copy_struct(c, g, sizeof *g);
     if (there) {
-        there->key = keep_matrix(c, &g->key);
-        there->value = keep_matrix(c, &g->value);
+        keep_matrix(c, &there->key);
+        keep_matrix(c, &there->value);
         there->key_norm = keep_floats(c, g->key_norm, g->key.outputs);
         there->stream_norm = keep_floats(c, g->stream_norm, g->key.outputs);
         there->taps_norm = keep_floats(c, g->taps_norm, g->key.outputs);
@@ -266,20 +283,23 @@ static const Ngrams *keep_ngrams(Gpu *c, const Ngrams *g) {
     }
     return there;
 }
-static HyperConnection keep_connection(Gpu *c, const HyperConnection *of, int streams) {
-    return (HyperConnection){.mix = keep_matrix(c, &of->mix),
-                             .up = keep_matrix(c, &of->up),
-                             .share = keep_matrix(c, &of->share),
-                             .base = keep_floats(c, of->base, of->up.outputs ? of->up.outputs : of->mix.outputs),
-                             .scale = keep_floats(c, of->scale, of->mix.outputs > streams ? 3 : 1)};
+static void keep_connection(Gpu *c, HyperConnection *of, int streams) {
+    keep_matrix(c, &of->mix);
+    keep_matrix(c, &of->up);
+    keep_matrix(c, &of->share);
+    of->base = keep_floats(c, of->base, of->up.outputs ? of->up.outputs : of->mix.outputs);
+    of->scale = keep_floats(c, of->scale, of->mix.outputs > streams ? 3 : 1);
 }
 static const Streams *keep_streams(Gpu *c, const Streams *f, int is_last) {
     Streams *there = copy_struct(c, f, sizeof *f);
     if (there) {
-        there->mixer_in = keep_connection(c, &f->mixer_in, f->count);
-        there->experts_in = keep_connection(c, &f->experts_in, f->count);
-        there->end = is_last ? keep_connection(c, &f->end, f->count) : (HyperConnection){0};
+        keep_connection(c, &there->mixer_in, f->count);
+        keep_connection(c, &there->experts_in, f->count);
         there->ngrams = keep_ngrams(c, f->ngrams);
+        there->end = is_last ? f->end : (HyperConnection){0};
+        c->part += is_last; /* only the logits need it, so it belongs to the head */
+        keep_connection(c, &there->end, f->count);
+        c->part -= is_last;
     }
     return there;
 }
@@ -287,10 +307,10 @@ static const Relative *keep_relative(Gpu *c, const Layer *l) {
     const Relative *f = l->relative;
     Relative *there = copy_struct(c, f, sizeof *f);
     if (there) {
-        there->states = keep_matrix(c, &f->states);
-        there->sinks = keep_matrix(c, &f->sinks);
-        there->k_dynamic = keep_matrix(c, &f->k_dynamic);
-        there->v_dynamic = keep_matrix(c, &f->v_dynamic);
+        keep_matrix(c, &there->states);
+        keep_matrix(c, &there->sinks);
+        keep_matrix(c, &there->k_dynamic);
+        keep_matrix(c, &there->v_dynamic);
         there->k_taps = keep_floats(c, f->k_taps, (int64_t)l->tap_count * l->k.outputs);
         there->v_taps = keep_floats(c, f->v_taps, (int64_t)l->tap_count * l->v.outputs);
         there->q_scale = keep_floats(c, f->q_scale, l->q.outputs);
@@ -307,13 +327,13 @@ static const Residuals *keep_residuals(Gpu *c, const Layer *l) {
         return 0;
     }
     for (int i = 0; i < INPUTS; i++) {
-        const LayerInput *of = f->inputs + i;
-        there->inputs[i] = (LayerInput){.query = keep_floats(c, of->query, n),
-                                        .norm = keep_floats(c, of->norm, n),
-                                        .message_query = keep_floats(c, of->message_query, n),
-                                        .down = keep_matrix(c, &of->down),
-                                        .forget = keep_matrix(c, &of->forget),
-                                        .gain = keep_matrix(c, &of->gain)};
+        LayerInput *of = there->inputs + i;
+        of->query = keep_floats(c, of->query, n);
+        of->norm = keep_floats(c, of->norm, n);
+        of->message_query = keep_floats(c, of->message_query, n);
+        keep_matrix(c, &of->down);
+        keep_matrix(c, &of->forget);
+        keep_matrix(c, &of->gain);
     }
     there->mixer_taps = keep_floats(c, f->mixer_taps, (int64_t)l->tap_count * n);
     there->experts_taps = keep_floats(c, f->experts_taps, (int64_t)l->tap_count * n);
@@ -342,6 +362,11 @@ void meshmoe_gpu_free(Gpu *c) {
     drop_graphs(c);
     for (int64_t i = 0; i < c->kept_count; i++) {
         c->driver.release(c->kept[i]);
+    }
+    for (int i = 0; i < c->trunk_count; i++) {
+        if (c->trunk[i].address) {
+            c->driver.release(c->trunk[i].address);
+        }
     }
     for (int i = 0; i < USES; i++) {
         if (c->buffers[i]) {
@@ -374,6 +399,8 @@ void meshmoe_gpu_free(Gpu *c) {
     free(c->tables);
     free(c->forms);
     free(c->kept);
+    free(c->trunk);
+    free(c->has_part);
     free(c->there);
     for (int i = 0; i < STAGED_USES; i++) {
         if (c->staged[i]) {
@@ -384,11 +411,10 @@ void meshmoe_gpu_free(Gpu *c) {
 }
 /* Whether both layer `at` and the one before it are looped. */
 static int is_within_loop(const Model *m, int at) { return at > m->loop_begin && at < m->loop_end; }
-/* Upload layers [begin, end) of a model's trunk to a GPU, with the head if they include the last layer. `kernels` and
- * `m` must outlive the result. `uploaded` is called after each layer, and with the layer count after the head. Returns
- * null on failure, and stores the driver's error code in `error`. */
-Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m, int begin, int end,
-                     void (*uploaded)(int), int *error) {
+/* Prepare a GPU for layers [begin, end) of a model, with the head if they include the last layer. No part of the trunk
+ * is uploaded yet. `kernels` and `m` must outlive the result. Returns null on failure, and stores the driver's error
+ * code in `error`. */
+Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m, int begin, int end, int *error) {
     Gpu *c = calloc(1, sizeof *c);
     const size_t layers = (size_t)m->layer_count;
     if (!c) {
@@ -403,6 +429,7 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
     c->tables = calloc(layers, 8);
     c->forms = calloc(layers, sizeof(Expert));
     c->there = calloc(layers, 4);
+    c->has_part = calloc(layers + 1, 1);
     TRY(c->driver.enter(c->driver.context));
     c->rest = *m;
     c->rest.layers = c->rest_layers;
@@ -413,9 +440,10 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         c->error = -2;
     }
     if (end == m->layer_count) {
-        c->head = keep_matrix(c, &m->head);
+        c->part = end;
+        c->head = m->head;
+        keep_matrix(c, &c->head);
         c->kinds = 0;
-        uploaded(end);
     }
     for (int i = 0; i < m->layer_count && !c->error; i++) {
         const Layer *l = m->layers + i;
@@ -437,6 +465,7 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         if (l->mixer <= LATENT && (l->head_dim % 4 || l->value_dim % 4)) {
             c->error = -2;
         }
+        c->part = i;
 #define VECTOR(name, n) t->name = keep_floats(c, l->name, n);
         VECTOR(in_norm, m->hidden);
         VECTOR(in_norm_bias, m->hidden);
@@ -463,7 +492,7 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         VECTOR(expert_scale, l->expert_count);
         VECTOR(per_layer_in_norm, l->per_layer.up.outputs);
         VECTOR(per_layer_out_norm, m->hidden);
-#define MATRIX(name) t->name = keep_matrix(c, &l->name)
+#define MATRIX(name) keep_matrix(c, &t->name)
         MATRIX(q);
         MATRIX(k);
         MATRIX(v);
@@ -491,7 +520,6 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         t->streams = keep_streams(c, l->streams, i == m->layer_count - 1);
         t->relative = keep_relative(c, l);
         t->residuals = keep_residuals(c, l);
-        uploaded(i);
         if (l->moe < 0) {
             continue;
         }
@@ -509,6 +537,55 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
     }
     meshmoe_gpu_free(c);
     return 0;
+}
+/* Return the size of a part of the trunk. */
+int64_t meshmoe_gpu_part_bytes(const Gpu *c, int part) {
+    int64_t found = 0;
+    for (const TrunkMatrix *t = c->trunk; t < c->trunk + c->trunk_count; t++) {
+        found += t->part == part ? t->bytes * t->count : 0;
+    }
+    return found;
+}
+/* Free a part of the trunk. */
+void meshmoe_gpu_unload(Gpu *c, int part) {
+    TRY(c->driver.enter(c->driver.context));
+    TRY(c->driver.wait(c->driver.stream));
+    for (TrunkMatrix *t = c->trunk; t < c->trunk + c->trunk_count; t++) {
+        if (t->part == part && t->address) {
+            TRY(c->driver.release(t->address));
+            t->address = 0;
+            t->there->panels = 0;
+        }
+    }
+    c->has_part[part] = 0;
+    c->memory++; /* graphs have its addresses */
+}
+/* Upload a part of the trunk. After an error, some of its matrices may be on the GPU until meshmoe_gpu_unload(). */
+void meshmoe_gpu_load(Gpu *c, int part) {
+    TRY(c->driver.enter(c->driver.context));
+    for (TrunkMatrix *t = c->trunk; t < c->trunk + c->trunk_count && !c->error; t++) {
+        if (t->part != part || t->address) {
+            continue;
+        }
+        uint64_t at = 0;
+        TRY(c->driver.allocate(&at, (size_t)(t->bytes * t->count) + 256));
+        t->address = c->error ? 0 : at;
+        t->there->panels = (const uint8_t *)(uintptr_t)t->address;
+        for (int h = 0; h < t->count && !c->error; h++) {
+            const uint8_t *from = t->heads ? t->heads[h].panels : t->panels;
+            TRY(c->driver.send(at + (uint64_t)(h * t->bytes), from, (size_t)t->bytes, c->driver.stream));
+        }
+        TRY(c->driver.wait(c->driver.stream));
+    }
+    c->has_part[part] = !c->error;
+}
+/* Whether the GPU has the parts that a pass through layers [begin, end) reads. */
+static int has_trunk(const Gpu *c, int begin, int end, int has_logits) {
+    int found = !has_logits || c->has_part[c->model->layer_count];
+    for (int at = is_within_loop(c->model, begin) ? c->model->loop_begin : begin; at < end; at++) {
+        found &= c->has_part[at];
+    }
+    return found;
 }
 /* Set this GPU's address mapping for KV blocks, or for recurrent states if `states` is set: see GpuBlocks. */
 void meshmoe_gpu_keep_blocks(Gpu *c, int states, const GpuBlocks *there) {

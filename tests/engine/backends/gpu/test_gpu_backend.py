@@ -381,7 +381,7 @@ def test_layers_are_divided_by_the_memory_of_gpus():
     fits = divide([small, large, other], sizes._replace(experts=[2 << 30] * 8), 1 << 50, 1 << 30)
     assert [share.device for share in fits.gpus] == [large]
     with pytest.raises(GpuError, match=r"3 x an emulated GPU has .* too little"):
-        divide([small, large, other], sizes._replace(trunk=[8 << 30] * 8), 1 << 50, 1 << 30)
+        divide([small, large, other], sizes._replace(trunk=[16 << 30] * 8), 1 << 50, 1 << 30)
 
 
 @pytest.mark.parametrize("when", ["at the start", "in mid-text"])
