@@ -60,7 +60,7 @@ static int pick_keys_gpu(Gpu *c, const Workspace *b, GpuPicking *p, int weigh, G
     p->index_scores = AT(float, WORTH);
     a->rows = p->seen;
     a->is_sparse = 1;
-    for (; p->row < rows && !(p->known && c->picks_gpu); p->row += some) {
+    for (; p->row < rows; p->row += some) { /* a layer that reuses a selection still has its own block tables */
         const int count = least_of_two(some, rows - p->row);
         if (!p->known) {
             expect_work(c, (int64_t)count * keys * p->heads * p->dim);
