@@ -1,6 +1,7 @@
 """The embedding routes of OpenAI's and Ollama's APIs, and reranking as Cohere, Jina and llama.cpp offer it.
 
-- A node queues up to 8,192 concurrent requests, and answers 429 beyond that.
+- A node queues up to 8,192 concurrent requests, and answers 429 beyond that. Programs take turns, and so do short
+  and long requests.
 - A request has at most 2,048 inputs or documents. The limit for one input is the model's own (``max_seq_length``, which
   is 256 tokens for all-MiniLM-L6-v2), and never above 8,192 tokens. Padding that yields no tokens does not count, but
   an input is refused if its first 4 million characters are almost all padding.
@@ -24,7 +25,7 @@ import base64
 import math
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -52,6 +53,7 @@ Positive = Annotated[int, Meta(ge=1, lt=1 << 31)]
 _DOCUMENT_KINDS = ("document", "passage", "corpus")
 
 Body = TypeVar("Body", bound=msgspec.Struct)
+_Result = TypeVar("_Result")
 
 
 class EmbeddingsBody(msgspec.Struct, kw_only=True):
@@ -127,7 +129,7 @@ async def embeddings(request: Request) -> JsonResponse:
     embed = partial(
         embedder.embed, inputs, limit, dimensions=body.dimensions, normalize=not raw, raw=raw, prompt=prompt
     )
-    vectors, tokens = await while_wanted(request, embed)
+    vectors, tokens = await _in_turn(request, embed)
     encoded = await _encode(vectors, _as_base64 if body.encoding_format == "base64" else Tensor.tolist)
     return JsonResponse(
         {
@@ -151,7 +153,7 @@ async def ollama_embed(request: Request) -> JsonResponse:
     answer["load_duration"] = time.perf_counter_ns() - began_ns
     if inputs:
         embed = partial(embedder.embed, inputs, body.limit, dimensions=body.dimensions or None, normalize=True)
-        vectors, answer["prompt_eval_count"] = await while_wanted(request, embed)
+        vectors, answer["prompt_eval_count"] = await _in_turn(request, embed)
         answer["embeddings"] = await _encode(vectors, Tensor.tolist)
     return JsonResponse({**answer, "total_duration": time.perf_counter_ns() - began_ns})
 
@@ -165,7 +167,7 @@ async def ollama_embeddings(request: Request) -> JsonResponse:
     if not body.prompt:
         return JsonResponse({"embedding": []})
     embed = partial(embedder.embed, [body.prompt], body.limit, dimensions=body.dimensions or None)
-    vectors, _ = await while_wanted(request, embed)
+    vectors, _ = await _in_turn(request, embed)
     return JsonResponse({"embedding": vectors[0].tolist()})
 
 
@@ -177,7 +179,7 @@ async def rerank(request: Request) -> JsonResponse:
     if body.instruction and not embedder.takes_instruction:
         raise unsupported("instruction", "this model takes no instruction: leave it out, or use Qwen3-Reranker")
     score = partial(embedder.rerank, document_tokens_max=body.max_tokens_per_doc, instruction=body.instruction)
-    logits, tokens = await while_wanted(request, partial(score, body.query, texts))
+    logits, tokens = await _in_turn(request, partial(score, body.query, texts))
     results = []
     for index in sorted(range(len(texts)), key=lambda index: -logits[index])[: body.top_n or body.top_k or None]:
         sent = body.documents[index]
@@ -192,6 +194,11 @@ async def rerank(request: Request) -> JsonResponse:
             "usage": {"prompt_tokens": tokens, "total_tokens": tokens},
         }
     )
+
+
+async def _in_turn(request: Request, compute: Callable[..., Awaitable[_Result]]) -> _Result:
+    """Call a method of `Embedder` with the request's line, for as long as the client wants the result."""
+    return await while_wanted(request, partial(compute, line=request.scope.get("line")))
 
 
 async def _read(request: Request, body_type: type[Body]) -> Body:

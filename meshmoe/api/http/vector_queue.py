@@ -2,37 +2,48 @@
 
 Programs that index documents send a request for every chunk at once, and do not retry. Letting only a few of them
 proceed keeps the rest away from the smaller queues for a model that is loading, for a peer, and for the model's thread.
+
+Requests of different sizes take turns, and among those of one size the programs do. That holds here, on the node that
+has the model, and on the model's thread, so a search query does not wait for a book.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from weakref import WeakValueDictionary
 
-import trio
 from starlette.requests import Request
+from xxhash import xxh3_64_hexdigest
 
 from meshmoe.api.streaming import while_wanted
 from meshmoe.core.errors import OverloadedError
+from meshmoe.core.system import system
+from meshmoe.engine.embedding.turns import Turns
 
 _RUNNING_MAX = 64
-"""How many requests for one model proceed at once. A peer serves twice as many forwarded requests."""
+"""How many requests for one model proceed at once.
+
+Half as many more do if each is the only one of its size and program. A peer serves twice as many forwarded requests.
+"""
 
 _REQUESTS_MAX = 8192
 """How many requests may run or wait. This leaves half of the server's connections to other requests."""
 
 
 class VectorQueue:
-    """The embedding and reranking requests of a node, which proceed in the order of their arrival."""
+    """The embedding and reranking requests of a node, which proceed in turns."""
 
     def __init__(self) -> None:
         self._length = 0
-        self._places: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
+        self._places: WeakValueDictionary[str, Turns] = WeakValueDictionary()
 
     @asynccontextmanager
     async def turn(self, request: Request, model: str) -> AsyncIterator[None]:
         """Wait until a request for a model may proceed, and hold its place for the duration of the block.
+
+        The line in which it waits is stored in its scope as ``line``, for the model's thread.
 
         Raises:
             OverloadedError: The queue is full.
@@ -40,19 +51,25 @@ class VectorQueue:
         """
         if self._length >= _REQUESTS_MAX:
             raise OverloadedError(f"{_REQUESTS_MAX} embedding requests are waiting: send larger batches, or retry")
-        places = self._places.setdefault(model, trio.Semaphore(_RUNNING_MAX))
-        has_place = False
-
-        async def acquire() -> None:
-            nonlocal has_place
-            await places.acquire()
-            has_place = True
-
+        places = self._places.setdefault(model, Turns(_RUNNING_MAX, _RUNNING_MAX // 2))
         self._length += 1
         try:
-            await while_wanted(request, acquire)
-            yield
+            size_class = len(await request.body()).bit_length() // 2  # Each covers a factor of four.
+            line = request.scope["line"] = size_class, client_of(request)
+            async with AsyncExitStack() as stack:
+                await while_wanted(request, partial(stack.enter_async_context, places.take(line)))
+                yield
         finally:
             self._length -= 1
-            if has_place:
-                places.release()
+
+
+def client_of(request: Request) -> str:
+    """Identify the program that has sent a request, as far as that is possible: by process or address, and by agent."""
+    if "forwarded_client" in request.scope:
+        return str(request.scope["forwarded_client"])
+    connection = request.scope["state"]["connection"]
+    sender: object = request.client.host if request.client is not None else None
+    if not connection.is_tcp:
+        with suppress(OSError):  # The client has gone.
+            sender = system.peer_pid(connection.socket)
+    return xxh3_64_hexdigest(ascii((sender, request.headers.get("user-agent"))).encode())

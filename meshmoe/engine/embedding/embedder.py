@@ -1,7 +1,7 @@
 """Serves embedding and reranking requests for one model, on a thread of its own.
 
-A request is computed in small batches that queue behind those of other requests, so a search query need not wait for a
-whole collection of documents. The thread has a low priority, so that generation on the same cores goes first.
+A request is computed in small batches that take turns with those of other requests (`Turns`), so a search query need
+not wait for a collection of documents. The thread has a low priority, so that generation on its cores goes first.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError, O
 from meshmoe.core.system import system
 from meshmoe.engine.embedding.inputs import InputEncoder, Limit, Tokens
 from meshmoe.engine.embedding.network import Network
+from meshmoe.engine.embedding.turns import Line, Turns
 from meshmoe.model.embedding.description import EmbeddingModel
 from meshmoe.model.embedding.files import open_embedding_model
 from meshmoe.native.library import ThreadPool
@@ -94,7 +95,7 @@ class Embedder:
         self._prompt = model.prompt
         self._dimensions_max = model.dimensions_max
         self._encoder = InputEncoder(model)
-        self._turn = trio.CapacityLimiter(1)
+        self._turn = Turns(1)
         self._requests = 0
         self._cancelled = threading.Event()
         self._resources = ExitStack()
@@ -140,6 +141,7 @@ class Embedder:
         normalize: bool = False,
         raw: bool = False,
         prompt: str | None = None,
+        line: Line | None = None,
     ) -> Embeddings:
         """Compute a vector for each input.
 
@@ -150,6 +152,7 @@ class Embedder:
             normalize: Whether to scale the vectors to unit length even if the model's files do not ask for it.
             raw: Whether to leave the vectors unscaled even if the model's files ask for unit length.
             prompt: Replaces the model's default prompt.
+            line: The line in which the request waits for the model's thread; None for one of its own.
 
         Raises:
             RequestError: An input is invalid or too long, or the model has fewer dimensions.
@@ -170,7 +173,7 @@ class Embedder:
                 else self._encoder.token_ids(one, limit, where)
             )
 
-        vectors, tokens = await self._compute(tokenize, len(inputs))
+        vectors, tokens = await self._compute(tokenize, len(inputs), line or _own_line())
         vectors = vectors[:, :dimensions]
         normalize = normalize or (self._normalizes and not raw)
         return Embeddings(torch.nn.functional.normalize(vectors) if normalize else vectors, tokens)
@@ -182,10 +185,12 @@ class Embedder:
         *,
         document_tokens_max: int | None = None,
         instruction: str | None = None,
+        line: Line | None = None,
     ) -> Scores:
-        """Score at least one document for a query. A pair that is too long is truncated. Raises as `embed`."""
+        """Score at least one document for a query. A pair that is too long is truncated. See `embed` for the rest."""
         prompt = instruction or self._prompt
-        (query_ids, _) = await self._on_worker(partial(self._encoder.plain_ids, prompt + query, self.tokens_max))
+        line = line or _own_line()
+        (query_ids, _) = await self._on_worker(partial(self._encoder.plain_ids, prompt + query, self.tokens_max), line)
 
         def tokenize(index: int) -> Tokens:
             if self.takes_instruction:
@@ -195,13 +200,13 @@ class Embedder:
             (ids, _) = self._encoder.plain_ids(documents[index], self.tokens_max)
             return self._encoder.pair(query_ids, ids[:document_tokens_max], self.tokens_max)
 
-        logits, tokens = await self._compute(tokenize, len(documents))
+        logits, tokens = await self._compute(tokenize, len(documents), line)
         return Scores(logits[:, 0].tolist(), tokens)
 
     def _within_limits(self, tokens: int) -> int:
         return min(max(tokens, self._encoder.special_count + 1), self.tokens_max)
 
-    async def _compute(self, tokenize: Callable[[int], Tokens], count: int) -> tuple[Tensor, int]:
+    async def _compute(self, tokenize: Callable[[int], Tokens], count: int, line: Line) -> tuple[Tensor, int]:
         """Tokenize all inputs, so that a bad one is refused early, and then compute their vectors."""
         if self._requests >= _REQUESTS_MAX:
             raise OverloadedError(f"{_REQUESTS_MAX} requests are waiting for this model: send larger batches, or retry")
@@ -210,23 +215,23 @@ class Embedder:
             inputs: list[Tokens] = []
             for begin in range(0, count, _TOKENIZED_AT_ONCE):
                 some = map(tokenize, range(begin, min(begin + _TOKENIZED_AT_ONCE, count)))
-                await self._on_worker(partial(inputs.extend, some))
+                await self._on_worker(partial(inputs.extend, some), line)
             vectors = torch.empty(count, self.dimensions, dtype=torch.float32)
             for batch in _batches([len(one.ids) for one in inputs]):
-                vectors[batch] = await self._on_worker(partial(self._forward, [inputs[index] for index in batch]))
+                vectors[batch] = await self._on_worker(partial(self._forward, [inputs[index] for index in batch]), line)
             return vectors, sum(len(one.ids) for one in inputs)
         finally:
             self._requests -= 1
 
-    async def _on_worker(self, function: Callable[[], T]) -> T:
-        """Run a function on the model's thread, after those of the requests that are already waiting."""
+    async def _on_worker(self, function: Callable[[], T], line: Line) -> T:
+        """Run a function on the model's thread, when it is the line's turn."""
         cancelled = threading.Event()
 
         def run() -> T:
             self._cancelled = cancelled
             return function()
 
-        async with self._turn:
+        async with self._turn.take(line):
             if self._network is None:
                 raise NotReadyError("the model was unloaded: send the request again")
             try:
@@ -251,6 +256,10 @@ class Embedder:
         if not vectors.isfinite().all():
             raise CheckpointError(f"{self._origin} produces NaN or infinity: its files are damaged; download it again")
         return vectors
+
+
+def _own_line() -> Line:
+    return (object(),)
 
 
 def _batches(lengths: Sequence[int]) -> Iterator[list[int]]:
