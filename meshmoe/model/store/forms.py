@@ -1,8 +1,8 @@
 """Chooses the form in which a node keeps each of its experts. No I/O.
 
 `form_of` is the whole rule. `meshmoe.model.store.expert_store` writes the files of the mapped ones, and
-`meshmoe.node.weights.reloader` converts resident experts when the answer changes. A local model has no plan, and all
-of its experts are mapped unless ``--packed-copy`` is off.
+`meshmoe.node.weights.reloader` converts resident experts when the answer changes. A local model follows the same
+rule, as on a node with the RAM for all of its experts.
 
 Experts in IQ formats are expanded while they are loaded, which takes more memory than their files.
 If the mesh lacks the memory for that, its nodes page the expanded experts from disk. A CPU node that cannot page,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -20,7 +20,11 @@ from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.model.chat_formats.modelfile import apply_template, messages_of, sampling_of, stops_of
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.files import open_embedding_model
+from meshmoe.model.hub.local import is_download
 from meshmoe.model.hub.ollama import read_modelfile
+from meshmoe.model.store.expert_store import open_expert_store
+from meshmoe.model.store.forms import Form, form_of, may_write_files
+from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.vision.encoder import unsupported_reason
 from meshmoe.model.vision.mmproj import find_mmproj
@@ -34,6 +38,7 @@ from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.node.settings import NodeSettings, RequestDefaults
+from meshmoe.node.weights.reloader import conditions_of
 
 OVERHEAD_BYTES = 64 << 20
 """Counted for every model beside its weights and KV cache: the tokenizer, activations and a compute thread."""
@@ -145,28 +150,21 @@ async def _open_generator(
     # From this note, `meshmoe model rm` learns which packed copy to delete with the model.
     await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
     files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
-    place = None if settings.packed_copy == "off" else files
+    place = files if may_write_files(settings.packed_copy, is_from_peers=False) else None
     load = partial(load_model, source.source, files=place, mtp=settings.drafts.kind in ("auto", "fixed"))
     model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
     defaults = await trio.to_thread.run_sync(_apply_modelfile, entry, model.tokenizer)
     kv_bytes = _kv_cache_bytes(model, spare_bytes)
     pool = ExpertPool(sum(model.expert_bytes[expert.layer] for expert in model.experts))
     spare_bytes = await reserve(source.source.trunk_bytes + pool.capacity_bytes + OVERHEAD_BYTES + kv_bytes)
-
-    def fill() -> None:
-        for expert in model.experts:
-            trio.from_thread.check_cancelled()
-            pool.add(expert, model.load_expert(source.source, expert))
-
-    await trio.to_thread.run_sync(fill)
     limits = EngineLimits(
         threads=settings.threads, threads_max=settings.threads_max, drafts=settings.drafts, kv_cache_bytes=kv_bytes
     )
-    async with (
-        on_gpus_with_room(model, limits, settings.device, spare_bytes) as placed,
-        open_engine(placed, pool, limits=limits) as engine,
-        trio.open_nursery() as nursery,
-    ):
+    async with AsyncExitStack() as stack:
+        placed = await stack.enter_async_context(on_gpus_with_room(model, limits, settings.device, spare_bytes))
+        await trio.to_thread.run_sync(_load_experts, pool, placed, source.source, entry, settings)
+        engine = await stack.enter_async_context(open_engine(placed, pool, limits=limits))
+        nursery = await stack.enter_async_context(trio.open_nursery())
         vision = VisionService(source.source, model, _never_fetched, None, settings.images_from, settings.image_tokens)
         serving = Serving(engine, vision)
         serving.meters = meters
@@ -178,6 +176,27 @@ async def _open_generator(
         finally:
             local.close()
         nursery.cancel_scope.cancel()
+
+
+def _load_experts(
+    pool: ExpertPool, model: LoadedModel, source: WeightSource, entry: CatalogEntry, settings: NodeSettings
+) -> None:
+    """Load all experts in the form that they would have in the mesh's model, on a node with the RAM for them."""
+    files = open_expert_store(source, model.files)
+    conditions = conditions_of(
+        model,
+        files,
+        pool.capacity_bytes,
+        can_page=False,
+        packed_copy=settings.packed_copy,
+        is_download=is_download(entry.path),
+    )
+    in_ram = form_of(0, conditions) is Form.RAM
+    if in_ram and files.has_copies() and not files.are_copies_shared():
+        files.drop_copies(model.experts)
+    for expert in model.experts:
+        trio.from_thread.check_cancelled()
+        pool.add(expert, model.load_expert(source, expert, in_ram=in_ram))
 
 
 def _kv_cache_bytes(model: LoadedModel, spare_bytes: int) -> int:
