@@ -4,6 +4,8 @@ The router offers a node its usual route, and *spare* routes that share no node 
 takes the one on which it would end first, behind the work that is already there. The balancer remembers which prefixes
 it has sent where, as SGLang's cache-aware router does, so a conversation stays with its KV cache. A prefix
 that a finished request has left can also be copied to another route, so requests with a common prompt spread too.
+
+The copies of a local model are routes as well (`meshmoe.node.local.assignments`).
 """
 
 from __future__ import annotations
@@ -127,6 +129,10 @@ class Balancer(Generic[_Route]):
             sent[digest] = sent.pop(digest, False) or is_computed
         while len(sent) > _BLOCKS_MAX:
             sent.popitem(last=False)
+
+    def forget(self, route: _Route) -> None:
+        """Forget the prefixes of a route that has lost its cache."""
+        self._sent.pop(route, None)
 
     def keep_only(self, routes: Mapping[_Route, object]) -> None:
         """Forget the prefixes of all other routes."""

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Raw
 
-from meshmoe.node.local.balancer import Prompt
+from meshmoe.node.local.assignments import BLOCK_BYTES, Prompt
 from meshmoe.placement.cost.inputs import RESPONSE_TOKENS
 
 _GENERATING_PATHS = (
@@ -20,10 +20,8 @@ _GENERATING_PATHS = (
     "/api/generate",
 )
 
-_BLOCK_BYTES = 256
-"""A prompt that is not a list of messages is compared with earlier ones in blocks of this size."""
-
-_PARTS_MAX = 1024
+_BLOCKS_MAX = 4096
+"""Prompts are compared with earlier ones in at most this many blocks, which are about 64,000 tokens."""
 
 _TEMPLATE_TOKENS_MAX = 4096
 """What a chat template and a default system prompt may add, as an upper limit of a prompt's length."""
@@ -81,19 +79,17 @@ def workload_of(path: str, body: bytes, *, is_vector: bool, follows_urls: bool) 
     if path not in _GENERATING_PATHS or is_stored or (follows_urls and may_have_images):
         return None
     preamble = [fields.cache_salt, fields.system, fields.instructions, fields.tools]
-    parts = [memoryview(raw) for raw in preamble if len(raw)] + _parts(content)
+    parts = _blocks(b"".join(map(memoryview, [*preamble, content])))
     limit = _limit(path, fields)
     prompt = Prompt.of(parts, int(min(limit, RESPONSE_TOKENS)))
     return Workload(prompt, math.inf if may_have_images else 2 * len(body) + _TEMPLATE_TOKENS_MAX + limit)
 
 
-def _parts(content: Raw) -> list[memoryview]:
-    """Split a prompt into its messages, or into blocks if it is text or token ids."""
-    whole = memoryview(content)
-    if b"".join(bytes(whole[:64]).split()).startswith(b"[{"):
-        return [memoryview(message) for message in msgspec.json.decode(whole, type=list[Raw])[:_PARTS_MAX]]
-    size_bytes = max(_BLOCK_BYTES, len(whole) // _PARTS_MAX)
-    return [whole[at : at + size_bytes] for at in range(0, len(whole), size_bytes)]
+def _blocks(prompt: bytes) -> list[memoryview]:
+    """Split a prompt into whole blocks, and the rest."""
+    whole = memoryview(prompt)
+    end = BLOCK_BYTES * min(_BLOCKS_MAX, len(whole) // BLOCK_BYTES)
+    return [*(whole[at : at + BLOCK_BYTES] for at in range(0, end, BLOCK_BYTES)), whole[end:]]
 
 
 def _limit(path: str, fields: _Fields) -> float:

@@ -24,7 +24,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import LocalModelInfo, ModelOffer
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S
-from meshmoe.node.local.balancer import Balancer, Copy, Prompt
+from meshmoe.node.local.assignments import Assignments, Copy, Prompt
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.forwarding import Forwarding
 from meshmoe.node.local.identity import identity_of
@@ -82,16 +82,18 @@ class _Model:
     """This node's state for one of its local models.
 
     Attributes:
-        balancer: Assigns the requests of this node's clients.
+        assignments: The running requests of this node's clients.
         identity: See `identity_of`. None until it is needed, and empty if the files could not be read.
+        identifying: Held while the identity is computed.
         offer: The latest offer, which outlasts unloading.
         context_tokens: The context when the model was last loaded.
         avoided_s: For each peer that has failed, when it may be used again.
         preloaded_s: For each peer, when it was last asked to load the model.
     """
 
-    balancer: Balancer
+    assignments: Assignments = field(default_factory=Assignments)
     identity: str | None = None
+    identifying: trio.Lock = field(default_factory=trio.Lock)
     offer: ModelOffer | None = None
     context_tokens: int = 0
     avoided_s: dict[NodeId, float] = field(default_factory=dict)
@@ -119,21 +121,27 @@ class Spreading:
         while True:
             await self._woken.wait()
             self._woken = trio.Event()
-            natives = {entry: _is_native(entry, model) for entry, model in self._loaded().items()}
-            for entry, is_native in natives.items():
-                state = self._model(entry)
-                if state.identity is None and self._holders(entry):
-                    state.identity = await self._identify(entry, is_native)
+            for entry in list(self._loaded()):
+                if self._holders(entry):
+                    await self.identity(entry)
             if any(one.identity for one in self._models.values()):
                 self._registry.announce()
             await trio.sleep(_INTERVAL_S)
+
+    async def identity(self, entry: CatalogEntry) -> str:
+        """Return a model's `identity_of`, which is computed once. Empty if it has not been loaded or cannot be read."""
+        state = self._model(entry)
+        async with state.identifying:
+            if state.identity is None and entry in self._loaded():
+                state.identity = await self._identify(entry, _is_native(entry, self._loaded()[entry]))
+        return state.identity or ""
 
     async def _identify(self, entry: CatalogEntry, is_native: bool) -> str:
         identify = partial(identity_of, entry, self._host.settings, is_native=is_native)
         try:
             return await trio.to_thread.run_sync(identify, abandon_on_cancel=True)
         except (MeshmoeError, OSError) as error:
-            logger.warning("requests for %s are not spread over other nodes: %s", entry.name, error)
+            logger.warning("requests for %s cannot move to other nodes: %s", entry.name, error)
             return ""
 
     def offer(self, entry: CatalogEntry) -> ModelOffer | None:
@@ -181,30 +189,30 @@ class Spreading:
         node = self._host.settings.node
         is_loaded = entry in self._loaded()
         own = self.offer(entry) or state.offer
-        if not is_loaded and not state.balancer.running(node):
-            state.balancer.forget(node)
-        if state.balancer.running(node) or self._users(entry):
+        if not is_loaded and not state.assignments.running(node):
+            state.assignments.forget(node)
+        if state.assignments.running(node) or self._users(entry):
             self._preload(entry)
         if own is None:
             home = Copy(node, 0.0, 0.0)
             peers = []
         else:
-            others = max(0, self._users(entry) - state.balancer.running(node))
+            others = max(0, self._users(entry) - state.assignments.running(node))
             load_s = 0.0 if is_loaded else entry.size_bytes / _LOAD_BYTES_PER_S
             home = Copy(node, own.step_ns / 1e9, own.token_ns / 1e9, others, load_s)
             peers = self._equal_copies(entry, min(tokens_max, state.context_tokens), prompt.prefixes[-1][1])
-        assignment = state.balancer.assign(prompt, home, peers, trio.current_time())
+        assignment = state.assignments.assign(prompt, home, peers, trio.current_time())
         expected = ExpectedModel(state.identity or "", state.context_tokens)
         try:
             yield None if assignment.node == node else Lender(assignment.node, expected)
         finally:
-            state.balancer.finish(assignment)
+            state.assignments.finish(assignment)
 
     def avoid(self, entry: CatalogEntry, peer: NodeId) -> None:
         """Send no requests for a model to a peer for a while, because it has failed one."""
         state = self._model(entry)
         state.avoided_s[peer] = trio.current_time() + _AVOIDED_S
-        state.balancer.forget(peer)
+        state.assignments.forget(peer)
 
     def _equal_copies(self, entry: CatalogEntry, context_tokens: float, prompt_bytes: int) -> list[Copy]:
         """Return the peers' copies that would give the same answer to a request that needs this much context."""
@@ -213,7 +221,7 @@ class Spreading:
         for peer, info in self._holders(entry).items():
             offer = info.offer
             if offer is None or offer.identity != state.identity:
-                state.balancer.forget(peer)
+                state.assignments.forget(peer)
             elif info.context_tokens >= context_tokens and trio.current_time() >= state.avoided_s.get(peer, -math.inf):
                 assert self._host.network is not None
                 links = self._host.network.peers
@@ -245,18 +253,22 @@ class Spreading:
                 pass
 
     @asynccontextmanager
-    async def lend(self, entry: CatalogEntry, expected: ExpectedModel) -> AsyncIterator[Any]:
-        """Hold a model for a peer's request. Its context is cut to the peer's, which decides where a response ends.
+    async def lend(self, entry: CatalogEntry, expected: ExpectedModel, *, may_load: bool = False) -> AsyncIterator[Any]:
+        """Hold a model to stand in for another copy. Its context is cut to that one's, which decides where output ends.
 
         Raises:
-            NotReadyError: The model is not loaded any more, or is not the one that the peer expects.
+            NotReadyError: It is not the expected model, or is not loaded and ``may_load`` is false.
+            MeshmoeError: It does not fit or cannot be loaded.
         """
         residency = self._registry.residency
-        if residency is None or residency.delays(entry) or self._model(entry).identity != expected.identity:
-            raise NotReadyError(f"node {self._host.settings.node} has unloaded or replaced {entry.name}: try again")
+        refusal = NotReadyError(f"node {self._host.settings.node} has unloaded or replaced {entry.name}: try again")
+        if residency is None or (residency.delays(entry) and not may_load):
+            raise refusal
         self._lent[entry] += 1
         try:
             async with residency.use(entry) as model:
+                if await self.identity(entry) != expected.identity:
+                    raise refusal
                 if entry.kind == "generate" and model.context_tokens > expected.context_tokens:
                     model = copy.copy(model)
                     model.context_tokens = expected.context_tokens
@@ -272,7 +284,7 @@ class Spreading:
             self._models = {
                 one: state for one, state in self._models.items() if one.name != entry.name or one in loaded
             }
-            self._models[entry] = _Model(Balancer(self._host.settings.node))
+            self._models[entry] = _Model()
         return self._models[entry]
 
     def _loaded(self) -> dict[CatalogEntry, Any]:

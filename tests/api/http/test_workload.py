@@ -31,9 +31,10 @@ def test_requests_that_depend_on_their_node_stay_there(path, body):
 
 
 def test_a_later_turn_continues_the_prompt_of_the_first():
-    first = workload("/v1/messages", system="Be brief.", messages=HI, max_tokens=9)
-    second = workload("/v1/messages", system="Be brief.", messages=HI * 3)
-    assert second.prompt.prefixes[:2] == first.prompt.prefixes
+    first = workload("/v1/messages", system="Be brief.", messages=HI * 5, max_tokens=9)
+    second = workload("/v1/messages", system="Be brief.", messages=HI * 7)
+    assert [size_bytes for _, size_bytes in first.prompt.prefixes[:-1]] == [64, 128, 192]
+    assert second.prompt.prefixes[:3] == first.prompt.prefixes[:-1]
     assert (first.prompt.response_tokens, second.tokens_max) == (9, math.inf)
     assert workload("/v1/chat/completions", False, messages=IMAGE, max_tokens=9).tokens_max == math.inf
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from meshmoe.node.local import forwarding
-from meshmoe.node.local.balancer import Balancer
+from meshmoe.node.local.assignments import Assignments
 from meshmoe.node.local.catalog import Catalog
 from meshmoe.node.local.identity import identity_of
 from meshmoe.transport.messages import ForwardCall
@@ -28,12 +28,12 @@ async def burst(send, count=8):
     async def one(n):
         responses[n] = await send(n)
 
-    with patch.object(Balancer, "finish", lambda *call: ended.append(call)):
+    with patch.object(Assignments, "finish", lambda *call: ended.append(call)):
         async with trio.open_nursery() as nursery:
             for n in range(count):
                 nursery.start_soon(one, n)
-    for balancer, assignment in ended:
-        balancer.finish(assignment)
+    for assignments, assignment in ended:
+        assignments.finish(assignment)
     assert {response.status_code for response in responses.values()} == {200}
     peers = Counter(response.headers.get("x-meshmoe-node") for response in responses.values())
     del peers[None]

@@ -1,19 +1,12 @@
-"""Chooses which copy of a local model answers a request, by the load at that moment. It does no I/O.
-
-A request goes where it is predicted to end first, behind the work that is already there. The prediction counts the
-prefix that each copy has cached, which is known from the requests that this node has sent there.
-"""
+"""The released balancer of local models. Nodes use `meshmoe.placement.balance`, through `Assignments`."""
 
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
-
-from xxhash import xxh3_64_intdigest
 
 from meshmoe.core.ids import NodeId
+from meshmoe.node.local.assignments import Assignment, Copy, Prompt
 
 _BYTES_PER_TOKEN = 4
 
@@ -25,57 +18,6 @@ _CONVERSATION_SLOWER_MAX = 2.0
 
 _PREFIXES_MAX = 4096
 """The number of prompt prefixes that are remembered for each copy."""
-
-
-class Copy(NamedTuple):
-    """One node's copy of a model.
-
-    Attributes:
-        node: The node.
-        step_s: The time to read the weights, which the tokens of one forward pass share.
-        token_s: The further time for each token of a pass.
-        others: The number of its running requests that the balancer has not sent there.
-        delay_s: The time before it can begin: for the network, or for loading the model.
-    """
-
-    node: NodeId
-    step_s: float
-    token_s: float
-    others: int = 0
-    delay_s: float = 0.0
-
-
-class Prompt(NamedTuple):
-    """A request's work.
-
-    Attributes:
-        prefixes: For each part of the prompt, such as a message, the hash and the size in bytes of all parts up to it.
-        response_tokens: The number of tokens that it is expected to generate; 0 for embeddings, which cache nothing.
-    """
-
-    prefixes: tuple[tuple[int, int], ...]
-    response_tokens: int
-
-    @classmethod
-    def of(cls, parts: Sequence[bytes | memoryview], response_tokens: int) -> Prompt:
-        """Describe a prompt that has at least one part."""
-        prefixes = []
-        digest = 0
-        size_bytes = 0
-        for part in parts:
-            digest = xxh3_64_intdigest(part, digest)
-            size_bytes += len(part)
-            prefixes.append((digest, size_bytes))
-        return cls(tuple(prefixes), response_tokens)
-
-
-@dataclass(frozen=True, eq=False)
-class Assignment:
-    """A running request: its node, its uncached prompt tokens, and when their prefill is predicted to end."""
-
-    node: NodeId
-    tokens: float
-    prefilled_s: float
 
 
 class Balancer:

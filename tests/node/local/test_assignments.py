@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from meshmoe.node.local.balancer import Balancer, Copy, Prompt
+from meshmoe.node.local.assignments import BLOCK_BYTES, Assignments, Copy, Prompt
 
 HOME = Copy("home", 0.05, 0.01)
 
@@ -15,13 +15,14 @@ def peer(name="peer", slower=1.0, **changes):
 
 
 def chat(*messages, response_tokens=256):
-    return Prompt.of([message.encode() for message in messages], response_tokens)
+    text = "".join(messages).encode()
+    return Prompt.of([text[at : at + BLOCK_BYTES] for at in range(0, len(text) + 1, BLOCK_BYTES)], response_tokens)
 
 
 def burst_s(prompts, peers):
     """Return the time of a burst by the balancer's own model of a node, and how many requests each node got."""
-    balancer = Balancer("home")
-    nodes = [balancer.assign(prompt, HOME, peers, 0.0).node for prompt in prompts]
+    assignments = Assignments()
+    nodes = [assignments.assign(prompt, HOME, peers, 0.0).node for prompt in prompts]
     times_s = []
     for copy in (HOME, *peers):
         own = [prompt for prompt, node in zip(prompts, nodes, strict=True) if node == copy.node]
@@ -34,27 +35,24 @@ def burst_s(prompts, peers):
 @pytest.mark.parametrize("response_tokens", [0, 256])
 @pytest.mark.parametrize("nodes", [2, 3, 8])
 def test_equal_nodes_share_a_burst_evenly(nodes, response_tokens):
-    prompts = [chat("system", f"{n:400}", response_tokens=response_tokens) for n in range(3 * nodes)]
+    prompts = [chat("system", f"{n:<400}", response_tokens=response_tokens) for n in range(3 * nodes)]
     _, counts = burst_s(prompts, [peer(f"peer{n}") for n in range(1, nodes)])
     assert list(counts.values()) == [3] * nodes
 
 
-def test_a_lone_request_stays_at_home_even_beside_a_faster_node():
-    balancer = Balancer("home")
-    for n in range(3):
-        assignment = balancer.assign(chat(f"question {n}"), HOME, [peer(slower=0.1)], 0.0)
-        assert assignment.node == "home"
-        balancer.finish(assignment)
+@pytest.mark.parametrize(("slower", "node"), [(1.0, "home"), (0.98, "home"), (0.5, "peer")])
+def test_a_lone_request_leaves_home_only_by_the_meshs_margin(slower, node):
+    assert Assignments().assign(chat("question"), HOME, [peer(slower=slower)], 0.0).node == node
 
 
 def test_no_peer_makes_a_burst_take_longer():
     for seed in range(200):
         rng = Random(seed)
         response_tokens = rng.choice([0, 16, 256])
-        prompts = [chat(f"{n:{rng.randint(9, 9000)}}", response_tokens=response_tokens) for n in range(seed % 20 + 1)]
+        prompts = [chat(f"{n:<{rng.randint(9, 9000)}}", response_tokens=response_tokens) for n in range(seed % 20 + 1)]
         peers = [peer(f"peer{n}", rng.choice([1, 2, 3.9, 10]), delay_s=rng.choice([0, 60])) for n in range(3)]
         assert burst_s(prompts, peers)[0] <= burst_s(prompts, [])[0], seed
-    assert burst_s([chat(f"{n:400}") for n in range(99)], [peer(slower=10)])[1] == {"home": 99}
+    assert burst_s([chat(f"{n:<400}") for n in range(99)], [peer(slower=10)])[1] == {"home": 99}
 
 
 def test_a_peer_with_work_of_its_own_gets_less():
@@ -62,23 +60,23 @@ def test_a_peer_with_work_of_its_own_gets_less():
 
 
 def test_a_conversation_stays_with_its_cache_until_that_is_lost():
-    balancer = Balancer("home")
+    assignments = Assignments()
     peers = [peer(slower=1.1)]
-    first = [balancer.assign(chat("system", f"question {n}"), HOME, peers, 0.0) for n in range(6)]
+    first = [assignments.assign(chat("system", f"{n:<400}"), HOME, peers, 0.0) for n in range(6)]
     assert {one.node for one in first} == {"home", "peer"}
     for one in first:
-        balancer.finish(one)
+        assignments.finish(one)
     for n, one in enumerate(first):
-        second = balancer.assign(chat("system", f"question {n}", "answer", "why?"), HOME, peers, 99.0)
+        second = assignments.assign(chat("system", f"{n:<400}", "answer", "why?"), HOME, peers, 99.0)
         assert second.node == one.node
-        balancer.finish(second)
-    balancer.forget("peer")
+        assignments.finish(second)
+    assignments.forget("peer")
     n = [one.node for one in first].index("peer")
-    assert balancer.assign(chat("system", f"question {n}", "answer", "so?"), HOME, peers, 99.0).node == "home"
+    assert assignments.assign(chat("system", f"{n:<400}", "answer", "so?"), HOME, peers, 99.0).node == "home"
 
 
 def test_a_long_prompt_stops_counting_once_its_prefill_is_over():
     for now_s, node in ((1.0, "peer"), (500.0, "home")):
-        balancer = Balancer("home")
-        balancer.assign(chat("x" * 80_000), HOME, [peer(slower=3)], 0.0)
-        assert balancer.assign(chat("Hi"), HOME, [peer(slower=3)], now_s).node == node
+        assignments = Assignments()
+        assignments.assign(chat("x" * 80_000), HOME, [peer(slower=3)], 0.0)
+        assert assignments.assign(chat("Hi"), HOME, [peer(slower=3)], now_s).node == node
