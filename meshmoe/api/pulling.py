@@ -166,6 +166,8 @@ async def delete(request: Request) -> Response:
         why = f"is on node {selection.peers[0]}: delete it there"
     elif selection.entry.is_ollamas:
         why = "belongs to Ollama, whose files meshmoe never changes: delete it there"
+    elif selection.entry.is_cached:
+        why = "is in Hugging Face's cache, whose files meshmoe never changes: delete it with `hf cache rm`"
     elif "/" not in selection.name:  # a downloaded model has an owner
         why = "was given with --local-model, so it is not deleted: remove it yourself"
     elif registry.residency is not None and not await registry.residency.unload(selection.name):

@@ -1,4 +1,4 @@
-"""Lists the models on this machine that a request may name. It never contacts a hub."""
+"""Selects, from the listing of this machine's models, those that a request may name. It never contacts a hub."""
 
 from __future__ import annotations
 
@@ -8,15 +8,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
+from typing import Any
+
+import msgspec
 
 from meshmoe.core.files import model_path
 from meshmoe.model.embedding.description import ModelKind
 from meshmoe.model.embedding.files import kind_of
+from meshmoe.model.hub import cache
 from meshmoe.model.hub.local import weight_files
-from meshmoe.model.hub.ollama import ollama_models
 from meshmoe.model.store.unit_names import MANIFEST_NAME
+from meshmoe.node.models.finding import Copy
 from meshmoe.node.models.matching import NAME_CHARS_MAX, best_match
-from meshmoe.node.models.places import fetched_models
+from meshmoe.node.models.places import copies_in
 from meshmoe.node.paths import model_name
 
 logger = logging.getLogger(__name__)
@@ -34,6 +38,7 @@ class CatalogEntry:
         modified_s: The Unix time at which they were last written.
         stamp: 16 hex digits that change when its files do. It is not a digest of their contents.
         is_ollamas: Whether Ollama has downloaded it. It has Ollama's name then.
+        is_cached: Whether it is in Hugging Face's cache.
     """
 
     name: str
@@ -43,15 +48,25 @@ class CatalogEntry:
     modified_s: int
     stamp: str
     is_ollamas: bool = False
+    is_cached: bool = False
 
 
 class Catalog:
     """Finds complete models on disk: downloads in ``models_dir`` unless that is None, and the paths in ``own``.
 
-    Ollama's models in ``ollama_dirs`` come last, and are left out if their names already select one of the others.
+    Other programs' models come last, and are left out if their names already select one of the others: those in Hugging
+    Face's cache if ``has_hub_cache`` is set, and Ollama's in ``ollama_dirs``.
     """
 
-    def __init__(self, models_dir: Path | None, own: Sequence[Path] = (), ollama_dirs: Sequence[Path] = ()) -> None:
+    def __init__(
+        self,
+        models_dir: Path | None,
+        own: Sequence[Path] = (),
+        ollama_dirs: Sequence[Path] = (),
+        *,
+        has_hub_cache: bool = False,
+    ) -> None:
+        self._has_hub_cache = has_hub_cache
         self._models_dir = models_dir
         self._own = own
         self._ollama_dirs = ollama_dirs
@@ -60,7 +75,12 @@ class Catalog:
 
     def scan(self) -> dict[str, CatalogEntry]:
         """Return the models by name. Blocks on the disk, and leaves out what cannot be read."""
-        fetched = fetched_models(self._models_dir) if self._models_dir is not None else {}
+        copies = copies_in(self._models_dir, (), cache.folders() if self._has_hub_cache else (), self._ollama_dirs)
+        copies = [copy for copy in copies if copy.is_complete]
+        fetched: dict[str, Path] = {}
+        for copy in copies:
+            if copy.place == "fetched":
+                fetched.setdefault(copy.name, copy.path)
         found: dict[str, CatalogEntry] = {}
         for name, path in [*fetched.items(), *((None, path) for path in self._own)]:
             try:
@@ -72,18 +92,24 @@ class Catalog:
                 continue
             if (other := found.setdefault(entry.name, entry)) is not entry:
                 self._warn_once(f"{path} is not offered as a local model, because {other.path} has its name: rename it")
-        found |= self._scan_ollama(list(found))
+        for place in ("hub cache", "ollama"):
+            found |= self._of_other_program([copy for copy in copies if copy.place == place], list(found))
         self._known = found
         return found
 
-    def _scan_ollama(self, taken: list[str]) -> dict[str, CatalogEntry]:
+    def _of_other_program(self, copies: Sequence[Copy], taken: list[str]) -> dict[str, CatalogEntry]:
         found = {}
-        for name, path in ollama_models(self._ollama_dirs).items():
+        for copy in copies:
+            is_ollamas = copy.place == "ollama"
             try:
-                if best_match(name, [taken]) is None and (entry := self._entry(name, model_path(path))) is not None:
-                    found[name] = replace(entry, is_ollamas=True)
+                if best_match(copy.name, [taken]) is not None:
+                    continue
+                entry = self._entry(copy.name, model_path(copy.path)) if is_ollamas or _is_current(copy) else None
+                if entry is not None and (is_ollamas or _is_language_model(entry)):
+                    found[copy.name] = replace(entry, is_ollamas=is_ollamas, is_cached=not is_ollamas)
             except Exception as error:  # no file, however damaged, may stop the node
-                self._warn_once(f"Ollama's {name} is not offered as a local model: {error}")
+                owner = "Ollama's" if is_ollamas else "the cached"
+                self._warn_once(f"{owner} {copy.name} is not offered as a local model: {error}")
         return found
 
     def _warn_once(self, text: str) -> None:
@@ -104,6 +130,24 @@ class Catalog:
             return known
         modified_s = max(0, *(int(stat.st_mtime) for stat in stats))
         return CatalogEntry(name, path, kind_of(path), sum(stat.st_size for stat in stats), modified_s, stamp)
+
+
+def _is_current(copy: Copy) -> bool:
+    """Return whether a snapshot is what its repository's name means, and needs nothing from the hub."""
+    return "" in copy.branches and not copy.unsure
+
+
+def _is_language_model(entry: CatalogEntry) -> bool:
+    """Tell the models that requests can use from the cache's others, such as classifiers and speech models."""
+    if not (entry.path / "config.json").exists():  # GGUF
+        return True
+    config: dict[str, Any] = msgspec.json.decode((entry.path / "config.json").read_text("utf-8-sig"))
+    if entry.kind == "embed":
+        return (entry.path / "modules.json").exists()
+    if entry.kind == "rerank":
+        return len(config.get("id2label") or ()) == 1 or (entry.path / "modules.json").exists()
+    endings = ("CausalLM", "LMHeadModel", *(["ConditionalGeneration"] if "text_config" in config else []))
+    return any(name.endswith(endings) for name in config.get("architectures") or ())
 
 
 def model_files(path: Path) -> tuple[list[Path], list[Path]]:

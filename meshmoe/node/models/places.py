@@ -72,17 +72,25 @@ def notes_in(directory: Path) -> list[Note]:
 def list_copies(state: Path | None = None) -> list[Copy]:
     """List all models on this machine, except those that cannot be read. ``state`` is a further state directory."""
     bundled = bundled_model_dir()
-    found = [Copy("bundled", bundled.name, bundled, bundled)]
+    models = None
     with suppress(ConfigError):  # a user without a home directory has no downloads
-        found += downloads(data_dir() / MODELS)
+        models = data_dir() / MODELS
     states = list(dict.fromkeys(path.resolve() for path in (state, *state_dirs()) if path is not None))
+    return [Copy("bundled", bundled.name, bundled, bundled), *copies_in(models, states, cache.folders(), ollama_dirs())]
+
+
+def copies_in(
+    models: Path | None, states: Sequence[Path], cached: Sequence[Path], ollama: Sequence[Path]
+) -> list[Copy]:
+    """List the models in some places: downloads, state directories, folders of Hugging Face's cache, and Ollama's."""
+    found = [] if models is None else downloads(models)
     for one in states:
         with suppress(OSError):
             found += _of_node(one)
-    for folder in cache.folders():
+    for folder in cached:
         with suppress(OSError):
             found += _of_cache(folder)
-    return found + [Copy("ollama", name, path, path.parent) for name, path in ollama_models(ollama_dirs()).items()]
+    return found + [Copy("ollama", name, path, path.parent) for name, path in ollama_models(ollama).items()]
 
 
 def downloads(models: Path) -> list[Copy]:
