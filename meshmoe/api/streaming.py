@@ -99,6 +99,8 @@ async def respond(
     if request.scope.get("has_waited"):
         generations = [replace(generation, is_accepted=True) for generation in generations]
     if stream:
+        if (journal := request.scope.get("journal")) is not None:  # see `meshmoe.api.http.journal`
+            generations, dialect = await journal.attach(model_of(request), generations, dialect)
         return _AnswerStream(request, generations, dialect)
     tokens: list[list[TokenEvent]] = [[] for _ in generations]
     finishes: dict[int, FinishEvent] = {}
@@ -172,9 +174,10 @@ class StreamedResponse:
         sent_s: The time of the latest send, on trio's clock.
     """
 
-    def __init__(self, send: Send, media_type: bytes) -> None:
+    def __init__(self, send: Send, media_type: bytes, headers: Sequence[tuple[bytes, bytes]] = ()) -> None:
         self._send = send
         self._media_type = media_type
+        self._headers = headers
         self._turn = trio.Lock()
         self.started = False
         self.ended = False
@@ -201,6 +204,7 @@ class StreamedResponse:
                         (b"cache-control", b"no-cache"),
                         # Asks a reverse proxy such as nginx not to buffer the stream.
                         (b"x-accel-buffering", b"no"),
+                        *self._headers,
                     ]
                     await self._send({"type": "http.response.start", "status": 200, "headers": headers})
                 await self._send({"type": "http.response.body", "body": data, "more_body": more})

@@ -182,6 +182,7 @@ def join(  # noqa: D103 - the help text stands above
         defaults=RequestDefaults(system_prompt or "", reasoning, sampling),
         models_dir=_models_dir(),
         ollama_dirs=ollama_dirs(),
+        offers_hub_cache=True,
         local_memory_bytes=local_memory_bytes,
         keep_alive_s=parse_keep_alive_s(keep_alive),
         state_dir=state,

@@ -64,7 +64,7 @@ from meshmoe.node.models.source import ModelSource, load_for_node
 from meshmoe.node.mtp_sharing import share_mtp
 from meshmoe.node.phase import Phase
 from meshmoe.node.reporting import model_status, with_network, with_worker
-from meshmoe.node.served_model import MeshModel, PinnedModel, switching_error
+from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
 from meshmoe.node.serving.requests import HistorySample, Meters
 from meshmoe.node.settings import NodeSettings, rss_bytes
 from meshmoe.node.status.schema import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
@@ -90,7 +90,7 @@ _HANDOVER_TIMEOUT_S = 600.0
 other node accepts any."""
 
 _DRAIN_TIMEOUT_S = 30.0
-"""How long a leaving node's own requests may go on."""
+"""How long the requests that a leaving node has accepted may go on."""
 
 _FAILED_RUN_S = 2.0
 """How long a run that has failed stays connected before the next one begins, so that gossip can spread the reason."""
@@ -423,8 +423,9 @@ class Node(MeshModel):
                 self._announce(network)
                 async for step in worker.custody.hand_over(_HANDOVER_TIMEOUT_S, self.status().part):
                     yield step
-            await worker.serving.drain(timeout_s=_DRAIN_TIMEOUT_S)
-            await self.models.drain(timeout_s=_DRAIN_TIMEOUT_S)
+            with trio.move_on_after(_DRAIN_TIMEOUT_S):
+                await self.models.drain(timeout_s=_DRAIN_TIMEOUT_S)
+                await worker.serving.drain(timeout_s=_DRAIN_TIMEOUT_S)  # generations that did not come through the API
             if worker.kv is not None:
                 async for step in worker.kv.hand_over():
                     yield step
@@ -537,19 +538,22 @@ class Node(MeshModel):
     @contextmanager
     def pinned(self) -> Iterator[PinnedModel]:
         """Hold the mesh's current model for one request, so that a switch cannot come between its steps."""
-        model = PinnedModel(self, self.switcher.gate, self._own_problem)
+        # A request that has begun before the node leaves may finish.
+        model = PinnedModel(
+            self, self.switcher.gate, self._problem if self.phase == Phase.LEAVING else self._own_problem
+        )
         try:
             yield model
         finally:
             model.release()
 
     def _problem(self) -> MeshmoeError | None:
+        if self.phase == Phase.LEAVING:
+            return leaving_error(self.settings.node)
         return self._own_problem() or (None if self.switcher.gate.accepting else switching_error())
 
     def _own_problem(self) -> MeshmoeError | None:
         """Return the reason why even a request that has begun cannot be served now, or None if it can."""
-        if self.phase == Phase.LEAVING:
-            return NotReadyError(f"node {self.settings.node} is leaving the mesh: ask another node")
         if self.worker is None:
             waits = f", and waits for {self._run.arrival.waits_for}" if self._run.arrival.waits_for else ""
             return NotReadyError(f"node {self.settings.node} is {self.phase}{waits}: try again in a moment")

@@ -30,6 +30,11 @@ def switching_error() -> NotReadyError:
     return NotReadyError("the mesh is switching its model: try again in a moment")
 
 
+def leaving_error(node: str) -> NotReadyError:
+    """Return the error for a request that arrives after its node has begun to leave."""
+    return NotReadyError(f"node {node} is leaving the mesh: ask another node")
+
+
 class RequestGate:
     """Tracks the requests that have begun to generate on one model.
 

@@ -299,10 +299,17 @@ class ForwardedDefaults(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ExpectedModel(msgspec.Struct, array_like=True, frozen=True):
-    """The sender's own copy of a model: the identity of its `ModelOffer`, and its context."""
+    """A copy of a model that another one is to stand in for: the identity of its `ModelOffer`, and its context."""
 
     identity: ShortText
     context_tokens: Annotated[int, Meta(ge=0, lt=1 << 40)]
+
+
+class ResponseOrigin(msgspec.Struct, array_like=True, frozen=True):
+    """The random bytes and the Unix time from which a response's seeds, ids and dates follow."""
+
+    nonce: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    unix_s: Annotated[int, Meta(ge=0, lt=1 << 37)]
 
 
 class RequestHead(msgspec.Struct, array_like=True, frozen=True):
@@ -316,7 +323,13 @@ class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     defaults: ForwardedDefaults | None = None
     """The defaults of the node that the client talks to. An older node sends none, and the receiver's own apply."""
     expected: ExpectedModel | None = None
-    """Set if the sender has the model too, and spreads its load. The answer must then be the one that it would give."""
+    """Set if the answer must be that of another copy: the sender's own, or the one that has begun the stream."""
+    origin: ResponseOrigin | None = None
+    """If it is set, a stream is sent with its journal. An older node ignores it."""
+    journal_bytes: ByteCount = 0
+    """How many of the ``body_bytes``, at their end, are the journal of a stream that is to be continued."""
+    client: ShortText = ""
+    """Equal for the requests of one program, so that programs can take turns in a queue."""
 
 
 class ResponseHead(msgspec.Struct, array_like=True, frozen=True):

@@ -48,6 +48,10 @@ class Preamble:
         """Return the next event, which has no content."""
         return encode_event({"content": "", "stop": False})
 
+    def interlude(self) -> bytes:
+        """Return a keep-alive that fits between any two events of the real response."""
+        return b": waiting for another node\n\n"
+
     def join(self, event: Json) -> Json | None:
         """Adapt an event of the real response to those that were sent before it. None drops it."""
         return event
@@ -86,6 +90,9 @@ class _MessagesPreamble(Preamble):
         events.append({"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": ""}})
         return b"".join(encode_event(event, event["type"]) for event in events)
 
+    def interlude(self) -> bytes:
+        return encode_event({"type": "ping"}, "ping")
+
     def before(self, event: Json) -> bytes:
         if self._offset is not None or event["type"] not in ("content_block_start", "message_delta"):
             return b""
@@ -110,6 +117,9 @@ class _OllamaPreamble(Preamble):
         about = {"model": self._model, "created_at": format_time(time.time())}
         text: Json = {"message": {"role": "assistant", "content": ""}} if self.path == "/api/chat" else {"response": ""}
         return encode_line({**about, **text, "done": False}) + b"\n"
+
+    def interlude(self) -> bytes:
+        return self.keep_alive()
 
 
 class _ChoicesPreamble(Preamble):

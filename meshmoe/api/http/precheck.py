@@ -85,7 +85,7 @@ async def _precheck(request: Request, handler: Handler, entry: CatalogEntry) -> 
     async def receive() -> dict[str, Any]:
         return {"type": "http.request", "body": body}
 
-    trial = Request({**request.scope, "model": _UnloadedModel(entry.name, card)}, receive)
+    trial = Request({**request.scope, "model": _UnloadedModel(entry.name, card), "journal": None}, receive)
     try:
         with suppress(_NeedsWeightsError):
             await handler(trial)  # a streamed response generates nothing unless it is sent

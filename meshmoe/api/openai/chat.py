@@ -60,9 +60,12 @@ from meshmoe.node.served_model import ServedModel
 _ID_CHARS = string.ascii_letters + string.digits
 
 
-def call_id() -> str:
-    """Create a tool call id. It has nine letters and digits, because Mistral's templates require that."""
-    return "".join(secrets.choice(_ID_CHARS) for _ in range(9))
+def call_id(random: bytes = b"") -> str:
+    """Create a tool call id from nine random bytes, by default from new ones.
+
+    It has nine letters and digits, because Mistral's templates require that.
+    """
+    return "".join(_ID_CHARS[byte % len(_ID_CHARS)] for byte in random or secrets.token_bytes(9))
 
 
 def custom_input(written: str) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-import secrets
 import time
 from abc import ABC, abstractmethod
 from codecs import getincrementaldecoder
@@ -26,6 +25,7 @@ from meshmoe.api.errors import unsupported
 from meshmoe.api.models import use_model
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
+from meshmoe.api.prompt.origin import derived_bytes, response_origin
 from meshmoe.api.prompt.request_body import (
     CHOICES_MAX,
     TOP_LOGPROBS_MAX,
@@ -273,12 +273,13 @@ class ChoicesDialect(Dialect):
         self._model = service.model_name
         self._fingerprint = service.fingerprint
         self._kind = kind
-        self._id = f"{id_prefix}-{secrets.token_hex(12)}"
+        origin = response_origin()
+        self._id = f"{id_prefix}-{derived_bytes(origin, 'id', 12).hex()}"
         self._shapes = shapes
         self._prompt_tokens = prompt_tokens
         self._include_usage = body.stream_options is not None and bool(body.stream_options.include_usage)
         self._token_ids = body.meshmoe is not None and body.meshmoe.token_ids
-        self._created_s = int(time.time())
+        self._created_s = origin.unix_s
         self._begun_s = time.monotonic()
         self._opened: set[int] = set()
         self._finished: list[GenerationStats] = []

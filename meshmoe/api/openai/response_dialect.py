@@ -5,8 +5,6 @@ The stream has an event when an item begins, when it grows and when it is done.
 
 from __future__ import annotations
 
-import secrets
-import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -17,6 +15,7 @@ from meshmoe.api.openai.chat import arguments_object, call_id, custom_input
 from meshmoe.api.openai.response_input import Item, OfferedTool, ResponsesBody, functions
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.prompt.client_tools import openai_call
+from meshmoe.api.prompt.origin import derived_bytes, response_origin
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, response_failure
 from meshmoe.api.tools.model_formats import MessageReader, Part, ToolCall
 from meshmoe.api.tools.partial_calls import PartialCall, is_valid, withdrawn_keys
@@ -49,10 +48,6 @@ _PREFIXES = {
 """Id prefixes by item or tool type. OpenAI accepts no other prefixes in a history."""
 
 
-def _item_id(kind: str) -> str:
-    return f"{_PREFIXES[kind]}_{secrets.token_hex(12)}"
-
-
 class ResponsesDialect(Dialect):
     """Formats one response to the conversation ``asked``, and stores it unless the request sets ``store`` to false.
 
@@ -76,8 +71,9 @@ class ResponsesDialect(Dialect):
         self._functions = functions(body)
         offered = [tool for _, tool, _ in self._functions.values()]
         self._tools = [tool for tool in body.tools or () if tool.type == "namespace" or tool in offered]
-        self._id = response_id or f"resp_{secrets.token_hex(12)}"
-        self._created_s = int(time.time())
+        self._origin = response_origin()
+        self._id = response_id or f"resp_{derived_bytes(self._origin, 'id', 12).hex()}"
+        self._created_s = self._origin.unix_s
         self._events = 0
         self._items: list[Json] = []
         self._open = False
@@ -135,7 +131,7 @@ class ResponsesDialect(Dialect):
 
     def _begin_text(self, kind: str) -> list[bytes]:
         name, more, _ = _TEXTS[kind]
-        item: Json = {"id": _item_id(kind), "type": kind, "status": "in_progress", "content": []}
+        item: Json = {"id": self._next_id(kind), "type": kind, "status": "in_progress", "content": []}
         more_of_item: Json = {"role": "assistant"} if kind == "message" else {"summary": []}
         item |= more_of_item
         events = [*self._close(), self._add(item)]
@@ -217,10 +213,16 @@ class ResponsesDialect(Dialect):
         return self._add_call(namespace, tool, {"type": kind, "name": tool.name, field: ""})
 
     def _add_call(self, namespace: str | None, tool: OfferedTool, fields: Json) -> list[bytes]:
-        item: Json = {"id": _item_id(tool.type), "status": "in_progress", "call_id": call_id()}
+        called = call_id(derived_bytes(self._origin, f"call {len(self._items)}", 9))
+        item: Json = {"id": self._next_id(tool.type), "status": "in_progress", "call_id": called}
         if namespace:
             item["namespace"] = namespace
         return [*self._close(), self._add(item | fields)]
+
+    def _next_id(self, kind: str) -> str:
+        """Return the id for the next item."""
+        random = derived_bytes(self._origin, f"item {len(self._items)}", 12)
+        return f"{_PREFIXES[kind]}_{random.hex()}"
 
     def _add(self, item: Json) -> bytes:
         self._items.append(item)

@@ -9,6 +9,8 @@ from __future__ import annotations
 from datetime import UTC, date, datetime
 from typing import Any
 
+from meshmoe.api.prompt.origin import response_origin
+
 _CLOCK = (
     "{% macro strftime_now(format) %}{% for part in format.split('%%') %}"
     "{% set now = namespace(text=part) %}"
@@ -20,7 +22,7 @@ _CODES = "aAbBcCdDeFgGhHIjmMnprRStTuUVwWxXyYzZf"
 
 def clock_options(template: str, day: date | None) -> dict[str, Any]:
     """Return the arguments of ``apply_chat_template`` that render a template on ``day``, by default today in UTC."""
-    day = day or datetime.now(UTC).date()
+    day = day or datetime.fromtimestamp(response_origin().unix_s, UTC).date()
     midnight = datetime(day.year, day.month, day.day, tzinfo=UTC)
     values = {f"%{code}": midnight.strftime(f"%{code}") for code in _CODES}
     values |= {f"%-{code}": values[f"%{code}"].lstrip("0 ") or "0" for code in "deHIjmMSy"}

@@ -21,14 +21,13 @@ a 503 at once, which says how many bytes are missing.
 
 Nodes announce their local models. A node that lacks the model, or the memory for it, forwards the request over the
 mesh's encrypted connections to a node that has it, preferably one where it is loaded. That node needs no ``--http``,
-and the response names it in the header ``x-meshmoe-node``. If it fails or is overloaded before the response has begun,
-the next node with the model is asked.
+and the response names it in the header ``x-meshmoe-node``. If it fails, stops or is overloaded, the next node with the
+model is asked. A stream that has begun continues with the same tokens, on a copy that gives the same bits. If there is
+none, it ends with an error event. The models of absent members are remembered, and a refusal names the machine.
 
-There is no failover after that: a stream ends with an error event, and the client must repeat the request.
-
-If several nodes have a model, a burst at one of them is spread over all. Each request goes where it is predicted to
-finish first. A lone request stays on its node, and a conversation stays with its KV cache. The first burst makes the
-peers load the model, and no request waits for that. A peer that fails before its response begins is replaced.
+If several nodes have a model, a burst at one of them is spread over all, by the balancer of the mesh's routes. Each
+request goes where it is predicted to finish first, and a conversation stays with its KV cache. The first burst makes
+the peers load the model, and no request waits for that.
 
 Only copies that give the same bits are used: the same files and meshmoe version, and a context that is no shorter.
 Embedding and reranking models, and those on the transformers backend, also need the same CPU features and
@@ -46,6 +45,7 @@ Limits:
 - While the mesh switches its model, loaded local models answer only on their own node, and under their full name.
 - A node that lacks a model forwards by name alone, even if its peers have different revisions, and does not balance the
   load.
+- A stream that moves to another node is generated again from its start, so it pauses for as long as that takes.
 - A forwarded request gets the defaults, such as ``--system``, of the node that received it.
 - A node announces about 80 models. Further ones answer only requests sent to that node.
 """

@@ -3,6 +3,9 @@
 The node that received the request drives the exchange, one call at a time: it uploads the body in chunks and then
 polls for output. That gives flow control, and each side notices when the other is gone. Every call is answered within
 `POLL_S`, so silence means a lost connection, and a request whose caller stops polling is cancelled.
+
+The caller ends every exchange with a cancellation. After the last byte that is a receipt, which a stopping node waits
+for. Before, it is repeated until the peer confirms that it has dropped the request.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import NamedTuple
 
 import trio
 
-from meshmoe.core.errors import PeerError, WireError, cause
+from meshmoe.core.errors import MeshmoeError, PeerError, WireError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.remote.calls import CallTable
@@ -33,13 +36,21 @@ _ABANDONED_S = 60.0
 """A request is cancelled after this long without a call. The caller may spend 30 s on a write to a slow client."""
 
 _EXCHANGES_MAX = 128
-"""The most forwarded requests that a node serves at once."""
+"""The most forwarded requests of one peer that a node serves at once."""
 
-BODY_BYTES_MAX = 64 << 20
+_CANCEL_INTERVAL_S = 1.0
+
+BODY_BYTES_MAX = 96 << 20
+"""The limit for a request's body together with its journal."""
+
 _OUTPUT_BYTES_MAX = 64 << 10
 """A response pauses while this much of it has not been collected."""
 
 _CLOSED = "this node is reconnecting to its mesh"
+
+
+class _DroppedError(PeerError):
+    """The peer has answered that it does not work on the request."""
 
 
 class Output(NamedTuple):
@@ -87,10 +98,13 @@ class Forwarding:
         """
         exchange = secrets.randbits(62)
         early: list[Output] = []
+        is_complete = False
 
         async def read() -> Output:
+            nonlocal is_complete
             while True:
                 output = early.pop() if early else await self._call(peer, exchange, None, b"")
+                is_complete = not output.more
                 if output.head is not None or output.data or not output.more:
                     return output
 
@@ -101,6 +115,21 @@ class Forwarding:
         finally:
             if not self._closed:
                 self._messenger.try_post(peer, Lane.BULK, ForwardCancel(exchange))
+                if not is_complete:
+                    self._nursery.start_soon(self._confirm_cancellation, peer, exchange)
+
+    async def _confirm_cancellation(self, peer: NodeId, exchange: int) -> None:
+        """Repeat a cancellation, which a full queue or a broken connection may have lost, until it has had effect."""
+        with trio.move_on_after(_ABANDONED_S):
+            while True:
+                await trio.sleep(_CANCEL_INTERVAL_S)
+                try:
+                    await self._messenger.send(peer, Lane.BULK, ForwardCancel(exchange))
+                    await self._call(peer, exchange, None, b"")
+                except _DroppedError:
+                    return
+                except MeshmoeError:
+                    continue
 
     async def _call(self, peer: NodeId, exchange: int, head: RequestHead | None, data: bytes) -> Output:
         if self._closed:
@@ -112,8 +141,10 @@ class Forwarding:
                 await self._messenger.send(peer, Lane.BULK, ForwardCall(call.id, exchange, head), data)
                 decoded = await call.answer()
                 reply = decoded.message
-                if not isinstance(reply, ForwardReply) or reply.failure:
-                    raise PeerError(f"{peer} {getattr(reply, 'failure', 'sent an invalid reply')}")
+                if not isinstance(reply, ForwardReply):
+                    raise PeerError(f"{peer} sent an invalid reply")
+                if reply.failure:
+                    raise _DroppedError(f"{peer} {reply.failure}")
                 return Output(reply.head, b"".join(decoded.payload), reply.more)
         finally:
             del self._pending[call.id]
@@ -134,17 +165,31 @@ class Forwarding:
 
     # -- the node that has the model ---------------------------------------------------------------------------------
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether all peers have received the responses to their requests."""
+        return not self._scopes
+
+    def drop_requests_of(self, peer: NodeId) -> None:
+        """Cancel the requests of a peer that has died, left or restarted, and so cannot cancel them itself."""
+        for (caller, _), scope in self._scopes.items():
+            if caller == peer:
+                scope.cancel()
+
+    def _has_room_for(self, peer: NodeId) -> bool:
+        return sum(caller == peer for caller, _ in self._scopes) < _EXCHANGES_MAX
+
     def _on_call(self, parcel: Parcel, decoded: Decoded[ForwardCall]) -> None:
         call = decoded.message
         peer = parcel.sender
         key = peer, call.exchange
-        if call.head is not None and key not in self._inboxes and len(self._inboxes) < _EXCHANGES_MAX:
+        if call.head is not None and key not in self._inboxes and self._has_room_for(peer):
             if call.head.body_bytes > BODY_BYTES_MAX:
                 raise WireError(f"a forwarded request of {call.head.body_bytes} bytes is too large")
             self._inboxes[key], inbox = trio.open_memory_channel[tuple[int, bytes]](1)
             self._scopes[key] = trio.CancelScope()
             self._nursery.start_soon(self._serve, key, call.head, inbox)
-        if key not in self._inboxes:
+        if key not in self._inboxes or self._scopes[key].cancel_called:
             why = "has dropped the request" if call.head is None else "serves too many forwarded requests"
             self._messenger.try_post(peer, Lane.BULK, ForwardReply(call.id, failure=why))
             return
@@ -186,6 +231,7 @@ class Forwarding:
                             if not output.more:
                                 break
                             call, _ = await next_call()
+                await trio.sleep(POLL_S)  # The caller's cancellation ends this, and shows that it has everything.
         except Exception as group:
             logger.info("a request from %s ended: %s", peer, cause(group))
         finally:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -28,7 +28,7 @@ from meshmoe.node.local.residency import Residency
 from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
 from meshmoe.node.models.matching import DEFAULT_NAME, best_match, is_among, is_default, not_found
 from meshmoe.node.models.source import ModelSource
-from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, unused_kv_bytes
+from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, leaving_error, unused_kv_bytes
 from meshmoe.node.serving.requests import Meters
 from meshmoe.node.serving.waiting import POLL_S, WaitQueue
 from meshmoe.node.settings import NodeSettings
@@ -94,6 +94,7 @@ class ModelRegistry:
         self.host = host
         self._switcher = switcher
         self._queue = WaitQueue()
+        self._accepted = 0
         self.residency: Residency | None = None
         self.spreading: Spreading | None = None
         self.forwarding: Forwarding | None = None
@@ -101,6 +102,9 @@ class ModelRegistry:
         self._catalog = Catalog(None)
         self._scanned: dict[str, CatalogEntry] = {}
         self._scanning = trio.Lock()
+        self._scans_begun = 0
+        self._scan_done = 0
+        """The number of the latest scan that has ended."""
         self._reading = trio.CapacityLimiter(1)
         self._resolved = "", Path()
         """The path of the mesh's model, as given and with links resolved."""
@@ -109,7 +113,12 @@ class ModelRegistry:
         """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
         settings = self._node.settings
         if settings.local_memory_bytes != 0:
-            self._catalog = Catalog(settings.models_dir, settings.local_models, settings.ollama_dirs)
+            self._catalog = Catalog(
+                settings.models_dir,
+                settings.local_models,
+                settings.ollama_dirs,
+                has_hub_cache=settings.offers_hub_cache,
+            )
         self.residency = Residency(self._open, settings.local_memory_bytes, settings.keep_alive_s, self._promised_bytes)
         self.residency.on_change = self.announce
         self.residency.queue = self._queue
@@ -127,6 +136,7 @@ class ModelRegistry:
     def connect(self, network: Network, nursery: trio.Nursery) -> None:
         """Exchange requests with peers over a new network, whose tasks run in ``nursery``."""
         self.forwarding = Forwarding(network.messenger, network.calls, self._serve_peer, nursery)
+        nursery.start_soon(_cancel_for_lost_peers, network, self.forwarding)
 
     @property
     def _node(self) -> Host:
@@ -136,8 +146,13 @@ class ModelRegistry:
         """Search the disk for models again, and announce any change."""
         if self.residency is None:
             return
+        begun = self._scans_begun
         async with self._scanning:
+            if self._scan_done > begun:  # The requests of a burst share a scan that began after they had arrived.
+                return
+            self._scans_begun += 1
             self._scanned = await trio.to_thread.run_sync(self._catalog.scan, abandon_on_cancel=True)
+            self._scan_done = self._scans_begun
         self.residency.keep_only(self._own().values())
         self.announce()
         if self._node.network is not None:  # A member that has been listed must be remembered, however soon it fails.
@@ -158,12 +173,12 @@ class ModelRegistry:
         return names + [name for name, entry in self._scanned.items() if _is_same_model(entry.path, self._resolved[1])]
 
     def _own(self) -> dict[str, CatalogEntry]:
-        """Return this node's local models. A download of the mesh's model is not one of them, nor is Ollama's copy."""
+        """Return this node's local models. No download of the mesh's model is one of them, by any program."""
         taken = [DEFAULT_NAME, *self.mesh_names()]
         return {
             name: entry
             for name, entry in self._scanned.items()
-            if not (best_match(name, [taken]) if entry.is_ollamas else is_among(name, taken))
+            if not (best_match(name, [taken]) if entry.is_ollamas or entry.is_cached else is_among(name, taken))
         }
 
     def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
@@ -296,6 +311,21 @@ class ModelRegistry:
 
     # -- using a model -----------------------------------------------------------------------------------------------
 
+    @contextmanager
+    def accepted(self) -> Iterator[None]:
+        """Count a request for any model, which `drain` then waits for, for the duration of the block.
+
+        Raises:
+            NotReadyError: The node is leaving.
+        """
+        if self.host is not None and self.host.phase == "leaving":
+            raise leaving_error(self.host.settings.node)
+        self._accepted += 1
+        try:
+            yield
+        finally:
+            self._accepted -= 1
+
     @asynccontextmanager
     async def use(self, selection: Selection, keep_alive_s: float | None = None) -> AsyncIterator[Any]:
         """Hold a model of this node for the duration of the block, loading it if necessary.
@@ -306,7 +336,7 @@ class ModelRegistry:
             A `ServedModel` if its kind is ``generate``, and otherwise an `Embedder`.
 
         Raises:
-            MeshmoeError: It does not fit or cannot be loaded, or the node is starting or leaving.
+            MeshmoeError: It does not fit or cannot be loaded, or the node is starting.
         """
         if selection.is_mesh_model:
             with nullcontext(self.mesh) if self.host is None else self.host.pinned() as pinned:
@@ -316,7 +346,7 @@ class ModelRegistry:
             return
         assert selection.entry is not None
         # Until the mesh's model is loaded, it is not known how much memory that leaves.
-        if self.residency is None or (self._node.phase != "serving" and not self._stays_loaded(selection.entry)):
+        if self.residency is None or (self._node.worker is None and not self._stays_loaded(selection.entry)):
             raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
         async with self.residency.use(selection.entry, keep_alive_s, may_wait=not selection.peers) as model:
             yield model
@@ -328,12 +358,14 @@ class ModelRegistry:
 
     def _stays_loaded(self, entry: CatalogEntry) -> bool:
         slot = self.residency.slots.get(entry) if self.residency is not None else None
-        return slot is not None and slot.state == "loaded" and self._node.phase != "leaving"
+        return slot is not None and slot.state == "loaded"
 
     async def drain(self, timeout_s: float) -> None:
-        """Wait for the requests to local models to finish, before the node leaves."""
-        if self.residency is not None:
-            with trio.move_on_after(timeout_s):
+        """Wait until the `accepted` requests have been answered, by whichever node, and unload all models."""
+        with trio.move_on_after(timeout_s):
+            while self._accepted or (self.forwarding and not self.forwarding.is_idle):  # noqa: ASYNC110 - once
+                await trio.sleep(POLL_S)
+            if self.residency is not None:
                 await self.residency.drain()
 
     def _open(self, entry: CatalogEntry, reserve: Reserve, meters: Meters) -> Any:
@@ -385,6 +417,17 @@ class ModelRegistry:
         announced = LocalModels.of(self._describe_own())
         if announced.models != network.gossip.view.nodes[network.peers.node].models:
             network.gossip.publish(announced)
+
+
+async def _cancel_for_lost_peers(network: Network, forwarding: Forwarding) -> None:
+    """Cancel the requests of each peer whose run has ended, until cancelled."""
+    runs: set[tuple[NodeId, int]] = set()
+    while True:
+        before = runs
+        runs = {(node, view.generation) for node, view in network.gossip.view.nodes.items()}
+        for node, _ in before - runs:
+            forwarding.drop_requests_of(node)
+        await network.gossip.changes.wait()
 
 
 def _status_of(node: NodeId, model: LocalModelInfo) -> LocalModelStatus:

@@ -6,9 +6,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from meshmoe.api.http.dispatch import _Relay
+from meshmoe.api.http.relay import Relay
 from meshmoe.core.errors import RequestError
-from meshmoe.transport.messages import ResponseHead
 
 MESSAGES = [{"role": "user", "content": "Hi"}]
 
@@ -33,13 +32,18 @@ def test_a_forwarded_stream_ends_like_a_local_one(path, body, served, service):
     sent = []
 
     async def send(message):
-        sent.append(message["body"])
+        sent.append(message.get("body"))
+
+    async def begin(send):
+        headers = [(b"content-type", local.headers["content-type"].encode())]
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        await send({"type": "http.response.body", "body": before, "more_body": True})
 
     async def forward():
-        relay = _Relay(SimpleNamespace(url=SimpleNamespace(path=path), scope={"response_id": "resp_1"}), send, "peer")
-        relay.head = ResponseHead(200, [("content-type", local.headers["content-type"])])
-        await relay._write(before, more=True)
-        await relay.fail(error)
+        relay = Relay(SimpleNamespace(url=SimpleNamespace(path=path), scope={"response_id": "resp_1"}), send, "model")
+        await relay.attempt("older peer", begin)
+        assert not relay.can_go_on
+        await relay.give_up(error)
 
     trio.run(forward)
     assert sent[-1].endswith(last + end) and b"it broke" in last

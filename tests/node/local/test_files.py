@@ -1,0 +1,60 @@
+"""Requests see the models that commands see, and their experts are kept by the rule for the mesh's model."""
+
+import json
+import shutil
+
+import pytest
+
+from meshmoe.node.local.catalog import Catalog
+from meshmoe.node.models.places import find_model
+from tests.node.local.serving_support import expected_tokens
+from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
+from tests.node.support import open_test_mesh
+
+
+def cached(source, hub, name, branch="main", **config):
+    """Put a checkpoint where Hugging Face's libraries would."""
+    folder = hub / f"models--{name.replace('/', '--')}"
+    snapshot = shutil.copytree(source, folder / "snapshots" / ("1" * 40))
+    (folder / "refs").mkdir()
+    (folder / "refs" / branch).write_text(snapshot.name, encoding="utf-8")
+    config = json.loads((snapshot / "config.json").read_bytes()) | config
+    (snapshot / "config.json").write_text(json.dumps(config), encoding="utf-8")
+    return snapshot
+
+
+def test_a_name_means_the_same_files_in_a_request_as_in_a_command(tiny, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
+    models = tmp_path / "meshmoe" / "models"
+    install(tiny(), models, "Org/Both")
+    cached(tiny(), tmp_path / "hub", "Org/Both")
+    cached(tiny(), tmp_path / "hub", "Org/Cached")
+    cached(tiny(), tmp_path / "hub", "Org/Branch", branch="old")
+    cached(tiny(), tmp_path / "hub", "Org/Speech", architectures=["WhisperForConditionalGeneration"])
+    cached(tiny(), tmp_path / "hub", "Org/Moods", architectures=["BertForSequenceClassification"])
+    (cached(tiny(), tmp_path / "hub", "Org/Damaged") / "config.json").write_text("{", encoding="utf-8")
+    found = Catalog(models, has_hub_cache=True).scan()
+    assert {name: entry.is_cached for name, entry in found.items()} == {"Org/Both": False, "Org/Cached": True}
+    assert all(entry.path.samefile(find_model(name)) for name, entry in found.items())
+    assert list(Catalog(models).scan()) == ["Org/Both"]
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_download_gets_a_packed_copy_only_if_the_meshs_model_would(tiny, tmp_path, monkeypatch):
+    for module in ("meshmoe.engine.loaded_model", "meshmoe.native.packed_files"):
+        monkeypatch.setattr(f"{module}.SIZE_BYTES_MIN", 0)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
+    paths = {"Org/Small": install(tiny(seed=1), tmp_path / "models", "Org/Small")}
+    paths["Org/Cached"] = cached(tiny(seed=2), tmp_path / "hub", "Org/Cached")
+    for packed_copy, expected in (("on", {"Org/Small", "Org/Cached"}), ("auto", {"Org/Cached"})):
+        async with open_test_mesh(tmp_path) as mesh:
+            options = {"models_dir": tmp_path / "models", "offers_hub_cache": True, "packed_copy": packed_copy}
+            node = await mesh.add("a", tiny(), 1.0, **options)
+            client = await client_of(node, mesh)
+            for name, path in paths.items():
+                assert tokens_of(await complete(client, name)) == await expected_tokens(path, node)
+            slots = node.models.residency.slots.items()
+            packed = {entry.name for entry, slot in slots if slot.model.worker.engine.model.files.expert_files()}
+            assert packed == expected
