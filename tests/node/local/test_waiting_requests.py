@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from meshmoe.api.http import precheck, vector_queue
+from meshmoe.engine.embedding import Embedder
 from meshmoe.node.local import forwarding, registry
 from meshmoe.node.serving import waiting
 from meshmoe.node.settings import RequestDefaults
@@ -96,3 +97,39 @@ async def test_a_peer_takes_the_askers_defaults_and_a_flood_of_embedding_request
         spelled = {"messages": [{"role": "system", "content": "Be brief."}, *HELLO], "temperature": 0}
         expected = await here.post("/v1/chat/completions", json=chat | spelled | {"presence_penalty": 0})
         assert (await there.post("/v1/chat/completions", json=chat)).json()["choices"] == expected.json()["choices"]
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_forwarded_query_passes_a_book_in_every_queue(tiny, tmp_path, monkeypatch):
+    released = hold_loading(monkeypatch)
+    monkeypatch.setattr(vector_queue, "_RUNNING_MAX", 16)
+    lengths = []
+    forward = Embedder._forward
+
+    def recorded(embedder, batch):
+        lengths.append(len(batch[0].ids))
+        return forward(embedder, batch)
+
+    monkeypatch.setattr(Embedder, "_forward", recorded)
+    install(make_model(tmp_path / "bert"), tmp_path / "models", "Org/Vectors")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models")
+        b = await mesh.add("b", tiny(), 1.0)
+        await client_of(a, mesh)
+        client = await client_of(b, mesh)
+        await until(b.models.status)
+
+        async def embed(text):
+            body = {"model": "vectors", "input": text, "truncate_prompt_tokens": -1}
+            assert (await client.post("/v1/embeddings", json=body)).status_code == 200
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(30):
+                nursery.start_soon(embed, "a " * 500)
+            await until(lambda: b.models._accepted == 30)
+            nursery.start_soon(embed, "a a")
+            await until(lambda: [slot.users for slot in a.models.residency.slots.values()] == [17])
+            released.set()
+    del lengths[0]  # Loading computes a sample.
+    assert len(lengths) == 31 and lengths.index(min(lengths)) < 8
