@@ -200,8 +200,8 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
         click.option(
             "--allow-pull",
             is_flag=True,
-            help="Let clients of a loopback --http address download and delete models without an API key, as `ollama "
-            "pull` and `ollama rm` do.",
+            help="Let clients of a loopback --http address download, delete and switch models without an API key, as "
+            "the web page and `ollama pull` do.",
         ),
         socket_option,
     ),
