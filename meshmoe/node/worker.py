@@ -383,7 +383,7 @@ async def open_worker(
     )
     needs = needs_of_loaded(model)
     if model.gpus and settings.context_tokens is not None and settings.kv_cache_bytes is None:
-        limits = replace(limits, kv_cache_bytes=needs.context.size_bytes(settings.context_tokens))
+        limits = _with_gpu_context(limits, model, needs.context.size_bytes(settings.context_tokens))
     offer = _first_offer(settings, model, needs.trunk_bytes, limits, maps=maps)
     pool = _pool_for(offer, needs, settings, source, model, maps=maps)
     pool.subscribe(network.gossip.publish_change)
@@ -477,6 +477,16 @@ async def open_worker(
         network.pacer.should_yield = worker.should_delay
         network.pacer.is_needed = lambda unit: unit.kind == "expert" and unit.expert_id in custody.needs
         yield worker
+
+
+def _with_gpu_context(limits: EngineLimits, model: LoadedModel, kv_bytes: int) -> EngineLimits:
+    """Return limits with as much of a KV cache as fits on the GPUs. Further nodes add the rest of the context."""
+    for eighths in range(8, 0, -1):
+        smaller = replace(limits, kv_cache_bytes=kv_bytes * eighths // 8)
+        with suppress(GpuError):
+            gpu_shares(model, smaller)
+            return smaller
+    return replace(limits, kv_cache_bytes=kv_bytes)  # the node will compute on its CPU
 
 
 def _with_kv_cache(offer: MemoryOffer, engine: Engine) -> MemoryOffer:

@@ -14,7 +14,7 @@ for all layers, because then any plan is possible. Otherwise each has a share of
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple
 
@@ -217,7 +217,7 @@ def _node_memory(offer: MemoryOffer, needs: ModelNeeds, tokens: int, *, has_all_
     usable_bytes = offer.usable_bytes
     has_capacity = offer.capacity_bytes is not None or offer.capacity_share is not None
     if offer.gpu_bytes is not None:
-        return _gpu_node_memory(offer, needs)
+        return _gpu_node_memory(offer, needs, has_all_layers=has_all_layers)
     fixed_trunk_bytes = needs.trunk_bytes_for(0) if offer.maps_trunk else needs.trunk_bytes
     layers_bytes = max(0, needs.trunk_bytes - fixed_trunk_bytes)
     left_bytes = usable_bytes - fixed_trunk_bytes
@@ -228,13 +228,10 @@ def _node_memory(offer: MemoryOffer, needs: ModelNeeds, tokens: int, *, has_all_
         own_share = context.share_of(share) if offer.kv_cache_bytes is None else 1.0
         return min(kv_bytes_max, int(own_share * whole_kv_bytes))
 
-    def is_too_much(permille: int) -> bool:
-        share = permille / 1000
-        return share * (layers_bytes + needs.expert_bytes) + kv_bytes_for(share) > left_bytes
+    def fits(share: float) -> bool:
+        return share * (layers_bytes + needs.expert_bytes) + kv_bytes_for(share) <= left_bytes
 
-    share = (
-        1.0 if has_all_layers or has_capacity else max(0, bisect_left(range(1001), True, key=is_too_much) - 1) / 1000
-    )
+    share = 1.0 if has_all_layers or has_capacity else _largest_share(fits)
     kv_bytes = kv_bytes_for(share)
     left_bytes -= int(share * layers_bytes)
     expert_bytes = max(0, left_bytes - kv_bytes)
@@ -272,14 +269,34 @@ def _kv_bytes_max(offer: MemoryOffer, tokens: int) -> int:
     return int(_KV_SHARE * offer.usable_bytes) if tokens <= _CONTEXT_TOKENS_MIN else offer.usable_bytes
 
 
-def _gpu_node_memory(offer: MemoryOffer, needs: ModelNeeds) -> NodeMemory:
-    """Return the memory of a node whose KV cache is on its GPU. It takes the trunk into RAM if the GPU fails."""
+def _gpu_node_memory(offer: MemoryOffer, needs: ModelNeeds, *, has_all_layers: bool) -> NodeMemory:
+    """Return the memory of a node whose KV cache is on its GPU. Its layers' trunk moves to RAM if the GPU fails."""
+    kv_bytes = offer.kv_cache_bytes or 0
     if offer.capacity_bytes is not None or offer.capacity_share is not None:
-        expert_bytes = Capacity(offer.capacity_bytes, offer.capacity_share).resolve(needs.expert_bytes)
-    else:
-        ram_bytes = int(MEMORY_SHARE * offer.free_bytes) - offer.reserved_bytes - needs.trunk_bytes
-        expert_bytes = max(0, ram_bytes) + max(0, (offer.gpu_bytes or 0) - needs.trunk_bytes)
-    return NodeMemory(expert_bytes, 1.0, offer.kv_cache_bytes or 0, 0)
+        capacity = Capacity(offer.capacity_bytes, offer.capacity_share)
+        return NodeMemory(capacity.resolve(needs.expert_bytes), 1.0, kv_bytes, 0)
+
+    def expert_bytes_for(share: float) -> int:
+        ram_bytes = int(MEMORY_SHARE * offer.free_bytes) - offer.reserved_bytes - needs.trunk_bytes_for(share)
+        return max(0, ram_bytes) + max(0, (offer.gpu_bytes or 0) - needs.trunk_bytes)
+
+    share = 1.0
+    if offer.maps_trunk and not has_all_layers:
+        share = _largest_share(lambda one: one * needs.expert_bytes <= expert_bytes_for(one))
+    return NodeMemory(expert_bytes_for(share), share, kv_bytes, 0)
+
+
+def _largest_share(fits: Callable[[float], bool]) -> float:
+    """Return the largest share of the layers that fits, or 0 if none does."""
+    return max(0, bisect_left(range(1001), True, key=lambda permille: not fits(permille / 1000)) - 1) / 1000
+
+
+def gpu_kv_bytes(vram_bytes: int, trunk_bytes: int) -> int:
+    """Return the default size of a KV cache in some GPU memory. It cannot change later, as nodes come and go.
+
+    A large trunk counts less, since a node may compute only part of it.
+    """
+    return int(_KV_SHARE * max(vram_bytes - trunk_bytes, vram_bytes // 2))
 
 
 def _with_least_context(node: NodeMemory, offer: MemoryOffer, needs: ModelNeeds, stretch: float) -> NodeMemory:
@@ -298,7 +315,10 @@ def _with_least_context(node: NodeMemory, offer: MemoryOffer, needs: ModelNeeds,
 
 
 def _context_tokens(needs: ModelNeeds, nodes: Sequence[NodeMemory], stretch: float) -> int:
-    """Return the context of the best node that has the whole model, or else that of a route through all nodes."""
+    """Return the context of the best node that has the whole model, or else that of a route through all nodes.
+
+    It is 0 if that depends on a GPU whose KV cache is not known.
+    """
     context = needs.context
 
     def tokens_on(node: NodeMemory) -> int:
@@ -307,7 +327,7 @@ def _context_tokens(needs: ModelNeeds, nodes: Sequence[NodeMemory], stretch: flo
         tokens = range(context.tokens_max + 1)
         return max(0, bisect_left(tokens, True, key=lambda count: context.blocks_bytes(count) > whole_bytes) - 1)
 
-    computing = [node for node in nodes if node.expert_bytes and node.kv_bytes]
+    computing = [node for node in nodes if node.expert_bytes]
     complete = [node for node in computing if node.expert_bytes >= needs.expert_bytes]
     return max(map(tokens_on, complete)) if complete else min(map(tokens_on, computing), default=0)
 

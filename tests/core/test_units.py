@@ -9,9 +9,11 @@ from meshmoe.core.units import (
     format_duration,
     format_rate,
     format_size,
+    parse_memory_size,
     parse_rate,
     parse_share,
     parse_size,
+    parse_tokens,
 )
 from meshmoe.lab.topology import parse_duration
 
@@ -69,3 +71,21 @@ def test_formats():
     assert format_duration(1.2e-3) == "1.2 ms"
     assert [format_duration(each_s) for each_s in (1432.0, 0.9997)] == ["1430 s", "1000 ms"]
     assert format_duration(35e-6) == "35 us"
+
+
+@pytest.mark.parametrize("text", ["65536", "65,536", "64k", "64K", " 64 k", "0.0625m"])
+def test_tokens_are_read_as_people_write_them(text):
+    assert parse_tokens(text) == 65_536
+
+
+@pytest.mark.parametrize("text", ["", "0", "-1", "8GiB", "64kb", "many", "1e99", "9" * 400, "nan"])
+def test_what_is_no_context_is_refused(text):
+    with pytest.raises(ConfigError, match="like 32768 or 64k"):
+        parse_tokens(text)
+
+
+def test_a_number_of_tokens_is_not_taken_for_bytes():
+    with pytest.raises(ConfigError, match="--context"):
+        parse_memory_size("32768")
+    assert parse_memory_size("32KiB") == 32_768
+    assert parse_memory_size("8589934592") == 8 << 30

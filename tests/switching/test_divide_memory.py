@@ -90,3 +90,11 @@ def test_a_wish_for_more_context_counts_for_the_mesh_and_one_for_less_for_the_no
     assert divide_memory(GEMMA, [more, plain]).context_tokens >= 131_000
     small, usual = divide_memory(GEMMA, [less, plain]).nodes
     assert small.kv_bytes < usual.kv_bytes / 2 and small.expert_bytes > usual.expert_bytes
+
+
+def test_a_machine_with_a_gpu_also_needs_only_part_of_the_trunk():
+    small = machine(5, gpu_bytes=5 * GIB, kv_cache_bytes=GIB)
+    assert holdable_bytes(small, DENSE) > GIB
+    few, many = (divide_memory(DENSE, [small] * count) for count in (2, 6))
+    assert not fits(DENSE, few) and fits(DENSE, many)
+    assert many.context_tokens > few.context_tokens > 0

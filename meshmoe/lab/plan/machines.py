@@ -12,7 +12,7 @@ import msgspec
 from meshmoe.core.config import Capacity, Profile, parse_capacity
 from meshmoe.core.errors import CapacityError, ConfigError
 from meshmoe.core.units import format_size, parse_size
-from meshmoe.engine.backends.native.gpu import default_expert_bytes
+from meshmoe.engine.backends.native.gpu import default_expert_bytes, default_kv_bytes
 from meshmoe.lab.plan.gpu_models import GpuModel, is_unsupported, parse_gpu
 from meshmoe.lab.topology import TopologyNode
 from meshmoe.switching.fit import MemoryOffer, ModelNeeds, expert_memory_bytes, holdable_bytes
@@ -88,6 +88,7 @@ def offer_of(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> MemoryO
     offer = MemoryOffer(
         free_bytes=max(0, parse_size(ram) - (_SYSTEM_BYTES if capacity is None else 0)),
         gpu_bytes=None if gpu.rate is None else needs.trunk_bytes + (0 if gpu.is_unified else gpu.expert_bytes),
+        kv_cache_bytes=None if gpu.rate is None else _gpu_kv_bytes(node, gpu, parse_size(ram), needs),
         maps_trunk=True,
     )
     try:
@@ -98,6 +99,14 @@ def offer_of(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> MemoryO
     if capacity is None:
         return offer
     return msgspec.structs.replace(offer, capacity_bytes=capacity.size_bytes, capacity_share=capacity.share)
+
+
+def _gpu_kv_bytes(node: TopologyNode, gpu: _Gpu, ram_bytes: int, needs: ModelNeeds) -> int | None:
+    """Return the default size of the KV cache on a GPU that is described by its memory; otherwise None."""
+    model = None if node.gpu is None else parse_gpu(node.gpu)
+    if model is None or gpu.is_unified:
+        return None
+    return min(ram_bytes // 4, default_kv_bytes([model.memory_bytes] * model.units, needs.trunk_bytes))
 
 
 def _stated_capacity(node: TopologyNode, profile: Profile) -> Capacity | None:

@@ -9,10 +9,12 @@ from hypothesis import strategies as st
 from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.plan.gpu_models import parse_gpu
-from meshmoe.lab.plan.machines import describe
-from meshmoe.lab.topology import parse_topology
+from meshmoe.lab.plan.machines import describe, offer_of
+from meshmoe.lab.topology import TopologyNode, parse_topology
+from meshmoe.node.models.choosing import outline_of
+from meshmoe.node.models.recommended import recommended_model
 from meshmoe.node.paths import read_data_file
-from meshmoe.switching.fit import ModelNeeds
+from meshmoe.switching.fit import ModelNeeds, divide_memory
 
 GB = 10**9
 GIB = 1 << 30
@@ -136,3 +138,11 @@ def test_a_gpu_that_is_too_small_for_the_trunk_is_unused():
 def test_an_unnamed_unified_gpu_is_as_fast_as_the_ram():
     profile = described(ram="128GB", gpu="unified", memory_rate="120GB/s").profile
     assert profile.gpu_rate == "120GB/s"
+
+
+def test_a_second_machine_adds_context_with_or_without_a_gpu():
+    needs = outline_of(recommended_model("qwen3.8:27b")).needs
+    for keys in ({"ram": "16GB"}, {"ram": "8GB", "gpu": "12GB"}):
+        offer = offer_of(TopologyNode(**keys), Profile(), needs)
+        one, two = (divide_memory(needs, [offer] * count).context_tokens for count in (1, 2))
+        assert 0 < one < two

@@ -46,6 +46,7 @@ from meshmoe.engine.kvcache.pages import Region
 from meshmoe.native.gpu import Device, GpuError, GpuModel, GpuUse
 from meshmoe.native.library import ModelTable, WorkspaceTable, library, locked_library
 from meshmoe.native.matrix import Matrix
+from meshmoe.switching.fit import gpu_kv_bytes
 
 _log = logging.getLogger(__name__)
 
@@ -77,7 +78,7 @@ _WORKING_SHARE = 0.75
 """The share of the reserve that the working buffers of the longest passes may take."""
 
 _KV_SHARE = 0.25
-"""The KV cache's largest share of the VRAM beside the trunk, and of RAM, where the cache moves if the GPU fails."""
+"""The default KV cache is at most this share of the RAM, where it moves if the GPU fails."""
 
 _KV_BYTES_MIN = 64 << 20
 
@@ -137,18 +138,18 @@ def _reserve_of(memory_bytes: int) -> int:
 def default_expert_bytes(memory_bytes: Sequence[int], trunk_bytes: int) -> int:
     """Return the least that `divide` gives to experts on idle GPUs of these sizes; below 0 if the trunk is larger."""
     free_bytes = sum(size - _reserve_of(size) for size in memory_bytes)
-    return free_bytes - trunk_bytes - _kv_share_bytes(free_bytes, trunk_bytes)
+    return free_bytes - trunk_bytes - default_kv_bytes(memory_bytes, trunk_bytes)
 
 
-def _kv_share_bytes(free_bytes: int, trunk_bytes: int) -> int:
-    """Return `_KV_SHARE` of what a trunk leaves. A large one counts less, since a node may compute only part of it."""
-    return int(_KV_SHARE * max(free_bytes - trunk_bytes, free_bytes // 2))
+def default_kv_bytes(memory_bytes: Sequence[int], trunk_bytes: int) -> int:
+    """Return the most that `divide` gives to the KV cache on idle GPUs of these sizes."""
+    return gpu_kv_bytes(sum(size - _reserve_of(size) for size in memory_bytes), trunk_bytes)
 
 
 def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_bytes: int | None = None) -> GpuShares:
     """Divide a model among a machine's GPUs, by the memory that is free on them now.
 
-    ``kv_bytes`` is the KV cache's size, or None for `_KV_SHARE`. ``kv_most_bytes`` is the most that it could need.
+    ``kv_bytes`` is the KV cache's size, or None for the default. ``kv_most_bytes`` is the most that it could need.
 
     Raises:
         GpuError: The GPUs have too little free memory.
@@ -161,7 +162,8 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
         chosen = sorted(largest[:count])
         some = [devices[at] for at in chosen]
         left_bytes = sum(rooms[at] for at in chosen) - trunk_bytes
-        share_bytes = min(_kv_share_bytes(left_bytes + trunk_bytes, trunk_bytes), int(_KV_SHARE * memory().total_bytes))
+        share_bytes = gpu_kv_bytes(left_bytes + trunk_bytes, trunk_bytes)
+        share_bytes = min(share_bytes, int(_KV_SHARE * memory().total_bytes))
         if any(device.integrated for device in some):
             share_bytes = min(share_bytes, _unified_kv_bytes(some, trunk_bytes, sum(sizes.experts)))
         room_bytes = min(kv_most_bytes, max(_KV_BYTES_MIN, share_bytes)) if kv_bytes is None else kv_bytes

@@ -178,6 +178,14 @@ def test_a_large_kv_cache_takes_unified_memory_from_experts(monkeypatch):
     assert plan(monkeypatch, fake_gpu(120), 120, 200, 40 * GIB) == (58, 40)
 
 
+def test_a_context_that_is_too_large_for_the_gpu_shrinks_and_leaves_the_gpu_in_use(monkeypatch):
+    sizes = LayerBytes([GIB] * 4, [1] * 4, [GIB] * 4, GIB)
+    gpu = fake_gpu(12, integrated=False)
+    monkeypatch.setattr(worker, "gpu_shares", lambda _, limits: divide([gpu], sizes, 0, limits.kv_cache_bytes))
+    assert worker._with_gpu_context(EngineLimits(), None, 4 * GIB).kv_cache_bytes == 4 * GIB
+    assert 4 * GIB < worker._with_gpu_context(EngineLimits(), None, 16 * GIB).kv_cache_bytes < 10 * GIB
+
+
 def test_experts_without_files_need_ram_and_a_warning(monkeypatch, caplog):
     assert plan(monkeypatch, fake_gpu(110, own_memory_bytes=96 * GIB), 40, 200, maps=False) == (22, 10)
     assert "take RAM twice: keep 210 GiB free" in caplog.text
