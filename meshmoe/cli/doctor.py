@@ -1,7 +1,7 @@
 """``meshmoe doctor``: diagnose problems with this machine or its mesh, and suggest fixes.
 
 Each check is a function that returns findings, and changes nothing but caches. A finding is a failure only if a start
-or a request would fail. Anything else is a note.
+or a request would fail, which `meshmoe.cli.start_checks` and the running node decide. Anything else is a note.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rich.console import Console
 
 from meshmoe import __version__
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.join_options import dry_run, join_parameters
+from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.core.errors import ConfigError, MeshmoeError
@@ -113,7 +113,7 @@ def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool = Fals
         can_start = all(finding.state != "fail" for finding in findings)
         of_mesh = list(_mesh_findings(socket_path, ports=ports))
         if can_start:
-            add(_start())
+            add(_start(socket_path, has_node=of_mesh[0].advice != _START_ADVICE, ports=ports))
         for finding in of_mesh:
             add(finding)
     if as_json:
@@ -202,14 +202,14 @@ def _mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
     yield from _faults(status)
 
 
-def _start() -> Finding:
-    from meshmoe.cli.join import join
+def _start(socket_path: Path, *, has_node: bool, ports: bool) -> Finding:
+    from meshmoe.cli.start_checks import check_start
 
     try:
-        dry_run(join, checked_settings(join.params))
+        check_start(socket_path, has_node=has_node, ports=ports)
     except (MeshmoeError, click.ClickException, OSError) as error:
         return Finding("start", "fail", f"`meshmoe join` would fail: {error}")
-    return Finding("start", "ok", "the settings are valid")
+    return Finding("start", "ok", "the settings are valid" if has_node else "`meshmoe join` passes its checks")
 
 
 def _software() -> Finding:
@@ -327,13 +327,13 @@ def _directories(socket_path: Path) -> Iterator[Finding]:
             if kind == "cache" and storage_dir() is not None:
                 path = cache_dir()
         except ConfigError as error:
-            yield Finding(what, "fail" if what == "state" else "note", str(error), _PLACE_ADVICE[what])
+            yield Finding(what, "note", str(error), _PLACE_ADVICE[what])
             continue
         there = path
         while not there.exists() and there != there.parent:
             there = there.parent
         if not os.access(there, os.W_OK | os.X_OK):
-            yield Finding(what, "note" if what == "cache" else "fail", f"{path} cannot be written", _PLACE_ADVICE[what])
+            yield Finding(what, "note", f"{path} cannot be written", _PLACE_ADVICE[what])
             continue
         free = shutil.disk_usage(there).free
         short = what == "state" and free < DISK_BYTES_MIN

@@ -128,7 +128,7 @@ def join(  # noqa: D103 - the help text stands above
     system_prompt: str | None = None,
     reasoning: str | None = None,
     **unparsed: Any,
-) -> None:
+) -> tuple[NodeSettings, Path | str | None] | None:
     if new_mesh and peers:
         raise ConfigError("--new-mesh starts a mesh and --peer joins one: give only one of them")
     if context is not None and kv_cache is not None:
@@ -195,12 +195,12 @@ def join(  # noqa: D103 - the help text stands above
         settings = _on_emulated_links(settings, links)
     if is_dry_run():  # only the hosts can be checked, because a running node may hold the ports
         _check_ports(settings.http and (settings.http[0], 0), (settings.listen[0], 0))
-        return
+        return settings, named
     if discovery is None:
         discovery = not is_here_only(settings.listen[0])
     _allow_descriptors()
     system.interleave_memory(settings.threads_max)  # before other threads start, because they inherit it
-    _check_places(settings)
+    check_places(settings)
 
     import trio
 
@@ -242,6 +242,7 @@ def join(  # noqa: D103 - the help text stands above
             logging.getLogger("meshmoe").warning("%s", cause(error))
             sys.orig_argv = [word for word in sys.orig_argv if word != "--new-mesh"]
             system.restart()
+    return None
 
 
 def _start(model: str, settings: NodeSettings, *, new_mesh: bool) -> Start:
@@ -316,7 +317,7 @@ def _kept_name(state: Path | None) -> NodeId | None:
     return name_in_mesh(state)
 
 
-def _check_places(settings: NodeSettings) -> None:
+def check_places(settings: NodeSettings) -> None:
     """Bind and release every address that the node will listen on, so that a conflict is reported early.
 
     Raises:

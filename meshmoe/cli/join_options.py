@@ -53,10 +53,14 @@ class JoinCommand(click.Command):
             raise
 
 
-def dry_run(command: click.Command, values: dict[str, Any]) -> None:
-    """Let ``meshmoe join`` check the values of its parameters, and start nothing. Raises what a start would."""
+def dry_run(command: click.Command, values: dict[str, Any]) -> Any:
+    """Let ``meshmoe join`` check the values of its parameters, and start nothing. Raises what a start would.
+
+    Returns:
+        The node's settings, and the path or the name to download of the model that it must open, if there is one.
+    """
     with command.make_context("join", ["--no-settings"], default_map=values, obj=_DRY_RUN) as context:
-        click.Command.invoke(command, context)
+        return click.Command.invoke(command, context)
 
 
 def is_dry_run() -> bool:

@@ -16,6 +16,9 @@ from meshmoe.cli.doctor import closed_ports, loses_large_packets
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, NotReadyError
 from meshmoe.core.files import forget_settings
 from meshmoe.core.starting import starting_note
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.node.models.history import KnownModel, ModelHistory, write_history
+from meshmoe.switching.records import ModelRef
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 from tests.cli.conftest import start
@@ -61,8 +64,36 @@ def test_a_node_that_is_still_starting_fails(invoke, tmp_path: Path) -> None:
         assert findings(invoke("doctor", "--no-ports", "--json"))["node"]["state"] == "fail"
 
 
+def damage_key(root: Path, _port: int) -> str:
+    (root / "state").mkdir()
+    (root / "state/node.key").write_text("?")
+    return ""
+
+
+def block_state(root: Path, _port: int) -> str:
+    (root / "state").write_text("a file")
+    return ""
+
+
+def lose_model(root: Path, _port: int) -> str:
+    (root / "state").mkdir()
+    known = KnownModel(ModelRef("ab" * 20, "m", "", 1, None, 1, 1, 1, 1), str(root / "gone"))
+    write_history(root / "state", ModelHistory(models=(known,)))
+    return ""
+
+
+def damage_model(root: Path, _port: int) -> str:
+    (root / "m.gguf").write_bytes(b"GGUF" + bytes(40))
+    return f"model = '{root / 'm.gguf'}'"
+
+
 OBSTACLES = {
+    "key": damage_key,
+    "state": block_state,
+    "last-model": lose_model,
+    "damaged-model": damage_model,
     "missing-model": lambda root, _: f"model = '{root / 'gone'}'",
+    "port": lambda _, port: f"http = '127.0.0.1:{port}'",
     "contradiction": lambda *_: "trust-network = '127.0.0.0/8'",
 }
 
@@ -80,7 +111,15 @@ def test_it_fails_with_the_error_of_a_start(invoke, tmp_path: Path, obstacle: st
             with start("join") as process:
                 _, error = process.communicate(timeout=300)
             assert process.returncode != 0
-            assert found["text"].partition(": ")[2] in " ".join(error.decode().split())
+            assert obstacle == "state" or found["text"].partition(": ")[2] in " ".join(error.decode().split())
+
+
+@pytest.mark.slow
+def test_a_model_that_loads_passes_and_leaves_no_state(invoke, tmp_path: Path) -> None:
+    (tmp_path / "settings.toml").write_text(f"model = '{bundled_model_dir()}'")
+    result = invoke("doctor", "--no-ports", "--json")
+    assert (result.exit_code, findings(result)["start"]["state"]) == (0, "ok")
+    assert not (tmp_path / "STATE").exists()
 
 
 def test_what_a_mesh_lacks_is_said(served: Served, invoke: Callable[..., Result]) -> None:
