@@ -72,11 +72,10 @@ def steady(shown, root):
 
 
 def outline(status):
-    """Reduce a status to its first line and the first words of those that it always has."""
+    """Reduce a status to the first words of the lines that it always has. The machine's load decides the rest."""
     assert max(map(len, status.splitlines())) <= COLUMNS
-    first, *rest = status.splitlines()
-    starts = re.findall(r"^(?:Model|Requests|[* ] \w+)", "\n".join(rest), re.MULTILINE)
-    return "".join(f"{line}\n" for line in (first, *(f"{start} …" for start in starts)))
+    starts = re.findall(r"^(?:Mesh +\w+|Model|Requests|[* ] \w+)", status, re.MULTILINE)
+    return "".join(f"{start} …\n" for start in starts)
 
 
 def wait_until(read, words):
