@@ -53,7 +53,7 @@ class Detour:
         self._lane = lane
         self._dialler = dialler
         self._scope = trio.CancelScope()
-        self._connections = 0
+        self._connections: set[trio.CancelScope] = set()
         self._has_failed = False
         self.ways = ways
         self.through: tuple[NodeId, ...] = ()
@@ -74,12 +74,17 @@ class Detour:
         """End the detour and its tunnels."""
         self._scope.cancel()
 
+    def cut(self) -> None:
+        """End the current tunnels. libzmq then reconnects, which opens new ones."""
+        for connection in self._connections:
+            connection.cancel()
+
     async def _offer(self) -> None:
         with trio.socket.socket() as listener:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TUNNEL_BUFFER_BYTES)
             await listener.bind(("127.0.0.1", 0))
             listener.listen()
-            with self._dialler.detour(*listener.getsockname()):
+            with self._dialler.detour(self._lane, *listener.getsockname()):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._accept, listener, nursery)
                     # A detour that has not worked yet ends at its first failure. Otherwise it might win against a
@@ -97,20 +102,21 @@ class Detour:
             except OSError:
                 await trio.sleep(_LOOK_S)
                 continue
-            if self._connections < _CONNECTIONS_MAX:
-                self._connections += 1
-                nursery.start_soon(self._carry, near)
+            if len(self._connections) < _CONNECTIONS_MAX:
+                scope = trio.CancelScope()
+                self._connections.add(scope)
+                nursery.start_soon(self._carry, near, scope)
             else:
                 near.close()
 
-    async def _carry(self, near: SocketType) -> None:
+    async def _carry(self, near: SocketType, scope: trio.CancelScope) -> None:
         try:
-            with near:
+            with near, scope:
                 await splice(near, await self._open())
         except (OSError, PeerError) as error:
             logger.debug("%s", error)
         self._has_failed = True
-        self._connections -= 1
+        self._connections.remove(scope)
 
     async def _open(self) -> SocketType:
         """Open a tunnel in the first way that works. Raises `UnreachableError` if none does."""

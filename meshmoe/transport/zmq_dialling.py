@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 
 import trio
 
-from meshmoe.core.messages import is_address
+from meshmoe.core.messages import Lane, is_address
 from meshmoe.core.resources import with_zone
 from meshmoe.transport.zmq_options import zmq_address
 from meshmoe.transport.zmq_socket import ZmqSocket
@@ -108,11 +108,11 @@ class Dialler:
         return bool(accepted)
 
     @contextmanager
-    def detour(self, host: str, port: int) -> Iterator[None]:
+    def detour(self, lane: Lane, host: str, port: int) -> Iterator[None]:
         """Also try the local end of a tunnel, for the duration of the block."""
         address = address_of(host, port)
         self._detour = address
-        self._socket.connect_to_tunnel(address, self._tunnel_identity)
+        self._socket.connect_to_tunnel(address, self._tunnel_identity, lane)
         self._tried.append(address)
         try:
             yield

@@ -38,6 +38,13 @@ TUNNEL_BUFFER_BYTES = 256 << 10
 TUNNEL_HANDSHAKE_S = 10.0
 """The time for a handshake through a tunnel, which includes the attempts to open that."""
 
+_TUNNEL_PONG_MS = 20_000
+"""How long a ping on the data or bulk lane of a tunnel may go unanswered.
+
+It waits behind what every node along the tunnel has buffered, which is megabytes in front of a slow link. The control
+lane keeps the short timeout, and the transport cuts the tunnels of the other lanes when that one breaks.
+"""
+
 
 @dataclass(frozen=True)
 class ZmqKnobs:
@@ -149,7 +156,7 @@ class ZmqKnobs:
 DEFAULT_KNOBS = ZmqKnobs()
 
 
-def connect_to_tunnel(raw: zmq.Socket[bytes], address: str, identity: bytes) -> None:
+def connect_to_tunnel(raw: zmq.Socket[bytes], address: str, identity: bytes, lane: Lane) -> None:
     """Connect a DEALER to the local end of a tunnel. Its other connections keep their options."""
     handshake_ms = raw.get(zmq.HANDSHAKE_IVL)
     assert isinstance(handshake_ms, int)
@@ -158,6 +165,11 @@ def connect_to_tunnel(raw: zmq.Socket[bytes], address: str, identity: bytes) -> 
         zmq.SNDBUF: TUNNEL_BUFFER_BYTES,
         zmq.HANDSHAKE_IVL: max(handshake_ms, round(1000 * TUNNEL_HANDSHAKE_S)),
     }
+    if lane is not Lane.CONTROL:
+        for timeout in (zmq.HEARTBEAT_TIMEOUT, zmq.TCP_MAXRT):
+            direct_ms = raw.get(timeout)
+            if isinstance(direct_ms, int) and direct_ms > 0:
+                options[timeout] = max(direct_ms, _TUNNEL_PONG_MS)
     before = {option: raw.get(option) for option in options}
     for option, value in options.items():
         raw.set(option, value)

@@ -107,11 +107,11 @@ class ZmqSocket:
             self.raw.connect(address)
         self._wake_parked()
 
-    def connect_to_tunnel(self, address: str, identity: bytes) -> None:
+    def connect_to_tunnel(self, address: str, identity: bytes, lane: Lane) -> None:
         """Like `connect_to`, for the local end of a tunnel. That connection declares ``identity``."""
         if not self._closed:
             with self._one_at_a_time:
-                connect_to_tunnel(self.raw, address, identity)
+                connect_to_tunnel(self.raw, address, identity, lane)
             self._wake_parked()
 
     def disconnect_from(self, address: str) -> None:

@@ -350,7 +350,7 @@ class ZmqTransport:
         name = b"r/%d/%d/%b" % (self._generation, secrets.randbits(62), self._node.encode("ascii"))
         self._knobs.apply_sending(raw, Lane.DATA, name, own, key)
         if outbound.way in TUNNEL_WAYS:
-            connect_to_tunnel(raw, f"tcp://{outbound.address}", name)
+            connect_to_tunnel(raw, f"tcp://{outbound.address}", name, Lane.DATA)
         else:
             raw.connect(f"tcp://{outbound.address}")
         return RelaySocket(raw, partial(self._leads_to, peer, outbound.address))
@@ -440,6 +440,9 @@ class ZmqTransport:
             listener(peer, lane)
         if lane is Lane.CONTROL:
             self._control_lost_s[peer] = trio.current_time()
+            for outbound in self._outbound.get(peer, {}).values():
+                if outbound.connected and outbound.detour is not None:  # Its own pings would take long to notice.
+                    outbound.detour.cut()
         elif not self._closed:
             self._nursery.start_soon(self._note_if_alone, peer, lane, trio.current_time())
 

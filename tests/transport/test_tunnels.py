@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -12,13 +14,14 @@ import trio
 
 from meshmoe.core.ids import node_id
 from meshmoe.core.messages import Lane
-from meshmoe.transport import tunnels, zmq_transport
+from meshmoe.transport import splice, tunnels, zmq_options, zmq_transport
 from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS
 from meshmoe.transport.callers import placeholder_for
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.tunnel_messages import CallBack, TunnelRequest
 from meshmoe.transport.tunnels import Paths
+from meshmoe.transport.zmq_options import ZmqKnobs
 from meshmoe.transport.zmq_transport import open_zmq_transport
 from tests.transport.support import HOLE, LENIENT_KNOBS, A, B, C, black_hole, contents, free_port, trio_test, until
 
@@ -139,6 +142,49 @@ async def test_lanes_move_from_a_tunnel_to_an_address_that_answers():
         await a.move(B, "127.0.0.1")
         await assert_carries(a, A, b, B)
         assert a.hosts_in_use(B) == {"127.0.0.1"}
+
+
+@pytest.mark.parametrize("lane", [Lane.DATA, Lane.BULK])
+@trio_test
+async def test_a_lane_does_not_break_because_its_pings_wait_in_a_tunnel(monkeypatch, lane):
+    flows = threading.Event()
+    flows.set()
+    copy = splice._Copier._copy
+    apply_sending = ZmqKnobs.apply_sending
+    hasty = replace(LENIENT_KNOBS, heartbeat_interval_ms=10, heartbeat_timeout_ms=30)
+
+    def copy_when_flowing(copier, source, sink):
+        copy(copier, source, SimpleNamespace(sendall=lambda data: flows.wait() and sink.sendall(data)))
+
+    def apply_hasty(knobs, raw, its_lane, *rest):
+        apply_sending(hasty if its_lane is lane else knobs, raw, its_lane, *rest)
+
+    monkeypatch.setattr(splice._Copier, "_copy", copy_when_flowing)
+    monkeypatch.setattr(ZmqKnobs, "apply_sending", apply_hasty)
+    monkeypatch.setattr(zmq_options, "_TUNNEL_PONG_MS", 60_000)
+    async with transport(A) as a, transport(B) as b:
+        await dial(b, a, A)
+        a.connect(B, closed(b))
+        await until(lambda: bool(a.hosts_in_use(B)))
+        flows.clear()
+        await trio.sleep(0.3)
+        flows.set()
+        await assert_carries(a, A, b, B)
+        assert a.stats(B).lost_connections == 0
+
+
+@trio_test
+async def test_the_tunnels_of_all_lanes_are_opened_anew_when_that_of_the_control_lane_breaks():
+    lost = []
+    async with transport(A) as a, transport(B) as b:
+        await dial(b, a, A)
+        a.connect(B, closed(b))
+        await assert_carries(a, A, b, B)
+        a.on_lost(lambda _, lane: lost.append(lane))
+        a._outbound[B][Lane.CONTROL].detour.cut()
+        await until(lambda: set(lost) == set(Lane))
+        await assert_carries(a, A, b, B)
+        assert len(lost) == len(Lane)
 
 
 # -- who may speak -----------------------------------------------------------------------------------------------------
@@ -276,10 +322,9 @@ async def test_nodes_without_a_link_talk_through_members_as_themselves(dials):
 @trio_test
 async def test_a_member_that_leads_a_tunnel_to_another_node_gets_no_connection(monkeypatch):
     ended = []
-    splice = tunnels.splice
 
     async def count(*ends):
-        await splice(*ends)
+        await splice.splice(*ends)
         ended.append(ends)
 
     monkeypatch.setattr(tunnels, "splice", count)
