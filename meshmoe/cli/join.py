@@ -250,7 +250,7 @@ def _start(model: str, settings: NodeSettings, *, new_mesh: bool) -> Start:
     history = read_history(settings.state_dir)
     if not history.models:
         return Start(model)
-    from meshmoe.node.cluster.returning import is_returning
+    from meshmoe.node.cluster.returning import is_returning, knows_members
     from meshmoe.node.cluster.security import member_keys
     from meshmoe.node.models.places import list_copies
 
@@ -259,7 +259,7 @@ def _start(model: str, settings: NodeSettings, *, new_mesh: bool) -> Start:
     path = absolute_path(model)
     is_on_disk = path is not None and not is_absent(path)
     flags = Flags(model, path, is_on_disk, new_mesh, bool(settings.peers), is_returning(settings))
-    return choose_model(flags, history, list_copies(settings.state_dir))
+    return choose_model(flags, history, list_copies(settings.state_dir), knows_members=knows_members(settings))
 
 
 def _with_model_if_available(

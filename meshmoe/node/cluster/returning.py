@@ -10,10 +10,14 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+import msgspec
+
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
 from meshmoe.core.system import system
+from meshmoe.gossip.whereabouts import MemberRecord, Standing
 from meshmoe.node.cluster.security import member_keys, name_in_mesh
+from meshmoe.node.paths import ROSTER_FILE
 from meshmoe.node.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
@@ -31,6 +35,17 @@ def is_returning(settings: NodeSettings) -> bool:
         return False
     # An address without a token cannot admit the node to any mesh but its own.
     return all(peer.key is None or peer.key in keys for peer in settings.peers)
+
+
+def knows_members(settings: NodeSettings) -> bool:
+    """Return whether the node is insecure and remembers another member of its mesh. Reads a file."""
+    if not settings.insecure:  # the member list decides, because a roster also has those that were expelled
+        return False
+    try:
+        records = msgspec.msgpack.decode((settings.state_dir / ROSTER_FILE).read_bytes(), type=list[MemberRecord])
+    except (OSError, msgspec.MsgspecError, ValueError):
+        return False
+    return any(record.standing is not Standing.FORGOTTEN for record in records)
 
 
 def remember_join(settings: NodeSettings) -> None:

@@ -268,8 +268,12 @@ class Start(NamedTuple):
     follows: ModelRef | None = None
 
 
-def choose_model(flags: Flags, history: ModelHistory, copies: Sequence[Copy]) -> Start:
-    """Decide what ``--model`` means to a node with this history."""
+def choose_model(flags: Flags, history: ModelHistory, copies: Sequence[Copy], *, knows_members: bool = False) -> Start:
+    """Decide what ``--model`` means to a node with this history.
+
+    The first node of an insecure mesh does not count as returning, because it cannot fetch the model from its peers.
+    If it ``knows_members``, it still keeps to their revision.
+    """
     called = [known for known in history.models if known.is_named(flags.model, flags.path, is_on_disk=flags.is_on_disk)]
     if not called:
         return Start(flags.model)
@@ -284,8 +288,9 @@ def choose_model(flags: Flags, history: ModelHistory, copies: Sequence[Copy]) ->
         is_lost = new is not None and bool(new.path) and not paths_of(new, copies)
         if not is_lost or not any(paths_of(known, copies) for known in called):
             return Start(None, follows=wanted)
-    if flags.is_returning and not flags.is_on_disk and (kept := _kept_revision(flags.model, called, history, copies)):
-        return Start(str(kept), is_optional=True)
+    is_shared = flags.is_returning or (knows_members and not flags.has_peers)
+    if is_shared and not flags.is_on_disk and (kept := _kept_revision(flags.model, called, history, copies)):
+        return Start(str(kept), is_optional=flags.is_returning)
     is_current = called[-1].ref.digest == (wanted or history.models[-1].ref).digest
     return Start(model, is_optional=is_current and flags.is_returning)
 
@@ -293,12 +298,12 @@ def choose_model(flags: Flags, history: ModelHistory, copies: Sequence[Copy]) ->
 def _kept_revision(
     text: str, called: Sequence[KnownModel], history: ModelHistory, copies: Sequence[Copy]
 ) -> Path | None:
-    """Return the files of the mesh's model if an update has given their name to others, which the mesh would refuse."""
+    """Return the files of the mesh's model if their name now means an update, which the mesh would refuse."""
     ledger = history.ledger
     served = ledger.model or (ledger.proposed.previous if ledger.proposed is not None else history.models[-1].ref)
     paths = [path for known in called if known.ref.digest == served.digest for path in paths_of(known, copies)]
     with suppress(CheckpointError, RequestError):
-        if paths and (named := find(text, copies)) is not None and named.path not in paths:
+        if paths and ((named := find(text, copies)) is None or named.path not in paths):
             return paths[0]
     return None
 

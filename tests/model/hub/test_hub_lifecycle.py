@@ -5,11 +5,15 @@ from __future__ import annotations
 import gc
 import shutil
 
+import msgspec
 import pytest
 
+from meshmoe.cli.join import join
+from meshmoe.cli.join_options import dry_run
+from meshmoe.gossip.whereabouts import MemberRecord, Standing
 from meshmoe.model.hub import local
 from meshmoe.node.models.places import find_model, needs_download
-from meshmoe.node.paths import model_name, state_dir
+from meshmoe.node.paths import MESH_FILE, ROSTER_FILE, model_name, state_dir
 from tests.model.hub.hub_commands import hub as hub
 from tests.model.hub.hub_support import COMMIT, REPO
 from tests.model.hub.hub_user import GGUF, User, write
@@ -59,6 +63,38 @@ def test_an_update_goes_beside_the_revision_that_a_mesh_needs(user, kind: str) -
     assert f"meshmoe model rm {kept}" in one.run("model", "list").stdout
     assert one.run("rm", kept).exit_code == 0
     assert not old.exists() and find_model(REPO) == new
+
+
+@pytest.mark.slow
+def test_a_member_keeps_its_revision_after_the_update_is_deleted(user) -> None:
+    one = user("gguf")
+    one.names = [REPO]
+    one.pull()
+    one.start_mesh()
+    one.update()
+    assert one.remove().exit_code == 0
+    assert needs_download(REPO)
+    one.restart_mesh()
+
+
+@pytest.mark.slow
+def test_the_first_node_of_an_insecure_mesh_keeps_its_revision_while_it_has_members(user) -> None:
+    one = user("gguf")
+    one.names = [REPO]
+    one.pull()
+    one.start_mesh()
+    (state_dir("desk") / MESH_FILE).unlink()
+    old = find_model(REPO)
+    one.update()
+    new = find_model(REPO)
+    assert new != old
+
+    flags = {"model": REPO, "name": "desk", "insecure": True, "listen": "127.0.0.1:0"}
+    for standing, expected in {Standing.MEMBER: old, Standing.LEFT: old, Standing.FORGOTTEN: new}.items():
+        roster = [MemberRecord("attic", 1, standing, 0)]
+        (state_dir("desk") / ROSTER_FILE).write_bytes(msgspec.msgpack.encode(roster))
+        assert dry_run(join, flags)[1] == expected
+        assert dry_run(join, flags | {"new_mesh": True})[1] == new
 
 
 @pytest.mark.slow
