@@ -25,6 +25,9 @@ _DEFAULT_DIRS = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
 _LIBRARY_HOSTS = ("registry.ollama.ai", "ollama.com")
 _MANIFEST_BYTES_MAX = 1 << 20
 
+_DAMAGED = (OSError, ValueError, RecursionError, msgspec.MsgspecError)
+"""What reading a missing or damaged file raises."""
+
 _RUNNER_RANKS = {"llamacpp": 0, "ggml": 1}
 """The order in which Ollama chooses from a list. It converts its older files to llama.cpp's layout, and keeps both."""
 
@@ -92,7 +95,7 @@ def ollama_models(directories: Iterable[Path]) -> dict[str, Path]:
     for directory in directories:
         with suppress(OSError):  # it may belong to another user
             for name, path in _named_files(directory).items():
-                with suppress(OSError, ValueError, msgspec.MsgspecError):
+                with suppress(*_DAMAGED):
                     if (blob := next(iter(_by_weights(path, directory)), None)) is not None:
                         found.setdefault(name, blob)
     return found
@@ -112,7 +115,7 @@ def read_modelfile(name: str, weights: Path) -> Modelfile:
         config = _Config()
         with suppress(FileNotFoundError):
             config = msgspec.json.decode(_text_of(manifest.config, directory) or "{}", type=_Config)
-    except (OSError, ValueError, msgspec.MsgspecError) as error:
+    except _DAMAGED as error:
         raise CheckpointError(f"Ollama's {name} is damaged ({error}): run `ollama pull {name}`") from None
     return Modelfile(name, config.model_family, config.renderer, *texts)
 
@@ -163,7 +166,7 @@ def _by_weights(path: Path, directory: Path) -> dict[Path, _Manifest]:
     named = _read_manifest(path)
     manifests = [named]
     for variant in sorted(named.manifests or (), key=lambda one: _RUNNER_RANKS.get(one.runner, len(_RUNNER_RANKS))):
-        with suppress(OSError, ValueError, msgspec.MsgspecError):  # a pull gets the files of only one runner
+        with suppress(*_DAMAGED):  # a pull gets the files of only one runner
             manifests.append(_read_manifest(_blob(variant.digest, directory)))
     found: dict[Path, _Manifest] = {}
     for manifest in manifests:

@@ -68,3 +68,11 @@ def test_a_name_without_a_gguf_file_does_not_fall_back_to_an_earlier_model(store
     store.name("manifests/registry.ollama.ai/library/m/1b", store.manifest("earlier"))
     store.name("manifests/registry.ollama.ai/library/other/1b", store.manifest("other"))
     assert store.models() == {"other:1b": "other"}
+
+
+@pytest.mark.parametrize("content", [b"", b"\0\0\0\1Bud1\xff", b'{"x":' + b"[" * 200_000], ids=len)
+def test_a_damaged_manifest_hides_no_other_model(store, content):
+    variants = [{"digest": store.blob(content), "runner": "llamacpp"}, store.variant("whole", "ggml")]
+    store.name("manifests-v2/ollama.com/library/m/1b", {"manifests": variants})
+    (store.root / "manifests-v2/ollama.com/library/m/0b").write_bytes(content)
+    assert store.models() == {"m:1b": "whole"}
