@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Sequence
+from itertools import combinations
 from typing import Annotated, Any
 
 import msgspec
@@ -42,7 +43,11 @@ _NESTED_MAX = 4
 _UNORDERED_MAX = 64
 """The most members that may come in any order, which is the number of bits in the parameter of a rule."""
 
+_EXCLUSIVE_MAX = 256
+"""The most choices of a ``oneOf`` that are compared with each other, which takes quadratic time."""
+
 _COMBINING = {"$ref", "anyOf", "oneOf", "allOf"}
+_TYPES = ("object", "array", "string", "integer", "number", "boolean", "null")
 _EXPANDED = {"type", "enum", "const", "properties", "required", "additionalProperties", "items", "minItems", "maxItems"}
 _OF_SCALARS = {"minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf"}
 _OF_SCALARS |= {"minLength", "maxLength", "pattern", "format"}
@@ -88,6 +93,37 @@ def _is_well_formed(schema: Any) -> bool:
     except msgspec.ValidationError:
         return False
     return True
+
+
+def _are_exclusive(choices: Sequence[Any], whole: dict[str, Any]) -> bool:
+    """Return whether no value can fit two choices, so that ``oneOf`` means ``anyOf``. False if that is not evident."""
+    schemas = [
+        referenced(each["$ref"], whole) if isinstance(each, dict) and "$ref" in each else each for each in choices
+    ]
+    if len(schemas) > _EXCLUSIVE_MAX or not all(map(_is_well_formed, schemas)):
+        return False
+    kinds = [schema.get("type") for schema in schemas]
+    if not all(kind in _TYPES for kind in kinds) or ("integer" in kinds and "number" in kinds):
+        return False
+    tagged = zip(kinds, map(_tags, schemas), strict=True)
+    return all(
+        kind != other_kind or any(tags[name].isdisjoint(other_tags[name]) for name in tags.keys() & other_tags.keys())
+        for (kind, tags), (other_kind, other_tags) in combinations(tagged, 2)
+    )
+
+
+def _tags(schema: dict[str, Any]) -> dict[str, set[str]]:
+    """Return the required members of an object that must be one of some strings, as in a discriminated union."""
+    found: dict[str, set[str]] = {}
+    if schema.get("type") != "object":
+        return found
+    for name in schema.get("required", []):
+        member = schema.get("properties", {}).get(name)
+        if not _is_well_formed(member) or not isinstance(member.get("type", ""), str):
+            continue
+        if (values := values_of(member)) and all(isinstance(value, str) for value in values):
+            found[name] = set(values)
+    return found
 
 
 def arguments_grammar(lark: LarkWriter, form: ToolCallFormat, tool: FunctionTool) -> str:
@@ -148,6 +184,8 @@ class _Arguments:
             return self._value({}) if self._is_gemma else self._compiled(schema)
         if schema.keys() == {"$ref"} and isinstance(target := referenced(schema["$ref"], self._whole), dict):
             return self._value(target)
+        if schema.keys() == {"oneOf"} and schema["oneOf"] and _are_exclusive(schema["oneOf"], self._whole):
+            return self._value({"anyOf": schema["oneOf"]})
         if schema.keys() == {"anyOf"} or (schema.keys() == {"allOf"} and len(schema["allOf"]) == 1):
             (choices,) = schema.values()
             if choices := [choice for choice in choices if choice is not False]:

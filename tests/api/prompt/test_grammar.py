@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from functools import cache
+from itertools import permutations
 from typing import Any
 
 import msgspec
@@ -271,6 +272,33 @@ MANY = {f"k{at}": NUMBER for at in range(70)}
 @pytest.mark.parametrize("name", ["hermes", "qwen-coder", "lfm"])
 def test_arguments_may_have_any_order_and_must_fit(name, schema, valid, invalid) -> None:
     assert [arguments for arguments in (*valid, *invalid) if is_allowed(name, schema, arguments)] == valid
+
+
+def tagged(*kinds: str) -> dict[str, Any]:
+    properties = {"kind": {"enum": list(kinds)}, **PAIR["properties"]}
+    return {"type": "object", "properties": properties, "required": ["kind"]}
+
+
+def union(*choices: Any) -> dict[str, Any]:
+    return {"properties": {"a": {"oneOf": list(choices)}}, "$defs": {"Read": tagged("read")}}
+
+
+@pytest.mark.parametrize("name", ["hermes", "inkling 2", "qwen-coder"])
+def test_the_members_of_a_discriminated_union_may_have_any_order(name: str) -> None:
+    schema = union({"$ref": "#/$defs/Read"}, tagged("write"), {"type": "null"})
+    for members in permutations({"kind": "read", "offset": 1, "limit": 2}.items()):
+        assert is_allowed(name, schema, {"a": dict(members)})
+    assert not is_allowed(name, schema, {"a": {"kind": "delete"}})
+    assert not is_allowed(name, schema, {"a": {"offset": 1}})
+
+
+@pytest.mark.parametrize(
+    "choices",
+    [(tagged("read"), tagged("read", "write")), ({"type": "object"}, tagged("read")), (NUMBER, {"type": "number"})],
+)
+def test_a_strict_tool_is_refused_if_a_value_may_fit_two_choices_of_one_of(choices) -> None:
+    with pytest.raises(AssertionError, match="oneOf"):
+        is_allowed("hermes", union(*choices), {})
 
 
 def test_no_argument_is_given_twice() -> None:
