@@ -417,8 +417,10 @@ class KvSequence:
         self.publish(self.digests)
         self._mark_window(self.length, WindowUse.LAST)
         prefix = Prefix(self.long, self.digests[: self.published])
+        names = prefix.names()
+        self._pool.lease(names)
         if self._pool.files is not None:
-            self._pool.files.note(prefix.names())
+            self._pool.files.note(names)
         if self.published >= LONG_BLOCKS:
             self._pool.remember(self.name, prefix)
 

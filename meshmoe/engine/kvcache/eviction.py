@@ -6,17 +6,33 @@ of its other layers, but only one window. There are three classes:
 1. *Superseded* snapshots and windows go first. Until memory is short, a prompt can still resume anywhere in them.
 2. The windows of checkpoints and of a conversation's previous turn go next, while they exceed `_CHECKPOINTS_SHARE`.
 3. Otherwise the least recently used goes. A conversation's last window therefore stays as long as its other pages.
+
+A conversation that loses a page of that window must be prefilled again from its start, and even a short one has a whole
+window. A few subagents would thus evict their agent, so while a conversation has a `Lease`, those whose lease ends
+sooner go before it.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator
+from dataclasses import dataclass
 from enum import IntFlag, auto
 from typing import NamedTuple
 
 _CHECKPOINTS_SHARE = 0.25
 """With a higher share of the cache, a long prompt's checkpoints evict more of other conversations."""
+
+LEASE_LENGTHS = 2
+"""A lease lasts until so many times the conversation's length has been allocated. That bounds the tokens that other
+conversations recompute for one that never continues."""
+
+
+@dataclass(slots=True)
+class Lease:
+    """Shared by the blocks of a conversation. It ends when the pool has allocated ``until`` blocks in all."""
+
+    until: int
 
 
 class WindowUse(IntFlag):

@@ -20,7 +20,7 @@ Only the compute thread uses a pool, except for `BlockPool.held` and the sizes.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from operator import or_
@@ -29,7 +29,7 @@ from typing import Protocol
 import numpy as np
 import torch
 
-from meshmoe.engine.kvcache.eviction import Evictable, EvictionOrder, WindowUse
+from meshmoe.engine.kvcache.eviction import LEASE_LENGTHS, Evictable, EvictionOrder, Lease, WindowUse
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, ROWS_MAX, BlockLayout, Pages, Prefix, layers_in
 from meshmoe.engine.kvcache.memory import HostMemory as HostMemory
 from meshmoe.engine.kvcache.memory import Memory as Memory
@@ -72,6 +72,7 @@ class _Block:
         window_users: The layers with one, for the references that still use them.
         window_use: Why the pages of those are kept afterwards.
         used_bytes: How much of the budget its references take.
+        lease: The latest-ending lease of the conversations that it belongs to.
     """
 
     digest: bytes | None = None
@@ -82,6 +83,7 @@ class _Block:
     window_users: list[int] = field(default_factory=list)
     window_use: WindowUse = WindowUse.NONE
     used_bytes: int = 0
+    lease: Lease | None = None
 
     @property
     def used(self) -> int:
@@ -122,6 +124,7 @@ class BlockPool:
         self._free: list[int] = []
         self._allocated_bytes = 0
         self._used_bytes = 0
+        self._blocks_taken = 0
         self._published: dict[bytes, int] = {}
         self._kept = EvictionOrder()
         self._turns: dict[bytes, list[bytes]] = {}
@@ -327,6 +330,7 @@ class BlockPool:
             self._free.append(len(self._blocks))
             self._blocks.append(_Block())
         block = self._free.pop()
+        self._blocks_taken += 1
         self._blocks[block].allocated = self.page_store.covering(layers)
         self.page_store.allocate(block, self._blocks[block].allocated)
         self._allocated_bytes += size_bytes
@@ -481,10 +485,20 @@ class BlockPool:
             if (block := self._published.get(digest)) is None:
                 continue
             self._kept.touch(Evictable(block))
+            self._blocks[block].lease = None  # An old one would have it evicted early.
             if at >= first:
                 self.mark_window(block, add=WindowUse.LAST)
             elif self._blocks[block].received:
                 self.mark_window(block, remove=WindowUse.LAST)
+
+    def lease(self, digests: Sequence[bytes]) -> None:
+        """Give a conversation's published blocks a `Lease`, if the model has sliding windows."""
+        if not self.layout.windows.layers:
+            return
+        lease = Lease(self._blocks_taken + LEASE_LENGTHS * len(digests))
+        for own in map(self._find, digests):
+            if own is not None and (own.lease is None or own.lease.until <= lease.until):
+                own.lease = lease
 
     def window_use(self, block: int) -> WindowUse:
         """Return why a block's sliding-window pages are kept."""
@@ -537,7 +551,7 @@ class BlockPool:
             return item.block != extended and (not is_needed or (item.is_window and self._kept.is_superseded(item)))
 
         while self._allocated_bytes + size_bytes > self.budget_bytes:
-            item = next(filter(may_evict, self._kept.candidates(self.budget_bytes)), None)
+            item = self._victim(filter(may_evict, self._kept.candidates(self.budget_bytes)))
             if item is None:
                 return False
             own = self._blocks[item.block]
@@ -549,12 +563,29 @@ class BlockPool:
                 self._unpublish(item.block)
         return True
 
+    def _victim(self, candidates: Iterator[Evictable]) -> Evictable | None:
+        """Return the first candidate, or if a lease protects that, the first unused one whose lease ends sooner."""
+        first = next(candidates, None)
+        if first is None:
+            return None
+        own = self._blocks[first.block]
+        is_needed = not own.users and (not first.is_window or WindowUse.LAST in own.window_use)
+        if not is_needed or own.lease is None or own.lease.until <= self._blocks_taken:
+            return first
+        for item in candidates:
+            other = self._blocks[item.block]
+            if not other.users and other.lease is not None and other.lease.until < own.lease.until:
+                return item
+        own.lease.until = 0
+        return first
+
     def _unpublish(self, block: int) -> None:
         own = self._blocks[block]
         assert own.digest is not None
         del self._published[own.digest]
         self._turns.pop(own.digest, None)
         own.digest = None
+        own.lease = None
         own.layers = 0
         own.received = 0
         self._update(block)

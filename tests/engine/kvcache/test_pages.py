@@ -174,3 +174,43 @@ def test_an_agent_finds_its_prompt_cached_after_an_edit_and_after_subagents():
     history += [3] * 64 + [8] * 300
     assert turn(pool, history) > 0.9 * len(history)
     assert not pool_damage(pool)
+
+
+def pool_like_gemma():
+    """Return a pool for a context of 64k tokens, in which a window takes as much as 13,000 of them."""
+    layout = BlockLayout([0, 160, 176], windows=Windows({0: 1024}))
+    return BlockPool(176, layout.sequence_bytes(ALL_LAYERS, 65_536), layout=layout)
+
+
+def converse(pool, ids):
+    """Run a request without writing its pages, and return its cached tokens."""
+    sequence = KvSequence(pool)
+    sequence.digests = block_digests(ids, [])
+    cached = sequence.share(sequence.digests[: (len(ids) - 1) // BLOCK_TOKENS])
+    while sequence.length < len(ids):
+        tokens = min(ROWS_MAX, len(ids) - sequence.length)
+        sequence.reserve(tokens)
+        sequence.length = sequence.reading = sequence.length + tokens
+        sequence.publish_new()
+    sequence.archive()
+    sequence.close()
+    return cached
+
+
+@pytest.mark.parametrize(("tokens", "subagents"), [(20_000, 3), (30_000, 6)])
+def test_the_windows_of_short_conversations_do_not_evict_a_long_one(tokens, subagents):
+    pool = pool_like_gemma()
+    converse(pool, [1] * tokens)
+    for subagent in range(subagents):
+        converse(pool, [2 + subagent] * 5000)
+        assert converse(pool, [2 + subagent] * 5500) > 0.9 * 5500
+    assert converse(pool, [1] * (tokens + 500)) > 0.9 * tokens
+    assert not pool_damage(pool)
+
+
+def test_a_long_conversation_that_never_continues_costs_others_at_most_twice_its_length():
+    pool = pool_like_gemma()
+    converse(pool, [1] * 30_000)
+    recomputed = [3000 - converse(pool, [2 + request % 3] * 3000) for request in range(36)]
+    assert sum(recomputed) < 2 * 30_000 + 4 * 3000
+    assert max(recomputed[-3:]) <= BLOCK_TOKENS
