@@ -39,11 +39,11 @@ def parse_size(text: str) -> int:
 
 
 def parse_memory_size(text: str) -> int:
-    """Read a size like `parse_size`, but refuse a plain number that is more likely to mean tokens than bytes."""
+    """Read a size like `parse_size`, but refuse one that is more likely to mean tokens, such as 32768 or 64k."""
     size_bytes = parse_size(text)
-    if text.strip().isdecimal() and size_bytes < _PLAIN_BYTES_MIN:
+    if _TOKENS.match(text) and size_bytes < _PLAIN_BYTES_MIN:
         raise ConfigError(
-            f"{text.strip()} bytes would hold next to nothing: give a size like 2GiB, or a number of tokens with "
+            f"{size_bytes} bytes would hold next to nothing: give a size like 2GiB, or a number of tokens with "
             f"--context {text.strip()}"
         )
     return size_bytes

@@ -32,6 +32,7 @@ from numpy.typing import NDArray
 from meshmoe import __version__
 from meshmoe.core.config import LinkShape
 from meshmoe.core.errors import (
+    CapacityError,
     ExpertUnavailableError,
     JoinError,
     MeshmoeError,
@@ -560,6 +561,8 @@ class Node(MeshModel):
         problem = self.worker.problem()
         if problem is None and not self.worker.warm and self.worker.engine.backend.gpu is not None:
             return NotReadyError(f"node {self.settings.node} is preparing its GPU: try again in a moment")
+        if problem is None and not self.worker.engine.backend.tokens_max:
+            return CapacityError("the KV cache is too small for any request: raise --kv-cache or --context")
         return problem
 
     @property

@@ -162,6 +162,8 @@ def test_a_context_that_has_changed_since_the_last_start_is_explained(tmp_path):
         f"context: 3,000 tokens (4,000 at the last start){why}",
         f"context: 3,000 tokens{why}",
     ]
+    whole = replace(model, context_tokens=4000)
+    assert context_note(whole, tmp_path, None, 8192).endswith("the model allows no more, despite --context 8192")
 
 
 @pytest.mark.parametrize("phase", ["joining", "fetching"])

@@ -84,8 +84,13 @@ def test_what_is_no_context_is_refused(text):
         parse_tokens(text)
 
 
-def test_a_number_of_tokens_is_not_taken_for_bytes():
-    with pytest.raises(ConfigError, match="--context"):
-        parse_memory_size("32768")
+@pytest.mark.parametrize("text", ["32768", "64k", "128 K", "1.5k", "1m"])
+def test_a_number_of_tokens_is_not_taken_for_bytes(text):
+    with pytest.raises(ConfigError, match=f"--context {text}$"):
+        parse_memory_size(text)
+
+
+def test_a_size_that_means_bytes_is_a_memory_size():
+    assert parse_memory_size("512M") == 512_000_000
     assert parse_memory_size("32KiB") == 32_768
     assert parse_memory_size("8589934592") == 8 << 30

@@ -27,7 +27,8 @@ def context_note(
         if before is not None:
             note += f" ({before:,} at the last start)"
     if model.context_tokens >= model.model_context_tokens:
-        return note
+        is_cut = context_tokens is not None and context_tokens > model.model_context_tokens
+        return f"{note}; the model allows no more, despite --context {context_tokens}" if is_cut else note
     why = "free memory limits it: another machine adds to it, and --context TOKENS sets it"
     if kv_cache_bytes is not None:
         why = "--kv-cache limits it"

@@ -22,10 +22,13 @@ def test_a_kv_cache_that_cannot_be_reserved_is_refused_in_one_line(size_bytes):
         BlockPool(1 << 20, size_bytes)
 
 
-def test_a_node_without_a_kv_cache_has_no_context_and_tells_its_peers(tmp_path, tiny):
+def test_a_node_without_a_kv_cache_is_not_ready_and_tells_its_peers(tmp_path, tiny):
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
             node = await mesh.add("a", tiny(), 1.0, kv_cache_bytes=1)
+            with pytest.raises(CapacityError, match="too small for any request: raise --kv-cache"):
+                node.require_ready()
+            assert not node.status().serving.ready
             return node.status().model.context_tokens, node.worker.kv_tokens_max
 
     assert trio.run(main) == (0, 1), "a published 0 would mean the whole context"
