@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ctypes import POINTER, addressof, byref, c_float, c_int64, c_void_p, cast, sizeof
+from ctypes import POINTER, addressof, byref, c_char, c_float, c_int64, c_void_p, cast, sizeof
 
 import gguf
 import numpy as np
@@ -32,6 +32,21 @@ TEXT = np.random.default_rng(9).integers(2, 288, TOKENS).tolist()
 TEXT[50] = 2  # ends a text
 
 
+def run_alone(model, b, layer, at):
+    """Run a changed copy of layer ``at`` as neither the first layer nor the last. Returns 2, or -2 before experts."""
+    copies = (LayerTable * 3)(layer, layer, layer)
+    alone = ModelTable.from_buffer_copy(model)
+    alone.layers = addressof(copies)
+    alone.layer_count = 3
+    rows = np.frombuffer((c_char * (b.count * np.dtype(ROW).itemsize)).from_address(b.rows), ROW)
+    given = rows.copy()
+    for name in ("state", "snapshot"):  # These point to an address for each layer, and the copy is layer 1.
+        rows[name] = np.where(given[name], given[name].astype(np.int64) + 8 * (at - 1), 0)
+    result = library().meshmoe_run(byref(alone), byref(b), 1, 2)
+    rows[:] = given
+    return result
+
+
 class Halves:
     """Stands before the library: computes the mixer and the experts of each layer apart, too, and writes both down."""
 
@@ -59,19 +74,16 @@ class Halves:
                     part.moe, part.post_norm, part.dense = -1, None, ExpertTable()
                 else:
                     part.mixer = Mixer.NONE
-                three = (LayerTable * 3)(part, part, part)  # neither the first layer nor the last
-                alone = ModelTable.from_buffer_copy(model)
-                alone.layers, alone.layer_count = addressof(three), 3
-                assert library().meshmoe_run(byref(alone), byref(b), 1, 2) == 2
+                assert run_alone(model, b, part, at) == 2
                 self.seen.setdefault((at, mixer), []).append((before[:, : model.hidden], x[:, : model.hidden].copy()))
                 x[:] = before
             if layers[at].streams and at not in self.streams:
-                self.streams[at] = self.mix_streams(model, b, layers[at], x)
+                self.streams[at] = self.mix_streams(model, b, layers[at], at, x)
             assert library().meshmoe_run(byref(model), byref(b), max(at, 1) if at else 0, at + 1) == at + 1
         self.rows = np.ctypeslib.as_array(cast(b.rows, POINTER(c_float)), (b.count * np.dtype(ROW).itemsize // 4,))
         return end
 
-    def mix_streams(self, model, b, layer, x):
+    def mix_streams(self, model, b, layer, at, x):
         """Run a layer's mixer between its streams, up to the experts, of which there are none.
 
         Beside n-gram embeddings the mixer adds nothing, so that they are seen alone.
@@ -83,11 +95,8 @@ class Halves:
             part.o.factor = 0
         streams = np.ctypeslib.as_array(cast(b.streams, POINTER(c_float)), shape)
         part.experts = addressof(nobody)
-        three = (LayerTable * 3)(part, part, part)
-        alone = ModelTable.from_buffer_copy(model)
-        alone.layers, alone.layer_count = addressof(three), 3
         before, x_before = streams.copy(), x.copy()
-        assert library().meshmoe_run(byref(alone), byref(b), 1, 2) == -2
+        assert run_alone(model, b, part, at) == -2
         found = before, streams.copy(), x[:, : model.hidden].copy()
         streams[:], x[:] = before, x_before
         return found
