@@ -186,7 +186,7 @@ def divide_memory(needs: ModelNeeds, offers: Sequence[MemoryOffer], other_bytes:
     ``other_bytes`` is the memory for experts of further nodes, which make no offer.
     """
     # The context belongs to the route, so one node's wish for more counts for the nodes that state none.
-    wanted = max([CONTEXT_TOKENS_WANTED, *(offer.context_tokens or 0 for offer in offers)])
+    wanted = max([_default_tokens(needs.context), *(offer.context_tokens or 0 for offer in offers)])
     wanted = min(wanted, needs.context.tokens_max)
 
     def divided(tokens: int) -> list[NodeMemory]:
@@ -208,6 +208,15 @@ def divide_memory(needs: ModelNeeds, offers: Sequence[MemoryOffer], other_bytes:
     stretch = max(1.0, needs.expert_bytes / max(1, other_bytes + sum(node.expert_bytes for node in nodes)))
     nodes = [_with_least_context(node, offer, needs, stretch) for node, offer in zip(nodes, offers, strict=True)]
     return MemoryDivision(tuple(nodes), _context_tokens(needs, nodes, stretch))
+
+
+def _default_tokens(context: ContextNeeds) -> int:
+    """Return the default context, plus as many tokens as take the memory of two further sliding windows.
+
+    Each conversation keeps a window of its own, so without that, a subagent would evict its agent's long prompt.
+    """
+    windows_bytes = 2 * context.window_tokens * context.window_token_bytes
+    return CONTEXT_TOKENS_WANTED + min(CONTEXT_TOKENS_WANTED // 2, windows_bytes // max(1, context.token_bytes))
 
 
 def _node_memory(offer: MemoryOffer, needs: ModelNeeds, tokens: int, *, has_all_layers: bool = False) -> NodeMemory:
@@ -349,7 +358,8 @@ def expert_memory_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
 
 def holds_whole_model(offer: MemoryOffer, needs: ModelNeeds) -> bool:
     """Return whether a node alone has memory for all weights and the context that is wanted."""
-    return _node_memory(offer, needs, CONTEXT_TOKENS_WANTED, has_all_layers=True).expert_bytes >= needs.expert_bytes
+    own = _node_memory(offer, needs, _default_tokens(needs.context), has_all_layers=True)
+    return own.expert_bytes >= needs.expert_bytes
 
 
 def holdable_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:

@@ -98,3 +98,9 @@ def test_a_machine_with_a_gpu_also_needs_only_part_of_the_trunk():
     few, many = (divide_memory(DENSE, [small] * count) for count in (2, 6))
     assert not fits(DENSE, few) and fits(DENSE, many)
     assert many.context_tokens > few.context_tokens > 0
+
+
+def test_the_default_cache_holds_a_subagent_beside_a_long_conversation():
+    context = GEMMA.context
+    for node in divide_memory(GEMMA, [machine(12)] * 2).nodes:
+        assert node.kv_bytes >= node.layers_share * (context.blocks_bytes(60_000) + context.blocks_bytes(6000))
