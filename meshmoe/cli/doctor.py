@@ -1,7 +1,7 @@
 """``meshmoe doctor``: diagnose problems with this machine or its mesh, and suggest fixes.
 
 Each check is a function that returns findings, and changes nothing but caches. A finding is a failure only if a start
-or a request would fail, which `meshmoe.cli.start_checks` and the running node decide. Anything else is a note.
+or a request would fail, which `meshmoe.cli.starting.checks` and the running node decide. Anything else is a note.
 """
 
 from __future__ import annotations
@@ -203,7 +203,7 @@ def _mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
 
 
 def _start(socket_path: Path, *, has_node: bool, ports: bool) -> Finding:
-    from meshmoe.cli.start_checks import check_start
+    from meshmoe.cli.starting.checks import check_start
 
     try:
         check_start(socket_path, has_node=has_node, ports=ports)

@@ -204,10 +204,10 @@ def join(  # noqa: D103 - the help text stands above
 
     import trio
 
-    from meshmoe.cli.last_start import dropped_flags
     from meshmoe.cli.logs import Log
     from meshmoe.cli.model_fetch import fetched
     from meshmoe.cli.serve import live
+    from meshmoe.cli.starting.last_start import dropped_flags
     from meshmoe.node.cluster.security import own_key_pair
     from meshmoe.node.new_mesh import set_mesh_aside
 

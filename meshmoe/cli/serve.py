@@ -19,7 +19,6 @@ from rich.console import Console
 from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.logs import Log
-from meshmoe.cli.model_offers import first_model, suggest_after_joins
 from meshmoe.cli.progress import (
     better_model,
     first_request,
@@ -29,6 +28,7 @@ from meshmoe.cli.progress import (
     wait_until_served,
     waiting,
 )
+from meshmoe.cli.starting.model_offers import first_model, suggest_after_joins
 from meshmoe.core.errors import CheckpointError, ConfigError, JoinError, NotReadyError
 from meshmoe.core.files import default_socket_path
 from meshmoe.core.messages import Endpoints

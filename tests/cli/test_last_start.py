@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from meshmoe.cli.join import join
-from meshmoe.cli.last_start import dropped_flags
+from meshmoe.cli.starting.last_start import dropped_flags
 from meshmoe.core.files import forget_settings
 from meshmoe.node.paths import state_dir
 

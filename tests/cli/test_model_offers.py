@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from rich.console import Console
 from trio.testing import MockClock
 
-from meshmoe.cli import model_offers
 from meshmoe.cli.chat.models import is_model_name
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
+from meshmoe.cli.starting import model_offers
 from meshmoe.core.system import system
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.node.models.recommended import RECOMMENDED, full_name

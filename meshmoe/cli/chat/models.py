@@ -95,7 +95,10 @@ def require_model(client: Client, name: str, socket_path: Path | None) -> str:
             return found
     except NoNodeError as error:
         raise NoNodeError(str(error).replace("`meshmoe join`", f"`meshmoe join --model {word}`")) from None
-    from meshmoe.cli.model_offers import can_ask, offer_download  # these are too slow to import for every prompt
+    from meshmoe.cli.starting.model_offers import (  # these are too slow to import for every prompt
+        can_ask,
+        offer_download,
+    )
     from meshmoe.model.hub.names import parse_hub_name
     from meshmoe.node.models.choosing import what_fits
     from meshmoe.node.status.schema import NodeStatus

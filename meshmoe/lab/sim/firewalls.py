@@ -9,17 +9,28 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import pairwise, permutations
 from random import Random
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Endpoints
 from meshmoe.gossip.reach import Reach, members_between
 from meshmoe.gossip.store import trusted_reaches
-
-if TYPE_CHECKING:
-    from meshmoe.lab.sim.world import SimNode
+from meshmoe.lab.sim.parts import MeshPart
 
 _SHARE = 0.2
 """The share of seeds in which some nodes cannot dial others."""
+
+
+class _Node(Protocol):
+    """What decides where a simulated node's messages can go."""
+
+    name: NodeId
+    endpoints: Endpoints
+    connections: dict[NodeId, Endpoints]
+    mesh: MeshPart
+
+    @property
+    def alive(self) -> bool: ...
 
 
 class Firewalls:
@@ -35,7 +46,7 @@ class Firewalls:
     def __str__(self) -> str:
         return "only these can dial: " + ", ".join(f"{one}>{other}" for one, other in sorted(self.dials))
 
-    def hops(self, sender: SimNode, peer: NodeId, nodes: Mapping[NodeId, SimNode]) -> list[tuple[NodeId, NodeId]]:
+    def hops(self, sender: _Node, peer: NodeId, nodes: Mapping[NodeId, _Node]) -> list[tuple[NodeId, NodeId]]:
         """Return the links that a message crosses now. Empty if it cannot be sent."""
         if self._is_connected(sender.name, peer, nodes):
             return [(sender.name, peer)]
@@ -44,7 +55,7 @@ class Firewalls:
         is_open = all(nodes[name].alive for name in members) and all(self._is_connected(*hop, nodes) for hop in hops)
         return hops if is_open else []
 
-    def reach_of(self, node: SimNode, nodes: Mapping[NodeId, SimNode]) -> Reach:
+    def reach_of(self, node: _Node, nodes: Mapping[NodeId, _Node]) -> Reach:
         """Return the entry that a node publishes, as `meshmoe.node.cluster.reach_driver` does."""
         views = node.mesh.gossip.view.nodes
         before = views[node.name].reach or Reach()
@@ -55,7 +66,7 @@ class Firewalls:
         indirect = {peer for peer in peers - linked if lengths[peer] or peer in before.indirect}
         return Reach.of(dialed, linked - dialed, indirect)
 
-    def _is_connected(self, one: NodeId, other: NodeId, nodes: Mapping[NodeId, SimNode]) -> bool:
+    def _is_connected(self, one: NodeId, other: NodeId, nodes: Mapping[NodeId, _Node]) -> bool:
         if (one, other) in self.dials:
             return True
         caller = nodes.get(other)

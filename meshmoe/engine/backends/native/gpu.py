@@ -37,9 +37,9 @@ from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.backends.native.drafters.gpu import DrafterParts, GpuDrafter
 from meshmoe.engine.backends.native.gpu_blocks import MultiGpuMemory, allocation_bytes_max, blame
-from meshmoe.engine.backends.native.gpu_trunk import GpuTrunk
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
+from meshmoe.engine.backends.native.trunk.gpu_trunk import GpuTrunk
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, Memory
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.pages import Region

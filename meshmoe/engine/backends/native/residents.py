@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.backends.native.drafters.gpu import DrafterParts, GpuDrafter
-from meshmoe.engine.backends.native.layer_use import LayerUse
 from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.trunk.layer_use import LayerUse
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, HostMemory, Memory
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.kvcache.pages import Region

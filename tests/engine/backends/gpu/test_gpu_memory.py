@@ -34,11 +34,10 @@ from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node import worker
 from meshmoe.node.settings import NodeSettings
 from meshmoe.switching.fit import ModelNeeds
+from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_allocations import check_several_allocations
 from tests.engine.batches import IDS
 from tests.engine.support import complete, pool_of
-
-GIB = 1 << 30
 
 needs_emulator = pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
 needs_linux = pytest.mark.skipif(system.name != "Linux", reason="resident memory is read from /proc")
@@ -128,13 +127,6 @@ def test_a_process_never_holds_much_more_than_one_copy(tmp_path):
 
 
 SETTINGS = NodeSettings(node="a", state_dir=Path("state"), cache_dir=Path("cache"), socket_path=Path("socket"))
-
-
-def fake_gpu(memory_gib, *, integrated=True, **more):
-    size_bytes = memory_gib * GIB
-    return SimpleNamespace(
-        name="a GPU", memory_bytes=size_bytes, free_bytes=lambda: size_bytes, integrated=integrated, **more
-    )
 
 
 def plan(monkeypatch, gpu, ram_gib, experts_gib, kv_bytes=None, *, maps=True):

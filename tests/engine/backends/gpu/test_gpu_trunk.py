@@ -12,9 +12,9 @@ import torch
 import trio
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.backends.native import layer_use
 from meshmoe.engine.backends.native.backend import NO_MEMORY, NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts, GpuShare, LayerBytes, divide, reserve_bytes
+from meshmoe.engine.backends.native.trunk import layer_use
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
@@ -27,8 +27,8 @@ from meshmoe.native.gpu import GpuError, GpuModel
 from meshmoe.native.gpu_probe import SELF_TEST_VARIABLE
 from meshmoe.native.library import ThreadPool, library
 from meshmoe.native.packed_files import PackedFiles
+from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_loading import loaded
-from tests.engine.backends.gpu.test_gpu_memory import GIB, fake_gpu
 from tests.engine.batches import IDS, NoJob
 from tests.engine.support import subset
 from tests.native.gpu.launch_sizes import RecordingGpu

@@ -29,7 +29,7 @@ from tests.engine.backends.gpu.gpu_drafts import (
     check_scripted_drafts,
 )
 from tests.engine.backends.gpu.gpu_outputs import DECODE, different, outputs, small_model
-from tests.engine.backends.native.test_windows import compare
+from tests.engine.backends.native.windows import compare
 from tests.native.gpu.gpu_attention import GPU_SHAPES, has_the_librarys_bits
 from tests.native.schemes import SCHEMES
 from tests.node.support import SEEDED, open_test_mesh, written, written_alone

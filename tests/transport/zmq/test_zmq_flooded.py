@@ -32,7 +32,7 @@ async def flood():
 
 
 def test_a_peer_that_goes_while_its_messages_wait_ends_nobody():
-    command = [sys.executable, "-m", "tests.transport.test_zmq_flooded"]
+    command = [sys.executable, "-m", "tests.transport.zmq.test_zmq_flooded"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert (done.returncode, done.stdout) == (0, f"lives {A}\n"), done.stderr
 

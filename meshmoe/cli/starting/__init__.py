@@ -1,0 +1,1 @@
+"""What ``meshmoe join`` checks, offers and remembers before a node starts."""

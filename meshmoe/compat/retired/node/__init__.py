@@ -1,0 +1,1 @@
+"""Released modules of `meshmoe.node` that a node no longer uses."""

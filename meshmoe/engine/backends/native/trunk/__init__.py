@@ -1,0 +1,1 @@
+"""Keeps in memory only the trunk of the layers that a node computes."""
