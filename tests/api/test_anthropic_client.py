@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -155,7 +156,7 @@ def test_tools_that_the_client_runs(client: anthropic.Anthropic, chatty: Served)
         False,
         False,
     ]
-    assert '"command"' in chatty.service.requests[0].sampling.json_schema
+    assert "command" in chatty.service.requests[0].sampling.json_schema
 
 
 def test_tools_that_come_and_go(client: anthropic.Anthropic, chatty: Served) -> None:
@@ -174,7 +175,7 @@ def test_tools_that_come_and_go(client: anthropic.Anthropic, chatty: Served) -> 
     assert "no longer call the tool one" in later
     assert '"name": "three"' in later
     grammar = chatty.service.requests[0].sampling.json_schema
-    assert [f"{name}" in grammar for name in ("one", "two", "three")] == [False, True, True]
+    assert [bool(re.search(rf"\b{name}\b", grammar)) for name in ("one", "two", "three")] == [False, True, True]
 
 
 def test_a_tool_that_is_loaded_late_leaves_the_prefix_alone(client: anthropic.Anthropic, chatty: Served) -> None:

@@ -38,7 +38,7 @@ def joined(invoke, monkeypatch):
         found.append(node_settings)
         raise SystemExit(0)
 
-    monkeypatch.setattr(join, "_check_places", stop)
+    monkeypatch.setattr(join, "check_places", stop)
     monkeypatch.setattr(join, "_allow_descriptors", lambda: None)
     monkeypatch.setattr(join.system, "interleave_memory", lambda _: None)
 

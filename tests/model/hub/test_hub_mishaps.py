@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 from collections.abc import Callable
@@ -162,7 +163,9 @@ def test_updates_and_rm_leave_nothing_behind(user: NewUser, kind: str) -> None:
     one.join()
     one.hub.directory = one.revisions[1]
     one.pull(name=REPO)
-    assert one.run("rm", REPO).exit_code == 0
+    gc.collect()  # a stopped node holds no locks
+    removed = one.run("rm", REPO)
+    assert removed.exit_code == 0, removed.output
     assert not list(one.roots[0].rglob("*"))
 
 
