@@ -71,5 +71,7 @@ def _check_sizes(placed, model):
     layers = () if model.native is None else model.native.layers
     if any(layer.mixer in (Mixer.LATENT, Mixer.COMPRESSED) or layer.blocks for layer in layers):
         assert 0 < placed.kv_bytes <= model.cache.token_bytes  # blocks also have padding and the indexers' keys
+    elif any(layer.window_tokens for layer in model.shape.attention):
+        assert 0 < placed.kv_bytes < model.cache.token_bytes  # of a long prompt, such layers keep only a part
     else:
         assert placed.kv_bytes == model.cache.token_bytes
