@@ -150,9 +150,8 @@ class KvTransfers:
         # Without a remote cache, nothing tells how much of a prefix the peers still have.
         request.restart(alone=forgotten and (remote is None or request.pipeline_failures > _FORGOTTEN_MAX))
         state.discard_fetched()
-        if has_standby and request.has_room(
-            ()
-        ):  # The request continues here at once, and moves to the next route while it runs.
+        if has_standby and request.has_room(()):
+            # The request continues here at once, and moves to the next route while it runs.
             wanted = request.wanted()
             state.found(replace(wanted, pipelines=(), followers=()), len(wanted.prefix.digests))
         if request.pipelines and not forgotten:  # Returning to a route that still fails would pause the stream again.

@@ -98,7 +98,7 @@ def test_a_paused_request_keeps_its_blocks_from_copies_until_its_home_node_is_go
         await until(lambda: not pool.lent)
         assert await pull(want) == "" and b.worker.kv.exchange.cached_here(want.prefix) == 9
 
-    run_mesh(tmp_path, model, case, "abc", b={"kv_cache_bytes": 16 * BLOCK_BYTES})
+    run_mesh(tmp_path, model, case, "abc", b={"kv_cache_bytes": 12 * BLOCK_BYTES})
 
 
 def test_blocks_go_only_to_who_presents_their_digest_and_only_if_that_is_faster(tmp_path, model, monkeypatch):
