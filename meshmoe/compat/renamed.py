@@ -279,6 +279,10 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.cli.views.status_summary": ("meshmoe.node.status.slowdowns",),
     "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter",),
     "meshmoe.engine.engine": ("meshmoe.compat.retired.node.kv_budget",),
+    "meshmoe.engine.backends.native.gpu": (
+        "meshmoe.engine.backends.native.gpu_division",
+        "meshmoe.compat.retired.node.kv_budget",
+    ),
     "meshmoe.engine.scheduler.scheduler": (
         "meshmoe.engine.scheduler.chunk_rows",
         "meshmoe.engine.scheduler.prefill",
@@ -541,12 +545,11 @@ MEMBERS: dict[str, dict[str, str]] = {
     "meshmoe.engine.backends.base": {"Batch": "decode_burst", "Backend": "gpu_only gpu"},
     "meshmoe.engine.backends.native.backend": {"NativeBackend": "gpu", "NativeBatch": "decode_burst"},
     "meshmoe.engine.backends.native.gpu": {
-        "GpuShares": "gpus",
-        "GpuShares.__new__()": "gpus",
         "GpuLayers": "gpu",
         "GpuResidentExperts.__init__()": "gpus",
         "GpuResidentExperts": "gpus",
     },
+    "meshmoe.engine.backends.native.gpu_division": {"GpuShares": "gpus", "GpuShares.__new__()": "gpus"},
     "meshmoe.engine.backends.native.model": {"NativeModel.__init__()": "quantized", "NativeModel": "gpu_unsupported"},
     "meshmoe.engine.backends.native.relay": {"Relay": "wake_up reset_sequences", "Relay.ask_layers()": "sequences"},
     "meshmoe.engine.backends.native.weights": {"TrunkWeights.__init__()": "quantized"},

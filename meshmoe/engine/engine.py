@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, pairwise
 from time import perf_counter
 from typing import Any
@@ -26,7 +27,8 @@ from meshmoe.core.resources import memory
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
-from meshmoe.engine.backends.native.gpu import GpuShare, GpuShares, LayerBytes, ModelNeeds, divide, on_gpus
+from meshmoe.engine.backends.native.gpu import on_gpus
+from meshmoe.engine.backends.native.gpu_division import GpuShare, GpuShares, LayerBytes, ModelNeeds, divide, lone_memory
 from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.backends.native.self_test import Subject, verify
 from meshmoe.engine.backends.transformers.backend import TransformersBackend
@@ -86,6 +88,8 @@ class EngineLimits:
         stop_timeout_s: How long to wait for the compute thread at shutdown.
         threads_max: If above ``threads``, the native backend prefills with this many threads, and measures how many
             decode fastest, starting from ``threads``.
+        kv_cache_bytes_max: Without ``kv_cache_bytes``, the size up to which `Engine.resize_kv_cache` can go.
+        context_tokens: Without ``kv_cache_bytes``, the context for which GPUs are chosen. None uses the default.
     """
 
     active_max: int = 24
@@ -98,6 +102,8 @@ class EngineLimits:
     kv_disk: KvDisk | None = None
     stop_timeout_s: float = 5.0
     threads_max: int = 0
+    kv_cache_bytes_max: int = 0
+    context_tokens: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -509,13 +515,16 @@ def _open_backend(
         assert model.native is not None
         try:
             residents, gpu_kv_bytes = on_gpus(model.native, pool, model.gpus, _gpu_needs(model, limits), check)
-            return with_warnings(NativeBackend(residents, remote, gpu_kv_bytes, threads, limits.drafts, model.mtp))
+            most_bytes = limits.kv_cache_bytes_max
+            backend = NativeBackend(residents, remote, gpu_kv_bytes, threads, limits.drafts, model.mtp, most_bytes)
+            return with_warnings(backend)
         except GpuError as error:
             if model.gpu_wanted:
                 raise
             warnings.append(str(error))
             _log.warning("%s: this node computes with its processor (CPU) instead", error)
-    kv_bytes = default_kv_cache_bytes(model, limits.active_max, pool) if kv_bytes is None else kv_bytes
+    if kv_bytes is None:
+        kv_bytes = limits.kv_cache_bytes_max or default_kv_cache_bytes(model, limits.active_max, pool)
     if model.modules is not None:
         return TransformersBackend(model.modules, model.config, model.layers, pool, remote, kv_bytes, threads)
     assert model.native is not None
@@ -593,4 +602,6 @@ def _gpu_needs(model: LoadedModel, limits: EngineLimits) -> ModelNeeds:
     ends = [int(layer.cache_at + layer.state_at) for layer in native.layers] + [native.block_bytes + native.state_bytes]
     kept = [end - begin for begin, end in pairwise(ends)]
     trunk = [(native.token_trunk_bytes - head_bytes) // count] * count
-    return ModelNeeds(LayerBytes(trunk, kept, experts, head_bytes), most, limits.kv_cache_bytes)
+    sizes = LayerBytes(trunk, kept, experts, head_bytes)
+    sizing = partial(lone_memory, sizes, loaded_context_needs(model), limits.context_tokens)
+    return ModelNeeds(sizes, most, sizing if limits.kv_cache_bytes is None else limits.kv_cache_bytes)

@@ -23,7 +23,7 @@ from meshmoe.core.units import format_size
 from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend
-from meshmoe.engine.backends.native.gpu import added_capacity_bytes
+from meshmoe.engine.backends.native.gpu_division import GpuRoom, gpu_room
 from meshmoe.engine.engine import Engine, EngineLimits, gpu_shares, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
@@ -64,7 +64,7 @@ from meshmoe.remote.client import Client
 from meshmoe.remote.peer_times import SpotChecks
 from meshmoe.remote.releases import SequenceReleases
 from meshmoe.remote.server import Server
-from meshmoe.switching.fit import MEMORY_SHARE, MemoryOffer, ModelNeeds, expert_memory_bytes, kv_bytes_reserved
+from meshmoe.switching.fit import MemoryOffer, ModelNeeds, expert_memory_bytes, kv_bytes_reserved
 
 _log = logging.getLogger("meshmoe.node.instance.worker")
 
@@ -116,6 +116,7 @@ class Worker:
         trunk_bytes: The memory that the trunk takes.
         speeds: The source of all speeds above.
         memory: Sizes the KV cache.
+        gpu_room: The memory that its GPUs had before it used them.
     """
 
     model: LoadedModel
@@ -148,6 +149,7 @@ class Worker:
     serves_early: bool = False
     speeds: SpeedSource = field(default_factory=SpeedSource)
     memory: MemoryDriver | None = None
+    gpu_room: GpuRoom | None = None
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -279,14 +281,14 @@ class Worker:
         resident_bytes = self.pool.used_bytes if is_in_ram else system.mapped_bytes()
         free_bytes = memory().available_bytes // nodes_here + self._trunk_used_bytes()
         free_bytes += min(self.pool.used_bytes, resident_bytes)
-        gpu = self.engine.backend.gpu
-        if gpu is None:
+        backend = self.engine.backend
+        gpu = backend.gpu
+        if gpu is None or self.gpu_room is None:
             return memory_offer(settings, free_bytes)
-        assert isinstance(self.engine.backend, NativeBackend)
-        room_bytes = self.engine.backend.residents.vram_beside_trunk_bytes
-        # Unified memory that holds no expert is part of the free RAM.
-        gpu_bytes = max(min(gpu.expert_bytes, room_bytes), room_bytes - gpu.unified_bytes)
-        return _with_kv_cache(memory_offer(settings, free_bytes, gpu_bytes + self.trunk_bytes), self.engine)
+        assert isinstance(backend, NativeBackend)
+        on_gpu_bytes = backend.residents.weights_vram_bytes + backend.kv_cache_bytes
+        unified_bytes = max(0, on_gpu_bytes - (gpu.memory_bytes - gpu.unified_bytes))
+        return memory_offer(settings, free_bytes + unified_bytes).with_gpus(*self.gpu_room)
 
     def _trunk_used_bytes(self) -> int:
         """Return the RAM that the trunk takes now."""
@@ -380,15 +382,14 @@ async def open_worker(
         threads_max=settings.threads_max,
         kv_cache_bytes=settings.kv_cache_bytes,
         kv_disk=kept if settings.kv_disk_bytes else None,
+        context_tokens=settings.context_tokens,
     )
     needs = needs_of_loaded(model)
-    if model.gpus and settings.context_tokens is not None and settings.kv_cache_bytes is None:
-        limits = _with_gpu_context(limits, model, needs.context.size_bytes(settings.context_tokens))
-    offer = _first_offer(settings, model, needs.trunk_bytes, limits, maps=maps)
+    room = _gpu_room(model, limits)
+    offer = _first_offer(settings, model, needs.trunk_bytes, room, maps=maps)
     pool = _pool_for(offer, needs, settings, source, model, maps=maps)
     pool.subscribe(network.gossip.publish_change)
-    if not model.gpus:
-        limits = replace(limits, kv_cache_bytes=kv_bytes_reserved(offer, needs))
+    limits = replace(limits, kv_cache_bytes_max=kv_bytes_reserved(offer, needs))
 
     checks = None
     if settings.spot_check:
@@ -404,7 +405,7 @@ async def open_worker(
             releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
             engine.backend.remote_releases = releases
         # --capacity may exceed the RAM.
-        in_ram = msgspec.structs.replace(offer, capacity_bytes=None, capacity_share=None, gpu_bytes=None)
+        in_ram = msgspec.structs.replace(offer, capacity_bytes=None, capacity_share=None, gpu_bytes=None, vram_bytes=0)
         ram_bytes = pool.capacity_bytes if settings.capacity is None else expert_memory_bytes(in_ram, needs)
         conditions = await trio.to_thread.run_sync(_conditions, settings, source, model, files, pool, maps, ram_bytes)
         custody = CustodyDriver(
@@ -420,8 +421,8 @@ async def open_worker(
         )
         if maps:
             client.on_lacking = custody.need
-        if model.gpus:
-            offer = _with_kv_cache(offer, engine)
+        if engine.backend.gpu is None:
+            offer = msgspec.structs.replace(offer, gpu_bytes=None, vram_bytes=0)
         sizing = MemoryDriver(
             offer, needs, engine, network.peers, lambda: 0 if maps else custody.budget.size_of(custody.wanted)
         )
@@ -473,26 +474,11 @@ async def open_worker(
             trunk_bytes=needs.trunk_bytes,
             speeds=speeds,
             memory=sizing,
+            gpu_room=room,
         )
         network.pacer.should_yield = worker.should_delay
         network.pacer.is_needed = lambda unit: unit.kind == "expert" and unit.expert_id in custody.needs
         yield worker
-
-
-def _with_gpu_context(limits: EngineLimits, model: LoadedModel, kv_bytes: int) -> EngineLimits:
-    """Return limits with as much of a KV cache as fits on the GPUs. Further nodes add the rest of the context."""
-    for eighths in range(8, 0, -1):
-        smaller = replace(limits, kv_cache_bytes=kv_bytes * eighths // 8)
-        with suppress(GpuError):
-            gpu_shares(model, smaller)
-            return smaller
-    return replace(limits, kv_cache_bytes=kv_bytes)  # the node will compute on its CPU
-
-
-def _with_kv_cache(offer: MemoryOffer, engine: Engine) -> MemoryOffer:
-    """Return the offer of a node whose GPUs have decided the size of its KV cache."""
-    pools = (pool for pool in (engine.backend.blocks, engine.backend.blocks.states) if pool is not None)
-    return msgspec.structs.replace(offer, kv_cache_bytes=sum(pool.budget_bytes for pool in pools))
 
 
 def _conditions(
@@ -527,7 +513,7 @@ def make_pool(
         CapacityError: The capacity is too small for a single expert.
     """
     needs = needs_of_loaded(model)
-    offer = _first_offer(settings, model, needs.trunk_bytes, limits, maps=maps)
+    offer = _first_offer(settings, model, needs.trunk_bytes, _gpu_room(model, limits), maps=maps)
     return _pool_for(offer, needs, settings, source, model, maps=maps)
 
 
@@ -558,18 +544,22 @@ def _pool_for(
 
 
 def _first_offer(
-    settings: NodeSettings, model: LoadedModel, trunk_bytes: int, limits: EngineLimits, *, maps: bool
+    settings: NodeSettings, model: LoadedModel, trunk_bytes: int, room: GpuRoom | None, *, maps: bool
 ) -> MemoryOffer:
     """Return the memory that a node has for a model whose trunk it has just loaded."""
-    available_bytes = memory().available_bytes
-    free_bytes = available_bytes + (model.trunk_ram_bytes if model.maps_trunk else trunk_bytes)
+    free_bytes = memory().available_bytes + (model.trunk_ram_bytes if model.maps_trunk else trunk_bytes)
     reserved_bytes = 0 if model.draft_model is None else model.draft_model.kv_bytes  # its weights are in memory
-    gpu_bytes = None
+    offer = memory_offer(settings, free_bytes, reserved_bytes=reserved_bytes)
+    offer = msgspec.structs.replace(offer, maps_trunk=model.maps_trunk)
+    if room is None:
+        return offer
+    # Experts without files stay in RAM too.
+    return offer.with_gpus(room.vram_bytes, room.added_bytes if maps else min(0, room.added_bytes))
+
+
+def _gpu_room(model: LoadedModel, limits: EngineLimits) -> GpuRoom | None:
+    """Return the memory of the GPUs that the engine will use. With None, it runs without them, or stops the node."""
     if model.gpus:
-        with suppress(GpuError):  # the engine will then run without the GPU, or stop the node
-            spare_bytes = int((1 - MEMORY_SHARE) * available_bytes)
-            added_bytes = added_capacity_bytes(gpu_shares(model, limits), spare_bytes)
-            gpu_bytes = trunk_bytes + max(0, added_bytes) if maps else 0
-            reserved_bytes += max(0, -added_bytes)
-    offer = memory_offer(settings, free_bytes, gpu_bytes, reserved_bytes)
-    return msgspec.structs.replace(offer, maps_trunk=model.maps_trunk)
+        with suppress(GpuError):
+            return gpu_room([share.device for share in gpu_shares(model, limits).gpus])
+    return None

@@ -9,10 +9,14 @@ depends on its machine and its own options, but not on the model. `divide_memory
 
 A node pays for the trunk and the KV cache only of the layers that it computes. If the memory suffices, every node pays
 for all layers, because then any plan is possible. Otherwise each has a share of the layers, and they form a pipeline.
+
+A GPU's memory adds to the RAM. The KV cache is always on the GPU, and the same order holds there: if the GPUs can hold
+the weights beside a small context, the default context gets only what is left.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -27,7 +31,7 @@ from meshmoe.core.messages import ByteCount, ShortText
 from meshmoe.core.units import format_size
 
 MEMORY_SHARE = 0.8
-"""The share of its RAM that a node with a GPU gives to weights. The KV cache moves to the rest if the GPU fails."""
+"""The share of its memory that a node is assumed to give to weights if it makes no offer."""
 
 CONTEXT_TOKENS_WANTED = 65_536
 """The default context. A coding agent's first prompt can take half of it."""
@@ -45,6 +49,9 @@ _KV_SHARE = 0.25
 
 _REQUESTED_KV_SHARE = 0.5
 """The share that ``--context`` or ``--kv-cache`` may take from weights."""
+
+_VRAM_SHARE_MIN = 0.125
+"""The share of a GPU's memory that the KV cache may take even if the trunk then does not fit."""
 
 _REQUESTS_MAX = 24
 """No KV cache is larger than so many requests need at the model's whole context."""
@@ -130,14 +137,15 @@ class MemoryOffer(msgspec.Struct, frozen=True):
     Attributes:
         free_bytes: Free RAM.
         reserved_bytes: The part of it that is set aside for other purposes, such as ``--local-memory``.
-        gpu_bytes: GPU memory for weights that is not RAM; None without a GPU.
+        gpu_bytes: The memory that GPUs add to the RAM; None without a GPU.
         capacity_bytes: ``--capacity`` if it is a size.
         capacity_share: ``--capacity`` if it is a fraction of the experts.
         weights: ``--weights``.
         dtype: ``--dtype``.
         context_tokens: ``--context``.
-        kv_cache_bytes: ``--kv-cache``, or the size of the KV cache on its GPU.
+        kv_cache_bytes: ``--kv-cache``.
         maps_trunk: Whether it can leave the trunk of other nodes' layers on its disk.
+        vram_bytes: All that its GPUs can hold, in unified memory too; 0 if that is ``gpu_bytes``.
     """
 
     free_bytes: ByteCount
@@ -150,11 +158,22 @@ class MemoryOffer(msgspec.Struct, frozen=True):
     context_tokens: TokenCount | None = None
     kv_cache_bytes: ByteCount | None = None
     maps_trunk: bool = False
+    vram_bytes: ByteCount = 0
 
     @property
     def usable_bytes(self) -> int:
         """The RAM for weights and the KV cache."""
         return max(0, int((1 - _WORKING_SHARE) * self.free_bytes) - self.reserved_bytes)
+
+    def with_gpus(self, vram_bytes: int, added_bytes: int) -> MemoryOffer:
+        """Return the offer with GPUs that can hold so much, and that add so much to the RAM.
+
+        ``added_bytes`` is negative if their reserve is in the RAM. It then shares the RAM that stays free anyway.
+        """
+        reserved_bytes = self.reserved_bytes + max(0, -added_bytes - int(_WORKING_SHARE * self.free_bytes))
+        return msgspec.structs.replace(
+            self, gpu_bytes=max(0, added_bytes), vram_bytes=max(1, vram_bytes), reserved_bytes=reserved_bytes
+        )
 
 
 class NodeMemory(NamedTuple):
@@ -165,12 +184,32 @@ class NodeMemory(NamedTuple):
         layers_share: The share of the layers for whose trunk and KV cache it has memory.
         kv_bytes: The size of its KV cache.
         blocks_bytes: The part of that which recurrent states must leave to the context.
+        pooled_share: The share of the layers that its GPUs compute if it pools them with other nodes'; otherwise 1.
+        gpu_expert_bytes: The part of ``expert_bytes`` that is on its GPUs.
     """
 
     expert_bytes: int
     layers_share: float
     kv_bytes: int
     blocks_bytes: int
+    pooled_share: float = 1.0
+    gpu_expert_bytes: int = 0
+
+
+class _VramLimits(NamedTuple):
+    """How large a node's KV cache may be in its GPUs' memory. The defaults are those of a node without a GPU.
+
+    Attributes:
+        context_bytes: For the default context.
+        requested_bytes: For ``--context``.
+        prefixes_bytes: For cached prefixes beyond the context.
+        pooled_share: See `NodeMemory`.
+    """
+
+    context_bytes: float = math.inf
+    requested_bytes: float = math.inf
+    prefixes_bytes: float = math.inf
+    pooled_share: float = 1.0
 
 
 class MemoryDivision(NamedTuple):
@@ -188,15 +227,16 @@ def divide_memory(needs: ModelNeeds, offers: Sequence[MemoryOffer], other_bytes:
     # The context belongs to the route, so one node's wish for more counts for the nodes that state none.
     wanted = max([_default_tokens(needs.context), *(offer.context_tokens or 0 for offer in offers)])
     wanted = min(wanted, needs.context.tokens_max)
+    limited = list(zip(offers, _vram_limits(needs, offers), strict=True))
 
-    def divided(tokens: int) -> list[NodeMemory]:
-        return [_node_memory(offer, needs, tokens) for offer in offers]
+    def divided(tokens: int, *, has_all_layers: bool = False) -> list[NodeMemory]:
+        return [_node_memory(offer, needs, tokens, vram, has_all_layers=has_all_layers) for offer, vram in limited]
 
     def fit(nodes: Sequence[NodeMemory]) -> bool:
         return not missing_bytes([other_bytes, *(node.expert_bytes for node in nodes)], needs)
 
     partial = divided(wanted)
-    whole = [_node_memory(offer, needs, wanted, has_all_layers=True) for offer in offers]
+    whole = divided(wanted, has_all_layers=True)
     # A small machine would be left with next to no experts if it paid for all layers.
     nodes = [
         one if 2 * one.expert_bytes >= part.expert_bytes else part for one, part in zip(whole, partial, strict=True)
@@ -206,7 +246,8 @@ def divide_memory(needs: ModelNeeds, offers: Sequence[MemoryOffer], other_bytes:
         nodes = divided(contexts[bisect_left(contexts, True, hi=len(contexts) - 1, key=lambda one: fit(divided(one)))])
     # If the weights do not fit, each node takes on more layers than it has memory for.
     stretch = max(1.0, needs.expert_bytes / max(1, other_bytes + sum(node.expert_bytes for node in nodes)))
-    nodes = [_with_least_context(node, offer, needs, stretch) for node, offer in zip(nodes, offers, strict=True)]
+    nodes = [_with_least_context(node, *own, needs, stretch) for node, own in zip(nodes, limited, strict=True)]
+    nodes = [_with_gpu_experts(node, offer, needs) for node, offer in zip(nodes, offers, strict=True)]
     return MemoryDivision(tuple(nodes), _context_tokens(needs, nodes, stretch))
 
 
@@ -219,22 +260,67 @@ def _default_tokens(context: ContextNeeds) -> int:
     return CONTEXT_TOKENS_WANTED + min(CONTEXT_TOKENS_WANTED // 2, windows_bytes // max(1, context.token_bytes))
 
 
-def _node_memory(offer: MemoryOffer, needs: ModelNeeds, tokens: int, *, has_all_layers: bool = False) -> NodeMemory:
+def _vram_bytes(offer: MemoryOffer) -> int:
+    return offer.vram_bytes or offer.gpu_bytes or 0
+
+
+def _memory_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
+    """Return a node's memory for weights and the KV cache. A trunk that is not mapped is in RAM and on the GPU."""
+    return offer.usable_bytes + max(0, (offer.gpu_bytes or 0) - (0 if offer.maps_trunk else needs.trunk_bytes))
+
+
+def _vram_limits(needs: ModelNeeds, offers: Sequence[MemoryOffer]) -> list[_VramLimits]:
+    """Return each node's limits. GPUs are pooled if they hold the weights together, and no node's do so alone."""
+    head_bytes = needs.trunk_bytes_for(0)
+    layers_bytes = max(0, needs.trunk_bytes - head_bytes) + needs.expert_bytes
+    least_bytes = needs.context.size_bytes(_CONTEXT_TOKENS_MIN)
+    rooms = [max(0, _vram_bytes(offer) - head_bytes) for offer in offers]
+
+    def holds(room_bytes: int, share: float) -> bool:
+        return room_bytes >= share * layers_bytes + needs.context.share_of(share) * least_bytes
+
+    is_pooled = not any(holds(room, 1.0) for room in rooms)
+    is_pooled = is_pooled and all(holds(room, room / sum(rooms)) for room in rooms if room)
+
+    def limits_of(offer: MemoryOffer, room_bytes: int) -> _VramLimits:
+        vram_bytes = _vram_bytes(offer)
+        if not vram_bytes:
+            return _VramLimits()
+        share = room_bytes / sum(rooms) if is_pooled and room_bytes else 1.0
+        beside_trunk_bytes = vram_bytes - needs.trunk_bytes_for(share)
+        spare_bytes = max(0, room_bytes - share * layers_bytes)
+        context_bytes = spare_bytes
+        if not holds(room_bytes, share):
+            context_bytes = max(_REQUESTED_KV_SHARE * beside_trunk_bytes, _VRAM_SHARE_MIN * vram_bytes)
+        # The KV cache moves to RAM if the GPU fails.
+        default_bytes = min(context_bytes, _REQUESTED_KV_SHARE * offer.free_bytes)
+        prefixes_bytes = min(spare_bytes, default_bytes, _KV_SHARE * vram_bytes)
+        return _VramLimits(default_bytes, max(context_bytes, beside_trunk_bytes), prefixes_bytes, share)
+
+    return list(map(limits_of, offers, rooms))
+
+
+def _lone_memory(offer: MemoryOffer, needs: ModelNeeds, tokens: int, *, has_all_layers: bool = False) -> NodeMemory:
+    (vram,) = _vram_limits(needs, [offer])
+    return _node_memory(offer, needs, tokens, vram, has_all_layers=has_all_layers)
+
+
+def _node_memory(
+    offer: MemoryOffer, needs: ModelNeeds, tokens: int, vram: _VramLimits, *, has_all_layers: bool
+) -> NodeMemory:
     """Give one node as many layers as fit with a context, or else all layers and as many experts as fit."""
     context = needs.context
     tokens = offer.context_tokens or tokens
-    usable_bytes = offer.usable_bytes
+    usable_bytes = _memory_bytes(offer, needs)
     has_capacity = offer.capacity_bytes is not None or offer.capacity_share is not None
-    if offer.gpu_bytes is not None:
-        return _gpu_node_memory(offer, needs, has_all_layers=has_all_layers)
     fixed_trunk_bytes = needs.trunk_bytes_for(0) if offer.maps_trunk else needs.trunk_bytes
     layers_bytes = max(0, needs.trunk_bytes - fixed_trunk_bytes)
     left_bytes = usable_bytes - fixed_trunk_bytes
     whole_kv_bytes = context.size_bytes(tokens) if offer.kv_cache_bytes is None else offer.kv_cache_bytes
-    kv_bytes_max = _kv_bytes_max(offer, tokens)
+    kv_bytes_max = _kv_bytes_max(offer, vram, needs, tokens)
 
     def kv_bytes_for(share: float) -> int:
-        own_share = context.share_of(share) if offer.kv_cache_bytes is None else 1.0
+        own_share = context.share_of(min(share, vram.pooled_share)) if offer.kv_cache_bytes is None else 1.0
         return min(kv_bytes_max, int(own_share * whole_kv_bytes))
 
     def fits(share: float) -> bool:
@@ -248,14 +334,18 @@ def _node_memory(offer: MemoryOffer, needs: ModelNeeds, tokens: int, *, has_all_
         expert_bytes = Capacity(offer.capacity_bytes, offer.capacity_share).resolve(needs.expert_bytes)
         kv_bytes = min(kv_bytes, max(0, left_bytes - min(expert_bytes, needs.expert_bytes)))
     if offer.kv_cache_bytes is not None:
-        return NodeMemory(expert_bytes, share, offer.kv_cache_bytes, 0)
+        return NodeMemory(expert_bytes, share, offer.kv_cache_bytes, 0, vram.pooled_share)
     blocks_bytes = kv_bytes * context.blocks_bytes(tokens) // max(1, whole_kv_bytes)
+    if kv_bytes == kv_bytes_max:  # Then the context comes before further recurrent states.
+        kv_share = context.share_of(min(share, vram.pooled_share))
+        states_bytes = kv_share * _STATES_MIN * context.state_bytes
+        blocks_bytes = max(blocks_bytes, int(min(kv_share * context.blocks_bytes(tokens), kv_bytes - states_bytes)))
     if offer.context_tokens is None:
         # The other half of what is spare stays free for local models.
         spare_bytes = max(0, left_bytes - min(expert_bytes, needs.expert_bytes) - kv_bytes) // 2
-        useful_bytes = min(int(_KV_SHARE * usable_bytes), _kv_bytes_useful(context))
+        useful_bytes = int(min(_KV_SHARE * usable_bytes, vram.prefixes_bytes, _kv_bytes_useful(context)))
         kv_bytes = max(kv_bytes, min(kv_bytes + spare_bytes, useful_bytes))
-    return NodeMemory(expert_bytes, share, kv_bytes, blocks_bytes)
+    return NodeMemory(expert_bytes, share, kv_bytes, blocks_bytes, vram.pooled_share)
 
 
 def kv_bytes_reserved(offer: MemoryOffer, needs: ModelNeeds) -> int:
@@ -264,35 +354,20 @@ def kv_bytes_reserved(offer: MemoryOffer, needs: ModelNeeds) -> int:
     if offer.kv_cache_bytes is not None:
         return alone.kv_bytes
     whole_bytes = needs.context.size_bytes(offer.context_tokens or needs.context.tokens_max)
-    return max(alone.kv_bytes, min(whole_bytes, int(_REQUESTED_KV_SHARE * offer.usable_bytes)))
+    return max(alone.kv_bytes, min(whole_bytes, int(_REQUESTED_KV_SHARE * _memory_bytes(offer, needs))))
 
 
 def _kv_bytes_useful(context: ContextNeeds) -> int:
     return _REQUESTS_MAX * context.size_bytes(context.tokens_max)
 
 
-def _kv_bytes_max(offer: MemoryOffer, tokens: int) -> int:
+def _kv_bytes_max(offer: MemoryOffer, vram: _VramLimits, needs: ModelNeeds, tokens: int) -> int:
     """Return the most that a node's KV cache may take from weights."""
+    memory_bytes = _memory_bytes(offer, needs)
     if offer.context_tokens is not None or offer.kv_cache_bytes is not None:
-        return int(_REQUESTED_KV_SHARE * offer.usable_bytes)
-    return int(_KV_SHARE * offer.usable_bytes) if tokens <= _CONTEXT_TOKENS_MIN else offer.usable_bytes
-
-
-def _gpu_node_memory(offer: MemoryOffer, needs: ModelNeeds, *, has_all_layers: bool) -> NodeMemory:
-    """Return the memory of a node whose KV cache is on its GPU. Its layers' trunk moves to RAM if the GPU fails."""
-    kv_bytes = offer.kv_cache_bytes or 0
-    if offer.capacity_bytes is not None or offer.capacity_share is not None:
-        capacity = Capacity(offer.capacity_bytes, offer.capacity_share)
-        return NodeMemory(capacity.resolve(needs.expert_bytes), 1.0, kv_bytes, 0)
-
-    def expert_bytes_for(share: float) -> int:
-        ram_bytes = int(MEMORY_SHARE * offer.free_bytes) - offer.reserved_bytes - needs.trunk_bytes_for(share)
-        return max(0, ram_bytes) + max(0, (offer.gpu_bytes or 0) - needs.trunk_bytes)
-
-    share = 1.0
-    if offer.maps_trunk and not has_all_layers:
-        share = _largest_share(lambda one: one * needs.expert_bytes <= expert_bytes_for(one))
-    return NodeMemory(expert_bytes_for(share), share, kv_bytes, 0)
+        return int(min(_REQUESTED_KV_SHARE * memory_bytes, vram.requested_bytes))
+    share = _KV_SHARE if tokens <= _CONTEXT_TOKENS_MIN else 1.0
+    return int(min(share * memory_bytes, vram.context_bytes))
 
 
 def _largest_share(fits: Callable[[float], bool]) -> float:
@@ -300,22 +375,16 @@ def _largest_share(fits: Callable[[float], bool]) -> float:
     return max(0, bisect_left(range(1001), True, key=lambda permille: not fits(permille / 1000)) - 1) / 1000
 
 
-def gpu_kv_bytes(vram_bytes: int, trunk_bytes: int) -> int:
-    """Return the default size of a KV cache in some GPU memory. It cannot change later, as nodes come and go.
-
-    A large trunk counts less, since a node may compute only part of it.
-    """
-    return int(_KV_SHARE * max(vram_bytes - trunk_bytes, vram_bytes // 2))
-
-
-def _with_least_context(node: NodeMemory, offer: MemoryOffer, needs: ModelNeeds, stretch: float) -> NodeMemory:
+def _with_least_context(
+    node: NodeMemory, offer: MemoryOffer, vram: _VramLimits, needs: ModelNeeds, stretch: float
+) -> NodeMemory:
     """Return a node's memory with at least the smallest context, even if that displaces mapped weights."""
-    if offer.kv_cache_bytes is not None or offer.gpu_bytes is not None:
+    if offer.kv_cache_bytes is not None:
         return node
     context = needs.context
     tokens = offer.context_tokens or _CONTEXT_TOKENS_MIN
-    share = context.share_of(stretch * node.layers_share) if node.expert_bytes else 1.0
-    kv_bytes = min(_kv_bytes_max(offer, tokens), int(share * context.size_bytes(tokens)))
+    share = _kv_share(node, context, stretch) if node.expert_bytes else 1.0
+    kv_bytes = min(_kv_bytes_max(offer, vram, needs, tokens), int(share * context.size_bytes(tokens)))
     blocks_bytes = kv_bytes * context.blocks_bytes(tokens) // max(1, context.size_bytes(tokens))
     if offer.context_tokens is None:
         least_bytes = _KV_BYTES_MIN + int(share * _STATES_MIN * context.state_bytes)
@@ -323,19 +392,34 @@ def _with_least_context(node: NodeMemory, offer: MemoryOffer, needs: ModelNeeds,
     return node._replace(kv_bytes=max(node.kv_bytes, kv_bytes), blocks_bytes=max(node.blocks_bytes, blocks_bytes))
 
 
+def _kv_share(node: NodeMemory, context: ContextNeeds, stretch: float) -> float:
+    """Return the share of a sequence's KV cache that a node has."""
+    return context.share_of(min(stretch * node.layers_share, node.pooled_share))
+
+
+def _with_gpu_experts(node: NodeMemory, offer: MemoryOffer, needs: ModelNeeds) -> NodeMemory:
+    """Return a node's memory with the GPUs' part of the experts, if they compute as many layers as fit whole."""
+    room_bytes = _vram_bytes(offer) - node.kv_bytes - needs.trunk_bytes_for(0)
+    layers_bytes = max(0, needs.trunk_bytes - needs.trunk_bytes_for(0))
+    in_layers_bytes = room_bytes * needs.expert_bytes // (layers_bytes + needs.expert_bytes)
+    return node._replace(gpu_expert_bytes=min(node.expert_bytes, max(0, in_layers_bytes, room_bytes - layers_bytes)))
+
+
 def _context_tokens(needs: ModelNeeds, nodes: Sequence[NodeMemory], stretch: float) -> int:
     """Return the context of the best node that has the whole model, or else that of a route through all nodes.
 
-    It is 0 if that depends on a GPU whose KV cache is not known.
+    If GPUs are pooled, the route passes through them.
     """
     context = needs.context
 
     def tokens_on(node: NodeMemory) -> int:
         blocks_bytes = max(node.blocks_bytes, node.kv_bytes // 2, node.kv_bytes - 4 * _STATES_MAX * context.state_bytes)
-        whole_bytes = blocks_bytes / context.share_of(stretch * node.layers_share) + 64
+        whole_bytes = blocks_bytes / _kv_share(node, context, stretch) + 64
         tokens = range(context.tokens_max + 1)
         return max(0, bisect_left(tokens, True, key=lambda count: context.blocks_bytes(count) > whole_bytes) - 1)
 
+    if pooled := [node for node in nodes if node.pooled_share < 1]:
+        return min(map(tokens_on, pooled))
     computing = [node for node in nodes if node.expert_bytes]
     complete = [node for node in computing if node.expert_bytes >= needs.expert_bytes]
     return max(map(tokens_on, complete)) if complete else min(map(tokens_on, computing), default=0)
@@ -353,12 +437,12 @@ def require_trunk(needs: ModelNeeds, free_bytes: int) -> None:
 
 def expert_memory_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
     """Return the most memory that `divide_memory` gives to a node's experts, which it does if the mesh is short."""
-    return _node_memory(offer, needs, _CONTEXT_TOKENS_MIN).expert_bytes
+    return _lone_memory(offer, needs, _CONTEXT_TOKENS_MIN).expert_bytes
 
 
 def holds_whole_model(offer: MemoryOffer, needs: ModelNeeds) -> bool:
     """Return whether a node alone has memory for all weights and the context that is wanted."""
-    own = _node_memory(offer, needs, _default_tokens(needs.context), has_all_layers=True)
+    own = _lone_memory(offer, needs, _default_tokens(needs.context), has_all_layers=True)
     return own.expert_bytes >= needs.expert_bytes
 
 

@@ -95,7 +95,7 @@ def test_a_wish_for_more_context_counts_for_the_mesh_and_one_for_less_for_the_no
 def test_a_machine_with_a_gpu_also_needs_only_part_of_the_trunk():
     small = machine(5, gpu_bytes=5 * GIB, kv_cache_bytes=GIB)
     assert holdable_bytes(small, DENSE) > GIB
-    few, many = (divide_memory(DENSE, [small] * count) for count in (2, 6))
+    few, many = (divide_memory(DENSE, [small] * count) for count in (1, 3))
     assert not fits(DENSE, few) and fits(DENSE, many)
     assert many.context_tokens > few.context_tokens > 0
 
@@ -104,3 +104,31 @@ def test_the_default_cache_holds_a_subagent_beside_a_long_conversation():
     context = GEMMA.context
     for node in divide_memory(GEMMA, [machine(12)] * 2).nodes:
         assert node.kv_bytes >= node.layers_share * (context.blocks_bytes(60_000) + context.blocks_bytes(6000))
+
+
+def with_gpu(vram_gib, free_gib=28, **options):
+    return machine(free_gib, **options).with_gpus(int(vram_gib * GIB), int(vram_gib * GIB))
+
+
+def test_two_gpus_of_12_gb_keep_a_dense_model_and_more_context_than_one():
+    one, two = (divide_memory(DENSE, [with_gpu(10.3)] * count) for count in (1, 2))
+    assert two.context_tokens > 1.8 * one.context_tokens > 1.8 * 16_000
+    assert sum(node.gpu_expert_bytes for node in two.nodes) >= 0.999 * DENSE.expert_bytes
+
+
+def test_pooled_gpus_each_reserve_a_requested_context_for_their_own_layers():
+    one, two = (divide_memory(GEMMA, [with_gpu(10.3, context_tokens=65_536)] * count) for count in (1, 2))
+    assert min(one.context_tokens, two.context_tokens) >= 65_536
+    assert two.nodes[0].kv_bytes < 0.71 * one.nodes[0].kv_bytes
+
+
+@settings(derandomize=True, deadline=None, max_examples=60)
+@given(MODELS, st.lists(st.tuples(st.floats(4, 96), st.floats(8, 128)), min_size=1, max_size=4))
+def test_the_default_context_pushes_no_weights_off_gpus_that_can_hold_them(needs, sizes):
+    offers = [with_gpu(*one) for one in sizes]
+    least_bytes = needs.trunk_bytes + needs.expert_bytes + needs.context.size_bytes(16_384)
+    for offer, node in zip(offers, divide_memory(needs, offers).nodes, strict=True):
+        assert 0 < node.kv_bytes <= min(offer.free_bytes / 2, 1.01 * kv_bytes_reserved(offer, needs))
+        assert node.kv_bytes + node.gpu_expert_bytes + needs.head_bytes <= offer.vram_bytes
+        if offer.vram_bytes >= least_bytes or node.pooled_share < 1:
+            assert node.gpu_expert_bytes >= 0.999 * node.pooled_share * needs.expert_bytes

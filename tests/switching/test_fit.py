@@ -14,8 +14,8 @@ IQ = ModelNeeds(trunk_bytes=100, expert_bytes=1000, expert_bytes_max=10, compact
     ("offer", "expected"),
     [
         (MemoryOffer(500), 700),  # 90% of the RAM, less the trunk, holds twice its size in compact experts
-        (MemoryOffer(500, gpu_bytes=0), 300),  # a GPU needs them expanded
-        (MemoryOffer(500, gpu_bytes=250), 450),  # and has a trunk of its own
+        (MemoryOffer(500, gpu_bytes=0), 350),  # a GPU needs them expanded
+        (MemoryOffer(500, gpu_bytes=250), 500),  # and has a trunk of its own
         (MemoryOffer(500, reserved_bytes=100), 500),
         (MemoryOffer(5000, capacity_bytes=50), 100),
         (MemoryOffer(5000, gpu_bytes=5000, capacity_share=0.4), 400),

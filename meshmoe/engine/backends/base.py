@@ -584,8 +584,13 @@ class Backend(ABC):
         on_route = min(self.blocks.tokens_max(local_layers(route)), self.tokens_max_on_peers(stages))
         return int(max(on_route, self.blocks.tokens_max()))
 
+    @property
+    def kv_cache_bytes(self) -> int:
+        """The budget of the KV blocks and the recurrent states."""
+        return self.blocks.budget_bytes + (0 if self.blocks.states is None else self.blocks.states.budget_bytes)
+
     def resize_kv_cache(self, kv_bytes: int, blocks_bytes: int = 0) -> None:
-        """Change the KV cache's size, to at most that with which it was opened. Call this on the compute thread.
+        """Change the KV cache's size, to at most that which was reserved. Call this on the compute thread.
 
         Recurrent states leave at least ``blocks_bytes`` to the blocks.
         """

@@ -32,8 +32,8 @@ class Memory(Protocol):
     def address_of(self, place: int) -> int:
         """Return the address at which kernels find an offset."""
 
-    def discard(self, place: int) -> None:
-        """Allow the memory from an offset on to be freed until it is written again."""
+    def resize(self, size_bytes: int) -> None:
+        """Use only so many bytes from the start, and let the rest be freed. On a GPU, this may raise `GpuError`."""
 
 
 class HostMemory:
@@ -47,6 +47,7 @@ class HostMemory:
             size = format_size(blocks * block_bytes)
             raise CapacityError(f"this machine cannot reserve {size} for the KV cache; lower --context") from error
         self.address = self._bytes.data_ptr()
+        self._size_bytes = 0
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
         """Copy bytes from one offset to another."""
@@ -68,6 +69,8 @@ class HostMemory:
         """Return the address of an offset."""
         return self.address + place
 
-    def discard(self, place: int) -> None:
-        """Return the RAM from an offset on to the operating system."""
-        system.discard_memory(self.address + place, len(self._bytes) - place)
+    def resize(self, size_bytes: int) -> None:
+        """Return the RAM beyond a size to the operating system."""
+        if size_bytes < self._size_bytes:
+            system.discard_memory(self.address + size_bytes, len(self._bytes) - size_bytes)
+        self._size_bytes = size_bytes

@@ -92,13 +92,15 @@ class _Slabs:
 
     def resize(self, budget_bytes: int) -> None:
         """Use only the memory that a budget needs. The allocated pages must be within it."""
-        self._limit = self._slabs_for(budget_bytes, self._slab_bytes)
+        limit = self._slabs_for(budget_bytes, self._slab_bytes)
+        self.memory.resize(max(limit, len(self._sizes)) * self._slab_bytes)
+        self._limit = limit
         beyond = {slab: self._sizes[slab] for slab in range(self._limit, len(self._sizes))}
         if beyond:
             self._spare = [slab for slab in self._spare if slab < self._limit]
             del self._sizes[self._limit :]
             self._empty(beyond)
-            self.memory.discard(self._limit * self._slab_bytes)
+            self.memory.resize(limit * self._slab_bytes)
 
     def _add_slab(self, size: int) -> None:
         if not self._spare and len(self._sizes) < self._limit:
@@ -163,7 +165,7 @@ class PageStore:
     def __init__(
         self, block_bytes: int, budget_bytes: int, regions: Sequence[Region], layout: BlockLayout | None = None
     ) -> None:
-        """Reserve memory for a budget. Without a layout, each block is one piece, whichever layers it has."""
+        """Reserve memory for the largest budget; `resize` sets the first. Without a layout, a block is one piece."""
         self._block_bytes = block_bytes
         self._layout = layout
         self.tables = 0 if layout is None else len(layout.pages)
@@ -211,7 +213,7 @@ class PageStore:
         return found
 
     def resize(self, budget_bytes: int) -> None:
-        """Change the budget, to at most the first one. The allocated pages must be within it."""
+        """Change the budget, to at most the reserved one. The allocated pages must be within it."""
         for at, slabs in self._slabs.items():
             slabs.resize(self._share_of(budget_bytes, at))
 

@@ -110,14 +110,22 @@ class BlockPool:
     """
 
     def __init__(
-        self, block_bytes: int, capacity_bytes: int, memory: Devices = HostMemory, layout: BlockLayout | None = None
+        self,
+        block_bytes: int,
+        capacity_bytes: int,
+        memory: Devices = HostMemory,
+        layout: BlockLayout | None = None,
+        reserved_bytes: int = 0,
     ) -> None:
-        """Reserve memory for a budget of ``capacity_bytes``. Without a layout, each block has room for all layers."""
+        """Begin with a budget of ``capacity_bytes``, which can grow to ``reserved_bytes``.
+
+        Without a layout, each block has room for all layers.
+        """
         self.block_bytes = block_bytes
         self.layout = layout or BlockLayout([0, block_bytes])
         self.budget_bytes = capacity_bytes
         self.capacity = capacity_bytes // block_bytes
-        self._reserved_bytes = capacity_bytes
+        self._reserved_bytes = max(capacity_bytes, reserved_bytes)
         self._is_by_layer = layout is not None
         self._open_pages(memory)
         self._blocks: list[_Block] = []
@@ -172,8 +180,14 @@ class BlockPool:
             self.states.lose(states_memory)
 
     def resize(self, budget_bytes: int) -> None:
-        """Change the budget, within what was reserved. It shrinks only as far as the blocks in use allow."""
-        self.budget_bytes = max(min(budget_bytes, self._reserved_bytes), self._used_bytes)
+        """Change the budget, within what was reserved. It shrinks only as far as the blocks in use allow.
+
+        Raises:
+            GpuError: A GPU has no memory for the larger budget, which then stays as it was.
+        """
+        budget_bytes = max(min(budget_bytes, self._reserved_bytes), self._used_bytes)
+        self.page_store.resize(max(budget_bytes, self.budget_bytes))
+        self.budget_bytes = budget_bytes
         self.capacity = self.budget_bytes // self.block_bytes
         self._evict_for(0)
         self.page_store.resize(self.budget_bytes)

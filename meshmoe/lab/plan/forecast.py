@@ -253,7 +253,10 @@ def setting_of(
             profile, capacity, notes[name] = describe(node, profile, needs)
         except ConfigError as error:
             raise ConfigError(f"{topology.name}: node {name} {error}") from None
-        graph.nodes[name][MACHINE_KEY] = replace(machine_of(profile, capacity, model), offer=offer)
+        machine = replace(machine_of(profile, capacity, model), offer=offer)
+        if offer is not None and offer.vram_bytes:  # The experts' part of it depends on the other machines.
+            machine = replace(machine, gpu_bytes=offer.vram_bytes)
+        graph.nodes[name][MACHINE_KEY] = machine
         kinds = [node.domain] if node.domain in recorded.windows else list(recorded.windows)
         calls.append([halves(recorded.windows[kind]) for kind in kinds if kind is not None])
     fit, judge = (

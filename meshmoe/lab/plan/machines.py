@@ -12,10 +12,10 @@ import msgspec
 from meshmoe.core.config import Capacity, Profile, parse_capacity
 from meshmoe.core.errors import CapacityError, ConfigError
 from meshmoe.core.units import format_size, parse_size
-from meshmoe.engine.backends.native.gpu import default_expert_bytes, default_kv_bytes
+from meshmoe.engine.backends.native.gpu_division import idle_vram_bytes
 from meshmoe.lab.plan.gpu_models import GpuModel, is_unsupported, parse_gpu
 from meshmoe.lab.topology import TopologyNode
-from meshmoe.switching.fit import MemoryOffer, ModelNeeds, expert_memory_bytes, holdable_bytes
+from meshmoe.switching.fit import MemoryOffer, ModelNeeds, divide_memory, expert_memory_bytes, holdable_bytes
 
 _SYSTEM_BYTES = 10**9
 """The RAM that an otherwise idle machine needs for itself."""
@@ -42,9 +42,13 @@ class DescribedMachine(NamedTuple):
 
 
 class _Gpu(NamedTuple):
-    """A machine's GPU: its own memory for experts, its rate (None if there is none), and whether it uses the RAM."""
+    """A machine's GPU: its own memory, its rate (None if there is none), and whether it uses the RAM.
+
+    A profile states the memory for experts. A GPU's name gives all that it can hold, which the node then divides.
+    """
 
     expert_bytes: int
+    vram_bytes: int
     rate: str | None
     is_unified: bool
 
@@ -69,6 +73,9 @@ def describe(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> Describ
             raise ConfigError('has no capacity: add its RAM, like ram = "32GB", or a profile')
         capacity = Capacity(size_bytes=expert_memory_bytes(offer, needs))
     gpu_bytes = capacity.resolve(needs.expert_bytes) if gpu.is_unified else gpu.expert_bytes
+    if gpu.vram_bytes:
+        own = offer or _with_gpu(MemoryOffer(gpu.vram_bytes, maps_trunk=True), gpu, needs)
+        gpu_bytes = max(1, divide_memory(needs, [own]).nodes[0].gpu_expert_bytes)
     gpu_text = None if gpu.rate is None else f"{gpu_bytes}B"
     gpu_keys = {"gpu": gpu_text, "card": gpu_text, "gpu_rate": gpu.rate, "card_rate": gpu.rate}
     return DescribedMachine(msgspec.structs.replace(profile, **rates, **gpu_keys), capacity, notes)
@@ -85,12 +92,8 @@ def offer_of(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> MemoryO
         return None
     capacity = _stated_capacity(node, profile)
     gpu = _gpu_of(node, profile, needs, [])
-    offer = MemoryOffer(
-        free_bytes=max(0, parse_size(ram) - (_SYSTEM_BYTES if capacity is None else 0)),
-        gpu_bytes=None if gpu.rate is None else needs.trunk_bytes + (0 if gpu.is_unified else gpu.expert_bytes),
-        kv_cache_bytes=None if gpu.rate is None else _gpu_kv_bytes(node, gpu, parse_size(ram), needs),
-        maps_trunk=True,
-    )
+    free_bytes = max(0, parse_size(ram) - (_SYSTEM_BYTES if capacity is None else 0))
+    offer = _with_gpu(MemoryOffer(free_bytes, maps_trunk=True), gpu, needs)
     try:
         holdable_bytes(offer, needs)
     except CapacityError:
@@ -101,12 +104,15 @@ def offer_of(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> MemoryO
     return msgspec.structs.replace(offer, capacity_bytes=capacity.size_bytes, capacity_share=capacity.share)
 
 
-def _gpu_kv_bytes(node: TopologyNode, gpu: _Gpu, ram_bytes: int, needs: ModelNeeds) -> int | None:
-    """Return the default size of the KV cache on a GPU that is described by its memory; otherwise None."""
-    model = None if node.gpu is None else parse_gpu(node.gpu)
-    if model is None or gpu.is_unified:
-        return None
-    return min(ram_bytes // 4, default_kv_bytes([model.memory_bytes] * model.units, needs.trunk_bytes))
+def _with_gpu(offer: MemoryOffer, gpu: _Gpu, needs: ModelNeeds) -> MemoryOffer:
+    if gpu.rate is None:
+        return offer
+    if gpu.is_unified:
+        vram_bytes = idle_vram_bytes([offer.free_bytes])
+        return offer.with_gpus(vram_bytes, vram_bytes - offer.free_bytes)
+    if gpu.vram_bytes:
+        return offer.with_gpus(gpu.vram_bytes, gpu.vram_bytes)
+    return msgspec.structs.replace(offer, gpu_bytes=needs.trunk_bytes + gpu.expert_bytes)
 
 
 def _stated_capacity(node: TopologyNode, profile: Profile) -> Capacity | None:
@@ -119,7 +125,7 @@ def _stated_capacity(node: TopologyNode, profile: Profile) -> Capacity | None:
 
 def _gpu_of(node: TopologyNode, profile: Profile, needs: ModelNeeds, notes: list[str]) -> _Gpu:
     if node.gpu is None:
-        return _Gpu(profile.gpu_bytes, node.gpu_rate or profile.gpu_rate, profile.unified)
+        return _Gpu(profile.gpu_bytes, 0, node.gpu_rate or profile.gpu_rate, profile.unified)
     gpu = parse_gpu(node.gpu)
     if is_unsupported(node.gpu):
         notes.append("its GPU is unused, because it is not of a supported series")
@@ -128,20 +134,18 @@ def _gpu_of(node: TopologyNode, profile: Profile, needs: ModelNeeds, notes: list
     reads_ram = gpu is not None and is_unified and not gpu.bytes_per_s
     memory_rate = node.memory_rate or profile.memory_rate or _USUAL_RATES["memory_rate"]
     stated_rate = node.gpu_rate or (memory_rate if reads_ram else None)
-    return _Gpu(*_gpu_for_experts(gpu, stated_rate, needs, notes), is_unified)
+    return _Gpu(0, *_usable_gpu(gpu, stated_rate, needs, notes), is_unified)
 
 
-def _gpu_for_experts(
-    gpu: GpuModel | None, rate: str | None, needs: ModelNeeds, notes: list[str]
-) -> tuple[int, str | None]:
-    """Return a GPU's own memory for experts, and its rate, which is None if the node would not use the GPU."""
+def _usable_gpu(gpu: GpuModel | None, rate: str | None, needs: ModelNeeds, notes: list[str]) -> tuple[int, str | None]:
+    """Return what a GPU's own memory can hold, and its rate, which is None if the node would not use the GPU."""
     if gpu is None:
         return 0, None
-    expert_bytes = default_expert_bytes([gpu.memory_bytes] * gpu.units, needs.trunk_bytes) if gpu.memory_bytes else 0
-    if expert_bytes < 0:
+    vram_bytes = idle_vram_bytes([gpu.memory_bytes] * gpu.units)
+    if gpu.memory_bytes and vram_bytes < needs.trunk_bytes:
         notes.append(f"its GPU is unused, because the model's trunk ({format_size(needs.trunk_bytes)}) does not fit")
         return 0, None
     if rate is None and not gpu.bytes_per_s:
         notes.append(f"gpu_rate = {_USUAL_GPU_RATE} is assumed")
-        return expert_bytes, _USUAL_GPU_RATE
-    return expert_bytes, rate or f"{gpu.bytes_per_s:.0f}B/s"
+        return vram_bytes, _USUAL_GPU_RATE
+    return vram_bytes, rate or f"{gpu.bytes_per_s:.0f}B/s"

@@ -56,13 +56,25 @@ class MemoryDriver:
             return
         own = self._own_part()
         applied = self._applied
-        is_smaller = applied is not None and own.kv_bytes < applied.kv_bytes
-        if applied is not None and is_smaller and self._pinned_bytes() <= applied.expert_bytes:
+        if applied is None and not self._has_routes_of(own):
+            (own,) = divide_memory(self._needs, [self.offer]).nodes
+        if applied is not None and own.kv_bytes < applied.kv_bytes and not self._is_needed(own, applied):
             return
         if own != applied:
             await self._engine.resize_kv_cache(own.kv_bytes, own.blocks_bytes)
             # Running requests keep their blocks, and the cache then shrinks further at a later change.
             self._applied = own if self._engine.backend.blocks.budget_bytes <= own.kv_bytes else applied
+
+    def _is_needed(self, smaller: NodeMemory, applied: NodeMemory) -> bool:
+        """Return whether experts need the memory that a smaller KV cache would free, in RAM or on pooled GPUs."""
+        is_pooled = smaller.pooled_share < 1 and self._has_routes_of(smaller)
+        return is_pooled or self._pinned_bytes() > applied.expert_bytes
+
+    def _has_routes_of(self, own: NodeMemory) -> bool:
+        """Return whether the routes give this node's GPUs no more layers than its KV cache would be sized for."""
+        shares = self._engine.backend.gpu_shares or (1.0,)
+        routed_share = sum(share > 0 for share in shares) / len(shares)
+        return routed_share <= self._needs.context.share_of(own.pooled_share)
 
     def _own_part(self) -> NodeMemory:
         infos = [view.info for name, view in self._peers.serving().items() if name != self._peers.node and view.info]

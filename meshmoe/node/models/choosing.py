@@ -169,7 +169,9 @@ def _machine(status: NodeStatus, peer: PeerStatus, offer: MemoryOffer, needs: Mo
     fast_s = 1 / (peer.read_bytes_per_s or READ_BYTES_PER_S)
     if offer.gpu_bytes is None:
         return Machine(memory_bytes, fast_s, math.inf, offer=offer)
-    gpu_bytes = memory_bytes if peer.gpu_unified_bytes else max(0, offer.gpu_bytes - needs.trunk_bytes)
+    gpu_bytes = offer.vram_bytes or (memory_bytes if peer.gpu_unified_bytes else offer.gpu_bytes - needs.trunk_bytes)
     ram_bytes_per_s = status.gpu.memory_bytes_per_s if peer.is_self and status.gpu else 0  # peers do not report it
     read_s = max(fast_s, 1 / (ram_bytes_per_s or READ_BYTES_PER_S))
-    return Machine(memory_bytes, read_s, math.inf, gpu_bytes=min(gpu_bytes, memory_bytes), gpu_s=fast_s)
+    return Machine(
+        memory_bytes, read_s, math.inf, gpu_bytes=max(0, min(gpu_bytes, memory_bytes)), gpu_s=fast_s, offer=offer
+    )

@@ -152,6 +152,8 @@ def _divided(model: ModelBytes, machines: list[Machine]) -> tuple[list[Machine],
     machines = machines.copy()
     for at, own in zip(offers, division.nodes, strict=True):
         machines[at] = replace(machines[at], memory_bytes=min(machines[at].memory_bytes, own.expert_bytes))
+        if offers[at].vram_bytes:
+            machines[at] = replace(machines[at], gpu_bytes=min(machines[at].gpu_bytes, own.gpu_expert_bytes))
         limits[at] = math.ceil(own.layers_share * layers)
     return machines, limits, division.context_tokens
 

@@ -111,14 +111,15 @@ def test_a_wrong_machine_is_one_clear_line(keys, words):
 def test_experts_never_get_the_memory_of_the_trunk(ram_gb, gpu_gb):
     profile, capacity, _ = described(ram=f"{ram_gb}GB", gpu=f"{gpu_gb}GB")
     assert profile.gpu_bytes <= max(0, gpu_gb * GIB - NEEDS.trunk_bytes)
-    assert 0 <= capacity.size_bytes - profile.gpu_bytes <= ram_gb * GB - NEEDS.trunk_bytes
+    trunk_in_ram_bytes = NEEDS.trunk_bytes if profile.gpu_rate is None else 0
+    assert 0 <= capacity.size_bytes - profile.gpu_bytes <= 0.9 * ram_gb * GB - trunk_in_ram_bytes
 
 
-def test_a_pc_described_inline_is_like_its_profile():
+def test_a_pc_described_inline_has_what_its_profile_leaves_for_other_programs_too():
     inline = described(ram="32GB", gpu="RTX 3060")
     bundled = described(profile="desktop-12gb-gpu")
-    assert inline.capacity.size_bytes == pytest.approx(bundled.capacity.size_bytes, rel=0.05)
-    assert inline.profile.gpu_bytes == pytest.approx(bundled.profile.gpu_bytes, rel=0.05)
+    assert bundled.capacity.size_bytes < inline.capacity.size_bytes < 0.9 * (32 * GB + 12 * GIB) - NEEDS.trunk_bytes
+    assert bundled.profile.gpu_bytes < inline.profile.gpu_bytes < 12 * GIB - NEEDS.trunk_bytes
     assert inline.notes and not bundled.notes
 
 

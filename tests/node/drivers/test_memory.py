@@ -41,7 +41,7 @@ def test_the_cache_grows_with_a_second_machine_and_shrinks_only_for_experts():
     async def resize(kv_bytes, _):
         blocks.budget_bytes = kv_bytes
 
-    engine = SimpleNamespace(resize_kv_cache=resize, backend=SimpleNamespace(blocks=blocks))
+    engine = SimpleNamespace(resize_kv_cache=resize, backend=SimpleNamespace(blocks=blocks, gpu_shares=()))
     driver = MemoryDriver(offer, NEEDS, engine, SimpleNamespace(node="a", serving=lambda: views), lambda: pinned[0])
 
     def size_bytes():
@@ -56,3 +56,25 @@ def test_the_cache_grows_with_a_second_machine_and_shrinks_only_for_experts():
     assert size_bytes() == together
     pinned[0] = 10 * GIB
     assert size_bytes() == alone
+
+
+def test_a_gpu_keeps_the_context_for_all_layers_until_the_routes_pool_it_with_another():
+    offer = MemoryOffer(28 * GIB, maps_trunk=True, context_tokens=65_536).with_gpus(10 * GIB, 10 * GIB)
+    views = {"b": SimpleNamespace(info=SimpleNamespace(memory=offer))}
+    backend = SimpleNamespace(blocks=SimpleNamespace(budget_bytes=0), gpu_shares=())
+
+    async def resize(kv_bytes, _):
+        backend.blocks.budget_bytes = kv_bytes
+
+    engine = SimpleNamespace(resize_kv_cache=resize, backend=backend)
+    driver = MemoryDriver(offer, NEEDS, engine, SimpleNamespace(node="a", serving=lambda: views), lambda: 0)
+
+    def share_after(gpu_shares):
+        backend.gpu_shares = gpu_shares
+        trio.run(driver.update)
+        return backend.blocks.budget_bytes / NEEDS.context.size_bytes(65_536)
+
+    assert share_after(()) == share_after((0.5,) * 30) == 1
+    assert share_after((1.0,) * 15 + (0.0,) * 15) == pytest.approx(16 / 30)
+    views.clear()
+    assert share_after(()) == 1

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from meshmoe.engine import loaded_model
-from meshmoe.engine.backends.native.gpu import RESERVE_BYTES_MIN
+from meshmoe.engine.backends.native.gpu_division import RESERVE_BYTES_MIN
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.node.local import gpus
 from tests.node.local.serving_support import expected_tokens, loaded, until

@@ -1,4 +1,4 @@
-"""An estimate of a paging node's KV cache. Nodes use `meshmoe.switching.fit.divide_memory` instead.
+"""Estimates of the KV cache of a paging node and of a GPU. Nodes use `meshmoe.switching.fit.divide_memory` instead.
 
 A node of a mesh fills its spare memory with second copies of experts, which leaves little for the KV cache. If it maps
 its experts from files, the two can share memory: the KV cache takes pages only as it fills, and the operating system
@@ -7,10 +7,12 @@ then evicts the experts that were used least.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from meshmoe.core.resources import memory
 from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.native.gpu_division import GpuShares, gpu_room, idle_vram_bytes, own_bytes
 from meshmoe.engine.engine import EngineLimits, default_kv_cache_bytes
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.kvcache.state import STATES_ENOUGH
@@ -47,3 +49,25 @@ def enlarged_kv_budget(model: LoadedModel, limits: EngineLimits, pool: ExpertPoo
     if kv_bytes <= default_kv_cache_bytes(model, limits.active_max, pool):
         return None
     return KvBudget(kv_bytes, free_bytes - kv_bytes - min(free_bytes // 10, _WORKING_BYTES_MAX))
+
+
+KV_SHARE = 0.25
+KV_BYTES_MIN = 64 << 20
+UNIFIED_KV_SHARE = 0.1
+
+
+def default_expert_bytes(memory_bytes: Sequence[int], trunk_bytes: int) -> int:
+    """Return the memory for experts on idle GPUs if the KV cache has `KV_SHARE` of what the trunk leaves."""
+    return int((1 - KV_SHARE) * (idle_vram_bytes(memory_bytes) - trunk_bytes))
+
+
+def added_capacity_bytes(shares: GpuShares, spare_bytes: int) -> int:
+    """Return how many more bytes of experts fit on a machine with these GPUs than in its RAM alone.
+
+    Unified memory adds only what the firmware has set aside for the GPU. The KV cache and the reserve come out of it
+    and of the RAM that experts leave free anyway, ``spare_bytes``. If they need more, the result is negative.
+    """
+    devices = [share.device for share in shares.gpus]
+    if not any(device.integrated for device in devices):
+        return max(0, shares.expert_bytes)
+    return min(sum(map(own_bytes, devices)), gpu_room(devices).added_bytes + spare_bytes - shares.kv_bytes)

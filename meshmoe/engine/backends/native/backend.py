@@ -6,7 +6,7 @@ import logging
 import struct
 from array import array
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from ctypes import POINTER, addressof, byref, c_char, c_float, cast
 from functools import partial
 from itertools import accumulate, chain
@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from meshmoe.core.errors import WireError
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import memory
+from meshmoe.core.units import format_size
 from meshmoe.engine.backends.base import Backend, Batch, Run
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.native.bidirectional import causal_until, run_on_cpu
@@ -86,18 +87,23 @@ class NativeBackend(Backend):
         threads: ThreadPool,
         drafts: DraftMode = AUTO,
         mtp: MtpModel | None = None,
+        kv_bytes_max: int = 0,
     ) -> None:
+        """Begin with a KV cache of ``kv_bytes``, which `resize_kv_cache` can enlarge up to ``kv_bytes_max``."""
         model = residents.native
+        kv_bytes_max = max(kv_bytes, kv_bytes_max)
         self._mtp_block_bytes = 0 if mtp is None else mtp.native.block_bytes
         blocks_bytes, states_bytes = _divided(model, kv_bytes, self._mtp_block_bytes)
         # The MTP layer gets a KV cache for as many tokens as the other layers.
         mtp_bytes = kv_bytes * self._mtp_block_bytes // (self._mtp_block_bytes + model.block_bytes)
-        # In RAM, reserving is free, and lets `resize_kv_cache` give the blocks the states' part too.
-        reserved_bytes = max(blocks_bytes, kv_bytes - mtp_bytes) if residents.use() is None else blocks_bytes
-        blocks = BlockPool(model.block_bytes, reserved_bytes, residents.regions(), model.block_layout)
-        blocks.resize(blocks_bytes)
+        # Reserving is free, and lets `resize_kv_cache` give the blocks the states' part too.
+        blocks = BlockPool(model.block_bytes, blocks_bytes, residents.regions(), model.block_layout, kv_bytes_max)
         if model.state_bytes:
-            blocks.states = BlockPool(model.state_bytes, states_bytes, residents.regions(), model.state_layout)
+            _, most = _divided(model, kv_bytes_max, self._mtp_block_bytes)
+            blocks.states = BlockPool(model.state_bytes, states_bytes, residents.regions(), model.state_layout, most)
+        self._first_kv_bytes = blocks_bytes + states_bytes
+        self._added_kv_bytes = 0
+        """The GPU memory that the KV cache has taken from the weights since its start."""
         super().__init__(model, blocks, remote, threads, drafts)
         self.mtp = None if mtp is None else MtpDrafts(mtp, mtp_bytes, threads, ref(self))
         self.model = model
@@ -146,10 +152,25 @@ class NativeBackend(Backend):
 
     def resize_kv_cache(self, kv_bytes: int, blocks_bytes: int = 0) -> None:
         """See `Backend.resize_kv_cache`."""
-        blocks_bytes, states_bytes = _divided(self.model, kv_bytes, self._mtp_block_bytes, blocks_bytes)
-        self.blocks.resize(blocks_bytes)
-        if self.blocks.states is not None:
-            self.blocks.states.resize(states_bytes)
+        sizes = _divided(self.model, kv_bytes, self._mtp_block_bytes, blocks_bytes)
+        pools = self.blocks, self.blocks.states
+        budgets = [(pool, size) for pool, size in zip(pools, sizes, strict=True) if pool is not None]
+        try:
+            for pool, size_bytes in sorted(budgets, key=lambda one: one[1] - one[0].budget_bytes):
+                self._leave_to_kv_cache(self.kv_cache_bytes + max(0, size_bytes - pool.budget_bytes))
+                pool.resize(size_bytes)
+        except GpuError as error:  # Unless memory was short, the next pass fails too, and recovers.
+            _log.warning("%s: the KV cache stays at %s", error, format_size(self.kv_cache_bytes))
+        with suppress(GpuError):
+            for pool, _ in budgets:
+                pool.resize(pool.budget_bytes)  # frees what a failed attempt has allocated
+            self._leave_to_kv_cache(self.kv_cache_bytes)
+
+    def _leave_to_kv_cache(self, kv_bytes: int) -> None:
+        """Make the weights on the GPUs leave so much memory to the KV cache. Raises `GpuError`."""
+        before_bytes = self._added_kv_bytes
+        self._added_kv_bytes = kv_bytes - self._first_kv_bytes
+        self.residents.give_to_kv_cache(self._added_kv_bytes - before_bytes)
 
     def refresh(self) -> None:
         """Call `ResidentExperts.refresh` between passes. If a GPU fails during it, continue without that GPU."""
@@ -175,6 +196,7 @@ class NativeBackend(Backend):
         if self.residents is before:
             return False
         try:
+            self.residents.give_to_kv_cache(self._added_kv_bytes)
             self.blocks.lose(self.residents.regions(), self.residents.regions())
         except GpuError as another:  # the remaining GPUs have too little memory for the KV cache
             return self._reduce_gpu_use(another)

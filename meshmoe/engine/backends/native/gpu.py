@@ -5,8 +5,8 @@ the most used experts. The other experts stay in RAM, where the CPU computes the
 periodically swaps the least used experts in VRAM for more used ones, and evicts experts when other programs need VRAM.
 In a mesh, the layers that the routes give to this node come first.
 
-With several GPUs, each gets a range of layers in proportion to its memory, and hidden states pass between them through
-RAM. A model that fits on fewer GPUs leaves the others unused, and so does one with looped layers.
+With several GPUs (`meshmoe.engine.backends.native.gpu_division`), hidden states pass between them through RAM. A model
+with looped layers uses only one.
 
 The CPU maps the weights from files, and releases each one's pages once the GPU has it, so only the GPU's copy stays in
 memory. That matters most for an integrated GPU, whose memory is the machine's RAM (unified memory).
@@ -18,25 +18,31 @@ it and prefills the running requests again.
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from ctypes import POINTER, c_uint64, c_void_p, cast
 from functools import partial
-from itertools import accumulate, pairwise
-from operator import add
 from time import perf_counter
-from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.backends.native.drafters.gpu import DrafterParts, GpuDrafter
-from meshmoe.engine.backends.native.gpu_blocks import MultiGpuMemory, allocation_bytes_max, blame
+from meshmoe.engine.backends.native.gpu_blocks import GpuBlocks, GpuSlabs, MultiGpuMemory, allocation_bytes_max, blame
+from meshmoe.engine.backends.native.gpu_division import (
+    GpuShare,
+    LayerBytes,
+    ModelNeeds,
+    divide,
+    expert_room_bytes,
+    free_bytes,
+    names_of,
+    own_bytes,
+    reserve_bytes,
+)
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.native.trunk.gpu_trunk import GpuTrunk
@@ -46,7 +52,6 @@ from meshmoe.engine.kvcache.pages import Region
 from meshmoe.native.gpu import Device, GpuError, GpuModel, GpuUse
 from meshmoe.native.library import ModelTable, WorkspaceTable, library, locked_library
 from meshmoe.native.matrix import Matrix
-from meshmoe.switching.fit import gpu_kv_bytes
 
 _log = logging.getLogger(__name__)
 
@@ -68,190 +73,11 @@ _HALF_LIFE_LOOKS = 30
 _EXPECTED_USES = 4.0
 """An expert of a layer that the routes expect on the GPU counts as used so often. That displaces an unused one."""
 
-# -- memory ----------------------------------------------------------------------------------------------------------
-
-_RESERVE_SHARE = 0.1
-RESERVE_BYTES_MIN = 512 << 20
-"""The share of VRAM left for other programs and for working buffers, and the smallest such reserve."""
-
 _WORKING_SHARE = 0.75
 """The share of the reserve that the working buffers of the longest passes may take."""
 
-_KV_SHARE = 0.25
-"""The default KV cache is at most this share of the RAM, where it moves if the GPU fails."""
-
-_KV_BYTES_MIN = 64 << 20
-
-_TRUNK_SHARE_MIN = 0.5
-"""A GPU is used only if this share of its layers' trunk fits. A node may have to compute all layers, and would then
-copy the rest to the GPU for every token."""
-
 _DRAFTER_SHARE = 1 / 3
 """The share of the experts' VRAM that an MTP layer or an assistant may take."""
-
-_UNIFIED_KV_SHARE = 0.1
-"""The share of unified memory that the KV cache may take even if that leaves too little for the experts."""
-
-
-class LayerBytes(NamedTuple):
-    """Bytes by layer of the trunk, of one KV block or recurrent state, and of all experts; and bytes of the head."""
-
-    trunk: Sequence[int]
-    kept: Sequence[int]
-    experts: Sequence[int]
-    head: int
-
-
-class ModelNeeds(NamedTuple):
-    """The sizes of a model that `divide` needs."""
-
-    sizes: LayerBytes
-    kv_most_bytes: int
-    kv_bytes: int | None
-
-
-class GpuShare(NamedTuple):
-    """The layers that one GPU computes, and the VRAM for experts beside their whole trunk, which may be negative."""
-
-    device: Device
-    layers: range
-    expert_bytes: int
-
-
-class GpuShares(NamedTuple):
-    """How the memory of all GPUs is divided if the node computes all layers. The trunk has the rest."""
-
-    kv_bytes: int
-    expert_bytes: int
-    gpus: tuple[GpuShare, ...]
-
-
-def reserve_bytes(device: Device) -> int:
-    """Return the VRAM that stays free on a GPU."""
-    return _reserve_of(device.memory_bytes)
-
-
-def _reserve_of(memory_bytes: int) -> int:
-    return max(RESERVE_BYTES_MIN, int(memory_bytes * _RESERVE_SHARE))
-
-
-def default_expert_bytes(memory_bytes: Sequence[int], trunk_bytes: int) -> int:
-    """Return the least that `divide` gives to experts on idle GPUs of these sizes; below 0 if the trunk is larger."""
-    free_bytes = sum(size - _reserve_of(size) for size in memory_bytes)
-    return free_bytes - trunk_bytes - default_kv_bytes(memory_bytes, trunk_bytes)
-
-
-def default_kv_bytes(memory_bytes: Sequence[int], trunk_bytes: int) -> int:
-    """Return the most that `divide` gives to the KV cache on idle GPUs of these sizes."""
-    return gpu_kv_bytes(sum(size - _reserve_of(size) for size in memory_bytes), trunk_bytes)
-
-
-def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_bytes: int | None = None) -> GpuShares:
-    """Divide a model among a machine's GPUs, by the memory that is free on them now.
-
-    ``kv_bytes`` is the KV cache's size, or None for the default. ``kv_most_bytes`` is the most that it could need.
-
-    Raises:
-        GpuError: The GPUs have too little free memory.
-    """
-    rooms = [_free_bytes(device) for device in devices]
-    largest = sorted(range(len(devices)), key=lambda at: -rooms[at])
-    trunk_bytes = sum(sizes.trunk) + sizes.head
-    room_bytes = 0
-    for count in range(1, min(len(devices), len(sizes.trunk)) + 1):
-        chosen = sorted(largest[:count])
-        some = [devices[at] for at in chosen]
-        left_bytes = sum(rooms[at] for at in chosen) - trunk_bytes
-        share_bytes = gpu_kv_bytes(left_bytes + trunk_bytes, trunk_bytes)
-        share_bytes = min(share_bytes, int(_KV_SHARE * memory().total_bytes))
-        if any(device.integrated for device in some):
-            share_bytes = min(share_bytes, _unified_kv_bytes(some, trunk_bytes, sum(sizes.experts)))
-        room_bytes = min(kv_most_bytes, max(_KV_BYTES_MIN, share_bytes)) if kv_bytes is None else kv_bytes
-        if left_bytes >= room_bytes + sum(sizes.experts):
-            break
-    if sizes.head > (allocation_bytes := allocation_bytes_max(some[-1])):  # no other matrix comes close
-        raise GpuError(
-            f"the driver of {some[-1].name} limits one allocation to {format_size(allocation_bytes)}, too little for "
-            f"this model's output head ({format_size(sizes.head)}): use a quantized model, or --weights 8bit"
-        )
-    kept = [room_bytes * own // max(1, sum(sizes.kept)) for own in sizes.kept]
-    fixed = [trunk + own for trunk, own in zip(sizes.trunk, kept, strict=True)]
-    fixed[-1] += sizes.head
-    parts = _cut(
-        [own + experts for own, experts in zip(fixed, sizes.experts, strict=True)], [rooms[at] for at in chosen]
-    )
-    left = [rooms[at] - sum(fixed[part.start : part.stop]) for at, part in zip(chosen, parts, strict=True)]
-    optional = [int((1 - _TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
-    if min(map(add, left, optional)) < 0:
-        free_bytes, reserved_bytes = (sum(map(of, some)) for of in (lambda one: one.free_bytes(), reserve_bytes))
-        raise GpuError(
-            f"{names_of(some)} has {format_size(free_bytes)} free, too little for this model's trunk "
-            f"(at least {format_size(trunk_bytes - sum(optional))}), {format_size(room_bytes)} of KV cache, and "
-            f"a reserve of {format_size(reserved_bytes)}"
-        )
-    gpus = tuple(GpuShare(*one) for one in zip(some, parts, left, strict=True))
-    return GpuShares(room_bytes, sum(left), gpus)
-
-
-def _expert_room_bytes(share: GpuShare, sizes: LayerBytes) -> int:
-    """Return a GPU's memory for experts if it computes as many of its layers as fit whole, and has the head."""
-    trunk_bytes = sum(sizes.trunk[share.layers.start : share.layers.stop])
-    expert_bytes = sum(sizes.experts[share.layers.start : share.layers.stop])
-    room_bytes = (share.expert_bytes + trunk_bytes) * expert_bytes // max(1, trunk_bytes + expert_bytes)
-    return max(room_bytes, share.expert_bytes)
-
-
-def added_capacity_bytes(shares: GpuShares, spare_bytes: int) -> int:
-    """Return how many more bytes of experts fit on a machine with these GPUs than in its RAM alone.
-
-    Unified memory adds only what the firmware has set aside for the GPU. The KV cache and the reserve come out of it
-    and of the RAM that experts leave free anyway, ``spare_bytes``. If they need more, the result is negative.
-    """
-    devices = [share.device for share in shares.gpus]
-    if not any(device.integrated for device in devices):
-        return max(0, shares.expert_bytes)
-    return min(sum(map(_own_bytes, devices)), _added_bytes(devices) + spare_bytes - shares.kv_bytes)
-
-
-def _own_bytes(device: Device) -> int:
-    """Return the part of a GPU's memory that is not the machine's RAM."""
-    return getattr(device, "own_memory_bytes", 0 if device.integrated else device.memory_bytes)
-
-
-def _unified_kv_bytes(devices: Sequence[Device], trunk_bytes: int, expert_bytes: int) -> int:
-    """Return the limit of the default KV cache in unified memory, where the experts that it displaces have no RAM."""
-    left_bytes = memory().available_bytes + _added_bytes(devices) - trunk_bytes
-    return max((left_bytes - expert_bytes) // 2, int(_UNIFIED_KV_SHARE * left_bytes))
-
-
-def _added_bytes(devices: Sequence[Device]) -> int:
-    """Return the free memory that GPUs have besides the machine's RAM, less their reserves."""
-    return sum(min(_own_bytes(device) - reserve_bytes(device), _free_bytes(device)) for device in devices)
-
-
-def _free_bytes(device: Device) -> int:
-    with blame(device):
-        return device.free_bytes() - reserve_bytes(device)
-
-
-def _cut(layers: Sequence[int], rooms: Sequence[int]) -> list[range]:
-    """Cut layers of the given sizes into non-empty ranges, in proportion to the GPUs' capacities."""
-    ends = list(accumulate(layers))
-    cuts = [0]
-    for at, room in enumerate(accumulate(max(1, room) for room in rooms[:-1]), 1):
-        aim = ends[-1] * room / sum(max(1, room) for room in rooms)
-        nearest = min(range(len(layers) + 1), key=lambda cut: abs((ends[cut - 1] if cut else 0) - aim))
-        cuts.append(min(max(nearest, cuts[-1] + 1), len(layers) - len(rooms) + at))
-    return [range(*pair) for pair in pairwise([*cuts, len(layers)])]
-
-
-def names_of(devices: Sequence[Device]) -> str:
-    """Return the GPUs' names for a message, such as ``2 x RTX 4090``."""
-    counts = Counter(device.name for device in devices)
-    return " and ".join(name if count == 1 else f"{count} x {name}" for name, count in counts.items())
-
-
-# -- experts ---------------------------------------------------------------------------------------------------------
 
 
 class GpuLayers:
@@ -299,7 +125,10 @@ class GpuLayers:
         self.placed: dict[ExpertId, int] = {}
         self.used_bytes = 0
         self.weights_bytes = self.trunk.most_bytes = share.expert_bytes + sum(self.trunk.sizes.values())
-        self.most_bytes = max(0, share.expert_bytes if sizes is None else _expert_room_bytes(share, sizes))
+        self._share = share
+        self._sizes = sizes
+        self._drafters_bytes = 0
+        self.most_bytes = self._expert_room_bytes()
         self.room_bytes = self.most_bytes
         self._available_bytes = self.weights_bytes
         """The VRAM that other programs left for the weights at the last check."""
@@ -328,19 +157,39 @@ class GpuLayers:
         """Upload the head, and free some VRAM beside it. Raises `GpuError`."""
         trunk = self.trunk
         trunk.load(range(trunk.head, trunk.head + 1), self._make_room)
-        for layer in self.layers:
-            if trunk.used_bytes + size_bytes > self.weights_bytes:
-                trunk.unload(layer)
+        self._unload_layers_for(size_bytes)
         self.room_bytes = min(self.room_bytes, self.most_bytes - size_bytes)
         self._make_room(size_bytes)
 
     def give_to_drafter(self, size_bytes: int) -> None:
         """Take VRAM from the weights for good. The head then stays in place."""
         self.trunk.keeps_head = True
+        self._drafters_bytes += size_bytes
+        self._take_from_weights(size_bytes)
+
+    def give_to_kv_cache(self, size_bytes: int) -> None:
+        """Free VRAM that the weights had, or give them more if the size is negative. Raises `GpuError`."""
+        self._share = self._share._replace(expert_bytes=self._share.expert_bytes - size_bytes)
+        self._take_from_weights(size_bytes)
+        self._unload_layers_for(0)
+        self.room_bytes = self.most_bytes
+        self._make_room(0)
+
+    def _take_from_weights(self, size_bytes: int) -> None:
         self.trunk.most_bytes -= size_bytes
         self.weights_bytes -= size_bytes
-        self.most_bytes -= size_bytes
         self._available_bytes -= size_bytes
+        self.most_bytes = self._expert_room_bytes()
+
+    def _expert_room_bytes(self) -> int:
+        share = self._share
+        room_bytes = share.expert_bytes if self._sizes is None else expert_room_bytes(share, self._sizes)
+        return max(0, room_bytes - self._drafters_bytes)
+
+    def _unload_layers_for(self, size_bytes: int) -> None:
+        for layer in self.layers:
+            if self.trunk.used_bytes + size_bytes > self.weights_bytes:
+                self.trunk.unload(layer)
 
     def _make_room(self, size_bytes: int) -> None:
         """Evict experts until so many bytes are free beside them and the trunk."""
@@ -372,8 +221,8 @@ class GpuLayers:
         working_bytes = self.gpu.working_bytes
         # Working buffers are part of the reserve, but some of it always stays free.
         others_bytes = max(reserved_bytes - working_bytes, int(reserved_bytes * (1 - _WORKING_SHARE)))
-        free_bytes = self.device.free_bytes() + self.gpu.spare_bytes
-        self._available_bytes = self.trunk.used_bytes + self.used_bytes + free_bytes - others_bytes
+        unused_bytes = self.device.free_bytes() + self.gpu.spare_bytes
+        self._available_bytes = self.trunk.used_bytes + self.used_bytes + unused_bytes - others_bytes
         self.room_bytes = max(0, min(self.most_bytes, self._left_bytes()))
         self.shrink()
         if len(self.placed) == len(self._kept):
@@ -455,7 +304,7 @@ class GpuResidentExperts(ResidentExperts):
         self._seen = self._kept
         self._looked_s = -LOOK_S
         self._go_on = go_on
-        self._memories = list[MultiGpuMemory]()
+        self._memories = list[GpuBlocks]()
         self._drafters = list[GpuDrafter]()
 
     @property
@@ -474,9 +323,19 @@ class GpuResidentExperts(ResidentExperts):
         return 0
 
     @property
-    def vram_beside_trunk_bytes(self) -> int:
-        """See `ResidentExperts.vram_beside_trunk_bytes`."""
-        return sum(one.beside_trunk_bytes for one in self.gpus)
+    def weights_vram_bytes(self) -> int:
+        """See `ResidentExperts.weights_vram_bytes`."""
+        return sum(one.trunk.used_bytes + one.used_bytes for one in self.gpus)
+
+    def give_to_kv_cache(self, size_bytes: int) -> None:
+        """See `ResidentExperts.give_to_kv_cache`. Each GPU gives as much as its layers have of a sequence."""
+        native = self.native
+        ends = [int(layer.cache_at + layer.state_at) for layer in native.layers]
+        ends.append(native.block_bytes + native.state_bytes)
+        for one in self.gpus:
+            with blame(one.device):
+                one.give_to_kv_cache(round(size_bytes * (ends[one.layers.stop] - ends[one.layers.start]) / ends[-1]))
+        self._looked_s = -LOOK_S
 
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
         """See `ResidentExperts.memory`."""
@@ -490,7 +349,7 @@ class GpuResidentExperts(ResidentExperts):
         return [Region(layer_mask(one.layers.start, one.layers.stop), partial(self._slabs, one)) for one in self.gpus]
 
     def _slabs(self, one: GpuLayers, count: int, size_bytes: int) -> Memory:
-        self._memories.append(MultiGpuMemory([(one.gpu, one.device, size_bytes)], count, states=False))
+        self._memories.append(GpuSlabs(one.device, count, size_bytes))
         return self._memories[-1]
 
     def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
@@ -554,7 +413,7 @@ class GpuResidentExperts(ResidentExperts):
         devices = [one.device for one in self.gpus]
         sizes = sum(one.memory_bytes for one in devices), sum(one.most_bytes for one in self.gpus)
         experts = sum(len(one.placed) for one in self.gpus)
-        unified_bytes = sizes[0] - sum(map(_own_bytes, devices))
+        unified_bytes = sizes[0] - sum(map(own_bytes, devices))
         return GpuUse(names_of(devices), *sizes, experts, self.used_bytes, unified_bytes)
 
     def called(self, chosen: NDArray[np.int32], first: int) -> None:
@@ -654,7 +513,7 @@ def on_gpus(
         GpuError: No GPU can be used, or they have too little memory.
     """
     while True:
-        shares = divide([max(devices, key=_free_bytes)] if model.shares_kv or model.loop else devices, *needs)
+        shares = divide([max(devices, key=free_bytes)] if model.shares_kv or model.loop else devices, *needs)
         left = partial(on_gpus, model, pool, needs=needs._replace(kv_bytes=shares.kv_bytes))
         try:
             if check is not None:

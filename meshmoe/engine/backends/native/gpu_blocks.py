@@ -14,6 +14,10 @@ from meshmoe.native.gpu import BlocksTable, Device, GpuError, GpuMemory, GpuMode
 
 _ZEROS_BYTES = 64 << 10
 
+_STEP_BYTES_MIN = 32 << 20
+_STEPS_MAX = 256
+"""A KV cache grows and shrinks by allocations of at least this size, and has about this many at most."""
+
 
 @contextmanager
 def blame(device: Device) -> Iterator[None]:
@@ -30,6 +34,12 @@ def allocation_bytes_max(device: Device) -> int:
     return getattr(device, "allocation_bytes_max", 1 << 62)
 
 
+def _blocks_per_allocation(device: Device, block_bytes: int, wanted_bytes: int = 1 << 62) -> int:
+    # Drivers round an allocation up, which never takes it beyond a power of two.
+    most_bytes = 1 << (allocation_bytes_max(device).bit_length() - 1)
+    return max(1, min(most_bytes, wanted_bytes) // max(1, block_bytes))
+
+
 class _Part(NamedTuple):
     """One GPU's part of all blocks: its size in a block, and the allocations, which hold ``blocks_each`` blocks."""
 
@@ -43,45 +53,20 @@ class _Part(NamedTuple):
         return self.allocations[number], place * self.size_bytes
 
 
-class MultiGpuMemory:
-    """KV blocks in VRAM; implements `meshmoe.engine.kvcache.blocks.Memory`. Each GPU stores its layers' part.
+class GpuBlocks:
+    """Blocks in VRAM; implements `meshmoe.engine.kvcache.memory.Memory`.
 
-    A GPU's blocks take as many allocations as its driver's limit requires. Kernels do not notice, because they find
-    every block by its address.
+    They take several allocations. Kernels do not notice, because they find every block by its address.
 
     Writes do not raise, because they run outside passes, where nothing recovers. `check` raises for them.
     """
 
-    def __init__(self, parts: Sequence[tuple[GpuModel, Device, int]], blocks: int, *, states: bool) -> None:
-        """Allocate the blocks.
+    address = 0
 
-        Args:
-            parts: The GPUs in layer order, each with the bytes of a block that it stores.
-            blocks: The number of blocks.
-            states: Whether the blocks are states of recurrent layers.
-
-        Raises:
-            GpuError: There is too little VRAM.
-        """
-        self._block_bytes = sum(size_bytes for *_, size_bytes in parts)
-        self._parts = list[_Part]()
+    def __init__(self, parts: list[_Part]) -> None:
+        self._parts = parts
+        self._block_bytes = sum(part.size_bytes for part in parts)
         self._failure: GpuError | None = None
-        for _, device, size_bytes in parts:
-            # Drivers round an allocation up, which never takes it beyond a power of two.
-            most_bytes = 1 << (allocation_bytes_max(device).bit_length() - 1)
-            each = max(1, most_bytes // max(1, size_bytes))
-            counts = [min(each, blocks - first) for first in range(0, max(1, blocks), each)]
-            with blame(device):
-                self._parts.append(_Part(size_bytes, each, [GpuMemory(device, count * size_bytes) for count in counts]))
-        # A nominal base, which each GPU maps to its own part. Block tables are signed, and AMD's addresses are high.
-        self.address = self._parts[0].allocations[0].address % (1 << 62)
-        begin = 0
-        for (gpu, _, size_bytes), part in zip(parts, self._parts, strict=True):
-            # Offsets within a block count from its beginning, which an earlier GPU may hold.
-            starts = (there.address + at - begin for there, at in map(part.locate, range(blocks)))
-            table = BlocksTable(self.address, self._block_bytes, blocks, (c_uint64 * blocks)(*starts))
-            gpu.keep_blocks(table, states=states)
-            begin += size_bytes
 
     def address_of(self, place: int) -> int:
         """See `Memory`. The byte must be on the first GPU."""
@@ -89,8 +74,8 @@ class MultiGpuMemory:
         there, at = self._parts[0].locate(block)
         return there.address + at + begin
 
-    def discard(self, place: int) -> None:
-        """Do nothing, because VRAM is freed only as a whole."""
+    def resize(self, size_bytes: int) -> None:
+        """See `Memory`. The allocations stay as they are."""
 
     def close(self) -> None:
         """Free the VRAM, even if something still refers to this object."""
@@ -151,3 +136,57 @@ class MultiGpuMemory:
                 while done_bytes < total_bytes:
                     there.copy(at + done_bytes, at, min(done_bytes, total_bytes - done_bytes))
                     done_bytes *= 2
+
+
+class MultiGpuMemory(GpuBlocks):
+    """A fixed number of whole blocks, of which each GPU stores its layers' part."""
+
+    def __init__(self, parts: Sequence[tuple[GpuModel, Device, int]], blocks: int, *, states: bool) -> None:
+        """Allocate the blocks.
+
+        Args:
+            parts: The GPUs in layer order, each with the bytes of a block that it stores.
+            blocks: The number of blocks.
+            states: Whether the blocks are states of recurrent layers.
+
+        Raises:
+            GpuError: There is too little VRAM.
+        """
+        allocated = []
+        for _, device, size_bytes in parts:
+            each = _blocks_per_allocation(device, size_bytes)
+            counts = [min(each, blocks - first) for first in range(0, max(1, blocks), each)]
+            with blame(device):
+                allocated.append(_Part(size_bytes, each, [GpuMemory(device, count * size_bytes) for count in counts]))
+        super().__init__(allocated)
+        # A nominal base, which each GPU maps to its own part. Block tables are signed, and AMD's addresses are high.
+        self.address = self._parts[0].allocations[0].address % (1 << 62)
+        begin = 0
+        for (gpu, _, size_bytes), part in zip(parts, self._parts, strict=True):
+            # Offsets within a block count from its beginning, which an earlier GPU may hold.
+            starts = (there.address + at - begin for there, at in map(part.locate, range(blocks)))
+            table = BlocksTable(self.address, self._block_bytes, blocks, (c_uint64 * blocks)(*starts))
+            gpu.keep_blocks(table, states=states)
+            begin += size_bytes
+
+
+class GpuSlabs(GpuBlocks):
+    """The slabs of a `meshmoe.engine.kvcache.pages.PageStore` on one GPU. Only `resize` allocates them."""
+
+    def __init__(self, device: Device, count_max: int, slab_bytes: int) -> None:
+        step_bytes = max(_STEP_BYTES_MIN, count_max * slab_bytes // _STEPS_MAX)
+        super().__init__([_Part(slab_bytes, _blocks_per_allocation(device, slab_bytes, step_bytes), [])])
+        self._device = device
+        self._count_max = count_max
+
+    def resize(self, size_bytes: int) -> None:
+        """See `Memory`. Raises `GpuError`."""
+        slab_bytes, each, allocations = self._parts[0]
+        firsts = range(0, size_bytes // slab_bytes, each)
+        with blame(self._device):
+            if len(allocations) > len(firsts):
+                allocations[0].get(0, 1)  # This waits for the copies that have moved pages out of the others.
+            while len(allocations) > len(firsts):
+                allocations.pop().close()
+            for first in firsts[len(allocations) :]:
+                allocations.append(GpuMemory(self._device, min(each, self._count_max - first) * slab_bytes))

@@ -65,9 +65,12 @@ class ResidentExperts:
         return sum(self.native.layer_bytes[at] for at in self._use.layers) if self.native.mapped_files else 0
 
     @property
-    def vram_beside_trunk_bytes(self) -> int:
-        """The GPU memory that the whole trunk would leave for experts; negative if it does not fit."""
+    def weights_vram_bytes(self) -> int:
+        """The GPU memory that the trunk and the experts take now. Any thread may read this."""
         return 0
+
+    def give_to_kv_cache(self, size_bytes: int) -> None:
+        """Free GPU memory for a KV cache that grows by so much, or take it if it has shrunk. Raises `GpuError`."""
 
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
         """Allocate the memory for KV blocks, or with `states` for recurrent states."""

@@ -35,8 +35,9 @@ from torch import Tensor
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
-from meshmoe.engine.backends.native.gpu import GpuResidentExperts, GpuShare, names_of
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_blocks import blame
+from meshmoe.engine.backends.native.gpu_division import GpuShare, names_of
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row

@@ -30,7 +30,8 @@ from meshmoe.core.resources import memory
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.families import FAMILIES
-from meshmoe.engine.backends.native.gpu import GpuResidentExperts, GpuShare, names_of, reserve_bytes
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.gpu_division import GpuShare, names_of, reserve_bytes
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, GenerationStats, SamplingParams, TokenEvent

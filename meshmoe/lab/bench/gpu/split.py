@@ -19,7 +19,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.resources import cores
 from meshmoe.core.units import format_size
-from meshmoe.engine.backends.native.gpu import RESERVE_BYTES_MIN
+from meshmoe.engine.backends.native.gpu_division import RESERVE_BYTES_MIN
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, StreamedAnswer, ask
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, is_calm, open_local_mesh

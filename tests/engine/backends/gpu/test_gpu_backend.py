@@ -12,7 +12,8 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
-from meshmoe.engine.backends.native.gpu import GpuResidentExperts, GpuShare, LayerBytes, divide, reserve_bytes
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.gpu_division import GpuShare, LayerBytes, divide, reserve_bytes
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, Row

@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,7 +21,8 @@ from meshmoe.core.system import Memory, system
 from meshmoe.engine import loaded_model
 from meshmoe.engine.backends.native import self_test
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
-from meshmoe.engine.backends.native.gpu import GpuResidentExperts, LayerBytes, divide
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, lone_memory
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, equal_shares, outputs
@@ -33,7 +35,7 @@ from meshmoe.native.library import ThreadPool
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node import worker
 from meshmoe.node.settings import NodeSettings
-from meshmoe.switching.fit import ModelNeeds
+from meshmoe.switching.fit import ContextNeeds, ModelNeeds
 from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_allocations import check_several_allocations
 from tests.engine.batches import IDS
@@ -132,26 +134,29 @@ SETTINGS = NodeSettings(node="a", state_dir=Path("state"), cache_dir=Path("cache
 def plan(monkeypatch, gpu, ram_gib, experts_gib, kv_bytes=None, *, maps=True):
     """Return the GiB of experts and of KV cache that a node gives a model with a trunk of 10 GiB."""
     monkeypatch.setattr(system, "memory", lambda: Memory(ram_gib * GIB, ram_gib * GIB))
-    shares = divide([gpu], LayerBytes([10 * GIB], [1], [experts_gib * GIB], 0), 1 << 50, kv_bytes)
+    sizes = LayerBytes([10 * GIB], [1], [experts_gib * GIB], 0)
+    context = ContextNeeds(1 << 18, 1 << 16)
+    shares = divide([gpu], sizes, 1 << 50, kv_bytes or partial(lone_memory, sizes, context, None))
+    needs = ModelNeeds(10 * GIB, experts_gib * GIB, GIB, GIB, context=context)
     monkeypatch.setattr(worker, "gpu_shares", lambda *_: shares)
-    monkeypatch.setattr(worker, "needs_of_loaded", lambda _: ModelNeeds(10 * GIB, experts_gib * GIB, GIB, GIB))
+    monkeypatch.setattr(worker, "needs_of_loaded", lambda _: needs)
     experts = [SimpleNamespace(layer=0)] * experts_gib
     model = SimpleNamespace(gpus=[gpu], draft_model=None, expert_bytes=[GIB], experts=experts)
-    model.maps_trunk = gpu.integrated
+    model.maps_trunk = True
     model.trunk_ram_bytes = 0
-    pool = worker.make_pool(SETTINGS, None, model, EngineLimits(), maps=maps)
+    pool = worker.make_pool(replace(SETTINGS, kv_cache_bytes=kv_bytes), None, model, EngineLimits(), maps=maps)
     return round(pool.capacity_bytes / GIB), round(shares.kv_bytes / GIB)
 
 
 @pytest.mark.parametrize(
     ("gpu", "ram_gib", "experts_gib", "expected"),
     [
-        (fake_gpu(120), 120, 20, (20, 24)),
-        (fake_gpu(120), 120, 70, (70, 14)),  # the KV cache shrinks before experts do
-        (fake_gpu(120), 120, 200, (86, 10)),
-        (fake_gpu(60), 120, 200, (86, 10)),  # the driver may use only half of the RAM
-        (fake_gpu(110, own_memory_bytes=96 * GIB), 40, 200, (105, 10)),
-        (fake_gpu(60, integrated=False), 120, 200, (127, 11)),
+        (fake_gpu(120), 120, 20, (20, 27)),
+        (fake_gpu(120), 120, 70, (70, 16)),  # the KV cache shrinks before experts do
+        (fake_gpu(120), 120, 200, (97, 1)),
+        (fake_gpu(60), 120, 200, (97, 1)),  # the driver may use only half of the RAM
+        (fake_gpu(110, own_memory_bytes=96 * GIB), 40, 200, (110, 1)),
+        (fake_gpu(60, integrated=False), 120, 200, (151, 1)),
     ],
 )
 def test_unified_memory_counts_once(gpu, ram_gib, experts_gib, expected, monkeypatch):
@@ -170,16 +175,26 @@ def test_a_large_kv_cache_takes_unified_memory_from_experts(monkeypatch):
     assert plan(monkeypatch, fake_gpu(120), 120, 200, 40 * GIB) == (58, 40)
 
 
-def test_a_context_that_is_too_large_for_the_gpu_shrinks_and_leaves_the_gpu_in_use(monkeypatch):
+def sized(context_tokens):
     sizes = LayerBytes([GIB] * 4, [1] * 4, [GIB] * 4, GIB)
-    gpu = fake_gpu(12, integrated=False)
-    monkeypatch.setattr(worker, "gpu_shares", lambda _, limits: divide([gpu], sizes, 0, limits.kv_cache_bytes))
-    assert worker._with_gpu_context(EngineLimits(), None, 4 * GIB).kv_cache_bytes == 4 * GIB
-    assert 4 * GIB < worker._with_gpu_context(EngineLimits(), None, 16 * GIB).kv_cache_bytes < 10 * GIB
+    return sizes, 1 << 50, partial(lone_memory, sizes, ContextNeeds(1 << 20, 1 << 16), context_tokens)
+
+
+def test_a_context_that_is_too_large_for_the_gpu_shrinks_and_leaves_the_gpu_in_use(monkeypatch):
+    monkeypatch.setattr(system, "memory", lambda: Memory(64 * GIB, 64 * GIB))
+    gpus = [fake_gpu(12, integrated=False)]
+    assert divide(gpus, *sized(65_472)).kv_bytes == 4 * GIB
+    assert 5 * GIB < divide(gpus, *sized(1 << 18)).kv_bytes < 6 * GIB
+
+
+def test_a_second_gpu_is_used_only_if_it_adds_context(monkeypatch):
+    monkeypatch.setattr(system, "memory", lambda: Memory(64 * GIB, 64 * GIB))
+    gpus = [fake_gpu(12, integrated=False)] * 2
+    assert [len(divide(gpus, *sized(tokens)).gpus) for tokens in (8192, None, 1 << 17)] == [1, 2, 2]
 
 
 def test_experts_without_files_need_ram_and_a_warning(monkeypatch, caplog):
-    assert plan(monkeypatch, fake_gpu(110, own_memory_bytes=96 * GIB), 40, 200, maps=False) == (22, 10)
+    assert plan(monkeypatch, fake_gpu(110, own_memory_bytes=96 * GIB), 40, 200, maps=False) == (25, 1)
     assert "take RAM twice: keep 210 GiB free" in caplog.text
 
 

@@ -13,11 +13,13 @@ import trio
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NO_MEMORY, NativeBackend, ResidentExperts
-from meshmoe.engine.backends.native.gpu import GpuResidentExperts, GpuShare, LayerBytes, divide, reserve_bytes
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.gpu_division import GpuShare, LayerBytes, divide, gpu_room, reserve_bytes
 from meshmoe.engine.backends.native.trunk import layer_use
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
+from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import fill, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu
@@ -27,6 +29,8 @@ from meshmoe.native.gpu import GpuError, GpuModel
 from meshmoe.native.gpu_probe import SELF_TEST_VARIABLE
 from meshmoe.native.library import ThreadPool, library
 from meshmoe.native.packed_files import PackedFiles
+from meshmoe.node.models.needs import needs_of_loaded
+from meshmoe.switching.fit import MemoryOffer, divide_memory, kv_bytes_reserved
 from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_loading import loaded
 from tests.engine.batches import IDS, NoJob
@@ -198,15 +202,19 @@ def test_two_gpus_of_12_gb_keep_qwen_27b_and_16000_tokens(tmp_path, monkeypatch)
         for expert, weights in stand_ins.weights().items():
             if expert.layer in layers:
                 pool.add(expert, weights)
-        limits = EngineLimits(kv_cache_bytes=model.cache.bytes_for(16_000) + 4 * model.cache.fixed_bytes)
+        needs = needs_of_loaded(model)
+        offer = MemoryOffer(28 * GIB, maps_trunk=True).with_gpus(*gpu_room([gpu]))
+        own, _ = divide_memory(needs, [offer, offer]).nodes
+        limits = EngineLimits(kv_cache_bytes_max=kv_bytes_reserved(offer, needs))
         async with open_engine(replace(model, gpus=(gpu,)), pool, limits=limits) as engine:
             backend = engine.backend
+            await engine.resize_kv_cache(own.kv_bytes, own.blocks_bytes)
             while fill(backend.residents):
                 pass
             compute(backend, layers.start, layers.stop)
             compute(backend, count, count, logits=True)
             backend.refresh()
-            assert backend.tokens_max >= 16_000
+            assert backend.blocks.tokens_max(layer_mask(layers.start, layers.stop)) >= 16_000
             assert backend.residents.gpus[0].trunk.held == {*layers, count}
             assert backend.placed.keys() == pool.experts().keys()
             assert gpu.free_bytes() > reserve_bytes(gpu) // 2

@@ -1,0 +1,191 @@
+"""Divides a model among one machine's GPUs, by the memory that is free on them.
+
+Each GPU gets a range of layers in proportion to its memory. A model that fits on fewer GPUs leaves the others unused.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import accumulate, pairwise
+from operator import add
+from typing import NamedTuple
+
+from meshmoe.core.resources import memory
+from meshmoe.core.units import format_size
+from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
+from meshmoe.native.gpu import Device, GpuError
+from meshmoe.switching import fit
+
+_RESERVE_SHARE = 0.1
+RESERVE_BYTES_MIN = 512 << 20
+"""The share of VRAM left for other programs and for working buffers, and the smallest such reserve."""
+
+_TRUNK_SHARE_MIN = 0.5
+"""A GPU is used only if this share of its layers' trunk fits. A node may have to compute all layers, and would then
+copy the rest to the GPU for every token."""
+
+KvSizing = Callable[[Sequence[Device]], fit.NodeMemory]
+"""Returns how a node would divide its memory if it used these GPUs."""
+
+
+class LayerBytes(NamedTuple):
+    """Bytes by layer of the trunk, of one KV block or recurrent state, and of all experts; and bytes of the head."""
+
+    trunk: Sequence[int]
+    kept: Sequence[int]
+    experts: Sequence[int]
+    head: int
+
+
+class ModelNeeds(NamedTuple):
+    """The sizes of a model that `divide` needs."""
+
+    sizes: LayerBytes
+    kv_most_bytes: int
+    kv_bytes: int | KvSizing | None
+
+
+class GpuRoom(NamedTuple):
+    """The arguments of `meshmoe.switching.fit.MemoryOffer.with_gpus`."""
+
+    vram_bytes: int
+    added_bytes: int
+
+
+class GpuShare(NamedTuple):
+    """The layers that one GPU computes, and the VRAM for experts beside their whole trunk, which may be negative."""
+
+    device: Device
+    layers: range
+    expert_bytes: int
+
+
+class GpuShares(NamedTuple):
+    """How the memory of all GPUs is divided if the node computes all layers. The trunk has the rest."""
+
+    kv_bytes: int
+    expert_bytes: int
+    gpus: tuple[GpuShare, ...]
+
+
+def reserve_bytes(device: Device) -> int:
+    """Return the VRAM that stays free on a GPU."""
+    return _reserve_of(device.memory_bytes)
+
+
+def _reserve_of(memory_bytes: int) -> int:
+    return max(RESERVE_BYTES_MIN, int(memory_bytes * _RESERVE_SHARE))
+
+
+def idle_vram_bytes(memory_bytes: Sequence[int]) -> int:
+    """Return what idle GPUs of these sizes can hold of weights and KV cache."""
+    return sum(max(0, size - _reserve_of(size)) for size in memory_bytes)
+
+
+def gpu_room(devices: Sequence[Device]) -> GpuRoom:
+    """Return the memory that some GPUs have free now. Raises `GpuError`."""
+    added = (min(own_bytes(device) - reserve_bytes(device), free_bytes(device)) for device in devices)
+    return GpuRoom(sum(map(free_bytes, devices)), sum(added))
+
+
+def lone_memory(
+    sizes: LayerBytes, context: fit.ContextNeeds, context_tokens: int | None, devices: Sequence[Device]
+) -> fit.NodeMemory:
+    """Return how a node without peers divides this machine's memory. With the first three, this is a `KvSizing`."""
+    expert_bytes = max(1, sum(sizes.experts))
+    needs = fit.ModelNeeds(sum(sizes.trunk) + sizes.head, expert_bytes, 1, expert_bytes, sizes.head, context)
+    offer = fit.MemoryOffer(memory().available_bytes, context_tokens=context_tokens, maps_trunk=True)
+    return fit.divide_memory(needs, [offer.with_gpus(*gpu_room(devices))]).nodes[0]
+
+
+def divide(
+    devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_bytes: int | KvSizing | None = None
+) -> GpuShares:
+    """Divide a model among as few of a machine's GPUs as hold it with its context.
+
+    ``kv_most_bytes`` is the most that the KV cache could need. ``kv_bytes`` is its size, or decides it. With None, the
+    default context is taken to need that much.
+
+    Raises:
+        GpuError: The GPUs have too little free memory.
+    """
+    if kv_bytes is None:
+        context = fit.ContextNeeds(fit.CONTEXT_TOKENS_WANTED, -(-kv_most_bytes // fit.CONTEXT_TOKENS_WANTED))
+        kv_bytes = partial(lone_memory, sizes, context, None)
+    rooms = [free_bytes(device) for device in devices]
+    largest = sorted(range(len(devices)), key=lambda at: -rooms[at])
+    trunk_bytes = sum(sizes.trunk) + sizes.head
+    room_bytes = 0
+    for count in range(1, min(len(devices), len(sizes.trunk)) + 1):
+        chosen = sorted(largest[:count])
+        some = [devices[at] for at in chosen]
+        if callable(kv_bytes):
+            own = kv_bytes(some)
+            room_bytes = min(kv_most_bytes, own.kv_bytes)
+            has_context = own.blocks_bytes >= kv_bytes(devices).blocks_bytes
+        else:
+            room_bytes = kv_bytes
+            has_context = True
+        if has_context and sum(rooms[at] for at in chosen) >= trunk_bytes + room_bytes + sum(sizes.experts):
+            break
+    if sizes.head > (allocation_bytes := allocation_bytes_max(some[-1])):  # no other matrix comes close
+        raise GpuError(
+            f"the driver of {some[-1].name} limits one allocation to {format_size(allocation_bytes)}, too little for "
+            f"this model's output head ({format_size(sizes.head)}): use a quantized model, or --weights 8bit"
+        )
+    kept = [room_bytes * own // max(1, sum(sizes.kept)) for own in sizes.kept]
+    fixed = [trunk + own for trunk, own in zip(sizes.trunk, kept, strict=True)]
+    fixed[-1] += sizes.head
+    parts = _cut(
+        [own + experts for own, experts in zip(fixed, sizes.experts, strict=True)], [rooms[at] for at in chosen]
+    )
+    left = [rooms[at] - sum(fixed[part.start : part.stop]) for at, part in zip(chosen, parts, strict=True)]
+    optional = [int((1 - _TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
+    if min(map(add, left, optional)) < 0:
+        reserved_bytes = sum(map(reserve_bytes, some))
+        unused_bytes = sum(one.free_bytes() for one in some)
+        raise GpuError(
+            f"{names_of(some)} has {format_size(unused_bytes)} free, too little for this model's trunk "
+            f"(at least {format_size(trunk_bytes - sum(optional))}), {format_size(room_bytes)} of KV cache, and "
+            f"a reserve of {format_size(reserved_bytes)}"
+        )
+    gpus = tuple(GpuShare(*one) for one in zip(some, parts, left, strict=True))
+    return GpuShares(room_bytes, sum(left), gpus)
+
+
+def expert_room_bytes(share: GpuShare, sizes: LayerBytes) -> int:
+    """Return a GPU's memory for experts if it computes as many of its layers as fit whole, and has the head."""
+    trunk_bytes = sum(sizes.trunk[share.layers.start : share.layers.stop])
+    expert_bytes = sum(sizes.experts[share.layers.start : share.layers.stop])
+    room_bytes = (share.expert_bytes + trunk_bytes) * expert_bytes // max(1, trunk_bytes + expert_bytes)
+    return max(room_bytes, share.expert_bytes)
+
+
+def own_bytes(device: Device) -> int:
+    """Return the part of a GPU's memory that is not the machine's RAM."""
+    return getattr(device, "own_memory_bytes", 0 if device.integrated else device.memory_bytes)
+
+
+def free_bytes(device: Device) -> int:
+    """Return a GPU's free memory beyond its reserve. Raises `GpuError`."""
+    with blame(device):
+        return device.free_bytes() - reserve_bytes(device)
+
+
+def _cut(layers: Sequence[int], rooms: Sequence[int]) -> list[range]:
+    """Cut layers of the given sizes into non-empty ranges, in proportion to the GPUs' capacities."""
+    ends = list(accumulate(layers))
+    cuts = [0]
+    for at, room in enumerate(accumulate(max(1, room) for room in rooms[:-1]), 1):
+        aim = ends[-1] * room / sum(max(1, room) for room in rooms)
+        nearest = min(range(len(layers) + 1), key=lambda cut: abs((ends[cut - 1] if cut else 0) - aim))
+        cuts.append(min(max(nearest, cuts[-1] + 1), len(layers) - len(rooms) + at))
+    return [range(*pair) for pair in pairwise([*cuts, len(layers)])]
+
+
+def names_of(devices: Sequence[Device]) -> str:
+    """Return the GPUs' names for a message, such as ``2 x RTX 4090``."""
+    counts = Counter(device.name for device in devices)
+    return " and ".join(name if count == 1 else f"{count} x {name}" for name, count in counts.items())
