@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -24,10 +24,12 @@ import trio
 from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
+from xxhash import xxh3_64_hexdigest
 
 from meshmoe.api.errors import ClientGoneError, JsonResponse, error_body
 from meshmoe.api.response_types import GenerationReport
 from meshmoe.core.errors import NotReadyError, cause
+from meshmoe.core.system import system
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
 from meshmoe.node.served_model import ServedModel
 
@@ -92,10 +94,23 @@ def model_of(request: Request) -> ServedModel:
     return model
 
 
+def client_of(request: Request) -> str:
+    """Identify the program that has sent a request, as far as that is possible: by process or address, and by agent."""
+    if "forwarded_client" in request.scope:
+        return str(request.scope["forwarded_client"])
+    connection = request.scope["state"]["connection"]
+    sender: object = request.client.host if request.client is not None else None
+    if not connection.is_tcp:
+        with suppress(OSError):  # The client has gone.
+            sender = system.peer_pid(connection.socket)
+    return xxh3_64_hexdigest(ascii((sender, request.headers.get("user-agent"))).encode())
+
+
 async def respond(
     request: Request, generations: Sequence[GenerationRequest], dialect: Dialect, *, stream: bool
 ) -> ASGIApp:
     """Run the generations of a request, one per choice, and return the response."""
+    generations = [replace(generation, client=client_of(request)) for generation in generations]
     if request.scope.get("has_waited"):
         generations = [replace(generation, is_accepted=True) for generation in generations]
     if stream:

@@ -7,7 +7,7 @@ say otherwise.
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
@@ -15,6 +15,7 @@ from functools import partial
 from itertools import chain, pairwise
 from time import perf_counter
 from typing import Any
+from weakref import WeakValueDictionary
 
 import outcome
 import torch
@@ -189,7 +190,7 @@ class Engine:
         constraint = None if schema is None else await self._grammars.constraint(schema)
         arrived = perf_counter()
         self._admission.fit(len(self.backend.route_offers))
-        async with self._admission.place(is_accepted=request.is_accepted):
+        async with self._admission.place(is_accepted=request.is_accepted, client=request.client):
             stats = GenerationStats(queue_s=perf_counter() - arrived)
             events = EventQueue(self.limits.events_max, self._scheduler.look)
             running = Request(
@@ -533,12 +534,15 @@ def _open_backend(
 
 
 class _Admission:
-    """Admission control: limits concurrent requests, with a bounded first-come, first-served queue."""
+    """Admission control: limits concurrent requests, with a bounded queue in which clients take turns."""
 
     def __init__(self, active_max: int, queue_max: int) -> None:
         self.active_max = active_max
         self.queue_max = queue_max
         self._places = trio.CapacityLimiter(active_max)
+        self._waiting = Counter[str]()
+        self._lines = WeakValueDictionary[str, trio.Lock]()
+        """Only the request that holds its client's lock waits for a slot, so a flood does not delay other clients."""
 
     def fit(self, routes: int) -> None:
         """Allow ``active_max`` requests for each of so many routes, or for one if there are none."""
@@ -552,26 +556,41 @@ class _Admission:
     @property
     def queued(self) -> int:
         """The number of waiting requests."""
-        return self._places.statistics().tasks_waiting
+        return self._waiting.total()
 
     @asynccontextmanager
-    async def place(self, *, is_accepted: bool = False) -> AsyncIterator[None]:
+    async def place(self, *, is_accepted: bool = False, client: str = "") -> AsyncIterator[None]:
         """Wait for a free slot, and hold it for the duration of the block.
 
         Raises:
-            OverloadedError: The queue is full, and the request was not accepted earlier.
+            OverloadedError: The queue is full, and the request was not accepted earlier. For a client that has no
+                request in it, the queue is twice as long.
         """
-        if self._places.available_tokens <= 0 and self.queued >= self.queue_max and not is_accepted:
+        is_busy = self._places.available_tokens <= 0
+        queue_max = self.queue_max if self._waiting[client] else 2 * self.queue_max
+        if is_busy and self.queued >= queue_max and not is_accepted:
             raise OverloadedError(
                 f"this node is serving {self.active} requests and {self.queued} are waiting already; "
                 "try again in a moment"
             )
         borrower = object()  # A task may run several requests.
-        await self._places.acquire_on_behalf_of(borrower)
+        if is_busy or self._waiting[client]:
+            await self._wait(client, borrower)
+        else:
+            await self._places.acquire_on_behalf_of(borrower)
         try:
             yield
         finally:
             self._places.release_on_behalf_of(borrower)
+
+    async def _wait(self, client: str, borrower: object) -> None:
+        line = self._lines.setdefault(client, trio.Lock())
+        self._waiting[client] += 1
+        try:
+            async with line:
+                await self._places.acquire_on_behalf_of(borrower)
+        finally:
+            self._waiting -= Counter([client])
 
 
 def default_kv_cache_bytes(model: LoadedModel, active_max: int, pool: ExpertPool) -> int:

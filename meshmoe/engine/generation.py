@@ -92,6 +92,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
         progress: Whether to report prefill progress with `PromptProgressEvent`.
         cache_salt: Requests share a cached prefix only if their salts are equal, on any node and on disk.
         is_accepted: Whether the request has waited in another bounded queue, so that a full one must not refuse it now.
+        client: Equal for the requests of one program. Programs take turns in the engine's queue.
     """
 
     prompt_ids: tuple[int, ...]
@@ -101,6 +102,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     progress: bool = False
     cache_salt: str = ""
     is_accepted: bool = False
+    client: str = ""
 
     @property
     def images(self) -> tuple[PromptImage, ...]:

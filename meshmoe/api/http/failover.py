@@ -16,11 +16,10 @@ from starlette.types import Send
 
 from meshmoe.api.errors import ClientGoneError
 from meshmoe.api.http.relay import Relay
-from meshmoe.api.http.vector_queue import client_of
 from meshmoe.api.http.workload import workload_of
 from meshmoe.api.models import registry_of
 from meshmoe.api.prompt.request_body import defaults_of
-from meshmoe.api.streaming import watching, while_wanted
+from meshmoe.api.streaming import client_of, watching, while_wanted
 from meshmoe.core.errors import CapacityError, MeshmoeError, PeerError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.local.registry import Selection

@@ -10,16 +10,14 @@ has the model, and on the model's thread, so a search query does not wait for a 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from weakref import WeakValueDictionary
 
 from starlette.requests import Request
-from xxhash import xxh3_64_hexdigest
 
-from meshmoe.api.streaming import while_wanted
+from meshmoe.api.streaming import client_of, while_wanted
 from meshmoe.core.errors import OverloadedError
-from meshmoe.core.system import system
 from meshmoe.engine.embedding.turns import Turns
 
 _RUNNING_MAX = 64
@@ -61,15 +59,3 @@ class VectorQueue:
                 yield
         finally:
             self._length -= 1
-
-
-def client_of(request: Request) -> str:
-    """Identify the program that has sent a request, as far as that is possible: by process or address, and by agent."""
-    if "forwarded_client" in request.scope:
-        return str(request.scope["forwarded_client"])
-    connection = request.scope["state"]["connection"]
-    sender: object = request.client.host if request.client is not None else None
-    if not connection.is_tcp:
-        with suppress(OSError):  # The client has gone.
-            sender = system.peer_pid(connection.socket)
-    return xxh3_64_hexdigest(ascii((sender, request.headers.get("user-agent"))).encode())

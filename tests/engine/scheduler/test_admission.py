@@ -49,6 +49,29 @@ def test_overload_is_said_at_once_and_the_queue_is_served_in_order():
     with_engine(test, active_max=1, queue_max=3)
 
 
+def test_clients_take_turns_and_one_that_fills_the_queue_shuts_no_other_out():
+    async def test(engine):
+        order = []
+
+        async def one(client):
+            async with engine.generate(replace(request(max_tokens=1), client=client)) as events:
+                await anext(events)
+                order.append(client)
+
+        first = engine.generate(request(max_tokens=500, ignore_eos=True))
+        async with trio.open_nursery() as nursery, first as events:
+            await anext(events)
+            for number, client in enumerate("aaaabc", 1):
+                nursery.start_soon(one, client)
+                await until(lambda queued=number: engine.stats().queued == queued)
+            with pytest.raises(OverloadedError):
+                await one("a")
+        assert "".join(order) == "abcaaa"
+        assert engine.stats().queued == 0
+
+    with_engine(test, active_max=1, queue_max=4)
+
+
 def test_leaving_early_ends_everything_at_once():
     async def test(engine):
         async with engine.generate(request(max_tokens=1000, ignore_eos=True)) as events:
