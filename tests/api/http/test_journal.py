@@ -77,7 +77,7 @@ class Node(ChattingService):
         state.tokenizers = WeakKeyDictionary()
         state.responses = ResponseStore()
         scope = {"type": "http", "path": path, "headers": [], "app": SimpleNamespace(state=state)}
-        scope["state"] = {"connection": SimpleNamespace(gone=trio.Event())}
+        scope["state"] = {"connection": SimpleNamespace(gone=trio.Event(), is_tcp=True)}
         scope["journal"] = Journal(ORIGIN, bytes(relay.journal), identify)
         with self._power, originating(ORIGIN):
             response = await ROUTES[path][0](Request(scope, receive))
