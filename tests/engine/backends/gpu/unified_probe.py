@@ -34,6 +34,9 @@ async def main(api: str, directory: Path, packed: Path) -> None:
     model = load_model(checkpoint, device=gpu, files=partial(PackedFiles, packed, "model", "0" * 40))
     pool = pool_of(checkpoint, model, model.experts)
     async with open_engine(model, pool, limits=EngineLimits(kv_cache_bytes=1 << 20)) as engine:
+        (layers,) = engine.backend.residents.gpus
+        parts = range(layers.trunk.head + 1)  # as the first pass through all layers uploads them
+        await engine.compute.run(Priority.PREFILL, lambda _: layers.trunk.load(parts, layers._make_room))
         while engine.backend.gpu.experts < len(model.experts):
             await engine.compute.run(Priority.PREFILL, lambda _: engine.backend.refresh())
         seen = {
