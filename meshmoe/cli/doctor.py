@@ -39,8 +39,7 @@ from meshmoe.native.vulkan import api as vulkan_api
 from meshmoe.native.vulkan.device import VulkanGpu
 from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
 from meshmoe.node.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads_max
-from meshmoe.node.status.connections import DIRECT
-from meshmoe.node.status.schema import NodeStatus, PeerStatus
+from meshmoe.node.status.schema import DIRECT, NodeStatus, PeerStatus
 from meshmoe.node.status.slowdowns import paging_note
 
 _MARKS = {"ok": ("ok  ", "green"), "note": ("note", "yellow"), "fail": ("FAIL", "bold red")}

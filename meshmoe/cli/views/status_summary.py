@@ -14,9 +14,9 @@ from collections.abc import Iterator, Sequence
 from rich.cells import cell_len
 from rich.text import Text
 
+from meshmoe.cli.views.connections import describe_connections
 from meshmoe.core.ids import in_runs, in_words
 from meshmoe.core.units import format_age, format_duration, format_size
-from meshmoe.node.status.connections import describe_connections
 from meshmoe.node.status.groups import GroupStatus
 from meshmoe.node.status.schema import (
     LocalModelStatus,

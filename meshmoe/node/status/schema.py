@@ -24,6 +24,9 @@ from meshmoe.switching.fit import MemoryOffer
 
 _SCHEMA = 1
 
+DIRECT = "direct"
+"""The `PeerStatus.connection` of a peer that this node has dialed."""
+
 
 class PeerStatus(msgspec.Struct, kw_only=True):
     """One node of the mesh as this node sees it. This node is listed too.
