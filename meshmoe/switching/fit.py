@@ -96,8 +96,13 @@ class ContextNeeds(msgspec.Struct, frozen=True):
         return blocks_bytes + min(_STATES_MAX * self.state_bytes, max(_STATES_MIN * self.state_bytes, blocks_bytes))
 
     def share_of(self, layers_share: float) -> float:
-        """Return the share of a KV cache that a range with this share of the layers has at most."""
-        return min(1.0, layers_share + self.layer_share)
+        """Return the share of a KV cache that a range with this share of the layers has at most.
+
+        The layers with the largest share are taken to be evenly spaced, as in all supported families.
+        """
+        if not self.layer_share:
+            return min(1.0, layers_share)
+        return min(1.0, max(1, math.ceil(round(layers_share / self.layer_share, 6))) * self.layer_share)
 
 
 @dataclass(frozen=True, slots=True)

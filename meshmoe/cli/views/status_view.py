@@ -114,7 +114,7 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
         yield "Weights", f"{model.family}{stored}, computed in {model.dtype}, digest {model.digest[:12]}", ""
         shared = f"{plural(model.experts, part)} ({format_size(model.expert_bytes_total)})"
         yield "Weights", f"{shared} shared by the mesh", ""
-        yield "Weights", f"trunk (all other weights, on every node): {format_size(model.trunk_bytes)}", ""
+        yield "Weights", f"trunk (all other weights): {format_size(model.trunk_bytes)}", ""
     if (gpu := status.gpu) is not None:
         unified = f" ({format_size(gpu.unified_bytes)} of it is the machine's RAM)" if gpu.unified_bytes else ""
         yield "GPU", f"{gpu.name}, {format_size(gpu.memory_bytes)}{unified}", ""

@@ -71,10 +71,10 @@ class MemoryDriver:
         return is_pooled or self._pinned_bytes() > applied.expert_bytes
 
     def _has_routes_of(self, own: NodeMemory) -> bool:
-        """Return whether the routes give this node's GPUs no more layers than its KV cache would be sized for."""
+        """Return whether the routes give this node's GPUs about as many layers as its KV cache would have, or fewer."""
         shares = self._engine.backend.gpu_shares or (1.0,)
         routed_share = sum(share > 0 for share in shares) / len(shares)
-        return routed_share <= self._needs.context.share_of(own.pooled_share)
+        return routed_share <= own.pooled_share + self._needs.context.layer_share
 
     def _own_part(self) -> NodeMemory:
         infos = [view.info for name, view in self._peers.serving().items() if name != self._peers.node and view.info]

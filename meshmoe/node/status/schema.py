@@ -175,7 +175,7 @@ class ModelStatus(msgspec.Struct, kw_only=True):
         moe_layers: Number of layers with routed experts.
         experts: Number of routed experts in all layers.
         expert_bytes_total: Size of all routed experts.
-        trunk_bytes: Size of all other weights, which every node holds.
+        trunk_bytes: Size of all other weights. Every node stores them, and keeps those of its layers in memory.
         context_tokens: Maximum sequence length, or what this node's KV cache holds if that is less.
         model_context_tokens: The model's own maximum sequence length; 0 if the node does not report it.
         dense: Whether it has no routed experts. The fields about experts then describe slices of its layers, all of

@@ -75,6 +75,6 @@ def test_a_gpu_keeps_the_context_for_all_layers_until_the_routes_pool_it_with_an
         return backend.blocks.budget_bytes / NEEDS.context.size_bytes(65_536)
 
     assert share_after(()) == share_after((0.5,) * 30) == 1
-    assert share_after((1.0,) * 15 + (0.0,) * 15) == pytest.approx(16 / 30)
+    assert share_after((1.0,) * 15 + (0.0,) * 15) == pytest.approx(0.5)
     views.clear()
     assert share_after(()) == 1
