@@ -98,6 +98,7 @@ class KvSequence:
         state: The state of the recurrent layers, if the model has any.
         sent: The hidden states of consecutive prefill chunks, as they were sent to its first pipeline.
         sent_from: The position of the first of them.
+        rope_blocks: The RoPE tables that its steps point to; see `meshmoe.engine.backends.native.weights.RopeTables`.
     """
 
     def __init__(self, pool: BlockPool, long: bool = False, layers: int = ALL_LAYERS) -> None:
@@ -113,6 +114,7 @@ class KvSequence:
         self.origin: tuple[NodeId, int] | None = None
         self.replicas: dict[tuple[int, int], Replica] = {}
         self.digests: list[bytes] = []
+        self.rope_blocks: dict[tuple[int, bool], object] = {}
         self._digests_sent = 0
         self._positions: tuple[int, NDArray[np.int32]] = 0, np.zeros((3, 0), np.int32)
         self._kept_alive: list[object] = []

@@ -99,8 +99,9 @@ def test_texts_that_begin_alike_go_on_from_a_snapshot(model):
 def test_long_texts_that_part_late(model):
     bench = Bench(*model)
     first, second = bench.engine.sequence(), bench.engine.sequence()
-    read(bench, first, IDS, decode=False)
-    first.publish(digests_of(IDS))
+    for at in range(0, len(IDS), 250):  # Sliding windows last only in blocks that are published, as every chunk's are.
+        bench.read(first, IDS[at : at + 250], decode=False)
+        first.publish(digests_of(IDS[: at + 250]))
     other = IDS[: LASTING_TOKENS + 50] + [9] * 60
     assert second.share(digests_of(other)) == LASTING_TOKENS
     found = read(bench, second, other[LASTING_TOKENS:])

@@ -233,7 +233,7 @@ class NativeBackend(Backend):
         first = begin - begin % rate
         turned = sequence.turned(first, end)
         if isinstance(turned, int):
-            tables = positions.rotated(turned, turned + end - first, long=sequence.long)
+            tables = positions.rotated(turned, turned + end - first, long=sequence.long, user=sequence, index=first)
         else:
             tables, kept = positions.turned(turned)
             sequence.keep(kept)
@@ -353,7 +353,8 @@ class NativeBatch(Batch):
         positions = self._model.positions
         turned = sequence.turned(place, place + 1)
         assert isinstance(turned, int)
-        addresses = sequence.table_at, sequence.state_at, snapshot, *positions.rotations(turned, long=sequence.long)
+        rotations = positions.rotations(turned, long=sequence.long, user=sequence, index=place)
+        addresses = sequence.table_at, sequence.state_at, snapshot, *rotations
         scale = positions.query_scale(place)
         numbers = place, token, logits, scale, ahead, sequence.table_stride
         _ROW.pack_into(self._table, at * _ROW.size, *addresses, *numbers)

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from ctypes import addressof
 from dataclasses import replace
 from functools import cache, cached_property
-from typing import Any
+from typing import Any, Protocol
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -278,6 +279,12 @@ def norm_offset(kind: Any) -> float:
 ROTATED = 256
 """RoPE tables are computed in aligned blocks of this many positions."""
 
+_LASTING_ROPE_BYTES = 128 << 20
+"""The tables of the first positions stay in memory up to this size. Those of Gemma 4 take 6 KiB per position."""
+
+_HELD_BEHIND_TOKENS = 1024
+"""How far before its computed length a sequence still holds the tables."""
+
 _KNOWN = ("default", "linear", "llama3", "yarn", "longrope", "proportional")
 
 _HALVES = ("GptOssRotaryEmbedding", "DeepseekV2RotaryEmbedding", "Llama4TextRotaryEmbedding")
@@ -292,10 +299,33 @@ def _log_of(number: int) -> float:
     return float(log(number))
 
 
+class _RopeUser(Protocol):
+    """The part of `meshmoe.engine.kvcache.blocks.KvSequence` that keeps tables alive while its steps point to them."""
+
+    rope_blocks: dict[tuple[int, bool], object]
+
+    @property
+    def length(self) -> int:
+        """The number of tokens that it has computed."""
+
+
+class _RopeBlock:
+    """The cosines and sines of `ROTATED` positions in each table, with their addresses and bytes per position."""
+
+    def __init__(self, tables: list[tuple[Tensor, Tensor]]) -> None:
+        self.tables = tables
+        places = [(numbers.data_ptr(), numbers[0].nbytes) for pair in tables for numbers in pair]
+        self.places = [*places, (0, 0), (0, 0)][:4]
+        self.size_bytes = ROTATED * sum(size_bytes for _, size_bytes in places)
+
+
 class RopeTables:
     """The cosines and sines of RoPE, with the same bits on every machine.
 
     A model has one table, two if its layer types differ, or none if it does not use RoPE.
+
+    Addresses stay valid for good, unless the caller names the ``user`` of a position, and that position's ``index`` in
+    it. The tables of late positions then last only until that sequence has left them behind.
 
     Attributes:
         switch_tokens: See `CacheTraits`.
@@ -334,9 +364,8 @@ class RopeTables:
         if module is not None:
             lengths = [False] if self.switch_tokens is None else [False, True]
         self._rotations = {(kind, long): self._rotation(kind, long=long) for kind in self._kinds for long in lengths}
-        self._made: dict[tuple[str | None, bool], list[tuple[Tensor, Tensor]]] = {}
-        self._tables: dict[tuple[int, bool], list[tuple[int, int]]] = {}
-        """For each block: the addresses of its tables, and the bytes per position in each."""
+        self._lasting: dict[tuple[int, bool], _RopeBlock] = {}
+        self._in_use = WeakValueDictionary[tuple[int, bool], _RopeBlock]()
 
     def of(self, attention: Any) -> tuple[int, int]:
         """Return the index of a layer's table, and how many dimensions of each head it rotates."""
@@ -345,7 +374,9 @@ class RopeTables:
         kind = self._kinds.index(self._types[attention.layer_idx]) if len(self._kinds) > 1 else 0
         return kind, self._block(self._kinds[kind], 0, long=False)[0].shape[1]
 
-    def rotations(self, position: int, *, long: bool) -> tuple[int, int, int, int]:
+    def rotations(
+        self, position: int, *, long: bool, user: _RopeUser | None = None, index: int = 0
+    ) -> tuple[int, int, int, int]:
         """Return the addresses of one position's cosines and sines in both tables, each ``[rotary dim]`` float32.
 
         ``long`` selects LongRoPE's frequencies for sequences longer than `switch_tokens`.
@@ -353,25 +384,22 @@ class RopeTables:
         if self._module is None:
             return 0, 0, 0, 0
         block, row = divmod(position, ROTATED)
-        tables = self._tables.get((block, long))
-        if tables is None:
-            made = [numbers for kind in self._kinds for numbers in self._block(kind, block, long=long)]
-            tables = [(numbers.data_ptr(), numbers.shape[1] * numbers.element_size()) for numbers in made]
-            tables = self._tables[block, long] = [*tables, (0, 0), (0, 0)][:4]
-        (cos, size), (sin, _), (other_cos, other_size), (other_sin, _) = tables
+        made = self._lasting.get((block, long)) or self._take(block, long, user, position - index)
+        (cos, size), (sin, _), (other_cos, other_size), (other_sin, _) = made.places
         return cos + row * size, sin + row * size, other_cos + row * other_size, other_sin + row * other_size
 
-    def rotated(self, begin: int, end: int, *, long: bool) -> NDArray[np.int64]:
-        """Return the `rotations` of consecutive positions, as ``[4, end - begin]``."""
+    def rotated(
+        self, begin: int, end: int, *, long: bool, user: _RopeUser | None = None, index: int = 0
+    ) -> NDArray[np.int64]:
+        """Return the `rotations` of consecutive positions, as ``[4, end - begin]``. ``index`` is the first one's."""
         found = np.zeros((4, end - begin), np.int64)
         for block in range(begin // ROTATED, -(-end // ROTATED) if self._module is not None else 0):
             first = max(begin, block * ROTATED)
             last = min(end, (block + 1) * ROTATED)
-            for at, kind in enumerate(self._kinds):
-                for side, numbers in enumerate(self._block(kind, block, long=long)):
-                    size = numbers.shape[1] * numbers.element_size()
-                    places = np.arange(first - block * ROTATED, last - block * ROTATED)
-                    found[2 * at + side, first - begin : last - begin] = numbers.data_ptr() + places * size
+            made = self._lasting.get((block, long)) or self._take(block, long, user, begin - index)
+            rows = np.arange(first - block * ROTATED, last - block * ROTATED)
+            for at, (address, size_bytes) in enumerate(made.places):
+                found[at, first - begin : last - begin] = address + rows * size_bytes
         return found
 
     def turned(self, positions: NDArray[np.int32]) -> tuple[NDArray[np.int64], object]:
@@ -413,10 +441,23 @@ class RopeTables:
         return 1.0 + self._temperature_beta * _log_of(1 + (position + self._counts_itself) // self._temperature_step)
 
     def _block(self, kind: str | None, number: int, *, long: bool) -> tuple[Tensor, Tensor]:
-        blocks = self._made.setdefault((kind, long), [])
-        while len(blocks) <= number:
-            blocks.append(self._rotate(kind, len(blocks) * ROTATED, long=long))
-        return blocks[number]
+        made = self._lasting.get((number, long)) or self._take(number, long, None, 0)
+        return made.tables[self._kinds.index(kind)]
+
+    def _take(self, number: int, long: bool, user: _RopeUser | None, shift: int) -> _RopeBlock:
+        """Return a block and keep it alive. ``shift`` is a position less its index, which only falls along a text."""
+        key = number, long
+        made = self._in_use.get(key)
+        if made is None:
+            made = _RopeBlock([self._rotate(kind, number * ROTATED, long=long) for kind in self._kinds])
+            self._in_use[key] = made
+        if user is None or (number + 1) * made.size_bytes <= _LASTING_ROPE_BYTES:
+            self._lasting[key] = made
+        elif key not in user.rope_blocks:
+            first = (user.length + shift - _HELD_BEHIND_TOKENS) // ROTATED
+            user.rope_blocks = {old: block for old, block in user.rope_blocks.items() if old[0] >= min(first, number)}
+            user.rope_blocks[key] = made
+        return made
 
     def _rotate(self, kind: str | None, begin: int, *, long: bool) -> tuple[Tensor, Tensor]:
         rotation, dtype = self._rotations[kind, long and self.switch_tokens is not None]

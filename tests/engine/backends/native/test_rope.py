@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from transformers import LlamaConfig
 from transformers.models.llama.modeling_llama import LlamaRotaryEmbedding
 
+from meshmoe.engine.backends.native import weights
 from meshmoe.engine.backends.native.weights import ROTATED, RopeTables, UnsupportedModelError
 
 TRAINED = {"original_max_position_embeddings": 4096}
@@ -54,3 +59,30 @@ def test_a_module_with_other_frequencies_is_left_to_the_transformers_backend():
     module.inv_freq[-1] *= 1.01
     with pytest.raises(UnsupportedModelError, match="RoPE frequencies of LlamaRotaryEmbedding"):
         RopeTables(config, module, torch.float32)
+
+
+@settings(derandomize=True, deadline=None, max_examples=10)
+@given(st.lists(st.integers(1, 3000), min_size=8, max_size=12), st.integers(0, 4), st.integers(0, 700))
+def test_late_tables_last_while_a_step_points_to_them_and_then_take_no_memory(chunks, in_flight, image_shift):
+    config, module = rotary({"rope_type": "default"})
+    tables = RopeTables(config, module, torch.float32)
+    sequence = SimpleNamespace(length=20_000, rope_blocks={})
+    steps = []
+    begin = sequence.length
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(weights, "_LASTING_ROPE_BYTES", 0)
+        for count in chunks:
+            position = begin - image_shift
+            addresses = tables.rotated(position, position + count, long=False, user=sequence, index=begin)
+            assert tuple(addresses[:, 0]) == tables.rotations(position, long=False, user=sequence, index=begin)
+            steps.append((begin, position, addresses))
+            begin += count
+            del steps[: -in_flight - 1]
+            sequence.length = steps[0][0]
+            for _, first, kept in steps:
+                assert (first // ROTATED, False) in tables._in_use
+                _, sin = tables._rotate(None, first, long=False)
+                assert ctypes.string_at(int(kept[1, 0]), sin[0].nbytes) == sin[0].numpy().tobytes()
+            assert len(tables._in_use) * ROTATED <= (in_flight + 2) * max(chunks) + 1024 + 3 * ROTATED
+    del sequence
+    assert not tables._in_use and not tables._lasting

@@ -182,7 +182,7 @@ class AssistantDrafts:
 
     def row(self, cache: KvSequence, position: int) -> tuple[Any, ...]:
         """Return the ``ROW`` entry of a token at a position, which attends to the tokens in ``cache`` before that."""
-        rotations = self.model.main.positions.rotations(position, long=False)
+        rotations = self.model.main.positions.rotations(position, long=False, user=cache, index=position)
         return cache.table_at, 0, 0, *rotations, position - 1, 0, 1, 1.0, 0, cache.table_stride
 
     def read(self, cache: KvSequence, position: int, token: int, hidden: Floats) -> tuple[Tensor, Floats]:
