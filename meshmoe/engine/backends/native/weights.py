@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import memory
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.rope import Rotation, rotation_of
 from meshmoe.engine.backends.transformers.model import switch_tokens
@@ -226,6 +227,8 @@ class TrunkWeights:
             module.weight = nn.Parameter(torch.empty(0), requires_grad=False)
         self._used.clear()
         self.groups.append([])
+        if self._files is not None:  # The allocator may otherwise keep the freed copies of many layers.
+            system.release_free_memory()
 
 
 class TrunkShapes(TrunkWeights):
