@@ -13,6 +13,7 @@ from meshmoe.engine.kvcache.layout import ALL_LAYERS, ROWS_MAX, BlockLayout, Win
 from meshmoe.engine.kvcache.pages import Region
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.lab.sim.engine.audit import pool_damage
+from meshmoe.switching.fit import ContextNeeds, MemoryOffer, ModelNeeds, divide_memory
 
 # Three sizes of pages, and a layer without any.
 OFFSETS = [0, 48, 96, 112, 112, 160, 184]
@@ -206,6 +207,19 @@ def test_the_windows_of_short_conversations_do_not_evict_a_long_one(tokens, suba
         assert converse(pool, [2 + subagent] * 5500) > 0.9 * 5500
     assert converse(pool, [1] * (tokens + 500)) > 0.9 * tokens
     assert not pool_damage(pool)
+
+
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize(("tokens", "subagents", "each"), [(45_000, 1, 6000), (30_000, 3, 6000), (20_000, 3, 10_000)])
+def test_an_agent_outlasts_its_subagents_in_the_default_cache(tokens, subagents, each):
+    context = ContextNeeds(262_144, token_bytes=16 << 10, window_token_bytes=160 << 10, window_tokens=1600)
+    (own,) = divide_memory(ModelNeeds(0, 1, 1, 1, context=context), [MemoryOffer(4 << 30)]).nodes
+    pool = BlockPool(176, own.blocks_bytes // (BLOCK_TOKENS << 10), layout=pool_like_gemma().layout)
+    converse(pool, [1] * tokens)
+    for subagent in range(subagents):
+        converse(pool, [2 + subagent] * (each - 500))
+        assert converse(pool, [2 + subagent] * each) > 0.9 * each
+    assert converse(pool, [1] * (tokens + 500)) > 0.9 * tokens
 
 
 def test_a_long_conversation_that_never_continues_costs_others_at_most_twice_its_length():
