@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,12 +18,18 @@ CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", 
 LOOPBACK_ONLY = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"
 """Chromium would otherwise contact its maker for updates, accounts and autofill."""
 
+WAIT_MS_MAX = 300_000
+"""This only catches a hang. Playwright's defaults are too short for a busy machine."""
+
+NODE_IS_GONE = re.compile(r"net::ERR_(CONNECTION_|EMPTY_RESPONSE|INCOMPLETE_CHUNKED|CONTENT_LENGTH|SOCKET_)")
+"""A page outlives the node of its test, and any request may be under way when that stops."""
+
 
 @pytest.fixture(scope="module")
 def playwright() -> Iterator[Playwright]:
     if CHROMIUM is None:
         pytest.skip("there is no Chromium on this machine: apt-get install chromium (.ci/run does where it can)")
-    expect.set_options(timeout=30_000)  # The default of 5 s is too short for a busy machine.
+    expect.set_options(timeout=WAIT_MS_MAX)
     with sync_playwright() as running:
         yield running
 
@@ -46,13 +53,14 @@ def opened(browser: Browser) -> Iterator[Callable[..., Page]]:
     hosts: set[str] = set()
 
     def note(said: ConsoleMessage) -> None:
-        has_outlived_node = "net::ERR_" in said.text and said.location["url"].endswith("/mesh/status")
-        if said.type in ("error", "warning") and not has_outlived_node:
+        is_status = "net::ERR_" in said.text and said.location["url"].endswith("/mesh/status")
+        if said.type in ("error", "warning") and not is_status and not NODE_IS_GONE.search(said.text):
             problems.append(said.text)
 
     def open_page(url: str, beside: Page | None = None, **options: Any) -> Page:
         options = {"viewport": {"width": 1280, "height": 1000}, **options}
         page = (browser.new_context(**options) if beside is None else beside.context).new_page()
+        page.set_default_timeout(WAIT_MS_MAX)
         page.on("pageerror", lambda error: problems.append(str(error)))
         page.on("console", note)
         page.on("request", lambda request: hosts.add(request.url.split("/")[2]))

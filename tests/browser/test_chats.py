@@ -239,3 +239,49 @@ def test_the_chat_of_an_earlier_release_is_taken_over(url, opened):
         page.reload()
         expect(page.locator(".answer")).to_have_text("Old.")
         expect(page.locator("#chats a")).to_have_text(["Old?"])
+
+
+def store_chat(page, exchanges):
+    """Store a chat as an earlier visit would have, and open it."""
+    blank = {"model": "", "mode": "chat", "images": [], "files": [], "reasoning": ""}
+    chat = {"id": "a", "title": "Old", "revision": 0, "exchanges": [blank | one for one in exchanges], "settings": {}}
+    page.evaluate("async (chat) => (await import('/page/store.js')).saveChat(chat)", chat)
+    page.get_by_role("link", name="Old").click()
+    expect(page.locator(".answer")).to_have_count(len(exchanges))
+
+
+@pytest.mark.slow
+def test_a_chat_with_images_goes_on_with_a_model_that_reads_only_text(opened, tmp_path):
+    with chat_of("Black.", path=tmp_path) as served:
+        page = opened(url_of(served))
+        store_chat(page, [{"text": "What is it?", "images": ["data:image/png;base64,AAAA"], "answer": "A cat."}])
+        answered(page, "Which color?")
+        assert "A cat." in served.service.prompt()
+        expect(page.locator("#notice")).to_contain_text("reads only text")
+        page.reload()
+        expect(page.locator(".mine img")).to_have_count(1)
+
+
+@pytest.mark.slow
+def test_an_answer_stays_if_it_cannot_be_regenerated(opened, tmp_path):
+    with chat_of("New.", path=tmp_path) as served:
+        page = opened(url_of(served))
+        store_chat(page, [{"text": "Why?", "answer": "Old."}])
+        refusal = 'data: {"error": {"message": "start laptop"}}\n\n'
+        page.route("**/v1/chat/completions", lambda route: route.fulfill(body=refusal), times=1)
+        page.get_by_role("button", name="Regenerate").click()
+        expect(page.locator(".after")).to_have_text("start laptop")
+        other = opened(page.url, beside=page)
+        for tab in (page, other):
+            expect(tab.locator(".answer")).to_have_text("Old.")
+        page.get_by_role("button", name="Regenerate").click()
+        expect(page.locator(".answer")).to_have_text("New.")
+
+
+@pytest.mark.slow
+def test_a_long_chat_opens_whole(url, opened):
+    answer = "Text with $x^2$.\n\n```python\ndef f(): return 1\n```\n\n" * 3
+    page = opened(url)
+    store_chat(page, [{"text": f"Question {number}", "answer": answer} for number in range(150)])
+    expect(page.locator(".formula")).to_have_count(450)
+    expect(page.locator(".answer").last).to_be_in_viewport()

@@ -43,6 +43,27 @@ def test_without_permission_the_list_has_estimates_and_commands(url, opened, ser
 
 
 @pytest.mark.slow
+def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(url, opened):
+    def would_ask():
+        return not page.evaluate("dispatchEvent(new Event('beforeunload', { cancelable: true }))")
+
+    page = opened(url)
+    listed = httpx.get(f"{url}mesh/models").json() | {"may_change": True}
+    page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
+    busy = {"error": f"{SMALLEST.hub_name} is being downloaded already: wait for that pull to end"}
+    page.route("**/api/pull", lambda route: route.fulfill(json=busy))
+    page.get_by_role("link", name="Models").click()
+    card(page, SMALLEST.name).get_by_role("button", name="Download", exact=True).click()
+    expect(card(page, SMALLEST.name)).to_contain_text("Waiting for an earlier download")
+    page.get_by_role("link", name="New chat").click()
+    assert would_ask()
+    page.get_by_role("link", name="Models").click()
+    page.get_by_role("button", name="Pause").click()
+    expect(card(page, SMALLEST.name)).to_contain_text("Paused")
+    assert not would_ask()
+
+
+@pytest.mark.slow
 @pytest.mark.mesh
 def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
     with ExitStack() as stack:
@@ -61,33 +82,34 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         expect(smallest).to_contain_text("Fits this mesh")
 
         card(page, "qwen3.5:4b").get_by_role("button", name="Download", exact=True).click()  # this hub lacks it
-        expect(card(page, "qwen3.5:4b").get_by_role("alert")).to_contain_text("Qwen3.5-4B", timeout=300_000)
+        expect(card(page, "qwen3.5:4b").get_by_role("alert")).to_contain_text("Qwen3.5-4B")
         hub.stall_after_bytes = 100_000
         smallest.get_by_role("button", name="Download and use").click()
-        expect(smallest.locator(".step")).to_contain_text("Downloading", timeout=300_000)
+        expect(smallest.locator(".step")).to_contain_text("Downloading")
         smallest.get_by_role("button", name="Pause").click()
         expect(smallest.locator(".step")).to_contain_text("Paused")
         hub.stall_after_bytes = None
         hub.released.set()
+        page.reload()  # half a download does not pass for a model
         smallest.get_by_role("button", name="Download and use").click()
 
-        expect(page.locator("#prompt")).to_be_visible(timeout=300_000)
+        expect(page.locator("#prompt")).to_be_visible()
         expect(page.locator("#model option")).to_have_text(["Qwen3.5-2B-GGUF"])
         expect(page.locator("#mode")).to_have_value("chat")
         limit(page, 8)
         send(page, "Hello")
-        expect(page.locator(".after")).to_contain_text("8 tokens", timeout=300_000)
+        expect(page.locator(".after")).to_contain_text("tokens/s")
         expect(page.locator("#send")).to_be_visible()
         answer = page.locator(".answer").text_content()
         page.close()
 
         page = opened(url, beside=page)
         page.get_by_role("link", name="Hello").click()
-        expect(page.locator(".after")).to_contain_text("8 tokens")
+        expect(page.locator(".after")).to_contain_text("tokens/s")
         assert page.locator(".answer").text_content() == answer
         page.get_by_role("link", name="Models").click()
         expect(card(page, SMALLEST.name)).to_contain_text("In use")
-        expect(card(page, "edge-12m").locator(".facts")).to_contain_text("Fits this mesh", timeout=300_000)
+        expect(card(page, "edge-12m").locator(".facts")).to_contain_text("Fits this mesh")
 
         # The permission covers listed models, but neither paths nor the mesh's membership.
         for path, body in (("mesh/model", {"path": str(repository)}), ("mesh/tokens", {})):

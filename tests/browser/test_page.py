@@ -351,7 +351,7 @@ def test_the_node_goes_and_comes_back(service: ThreeNodes, opened: Opened, tmp_p
         expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
     expect(page.locator("#state")).to_have_text("the node does not answer")
     with Served(service, tmp_path / "m.sock", ("127.0.0.1", port)):
-        expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes", timeout=20_000)
+        expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
     opened.problems.clear()  # type: ignore[attr-defined]  # Chromium reports refused connections
 
 

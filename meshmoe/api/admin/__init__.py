@@ -28,6 +28,8 @@ in a copy of the chat, and so does the slower of two tabs that write to one chat
 while it is visible, and keeps a connection open only for an answer, a download or a switch. Browsers allow six of those
 at a time.
 
+A model that reads only text gets a note in place of each earlier image.
+
 Markdown, code and TeX are rendered, but HTML is shown as text and images become links. Model output can therefore never
 run code or load anything.
 

@@ -161,7 +161,7 @@ def _files() -> dict[str, _File]:
     """Return all files of the web page by name. They are read once, and nothing else is served.
 
     The page needs no build step and loads nothing from other hosts. ``vendor/`` holds Cytoscape.js, highlight.js,
-    marked and Temml with their licenses, unchanged from their npm packages.
+    marked, marked-cjk-friendly and Temml with their licenses, unchanged from their npm packages.
     """
     found: dict[str, _File] = {}
 

@@ -159,6 +159,13 @@ export class Chat {
     this.showMode();
   }
 
+  /** Return whether a model can be sent the images of earlier messages, and tell the user if not. */
+  async takesImages(model) {
+    const { images } = await abilities(model);
+    if (!images) this.notice.textContent = "This model reads only text, so it does not get the images of earlier messages.";
+    return images;
+  }
+
   async say() {
     await this.attachments.reading;
     const mode = this.mode.value;

@@ -36,16 +36,14 @@ export class Conversation {
     this.title ||= [...(text.trim() || files[0]?.name || "Image").replace(/\s+/g, " ")].slice(0, TITLE_CHARS).join("");
     this.exchanges.push({ model: this.panel.model.value, mode, text, images, files, answer: "", reasoning: "" });
     this.views.push(this.view(this.exchanges.at(-1)));
-    this.write();
+    return this.write();
   }
 
   /** Send a message again. If others have followed it, this happens in a copy, so that they are not lost. */
   replace(exchange, text) {
     if (this.running) return;
     if (exchange === this.exchanges.at(-1)) {
-      this.exchanges.pop();
-      this.views.pop().remove();
-      this.begin({ ...exchange, text });
+      this.replaceLast(text);
       return;
     }
     const exchanges = structuredClone(this.exchanges.slice(0, this.exchanges.indexOf(exchange)));
@@ -53,6 +51,23 @@ export class Conversation {
     const copy = new Conversation(this.panel, { title, exchanges, settings: this.settings });
     this.panel.show(copy);
     copy.begin({ ...exchange, text });
+  }
+
+  /** Send the last message again. If it is unchanged and the request fails without any output, its old answer stays. */
+  async replaceLast(text) {
+    const old = this.takeLast();
+    await this.begin({ ...old, text });
+    const { failed, answer, note } = this.exchanges.at(-1);
+    if (!failed || answer || text !== old.text) return;
+    this.takeLast();
+    this.exchanges.push({ ...old, note, failed });
+    this.views.push(this.view(this.exchanges.at(-1)));
+    this.save();
+  }
+
+  takeLast() {
+    this.views.pop().remove();
+    return this.exchanges.pop();
   }
 
   /** Generate the answer of the last exchange, or continue it. */
@@ -87,7 +102,7 @@ export class Conversation {
   async *chunks(exchange, limit) {
     const chatting = exchange.mode === "chat", { settings } = this;
     const response = await ask(chatting ? "v1/chat/completions" : "v1/completions", post({
-      ...(chatting ? this.request() : { prompt: exchange.text + exchange.answer, temperature: this.panel.greedy ? 0 : undefined }),
+      ...(chatting ? await this.request() : { prompt: exchange.text + exchange.answer, temperature: this.panel.greedy ? 0 : undefined }),
       ...Object.fromEntries(SAMPLING.filter((name) => settings[name]).map((name) => [name, Number(settings[name])])),
       reasoning_effort: (chatting && settings.reasoning) || undefined,
       model: exchange.model || undefined, max_tokens: limit, stream: true, stream_options: { include_usage: true }, return_progress: true,
@@ -102,10 +117,12 @@ export class Conversation {
   }
 
   /** Build the messages of the next request. Earlier messages that got no answer are left out. */
-  request() {
+  async request() {
     const open = this.exchanges.at(-1);
-    const exchanges = this.exchanges.filter((each) => each === open || (each.mode === "chat" && each.answer));
-    return { messages: messagesOf({ exchanges, settings: this.settings }), continue_final_message: open.answer ? true : undefined };
+    let earlier = this.exchanges.filter((each) => each !== open && each.mode === "chat" && each.answer);
+    if (earlier.some(({ images }) => images?.length) && !await this.panel.takesImages(open.model)) earlier = earlier.map(withoutImages);
+    const messages = messagesOf({ exchanges: [...earlier, open], settings: this.settings });
+    return { messages, continue_final_message: open.answer ? true : undefined };
   }
 
   /** Write the conversation to the store. Until `isComplete`, a running answer is stored as if it had been stopped. */
@@ -125,6 +142,10 @@ export class Conversation {
     });
     return this.saving;
   }
+}
+
+function withoutImages({ text, images = [], ...rest }) {
+  return { ...rest, text: "[An image that you cannot see]\n".repeat(images.length) + text };
 }
 
 /** Return a chat as messages in OpenAI's format, which `meshmoe run --conversation` reads too. */

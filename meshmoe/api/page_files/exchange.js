@@ -9,7 +9,7 @@ export class Exchange {
   constructor(container, exchange, actions) {
     this.exchange = exchange;
     const chatting = exchange.mode === "chat";
-    this.reasoning = element("div", { className: "thought" });
+    this.reasoning = element("div", { className: "thought", attributes: { dir: "auto" } });
     this.summary = element("summary", { text: "Reasoning" });
     this.fold = element("details", { className: "reasoning", children: [this.summary, this.reasoning] });
     this.fold.hidden = true;
@@ -40,7 +40,7 @@ export class Exchange {
 
   /** Replace the sent message by a form, until it is sent again or the user cancels. */
   openEditor(send) {
-    const field = element("textarea", { attributes: { "aria-label": "Edited message" } });
+    const field = element("textarea", { attributes: { "aria-label": "Edited message", dir: "auto" } });
     field.value = this.exchange.text;
     const close = () => {
       editor.remove();
@@ -132,7 +132,7 @@ function sentMessage({ text, images = [], files = [] }) {
     element("span", { text: "you", className: "who visually-hidden" }),
     ...(images.length ? [element("div", { className: "attached", children: images.map(imageOf) })] : []),
     ...folded,
-    text,
+    element("div", { text, attributes: { dir: "auto" } }),
   ] });
 }
 

@@ -1,14 +1,16 @@
 // Renders a model's Markdown. marked only tokenizes it. The DOM is built here from elements and text nodes, so HTML in
 // the output is never interpreted. Nothing is loaded from other hosts: images become links.
 
+import { DIALECT } from "./dialect.js";
 import { button, copyText, element } from "./format.js";
 import { MATH, formula } from "./math.js";
 import hljs from "./vendor/highlight.min.js";
+import cjkFriendly from "./vendor/marked-cjk-friendly.js";
 import { Marked } from "./vendor/marked.esm.js";
 
 const DEPTH_MAX = 30;
 const COLORED_CHARS_MAX = 30_000; // longer code would take too long, because it is colored again at each frame while it grows
-const marked = new Marked({ gfm: true, breaks: true, ...MATH }); // models write poems and addresses with single line breaks
+const marked = new Marked(cjkFriendly(), MATH, DIALECT);
 const ENTITIES = { amp: "&", lt: "<", gt: ">", quot: '"', apos: "'", nbsp: "\u00a0", ndash: "–", mdash: "—", hellip: "…", times: "×" };
 
 /** Streamed Markdown in `container`. Only its end is parsed again, which preserves the scroll position and selection. */
@@ -39,7 +41,7 @@ export class Markdown {
     this.waiting = false;
     const parts = partsOf(this.text.replace(/\r\n?/g, "\n").slice(this.readChars));
     while (this.container.children.length > this.readParts) this.container.lastElementChild.remove();
-    this.container.append(...parts.filter(isShown).map((part) => block(part)));
+    this.container.append(...parts.filter(isShown).map((part) => directed(block(part))));
     // The last block may still grow, and may merge with the one before it.
     while (parts.filter(isShown).length > 2) {
       const part = parts.shift();
@@ -50,6 +52,12 @@ export class Markdown {
 }
 
 const isShown = ({ type }) => type !== "space" && type !== "def";
+
+/** Let a block of Arabic or Hebrew run from right to left. Code and formulas keep their own direction. */
+function directed(made) {
+  made.dir ||= "auto";
+  return made;
+}
 
 function partsOf(text) {
   try {
@@ -102,7 +110,7 @@ function inline(tokens) {
   return tokens.map((token) => {
     switch (token.type) {
       case "strong": case "em": case "del": return element(token.type, { children: inline(token.tokens) });
-      case "codespan": return element("code", { text: token.text });
+      case "codespan": return element("code", { text: token.text, attributes: { dir: "ltr" } });
       case "math": return formula(token);
       case "br": return element("br");
       case "link": return link(token.href, inline(token.tokens));
@@ -131,7 +139,7 @@ function characters(text) {
 function code({ lang, text }) {
   const language = lang?.split(/\s/)[0] ?? "";
   const copy = button("Copy", () => copyText(text, copy));
-  return element("div", { className: "code", children: [
+  return element("div", { className: "code", attributes: { dir: "ltr" }, children: [
     element("div", { className: "caption", children: [element("span", { text: language || "code" }), copy] }),
     element("pre", { attributes: { tabindex: "0", role: "group", "aria-label": "Code" }, children: [colored(text, language)] }),
   ] });

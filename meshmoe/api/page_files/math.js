@@ -8,10 +8,28 @@ const DISPLAYED = /^(?:\$\$((?:\\[^]|[^\\])+?)\$\$|\\\[((?:\\[^]|[^\\])+?)\\\])/
 const OPENING = /\n {0,3}(?:\$\$|\\\[) *\n/;
 // Pandoc's rule keeps prices apart from formulas: no space inside either dollar sign, and no digit after the second.
 const INLINE = /^(?:\$(?![\s$])((?:\\.|[^\\$`\n])*?(?:\\\S|[^\s\\$`]))\$(?!\w)|\\\(((?:\\[^]|[^\\])+?)\\\))/;
+const SPACED = /^\$ ([^$`\n]+) \$(?! ?\d|[\w$])/; // as Qwen writes them
 
 function token(type, pattern, source, isDisplayed) {
   const match = pattern.exec(source.slice(0, CHARS_MAX));
   return match ? { type, raw: match[0], text: match[1] ?? match[2], isDisplayed } : undefined;
+}
+
+/** Return the token of a formula at the start of `source`, if there is one. `before` is the text that precedes it. */
+export function formulaAt(source, before) {
+  if (/^\$\d[\d,.]* +\p{L}{2}/u.test(source)) return undefined; // a price with words after it
+  if (/^\\\[[\w\s,.]*\\\]/.test(source)) return undefined; // escaped brackets, as around a citation
+  const spaced = token("math", SPACED, source, false);
+  if (spaced) return isTex(spaced.text, before) ? spaced : undefined;
+  return token("math", DISPLAYED, source, true) ?? token("math", INLINE, source, false);
+}
+
+/** Tell a formula from the words between two prices or two shell prompts. */
+function isTex(text, before) {
+  if (/[\\^]/.test(text)) return true;
+  const words = text.replace(/\{[^}]*\}/g, "").match(/\p{L}+/gu) ?? [];
+  const lettersMax = /[=<>_+(]/.test(text) ? 2 : 1;
+  return words.length > 0 && words.every((word) => word.length <= lettersMax) && !/\d $/.test(before.slice(-2));
 }
 
 /** A formula on lines of its own is a block, or its lines could pass for lists and headings. */
@@ -31,11 +49,7 @@ const extensions = [
     name: "math",
     level: "inline",
     start: (source) => /\$|\\[[(]/.exec(source)?.index,
-    tokenizer(source) {
-      if (/^\$\d[\d,.]* +\p{L}{2}/u.test(source)) return undefined; // a price with words after it
-      if (/^\\\[[\w\s,.]*\\\]/.test(source)) return undefined; // escaped brackets, as around a citation
-      return token("math", DISPLAYED, source, true) ?? token("math", INLINE, source, false);
-    },
+    tokenizer: (source, earlier) => formulaAt(source, earlier.at(-1)?.raw ?? ""),
   },
 ];
 
@@ -51,7 +65,7 @@ export const MATH = {
 
 /** Typeset a token. TeX that is not valid stays as it was written. */
 export function formula({ raw, text, isDisplayed }) {
-  const made = element("span", { className: isDisplayed ? "formula displayed" : "formula" });
+  const made = element("span", { className: isDisplayed ? "formula displayed" : "formula", attributes: { dir: "ltr" } });
   try {
     temml.render(text, made, { displayMode: isDisplayed, throwOnError: true, trust: false, maxSize: [20, 200] });
   } catch {

@@ -4,6 +4,7 @@ import { ask, errorIn, lines, post, reason } from "./feed.js";
 import { button, copyText, element, size, three } from "./format.js";
 
 const STAGES = { checking: "Checking the files", preparing: "Copying to the other nodes", draining: "Waiting for running requests", loading: "Loading" };
+const RETRY_MS = 1000;
 
 export class Models {
   /** `onChosen` is called with the name of a local model to chat with, or with nothing after a switch of the mesh. */
@@ -11,6 +12,9 @@ export class Models {
     this.lists = { here: root.getElementById("models-here"), missing: root.getElementById("models-recommended") };
     this.note = root.getElementById("models-note");
     Object.assign(this, { onChosen, cards: new Map(), round: 0, mesh: "", local: [] });
+    // A download ends with its request. A switch goes on without the page.
+    const isDownloading = () => [...this.cards.values()].some((card) => card.running && card.isDownloading);
+    addEventListener("beforeunload", (event) => isDownloading() && event.preventDefault());
   }
 
   /** Refresh the list if the mesh has changed since it was shown. */
@@ -140,9 +144,22 @@ class Card {
     this.view.refresh();
   }
 
+  /** Download the model. Another tab may be doing that, and a paused download takes the node a moment to end. */
   async download() {
     this.isDownloading = true;
     this.showStep("Starting the download");
+    while (true) {
+      try {
+        return await this.pull();
+      } catch (error) {
+        if (!error.message.includes("is being downloaded already")) throw error;
+      }
+      this.showStep("Waiting for an earlier download of this model");
+      await new Promise((resolve) => { setTimeout(resolve, RETRY_MS); });
+    }
+  }
+
+  async pull() {
     for await (const line of this.stream("api/pull", { model: this.model.name })) {
       if (line.status === "success") return;
       if (line.total) this.showStep("Downloading", line.completed, line.total);

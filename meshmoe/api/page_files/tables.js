@@ -205,7 +205,7 @@ export function showAgreement(line, status) {
     const { rule, plan_version: plan, quiet, expected_ms: takes } = status.placement;
     if (rule === "exchange") words.push(`placement follows plan ${plan}${quiet ? " (no better plan found)" : ""}`);
     else words.push("default placement until there is a plan");
-    if (takes) words.push(`estimated ${duration(takes / 1000)}/token`);
+    if (takes) words.push(`the planner estimates ${duration(takes / 1000)}/token without speculative decoding`);
   }
   if (status.agreement) {
     words.push(status.agreement.equal ? "all nodes agree on the placement" : `waiting for updates from ${status.agreement.differ.join(", ")}`);
