@@ -50,6 +50,9 @@ from meshmoe.node.status.schema import (
     without_join_token,
 )
 
+_PREDICTION_ERROR_MAX = 0.25
+"""A prediction that is further than this share from the measured speed gets an explanation."""
+
 _PIPE_WIDTH_CHARS = 240
 """The most columns that the expert map and the tables of ``-v`` take in a pipe, so that nothing is cut short."""
 
@@ -132,7 +135,7 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
     if status.custody is not None:
         yield from _custody(status.custody, part)
     if status.placement is not None:
-        yield from _plan(status.placement)
+        yield from _plan(status.placement, status.serving.decode_tokens_per_s)
         yield from _contributions(status.placement, status.peers)
     for peer in status.peers:
         if peer.switch_off_note:
@@ -201,14 +204,22 @@ def _custody(custody: CustodyStatus, part: str) -> Iterator[_Detail]:
         yield "Custody", f"{custody.lost_total} lost, because no known member has a copy: {shown}", "red"
 
 
-def _plan(placement: PlacementStatus) -> Iterator[_Detail]:
+def _plan(placement: PlacementStatus, measured_tokens_per_s: float) -> Iterator[_Detail]:
     if placement.rule != "exchange":
         yield "Plan", "none yet; weights are placed by the default rule", ""
         return
     state = "no better placement found" if placement.quiet else "looking for a better placement"
     yield "Plan", f"version {placement.plan_version}, {state}", ""
-    if placement.expected_ms:
-        yield "Plan", f"predicts {format_duration(placement.expected_ms / 1000)}/token for this node's requests", ""
+    if not placement.expected_ms:
+        return
+    expected_s = placement.expected_ms / 1000
+    text = f"predicts {format_duration(expected_s)}/token for this node's requests"
+    if measured_tokens_per_s and abs(expected_s * measured_tokens_per_s - 1) > _PREDICTION_ERROR_MAX:
+        text += (
+            f", but the latest took {format_duration(1 / measured_tokens_per_s)}/token. The prediction rests on"
+            " earlier tests of each machine's speed, and leaves out speculative decoding"
+        )
+    yield "Plan", text, ""
 
 
 def _contributions(placement: PlacementStatus, peers: Sequence[PeerStatus]) -> Iterator[_Detail]:

@@ -41,6 +41,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         held_bytes: Memory that its resident experts take.
         experts_held: Number of resident experts.
         rtt_ms: Round-trip time measured by probes; None for this node, and before the first probe.
+        rtt_min_ms: The shortest of the recent round trips. Busy CPUs lengthen most of them, but seldom all.
         rate_bytes_per_s: Bandwidth measured by probes and transfers to or from it; None before the first.
         sent_bytes: Bytes sent to it since this node started.
         received_bytes: Bytes received from it since this node started.
@@ -87,6 +88,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     held_bytes: int
     experts_held: int
     rtt_ms: float | None = None
+    rtt_min_ms: float | None = None
     rate_bytes_per_s: float | None = None
     sent_bytes: int = 0
     received_bytes: int = 0

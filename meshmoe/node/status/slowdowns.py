@@ -106,7 +106,7 @@ def _busy_cpu(peers: Sequence[PeerStatus]) -> SlowdownStatus | None:
 
 
 def _slow_link(status: NodeStatus) -> SlowdownStatus | None:
-    """Name the slowest link that this node's tokens spend much of their time on."""
+    """Name the slowest link that this node's tokens spend much of their time on, or the load that delays it."""
     alive = [peer for peer in status.peers if peer.state == "alive"]
     groups = status.groups.groups if status.groups is not None else []
     # A group crosses its links several times in every layer, so any slow one matters.
@@ -120,11 +120,20 @@ def _slow_link(status: NodeStatus) -> SlowdownStatus | None:
     peer = max(used, key=_round_s, default=None)
     if peer is None or peer.rtt_ms is None or _round_s(peer) < _ROUND_S_MIN:
         return None
+    if peer.rtt_min_ms is not None and peer.rtt_min_ms / 1000 + _transfer_s(peer) < _ROUND_S_MIN:
+        usual = format_duration(peer.rtt_ms / 1000)
+        best = format_duration(peer.rtt_min_ms / 1000)
+        text = f"{peer.node} answers in {usual} though its link allows {best}: a CPU or the network is busy"
+        return SlowdownStatus(cause="cpu", nodes=[peer.node], text=text)
     rate = f", {format_rate(peer.rate_bytes_per_s)}" if peer.rate_bytes_per_s else ""
     text = f"tokens wait for the slow link to {peer.node} ({format_duration(peer.rtt_ms / 1000)} round trip{rate})"
     return SlowdownStatus(cause="link", nodes=[peer.node], text=text)
 
 
+def _transfer_s(peer: PeerStatus) -> float:
+    return _ROUND_BYTES / (peer.rate_bytes_per_s or math.inf)
+
+
 def _round_s(peer: PeerStatus) -> float:
     """Estimate the time that a decode step's call to a peer spends in the network."""
-    return (peer.rtt_ms or 0) / 1000 + _ROUND_BYTES / (peer.rate_bytes_per_s or math.inf)
+    return (peer.rtt_ms or 0) / 1000 + _transfer_s(peer)

@@ -142,6 +142,18 @@ def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:
         assert words in text, words
 
 
+@pytest.mark.parametrize(("tokens_per_s", "is_explained"), [(32.6, True), (4.0, True), (9.0, False), (0.0, False)])
+def test_a_prediction_far_from_the_measured_speed_is_explained(monkeypatch, tokens_per_s, is_explained):
+    status = healthy(2)
+    status.serving.decode_tokens_per_s = tokens_per_s
+    status.placement = PlacementStatus(
+        rule="exchange", plan_version=1, quiet=True, settled=1, decision_ms_max=0, exchanges=[], expected_ms=113
+    )
+    text = shown(monkeypatch, status, 250, verbose=True)
+    assert "predicts 113 ms/token" in text
+    assert ("but the latest took" in text) == is_explained
+
+
 def healthy(count: int) -> NodeStatus:
     """Build the status of a mesh whose nodes hold four layers each. The second node has a GPU."""
     status = ScriptedService().status()

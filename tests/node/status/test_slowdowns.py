@@ -41,6 +41,11 @@ def mesh(**of_b):
         ({"rtt_ms": 4.0}, []),
         ({"rtt_ms": 12.0}, ["tokens wait for the slow link to b (12 ms round trip, 500 Mbit/s)"]),
         ({"rate_bytes_per_s": 1.25e6}, ["tokens wait for the slow link to b (1.25 ms round trip, 10 Mbit/s)"]),
+        ({"rtt_ms": 12.0, "rtt_min_ms": 9.0}, ["tokens wait for the slow link to b (12 ms round trip, 500 Mbit/s)"]),
+        (
+            {"rtt_ms": 12.0, "rtt_min_ms": 0.25, "rate_bytes_per_s": 1e9},
+            ["b answers in 12 ms though its link allows 250 us: a CPU or the network is busy"],
+        ),
         ({"rtt_ms": 12.0, "expert_calls": 0}, []),
         ({"rtt_ms": 12.0, "cpu_taken_percent": 50}, ["other programs keep the CPU busy on b"]),
         ({"cpu_taken_percent": 50, "experts_held": 0}, []),
