@@ -457,7 +457,10 @@ class System(ABC):
 
     @abstractmethod
     def wait_readable(self, descriptor: int, timeout_s: float) -> bool:
-        """Wait until a file or pipe has data or has ended. Returns False if the time runs out."""
+        """Wait until a file or pipe has data or has ended. Returns False if the time runs out.
+
+        A terminal has data after a whole line, and a Windows console after the first key.
+        """
 
     @abstractmethod
     def wait_writable(self, descriptor: int, timeout_s: float) -> int:

@@ -416,15 +416,11 @@ class Windows(System):
 
     def wait_readable(self, descriptor: int, timeout_s: float) -> bool:
         deadline_s = time.monotonic() + timeout_s
-        waiting_bytes = DWORD()
-        while True:
-            try:
-                win32.PeekNamedPipe(msvcrt.get_osfhandle(descriptor), None, 0, None, byref(waiting_bytes), None)
-            except OSError:  # the pipe has ended, or this is a file
-                return True
-            if waiting_bytes.value or time.monotonic() >= deadline_s:
-                return bool(waiting_bytes.value)
+        while not _is_readable(descriptor):
+            if time.monotonic() >= deadline_s:
+                return False
             time.sleep(0.01)
+        return True
 
     def wait_writable(self, descriptor: int, timeout_s: float) -> int:
         return TRANSFER_BYTES_MAX
@@ -446,6 +442,19 @@ class Windows(System):
         except OSError as error:
             return error.winerror in _PIPE_CLOSED
         return False
+
+
+def _is_readable(descriptor: int) -> bool:
+    """Return whether a pipe has data or has ended, or whether a key has been pressed on a console."""
+    with suppress(OSError):  # it is no console
+        win32.GetConsoleMode(msvcrt.get_osfhandle(descriptor), byref(DWORD()))
+        return bool(msvcrt.kbhit())
+    waiting_bytes = DWORD()
+    try:
+        win32.PeekNamedPipe(msvcrt.get_osfhandle(descriptor), None, 0, None, byref(waiting_bytes), None)
+    except OSError:  # the pipe has ended, or this is a file
+        return True
+    return bool(waiting_bytes.value)
 
 
 def _open(
