@@ -115,7 +115,7 @@ def test_a_short_name_is_pulled_planned_found_and_deleted(hub, invoke):
     assert MODEL_OR_NAME.convert(SMALLEST.name, None, None) == SMALLEST.hub_name
 
 
-def first_model(tmp_path, monkeypatch, free_gib, typed, disk_gb=1000):
+def first_model(tmp_path, monkeypatch, free_gib, typed, disk_gb=1000, device="cpu"):
     """Return the model that a first start chooses if the user types this, or types nothing for None."""
     monkeypatch.setattr(model_offers, "can_ask", lambda: True)
     monkeypatch.setattr(model_offers, "memory", lambda: SimpleNamespace(available_bytes=free_gib * GIB))
@@ -123,7 +123,8 @@ def first_model(tmp_path, monkeypatch, free_gib, typed, disk_gb=1000):
     monkeypatch.setattr(model_offers, "fetched", lambda model, *_: model)
     monkeypatch.setattr(system, "wait_readable", lambda *_: typed is not None)
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
-    return model_offers.first_model(node_settings(tmp_path, "a", None, 1.0, capacity=None), Console(), lambda _: None)
+    chosen = node_settings(tmp_path, "a", None, 1.0, capacity=None, device=device)
+    return model_offers.first_model(chosen, Console(), lambda _: None)
 
 
 @pytest.mark.parametrize(
@@ -146,6 +147,24 @@ def test_a_first_start_offers_the_best_model_that_fits(tmp_path, monkeypatch, fr
 
 def test_a_first_start_offers_only_what_fits_on_the_disk(tmp_path, monkeypatch):
     assert first_model(tmp_path, monkeypatch, 60, "\n", disk_gb=10) == full_name("qwen3.5:9b")
+
+
+@pytest.mark.parametrize(
+    ("free_gib", "vram_gib", "is_unified", "chosen"),
+    [
+        (12, [24], False, "qwen3.6:35b"),
+        (12, [12, 12], False, "qwen3.6:35b"),
+        (12, [12], True, "qwen3.5:9b"),
+        (12, [], False, "qwen3.5:9b"),
+        (48, [8], False, "qwen3.6:35b"),  # most of a dense model of 27B would be left to the CPU
+        (24, [48], False, "qwen3.8:27b-q8_0"),
+    ],
+)
+def test_a_first_start_counts_the_memory_of_gpus(tmp_path, monkeypatch, free_gib, vram_gib, is_unified, chosen):
+    gpus = [SimpleNamespace(integrated=is_unified, free_bytes=lambda size=size: size * GIB) for size in vram_gib]
+    monkeypatch.setattr("meshmoe.engine.loaded_model._open_gpus", lambda _: gpus)
+    assert first_model(tmp_path, monkeypatch, free_gib, "\n", device="auto") == full_name(chosen)
+    assert first_model(tmp_path, monkeypatch, 12, "\n", device="cpu") == full_name("qwen3.5:9b")
 
 
 def suggested(*statuses):

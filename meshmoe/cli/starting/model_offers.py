@@ -63,8 +63,8 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
     state = settings.state_dir
     if was_member(state) or (state / CUSTODY_FILE).exists() or read_history(state).models:
         return None
-    offer = memory_offer(settings, memory().available_bytes)
-    fitting = suggestions(lambda model: machine_fit(outline_of(model).needs, offer))
+    offer = memory_offer(settings, memory().available_bytes, _gpu_bytes(settings))
+    fitting = suggestions(lambda model: machine_fit(outline_of(model).needs, offer), gpu_bytes=offer.gpu_bytes or 0)
     found = [model for model in fitting if _has_disk_space(model)]
     if not found:
         return None
@@ -75,6 +75,20 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
     path = fetched(_choose(choices), console, note)
     note("")
     return None if path == bundled_model_dir() else path
+
+
+def _gpu_bytes(settings: NodeSettings) -> int | None:
+    """Return the VRAM that the node's GPUs would have for weights, or None without one. Unified memory is RAM."""
+    from meshmoe.engine.backends.native.gpu import default_expert_bytes  # these import torch
+    from meshmoe.engine.loaded_model import usable_gpus
+    from meshmoe.native.gpu import GpuError
+
+    gpus = usable_gpus(settings.device) if isinstance(settings.device, str) else [settings.device]
+    try:
+        free_bytes = [gpu.free_bytes() for gpu in gpus if not gpu.integrated]
+    except GpuError:  # the node reports that when it starts
+        return None
+    return max(0, default_expert_bytes(free_bytes, 0)) if gpus else None
 
 
 def _has_disk_space(model: RecommendedModel) -> bool:

@@ -92,16 +92,22 @@ def fit_of(model: RecommendedModel, status: NodeStatus | None = None) -> MeshFit
     return (status and running_fit(status, needs)) or machine_fit(needs)
 
 
-def suggestions(
-    fit: Callable[[RecommendedModel], MeshFit] = fit_of, *, has_gpu: bool = False
-) -> list[RecommendedModel]:
-    """List the recommended models that fit and are fast enough, the best one first."""
-    return [model for model in reversed(RECOMMENDED) if fit(model).fits and (has_gpu or not model.needs_gpu)]
+def suggestions(fit: Callable[[RecommendedModel], MeshFit] = fit_of, *, gpu_bytes: int = 0) -> list[RecommendedModel]:
+    """List the recommended models that fit and are fast enough, the best one first.
+
+    A model that needs a GPU must fit in ``gpu_bytes`` as a whole, because every token reads all of its weights.
+    """
+
+    def is_fast(model: RecommendedModel) -> bool:
+        needs = outline_of(model).needs
+        return not model.needs_gpu or needs.trunk_bytes + needs.expert_bytes <= gpu_bytes
+
+    return [model for model in reversed(RECOMMENDED) if is_fast(model) and fit(model).fits]
 
 
 def _suggestions_for(status: NodeStatus | None) -> list[RecommendedModel]:
-    has_gpu = status is not None and any(peer.gpu_memory_bytes for peer, _ in offers_of(status))
-    return suggestions(lambda model: fit_of(model, status), has_gpu=has_gpu)
+    gpu_bytes = 0 if status is None else sum(offer.gpu_bytes or 0 for _, offer in offers_of(status))
+    return suggestions(lambda model: fit_of(model, status), gpu_bytes=gpu_bytes)
 
 
 def what_fits(status: NodeStatus | None = None) -> str:
