@@ -63,7 +63,6 @@ nav:
       - KV cache: kv-cache.md
       - Protocol: protocol.md
       - Message index: messages.md
-      - Edge cases: details.md
       - Decision records: decisions/README.md
       - Benchmarks: benchmarks.md
       - Profiles and topologies: topology.md

@@ -7,6 +7,8 @@ import re
 import sys
 import textwrap
 from collections.abc import Iterable, Iterator
+from functools import cache
+from itertools import groupby
 from pathlib import Path
 
 import click
@@ -15,9 +17,11 @@ from meshmoe.api.openai.completions import CompletionBody
 from meshmoe.api.openai.response_input import ResponsesBody
 from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.api.prompt.unsupported_fields import _REFUSED
+from meshmoe.cli.join import join
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.main import _SECTIONS, cli
 from meshmoe.cli.settings.schema import PLACES, options_by_key
+from meshmoe.lab.plan.gpu_models import _MODELS
 
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference.md"
 
@@ -25,18 +29,26 @@ HEAD = """# Commands and settings
 
 `python -m tests.docs.reference_page` generates this page from the code. `meshmoe COMMAND --help` prints the same text,
 and also describes the commands for developers.
+
+Commands that talk to a node also take `--socket PATH`, as [`meshmoe join`](#meshmoe-join) does.
 """
 
 
 class MarkdownFormatter(click.HelpFormatter):
-    """Collects a command's help as paragraphs of Markdown."""
+    """Collects a command's help as paragraphs of Markdown.
 
-    def __init__(self) -> None:
+    ``described`` has the options of ``meshmoe join`` with their texts. One that recurs unchanged is only named.
+    """
+
+    def __init__(self, described: set[tuple[str, str]]) -> None:
         super().__init__()
+        self._described = described
         self.paragraphs: list[str] = []
+        self.options: list[tuple[str, str]] = []
 
     def write_usage(self, prog: str, args: str = "", prefix: str | None = None) -> None:
-        self.paragraphs.append(fenced(f"{prog} {args}"))
+        if args not in ("[OPTIONS]", "[OPTIONS] COMMAND [ARGS]..."):  # the heading says that much
+            self.paragraphs.append(fenced(f"{prog} {args}"))
 
     def write_heading(self, heading: str) -> None:
         if heading not in ("Options", "Commands"):
@@ -51,8 +63,13 @@ class MarkdownFormatter(click.HelpFormatter):
 
     def write_dl(self, rows: Iterable[tuple[str, str]], col_max: int = 30, col_spacing: int = 2) -> None:
         options = [(name, text) for name, text in rows if name.startswith("-") and not name.endswith("--help")]
-        if options:
-            self.paragraphs.append(table("option", "effect", [(code(name), escaped(text)) for name, text in options]))
+        again = [code(name) for name, text in options if (name, text) in self._described and name != "--socket PATH"]
+        new = [(code(name), escaped(text)) for name, text in options if (name, text) not in self._described]
+        if new:
+            self.paragraphs.append(table("option", "effect", new))
+        if again:
+            self.paragraphs.append(f"As for `meshmoe join`: {', '.join(again)}.")
+        self.options += options
 
 
 def fenced(text: str) -> str:
@@ -75,6 +92,13 @@ def table(left: str, right: str, rows: Iterable[tuple[str, str]]) -> str:
     return "\n".join([f"| {left} | {right} |", "|---|---|", *(f"| {one} | {other} |" for one, other in rows)])
 
 
+@cache
+def options_of_join() -> set[tuple[str, str]]:
+    formatter = MarkdownFormatter(set())
+    join.format_help(click.Context(join), formatter)
+    return set(formatter.options)
+
+
 def sections(name: str, parent: click.Context) -> Iterator[str]:
     """Yield the paragraphs of a command and of its subcommands."""
     assert isinstance(parent.command, click.Group)
@@ -82,7 +106,7 @@ def sections(name: str, parent: click.Context) -> Iterator[str]:
     if command is None or command.hidden:
         return
     context = click.Context(command, info_name=name, parent=parent)
-    formatter = MarkdownFormatter()
+    formatter = MarkdownFormatter(set() if name == "join" else options_of_join())
     command.format_help(context, formatter)
     yield f"### {context.command_path}"
     yield from formatter.paragraphs
@@ -93,24 +117,26 @@ def sections(name: str, parent: click.Context) -> Iterator[str]:
 
 def settings() -> Iterator[str]:
     """Yield the paragraphs that list every key of the settings file."""
-    rows = []
-    for key, option in sorted(options_by_key(join_parameters()).items()):
-        if key != option.opts[0].removeprefix("--") and not option.is_flag:  # an earlier name
-            continue
-        if option.is_flag:
-            value = "`true` or `false`"
-        elif isinstance(option.type, click.Choice):
-            value = ", ".join(f"`{choice}`" for choice in option.type.choices)
-        else:
-            value = code("DIR" if key in PLACES else option.metavar or option.type.name.upper())
-        rows.append((f"`{key}`", f"{value}, or a list of them" if option.multiple else value))
+    options = sorted(options_by_key(join_parameters()).items())
+    keys = [key for key, option in options if option.is_flag or f"--{key}" == option.opts[0]]  # without earlier names
     places = " and ".join(f"`{place}`" for place in PLACES)
     yield "## Settings"
     yield (
-        "Each key does the same as the flag of [`meshmoe join`](#meshmoe-join) that has its name. "
+        "Each key takes the same values as the flag of [`meshmoe join`](#meshmoe-join) that has its name. A switch "
+        "takes `true` or `false`, and a flag that can be repeated takes a list. "
         f"[`meshmoe settings`](#meshmoe-settings) describes {places}, which are not flags."
     )
-    yield table("key", "value", rows)
+    yield ", ".join(f"`{key}`" for key in keys) + "."
+
+
+def gpu_names() -> Iterator[str]:
+    """Yield the paragraphs that list the GPUs which ``meshmoe plan`` knows, with each series' name only once."""
+    yield "## GPU names"
+    yield "[`meshmoe plan`](planning.md) knows the bandwidth of these GPUs, and their usual or smallest memory:"
+    series = groupby(sorted(_MODELS), key=lambda name: name.split()[0])
+    joined = ((first, ", ".join(names)) for first, names in series)
+    listed = (names if first in _MODELS else names.replace(f", {first} ", ", ") for first, names in joined)
+    yield "; ".join(listed) + "."
 
 
 def unsupported_fields() -> Iterator[str]:
@@ -129,7 +155,7 @@ def reference() -> str:
         if heading != "For developers":
             paragraphs.append(f"## {heading}")
             paragraphs += [paragraph for name in names for paragraph in sections(name, root)]
-    return "\n\n".join([HEAD.strip(), *paragraphs, *settings(), *unsupported_fields()]) + "\n"
+    return "\n\n".join([HEAD.strip(), *paragraphs, *settings(), *gpu_names(), *unsupported_fields()]) + "\n"
 
 
 if __name__ == "__main__":

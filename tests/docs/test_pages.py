@@ -67,14 +67,7 @@ def test_the_manual_stays_short() -> None:
 
 
 def test_all_pages_together_stay_short() -> None:
-    assert words_in(set(PAGES) - {REFERENCE}) < ALL_WORDS_MAX, "cut repeats, or move details to a docstring"
-
-
-def test_the_modules_with_the_edge_cases_exist() -> None:
-    table = (ROOT / "docs" / "details.md").read_text(encoding="utf-8").partition("|---|")[2]
-    modules = [ROOT.joinpath("meshmoe", *name.split(".")) for name in re.findall(r"`([\w.]+)`", table)]
-    assert modules
-    assert [module for module in modules if not module.is_dir() and not module.with_suffix(".py").exists()] == []
+    assert words_in(PAGES) < ALL_WORDS_MAX, "cut repeats, or move details to a docstring"
 
 
 def anchor_of(heading: str) -> str:

@@ -1,7 +1,13 @@
 """Tells local clients where the APIs are: this node's (``GET /mesh/address``) and its peers' (``/mesh/fallbacks``).
 
 A client learns the other nodes' APIs from its own node, which has them from gossip. Because gossip can be forged,
-addresses are verified. Use a random API key, because members see signatures made with it.
+a client uses an address only in these cases:
+
+- Without a key, it is on the machine at which the node has an authenticated connection to that peer. A socket must also
+  belong to this user alone.
+- With a key, its scheme, host and port are signed with that key. The signature is an HMAC under a key derived with
+  scrypt, which makes guessing slow. Use a random API key all the same, because members see the signatures. Nodes of an
+  ``--insecure`` mesh sign nothing.
 
 The node gives its own key to a client on its socket for this, whose user can read the key's file anyway. Do not expose
 the socket through a proxy. Without TLS, whoever takes over a signed address receives the key.
