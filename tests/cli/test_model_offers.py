@@ -157,11 +157,16 @@ def test_a_first_start_offers_only_what_fits_on_the_disk(tmp_path, monkeypatch):
         (12, [12], True, "qwen3.5:9b"),
         (12, [], False, "qwen3.5:9b"),
         (48, [8], False, "qwen3.6:35b"),  # most of a dense model of 27B would be left to the CPU
-        (24, [48], False, "qwen3.8:27b-q8_0"),
+        (12, [48], False, "qwen3.8:27b-q8_0"),
     ],
 )
 def test_a_first_start_counts_the_memory_of_gpus(tmp_path, monkeypatch, free_gib, vram_gib, is_unified, chosen):
-    gpus = [SimpleNamespace(integrated=is_unified, free_bytes=lambda size=size: size * GIB) for size in vram_gib]
+    def idle_gpu(size_bytes):
+        return SimpleNamespace(
+            name="GPU", integrated=is_unified, memory_bytes=size_bytes, free_bytes=lambda: size_bytes
+        )
+
+    gpus = [idle_gpu(size * GIB) for size in vram_gib]
     monkeypatch.setattr("meshmoe.engine.loaded_model._open_gpus", lambda _: gpus)
     assert first_model(tmp_path, monkeypatch, free_gib, "\n", device="auto") == full_name(chosen)
     assert first_model(tmp_path, monkeypatch, 12, "\n", device="cpu") == full_name("qwen3.5:9b")

@@ -24,5 +24,5 @@ def test_the_example_is_what_plan_prints(tmp_path, monkeypatch):
     result = CliRunner().invoke(cli, ["plan", str(tmp_path / "home.toml"), "gpt-oss:120b"], env={"COLUMNS": "100"})
     sys.stdout.write(result.output)
     assert result.exit_code == 0
-    shown = re.sub(r"│.*", "", blocks["text"])  # the table's rows follow the cost model, as all figures do
+    shown = blocks["text"].partition("│")[0]  # the table's rows and the notes follow the cost model, as all figures do
     assert set(re.findall(r"[a-z]{3,}", shown)) <= set(re.findall(r"[a-z]{3,}", result.output))

@@ -34,6 +34,7 @@ from meshmoe.node.settings import NodeSettings, memory_offer
 
 if TYPE_CHECKING:
     from meshmoe.node.status.schema import NodeStatus
+    from meshmoe.switching.fit import MemoryOffer
 
 _ANSWER_S = 120.0
 """How long a first start waits for a choice. Nobody may be at the terminal, as in a container that was given one."""
@@ -63,7 +64,7 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
     state = settings.state_dir
     if was_member(state) or (state / CUSTODY_FILE).exists() or read_history(state).models:
         return None
-    offer = memory_offer(settings, memory().available_bytes, _gpu_bytes(settings))
+    offer = _own_offer(settings)
     fitting = suggestions(lambda model: machine_fit(outline_of(model).needs, offer), gpu_bytes=offer.gpu_bytes or 0)
     found = [model for model in fitting if _has_disk_space(model)]
     if not found:
@@ -77,18 +78,18 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
     return None if path == bundled_model_dir() else path
 
 
-def _gpu_bytes(settings: NodeSettings) -> int | None:
-    """Return the VRAM that the node's GPUs would have for weights, or None without one. Unified memory is RAM."""
-    from meshmoe.engine.backends.native.gpu import default_expert_bytes  # these import torch
+def _own_offer(settings: NodeSettings) -> MemoryOffer:
+    """Return the memory that the node would have for a model, with that of the GPUs that it would use."""
+    from meshmoe.engine.backends.native.gpu_division import gpu_room  # these import torch
     from meshmoe.engine.loaded_model import usable_gpus
     from meshmoe.native.gpu import GpuError
 
+    offer = memory_offer(settings, memory().available_bytes)
     gpus = usable_gpus(settings.device) if isinstance(settings.device, str) else [settings.device]
     try:
-        free_bytes = [gpu.free_bytes() for gpu in gpus if not gpu.integrated]
+        return offer.with_gpus(*gpu_room(gpus)) if gpus else offer
     except GpuError:  # the node reports that when it starts
-        return None
-    return max(0, default_expert_bytes(free_bytes, 0)) if gpus else None
+        return offer
 
 
 def _has_disk_space(model: RecommendedModel) -> bool:
