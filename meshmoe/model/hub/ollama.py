@@ -7,10 +7,12 @@ may instead have a list of manifests, one for each of Ollama's runners. This mod
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,6 +20,8 @@ import msgspec
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import at_home, path_setting
+
+logger = logging.getLogger(__name__)
 
 _DEFAULT_DIRS = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
 """Where Ollama keeps its models when the user runs it, and when its Linux service does."""
@@ -90,15 +94,32 @@ def ollama_dirs() -> tuple[Path, ...]:
 
 
 def ollama_models(directories: Iterable[Path]) -> dict[str, Path]:
-    """Return the GGUF files of Ollama's complete models, by the names that ``ollama list`` shows."""
+    """Return the GGUF files of Ollama's complete models, by the names that ``ollama list`` shows.
+
+    A model whose manifest is damaged is left out, with one warning.
+    """
     found: dict[str, Path] = {}
     for directory in directories:
         with suppress(OSError):  # it may belong to another user
             for name, path in _named_files(directory).items():
-                with suppress(*_DAMAGED):
-                    if (blob := next(iter(_by_weights(path, directory)), None)) is not None:
-                        found.setdefault(name, blob)
+                if (blob := _preferred_weights(name, path, directory)) is not None:
+                    found.setdefault(name, blob)
     return found
+
+
+def _preferred_weights(name: str, path: Path, directory: Path) -> Path | None:
+    try:
+        return next(iter(_by_weights(path, directory)), None)
+    except OSError:  # it has just been removed, or belongs to another user
+        return None
+    except _DAMAGED as error:
+        _warn_once(f"Ollama's {name} is left out, because {path} is damaged ({error}): run `ollama pull {name}`")
+        return None
+
+
+@lru_cache(maxsize=256)  # a node lists the models again and again
+def _warn_once(text: str) -> None:
+    logger.warning("%s", text)
 
 
 def read_modelfile(name: str, weights: Path) -> Modelfile:
@@ -148,6 +169,8 @@ def _named_files(directory: Path) -> dict[str, Path]:
     found: dict[str, tuple[str, Path]] = {}
     for layout in ("manifests-v2", "manifests"):
         for path in sorted(directory.glob(f"{layout}/*/*/*/*")):
+            if path.name.startswith("."):  # No tag begins so, but a file manager's own files do.
+                continue
             name = _name_of(path)
             if name.isprintable() and not _INTERNAL_NAME.fullmatch(name) and os.path.isfile(path):  # noqa: PTH113
                 found.setdefault(name.lower(), (name, path))

@@ -70,9 +70,14 @@ def test_a_name_without_a_gguf_file_does_not_fall_back_to_an_earlier_model(store
     assert store.models() == {"other:1b": "other"}
 
 
-@pytest.mark.parametrize("content", [b"", b"\0\0\0\1Bud1\xff", b'{"x":' + b"[" * 200_000], ids=len)
-def test_a_damaged_manifest_hides_no_other_model(store, content):
+@pytest.mark.parametrize("content", [b"", b"\0\0\0\1Bud1\xff", b'{"x":' + b"[" * 200_000, b'{"layers": 1}'], ids=len)
+def test_a_damaged_manifest_is_reported_once_and_hides_no_other_model(store, content, caplog):
     variants = [{"digest": store.blob(content), "runner": "llamacpp"}, store.variant("whole", "ggml")]
     store.name("manifests-v2/ollama.com/library/m/1b", {"manifests": variants})
     (store.root / "manifests-v2/ollama.com/library/m/0b").write_bytes(content)
+    (store.root / "manifests-v2/ollama.com/library/m/.DS_Store").write_bytes(content)
     assert store.models() == {"m:1b": "whole"}
+    assert store.models() == {"m:1b": "whole"}
+    (warning,) = caplog.messages
+    assert warning.startswith("Ollama's m:0b is left out, because ")
+    assert warning.endswith("run `ollama pull m:0b`")
