@@ -11,6 +11,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from meshmoe.placement.cost.inputs import CALLS, CALLS_SLOWER, CHUNK_ROWS, Floats, Mask, MeshCosts, ModelBytes
 from meshmoe.placement.cost.paging import mean_miss_times, miss_times, paged_shares
@@ -130,19 +131,37 @@ def group_times(mesh: MeshCosts, held: Mask, members: Sequence[int]) -> Floats:
     That choice ignores what a member has in memory, so a member that pages saves no reads by sharing its experts.
     """
     trunk_s, expert_s = divided_s(mesh, members)
-    calls = mesh.calls[:: -(-len(mesh.calls) // CALLS)].transpose(1, 0, 2)  # [layer, token, k]
     own = held[list(members)]
-    holds = own.transpose(1, 2, 0)[np.arange(len(calls))[:, None, None], calls]  # [layer, token, k, member]
-    cost_s = np.where(calls[..., None] < 0, 0.0, np.where(holds, expert_s, np.inf))
-    order = np.argsort(holds.sum(axis=3), axis=2, kind="stable")
-    busy_s = np.zeros((*calls.shape[:2], len(members)))
-    for one_s in np.take_along_axis(cost_s, order[..., None], axis=2).transpose(2, 0, 1, 3):
-        finished_s = busy_s + one_s
-        busy_s = np.where(np.arange(len(members)) == finished_s.argmin(axis=2)[..., None], finished_s, busy_s)
-    miss_s = miss_times(mesh, held, paged_shares(mesh, held))[list(members)].T  # [layer, member]
-    busy_s += (holds & (calls[..., None] >= 0)).sum(axis=2) * miss_s[:, None]
-    covered = (own.any(axis=0) | ~mesh.model.exists).all(axis=1)
-    return np.where(covered, trunk_s + mesh.model.expert_scale * busy_s.max(axis=2).mean(axis=1), np.inf)
+    layers = np.flatnonzero((own.any(axis=0) | ~mesh.model.exists).all(axis=1))
+    times_s = np.full(held.shape[1], np.inf)
+    if not len(layers):
+        return times_s
+    calls = mesh.calls[:: -(-len(mesh.calls) // CALLS), layers].transpose(1, 0, 2)  # [layer, token, k]
+    holds = own[:, layers].transpose(1, 2, 0)  # [layer, expert, member]
+    busy_s = _busy_times(calls, holds, expert_s)
+    miss_s = miss_times(mesh, held, paged_shares(mesh, held))[list(members)][:, layers].T  # [layer, member]
+    if miss_s.any():
+        reads = holds[np.arange(len(layers))[:, None, None], calls] & (calls[..., None] >= 0)
+        busy_s += reads.sum(axis=2) * miss_s[:, None]
+    times_s[layers] = trunk_s + mesh.model.expert_scale[layers] * busy_s.max(axis=2).mean(axis=1)
+    return times_s
+
+
+def _busy_times(calls: NDArray[np.int16], holds: Mask, expert_s: Floats) -> Floats:
+    """Divide each token's calls among the members, and return their times as ``[layers, tokens, members]``."""
+    layers, experts, members = holds.shape
+    at = np.arange(layers)[:, None, None]
+    cost_s = np.zeros((layers, experts + 1, members))  # The call -1 finds the last row, and costs nothing.
+    cost_s[:, :-1] = np.where(holds, expert_s, np.inf)
+    order = np.argsort(holds.sum(axis=2, dtype=np.uint8)[at, calls], axis=2, kind="stable")
+    rows = at * (experts + 1) + np.take_along_axis(calls, order, axis=2) % (experts + 1)
+    busy_s = np.zeros((*calls.shape[:2], members))
+    first_member = np.arange(0, busy_s.size, members).reshape(calls.shape[:2])
+    for turn in rows.transpose(2, 0, 1):  # A dense model has dozens of turns, for each group of each candidate plan.
+        finished_s = busy_s + cost_s.reshape(-1, members).take(turn, axis=0)
+        chosen = first_member + finished_s.argmin(axis=2)
+        busy_s.put(chosen, finished_s.take(chosen))
+    return busy_s
 
 
 def _head_s(mesh: MeshCosts, members: Sequence[int]) -> float:
@@ -189,6 +208,8 @@ def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int
     some = list(members)
     alone_s = plain_s[some]
     together_s = group_times(mesh, held, members)
+    if np.isinf(together_s).all():
+        return np.zeros(len(together_s))
     is_whole = np.asarray((held[some] | ~mesh.model.exists).all(axis=2))
     if mesh.prefill is not None and mesh.prefill.rows:
         row = row_times(mesh)

@@ -84,7 +84,7 @@ LARGE = 16
 """Above this many nodes the search is coarser, so that a planning pass takes about a second at most."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ModelBytes:
     """The sizes of a model that matter for placement.
 
@@ -139,7 +139,7 @@ class ModelBytes:
         present: Mask = self.expert_bytes > 0
         return present
 
-    @property
+    @cached_property
     def mean_expert_bytes(self) -> float:
         """The mean size of an expert."""
         return float(self.expert_bytes[self.exists].mean())
@@ -166,7 +166,7 @@ class ModelBytes:
         """For each layer, what a token reads of its experts, counted in experts of the mean size."""
         return self.layer_top_k * self.expert_scale
 
-    @property
+    @cached_property
     def mean_reads(self) -> float:
         """The mean of `layer_reads`. It equals ``top_k`` if all layers are alike."""
         return float(self.layer_reads.mean())

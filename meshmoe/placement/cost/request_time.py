@@ -55,7 +55,12 @@ class RequestTimes(NamedTuple):
 
 def request_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = None) -> RequestTimes:
     """Predict the times for a ``[nodes, layers, experts]`` placement, with ``groups`` or those that would form."""
-    costs = layer_costs(mesh, held, groups)
+    return _request_times(mesh, layer_costs(mesh, held, groups), range(len(held)))
+
+
+def _request_times(mesh: MeshCosts, costs: LayerCosts, prompted: Sequence[int]) -> RequestTimes:
+    """Like `request_times`, but price only the prompts of some home nodes."""
+    held = costs.held
     decode = token_times_of(mesh, costs)
     prefill_s = np.zeros(len(held))
     prefill_at = decode.at.copy()
@@ -69,7 +74,8 @@ def request_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = 
     homes = range(len(held))
     fastest = [choose_routes(homes, one.hop_s, one.layer_s, choices.asks, choices.own, begins) for one in sizes]
     busiest = sorted(range(len(held)), key=lambda node: (-mesh.share[node], mesh.nodes[node]))[:_BALANCED_HOMES_MAX]
-    for home, route in enumerate(decode.at):
+    for home in prompted:
+        route = decode.at[home]
         prefill_s[home] = prompt.on(home, route).prefill_s(home, route, tokens)
         change_s = prompt.sized().change_s(home, route)
         if len(held) == 1 or not SETTINGS.is_faster(change_s, prefill_s[home]):
@@ -79,7 +85,7 @@ def request_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = 
             layers = np.ones(len(route), bool)
             for chunks in sizes:
                 others += chunks.balanced(home, route, tokens, stage_order(costs), layers, begins)
-        others = list(np.unique(others, axis=0))
+        others = [np.array(other) for other in sorted({tuple(other.tolist()) for other in others})]
         times_s = [prompt.on(home, other).copying_s(home, other, route, tokens) + change_s for other in others]
         if SETTINGS.is_faster(min(times_s), prefill_s[home]):
             prefill_s[home] = min(times_s)
@@ -139,7 +145,7 @@ def _speeds(mesh: MeshCosts, held: Mask, home: int) -> Speeds | None:
         pager = np.where(mesh.can_page, mesh.expert_s, np.inf).argmin()
         held = held.copy()
         held[pager] |= mesh.model.exists & ~held.any(axis=0)
-    times = request_times(mesh, held)
+    times = _request_times(mesh, layer_costs(mesh, held), [home])
     return Speeds(float(times.prefill_s[home] + mesh.head_s[home]), float(times.decode.token_s[home]))
 
 

@@ -152,7 +152,8 @@ def balanced_routes(home: int, hop_s: Floats, layer_s: Floats, order: Sequence[i
         arrived = cost[:, :at] + hop_cost[:, :at, at, None]
         source[:, at] = arrived.argmin(axis=1)
         stage = until[at - 1] - until[at - 1, :, None]  # [begin, end]
-        total = arrived.min(axis=1)[:, :, None] + np.where(stage > 0, stage, np.inf) ** powers
+        stage_cost = np.where(stage > 0, stage, 1.0) ** powers  # A power of infinity takes far longer.
+        total = arrived.min(axis=1)[:, :, None] + np.where(stage > 0, stage_cost, np.inf)
         begin[:, at] = total.argmin(axis=1)
         cost[:, at] = total.min(axis=1)
     routes = np.full((len(powers), layers), home)
