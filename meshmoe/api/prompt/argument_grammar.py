@@ -3,8 +3,9 @@
 The members of an object may come in any order. Some templates show the model a schema with sorted keys, and any model
 may skip ahead, so a fixed order would silently drop the optional arguments that it had passed.
 
-Objects, arrays and references are therefore expanded here. Strings and numbers are left to llguidance's own compiler
-of schemas, as is any part of a schema with a rarer keyword, whose objects then have a fixed order.
+Objects, arrays and combinations of schemas are therefore expanded here, and strings and numbers are left to
+llguidance's own compiler of schemas. So is a part of a strict schema that cannot be expanded exactly. llguidance then
+either says why it cannot be enforced, or keeps the members of its objects in a fixed order.
 """
 
 from __future__ import annotations
@@ -12,16 +13,26 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Sequence
-from itertools import combinations
-from typing import Annotated, Any
-
-import msgspec
+from functools import reduce
+from itertools import takewhile
+from typing import Any
 
 from meshmoe.api.prompt.chat_body import FunctionTool
 from meshmoe.api.prompt.lark import ANY_TEXT, LarkWriter, literal, one_of, without
+from meshmoe.api.tools.alternatives import (
+    COMBINING,
+    KEYWORDS,
+    OF_SCALARS,
+    UNENFORCEABLE,
+    Rewriter,
+    is_well_formed,
+    unlisted_schema,
+)
 from meshmoe.api.tools.call_syntax import GEMMA_QUOTE, ToolCallFormat
 from meshmoe.api.tools.schemas import (
     closed,
+    item_schemas,
+    pattern_schemas,
     possible_types,
     referenced,
     simple_schemas,
@@ -43,20 +54,6 @@ _NESTED_MAX = 4
 _UNORDERED_MAX = 64
 """The most members that may come in any order, which is the number of bits in the parameter of a rule."""
 
-_EXCLUSIVE_MAX = 256
-"""The most choices of a ``oneOf`` that are compared with each other, which takes quadratic time."""
-
-_COMBINING = {"$ref", "anyOf", "oneOf", "allOf"}
-_TYPES = ("object", "array", "string", "integer", "number", "boolean", "null")
-_EXPANDED = {"type", "enum", "const", "properties", "required", "additionalProperties", "items", "minItems", "maxItems"}
-_OF_SCALARS = {"minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf"}
-_OF_SCALARS |= {"minLength", "maxLength", "pattern", "format"}
-_RARE = {"not", "if", "then", "else", "prefixItems", "additionalItems", "unevaluatedItems", "uniqueItems", "contains"}
-_RARE |= {"patternProperties", "propertyNames", "minProperties", "maxProperties", "unevaluatedProperties"}
-_RARE |= {"dependencies", "dependentRequired", "dependentSchemas", "$dynamicRef"}
-_KEYWORDS = _COMBINING | _EXPANDED | _OF_SCALARS | _RARE | {"nullable"}
-"""The keywords that restrict a value. All others only describe it."""
-
 _PLAIN_KEY = r"/[A-Za-z0-9_$@.\/-]+/"
 _QUOTED_KEY = r"""/[^"'\\\x00-\x1f]*/"""
 _ESCAPE = r"""\\(["\\\/bfnrt]|u[0-9a-fA-F]{4})"""
@@ -69,67 +66,15 @@ _UNESCAPED = r"/[^'\\\x00-\x1f]*/"
 _OUTSIDE_PROSE = r"""/[^`'"( ]|[ \t\n] /"""
 """Precedes a tag that the parser takes for a real one, as opposed to one that a value mentions."""
 
-_Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
-
-
-class _Shape(msgspec.Struct, rename="camel"):
-    """The keywords that are expanded here. llguidance reports what is wrong with a schema that does not fit this."""
-
-    type: str | list[str] | None = None
-    enum: list[Any] | None = None
-    properties: dict[str, Any] = {}
-    required: list[str] = []
-    items: dict[str, Any] | bool = True
-    min_items: _Count = 0
-    max_items: _Count | None = None
-    any_of: list[Any] = []
-    one_of: list[Any] = []
-    all_of: list[Any] = []
-
-
-def _is_well_formed(schema: Any) -> bool:
-    try:
-        msgspec.convert(schema, _Shape)
-    except msgspec.ValidationError:
-        return False
-    return True
-
-
-def _are_exclusive(choices: Sequence[Any], whole: dict[str, Any]) -> bool:
-    """Return whether no value can fit two choices, so that ``oneOf`` means ``anyOf``. False if that is not evident."""
-    schemas = [
-        referenced(each["$ref"], whole) if isinstance(each, dict) and "$ref" in each else each for each in choices
-    ]
-    if len(schemas) > _EXCLUSIVE_MAX or not all(map(_is_well_formed, schemas)):
-        return False
-    kinds = [schema.get("type") for schema in schemas]
-    if not all(kind in _TYPES for kind in kinds) or ("integer" in kinds and "number" in kinds):
-        return False
-    tagged = zip(kinds, map(_tags, schemas), strict=True)
-    return all(
-        kind != other_kind or any(tags[name].isdisjoint(other_tags[name]) for name in tags.keys() & other_tags.keys())
-        for (kind, tags), (other_kind, other_tags) in combinations(tagged, 2)
-    )
-
-
-def _tags(schema: dict[str, Any]) -> dict[str, set[str]]:
-    """Return the required members of an object that must be one of some strings, as in a discriminated union."""
-    found: dict[str, set[str]] = {}
-    if schema.get("type") != "object":
-        return found
-    for name in schema.get("required", []):
-        member = schema.get("properties", {}).get(name)
-        if not _is_well_formed(member) or not isinstance(member.get("type", ""), str):
-            continue
-        if (values := values_of(member)) and all(isinstance(value, str) for value in values):
-            found[name] = set(values)
-    return found
+_NUMBER = r"/-?[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?/"
+_FIRST_CHARACTERS = {"object": "{", "array": "[", "string": "\"'", "boolean": "tfTF", "null": "nN"}
+_FIRST_CHARACTERS |= dict.fromkeys(("integer", "number"), "-0123456789")
 
 
 def arguments_grammar(lark: LarkWriter, form: ToolCallFormat, tool: FunctionTool) -> str:
     """Match the arguments of a call, between the two parts of `ToolCallFormat.call`."""
     schema = tool.parameters or {"type": "object", "properties": {}}
-    if schema.get("properties") == {} and not schema.keys() & (_COMBINING | _RARE):
+    if schema.get("properties") == {} and not schema.keys() & (COMBINING | UNENFORCEABLE | {"patternProperties"}):
         schema = {"additionalProperties": False, **schema}
     return _Arguments(lark, form, schema, is_strict=bool(tool.strict)).grammar()
 
@@ -141,8 +86,11 @@ class _Arguments:
         self._lark = lark
         self._form = form
         self._whole = schema
+        self._rewriter = Rewriter(schema)
         self._is_strict = is_strict
         self._is_gemma = GEMMA_QUOTE in form.more_marks
+        self._is_exact = is_strict and not self._is_gemma
+        """Whether what cannot be expanded exactly is left to llguidance, which cannot write Gemma's syntax."""
         self._allows_python = form.parameter is not None and not self._is_gemma
         """Whether a value may be spelled as in Python, as many templates do that write each argument separately."""
         self._names: dict[str, str] = {}
@@ -151,28 +99,32 @@ class _Arguments:
     def grammar(self) -> str:
         """Add all rules, and return the expression for the arguments."""
         if self._form.parameter is None:
-            is_typed = self._whole.keys() & (_COMBINING | {"type"})
+            is_typed = self._whole.keys() & (COMBINING | {"type"})
             found = self._value(self._whole if is_typed else {**self._whole, "type": "object"})
         else:
             alternatives = self._alternatives(self._whole) or [{}]
-            found = one_of(self._members(simple, self._parameter) for simple in alternatives)
+            objects = [simple for simple in alternatives if "object" in possible_types(simple, self._whole)]
+            found = one_of(self._members(simple, self._parameter) for simple in objects or alternatives)
         while self._undefined:
             name, schema = self._undefined.pop()
             self._lark.define(name, self._expand(schema))
         return found
 
     def _alternatives(self, schema: Any) -> list[dict[str, Any]]:
-        """Return the `simple_schemas`, or one that allows anything if the schema is malformed."""
+        """Return a schema's alternatives, which are exact if possible. A malformed schema allows anything."""
+        return self._rewriter.alternatives(schema) or self._guessed_alternatives(schema)
+
+    def _guessed_alternatives(self, schema: Any) -> list[dict[str, Any]]:
         try:
             found = simple_schemas(schema, self._whole)
         except (TypeError, AttributeError):
             return [{}]
-        return [simple if _is_well_formed(simple) else {} for simple in found]
+        return [simple if is_well_formed(simple) else {} for simple in found]
 
     def _value(self, schema: Any) -> str:
         """Match a value. Its rule is defined later, so that a schema may refer to itself."""
         if isinstance(schema, dict):
-            schema = {name: value for name, value in schema.items() if name in _KEYWORDS}
+            schema = {name: value for name, value in schema.items() if name in KEYWORDS}
         key = json.dumps(schema)
         if key not in self._names:
             self._names[key] = self._lark.new_name()
@@ -180,27 +132,26 @@ class _Arguments:
         return self._names[key]
 
     def _expand(self, schema: Any) -> str:
-        if not _is_well_formed(schema):
+        if not is_well_formed(schema):
             return self._value({}) if self._is_gemma else self._compiled(schema)
         if schema.keys() == {"$ref"} and isinstance(target := referenced(schema["$ref"], self._whole), dict):
             return self._value(target)
-        if schema.keys() == {"oneOf"} and schema["oneOf"] and _are_exclusive(schema["oneOf"], self._whole):
-            return self._value({"anyOf": schema["oneOf"]})
         if schema.keys() == {"anyOf"} or (schema.keys() == {"allOf"} and len(schema["allOf"]) == 1):
             (choices,) = schema.values()
             if choices := [choice for choice in choices if choice is not False]:
                 return one_of(map(self._value, choices))
-        # Expanding other combinations is not exact, but llguidance cannot write Gemma's syntax.
-        if self._is_strict and not self._is_gemma and schema.keys() & _COMBINING:
-            return self._compiled(schema)
-        found = [each for simple in self._alternatives(schema) for each in self._spellings(simple)]
+        alternatives = self._rewriter.alternatives(schema)
+        if not alternatives and not self._is_exact:
+            alternatives = self._guessed_alternatives(schema)
+        found = [each for simple in alternatives or () for each in self._spellings(simple)]
         return one_of(found) if found else self._compiled(schema)
 
     def _spellings(self, simple: dict[str, Any]) -> list[str]:
         """Match the values that one of the `_alternatives` allows."""
         values = values_of(simple)
-        is_rare = simple.keys() & (_RARE if values is None else _RARE | _OF_SCALARS)
-        if is_rare and not self._is_gemma:
+        if self._is_exact and (simple.keys() & UNENFORCEABLE or not _can_count_members(simple)):
+            return [self._compiled(simple)]
+        if values is not None and simple.keys() & OF_SCALARS and not self._is_gemma:
             return [self._compiled(simple)]
         if values is not None:
             return [self._constant(value) for value in values]
@@ -210,10 +161,8 @@ class _Arguments:
         match kind:
             case "object":
                 return f'"{{" {self._members(simple, self._member, _COMMA)} "}}"'
-            case "array" if isinstance(first := simple.get("prefixItems"), list):
-                return f'"[" {f" {_COMMA} ".join(map(self._value, first))} "]"'
             case "array":
-                return f'"[" {_items(simple, self._value, _COMMA)} "]"'
+                return f'"[" {self._items(simple, self._value, _COMMA)} "]"'
             case "string":
                 return self._string(simple)
             case "boolean":
@@ -223,7 +172,7 @@ class _Arguments:
         return self._scalar(simple, kind)
 
     def _scalar(self, simple: dict[str, Any], kind: str) -> str:
-        return self._compiled({name: value for name, value in simple.items() if name in _OF_SCALARS} | {"type": kind})
+        return self._compiled({name: value for name, value in simple.items() if name in OF_SCALARS} | {"type": kind})
 
     def _compiled(self, schema: Any) -> str:
         """Leave a schema to llguidance, which matches JSON with the members of each object in the schema's order."""
@@ -239,7 +188,7 @@ class _Arguments:
         if self._is_gemma:
             stops = [*self._form.call_starts, self._form.call[1].lstrip("}")]
             return f"{self._lark.text(GEMMA_QUOTE)} {self._lark.up_to(GEMMA_QUOTE, stops, patterns)}"
-        if not simple.keys() & _OF_SCALARS:
+        if not simple.keys() & OF_SCALARS:
             return self._lark.lexeme(_PYTHON_STRING if self._allows_python else _JSON_STRING)
         if not self._allows_python or "format" in simple:
             return self._scalar(simple, "string")
@@ -271,48 +220,84 @@ class _Arguments:
             comma: Matches what separates them. The default is what separates the arguments of a call.
         """
         comma = self._lark.text(self._form.comma) if comma is None else comma
-        listed = simple.get("properties", {})
         required = simple.get("required", [])
-        further = simple.get("additionalProperties", not listed)
-        schemas = dict.fromkeys(required, further or True) | listed
+        schemas = _named_members(simple)
         written = {name: member(name, literal(name), of) for name, of in schemas.items() if of is not False}
-        needed = [each for name, each in written.items() if each and name in required]
-        optional = [each for name, each in written.items() if each and name not in required]
-        other = ""
-        if further is not False:
-            pattern = _QUOTED_KEY if self._form.parameter is None else _PLAIN_KEY
-            unlisted = [f"~{one_of(map(literal, schemas))}"] if schemas else []
-            other = member("", f"({' & '.join([pattern, *unlisted])})", further)
-        return self._in_any_order(needed, optional, other, comma)
+        written = {name: self._lark.rule(each) for name, each in written.items() if each}
+        if len(written) > _UNORDERED_MAX:
+            orders = (list(written), sorted(written), sorted(written, key=str.lower))  # as templates show a schema
+            return one_of(self._in_order({name: written[name] for name in names}, required, comma) for names in orders)
+        needed = [each for name, each in written.items() if name in required]
+        optional = [each for name, each in written.items() if name not in required]
+        conditions = [_QUOTED_KEY if self._form.parameter is None else _PLAIN_KEY]
+        if schemas:
+            conditions.append(f"~{one_of(map(literal, schemas))}")
+        others = [member("", f"({' & '.join([*conditions, *names])})", of) for names, of in _unnamed_members(simple)]
+        other = one_of(filter(None, others)) if any(others) else ""
+        counted = simple if _can_count_members(simple) else {}
+        least = counted.get("minProperties", 0)
+        most = counted.get("maxProperties")
+        if most is not None and most <= len(needed):
+            optional = []
+        if most == 0 or not (needed or optional or other):
+            return '""'
+        if not needed and not optional:
+            return self._repeated([], other, comma, least, most)
+        return self._in_any_order(needed, optional, other, comma, least, most)
 
-    def _in_any_order(self, needed: Sequence[str], optional: Sequence[str], other: str, comma: str) -> str:
+    def _in_any_order(
+        self, needed: Sequence[str], optional: Sequence[str], other: str, comma: str, least: int, most: int | None
+    ) -> str:
         """Match each ``needed`` member once, each ``optional`` one at most once, and ``other`` any number of times.
 
-        The parameter of a rule has a bit for each member that has been written.
+        The parameter of a rule has a bit for each member that has been written. ``least`` and ``most`` limit their
+        number; see `_can_count_members`.
         """
-        members = [self._lark.rule(each) for each in (*needed, *optional)]
-        if len(members) > _UNORDERED_MAX:
-            return self._in_order(members, len(needed), comma)
-        if not members:
-            return f"({other} ({comma} {other})*)?" if other else '""'
+        members = [*needed, *optional]
         rest = self._lark.new_name()
         first = [f"{each} {rest}::{1 << bit:#x}" for bit, each in enumerate(members)]
-        more = [f"{comma} {each} {rest}::set_bit({bit}) %if bit_clear({bit})" for bit, each in enumerate(members)]
+        more = []
+        for bit, each in enumerate(members):
+            is_allowed = [f"bit_clear({bit})"]
+            if bit >= len(needed) and most is not None and most < len(members):
+                is_allowed.append(f"bit_count_lt([{len(needed)}:{len(members)}], {most - len(needed)})")
+            more.append(f"{comma} {each} {rest}::set_bit({bit}) {_only_if(is_allowed)}")
         if other:
             first.append(f"{other} {rest}::0x0")
             more.append(f"{comma} {other} {rest}::_")
-        end = f'"" %if is_ones([0:{len(needed)}])' if needed else '""'
-        self._lark.define(f"{rest}::_", " | ".join([end, *more]))
-        return self._lark.rule(" | ".join(first if needed else ['""', *first]))
+        is_complete = [f"is_ones([0:{len(needed)}])"] if needed else []
+        if least > 1:
+            is_complete.append(f"bit_count_ge(_, {least})")
+        self._lark.define(f"{rest}::_", " | ".join([f'"" {_only_if(is_complete)}', *more]))
+        return self._lark.rule(" | ".join(first if needed or least else ['""', *first]))
 
-    def _in_order(self, members: Sequence[str], needed: int, comma: str) -> str:
-        """Match the first ``needed`` members, and then any of the others, in this order."""
+    def _in_order(self, members: dict[str, str], required: Sequence[str], comma: str) -> str:
+        """Match the ``required`` members and any of the others, all in the order of ``members``."""
         first = '""'
         rest = '""'
-        for at, member in reversed(list(enumerate(members))):
-            first = self._lark.rule(f"{member} {rest}" if at < needed else f"{member} {rest} | {first}")
-            rest = self._lark.rule(f"({comma} {member}){'' if at < needed else '?'} {rest}")
+        for name, member in reversed(members.items()):
+            first = self._lark.rule(f"{member} {rest}" if name in required else f"{member} {rest} | {first}")
+            rest = self._lark.rule(f"({comma} {member}){'' if name in required else '?'} {rest}")
         return first
+
+    def _items(self, simple: dict[str, Any], item_of: Callable[[Any], str], comma: str) -> str:
+        """Match the items of an array, as many as its schema allows."""
+        schemas, rest = item_schemas(simple)
+        most = simple.get("maxItems")
+        first = [item_of(schema) for schema in takewhile(lambda schema: schema is not False, schemas[:most])]
+        has_more = rest is not False and len(first) == len(schemas) and len(first) != most
+        return self._repeated(first, item_of(rest) if has_more else "", comma, simple.get("minItems", 0), most)
+
+    def _repeated(self, first: Sequence[str], later: str, comma: str, least: int, most: int | None) -> str:
+        """Match ``least`` to ``most`` parts: one for each expression in ``first``, and then ``later`` ones."""
+        if later and not first:
+            first = [later]
+        found = '""'
+        if later and len(first) != most:
+            found = f"({comma} {later}){{{max(0, least - len(first))},{'' if most is None else most - len(first)}}}"
+        for at, part in reversed(list(enumerate(first))):
+            found = self._lark.rule(f"({comma if at else ''} {part} {found}){'' if at < least else '?'}")
+        return found
 
     def _member(self, name: str, key: str, schema: Any) -> str:
         """Match a member of an object inside a value. See `_members`."""
@@ -346,28 +331,59 @@ class _Arguments:
         begin, end = self._form.parameter
         padding = begin[len(begin.rstrip("\n")) :]
         last = self._lark.text(end, KEY=key)
-        as_text = list[str]()
-        as_json = list[str]()
-        allows_any_text = False
+        constants = list[Any]()
+        strings = list[list[str]]()
+        others = list[dict[str, Any]]()
         for simple in self._alternatives(schema):
             kinds = possible_types(simple, self._whole)
             values = [None] if kinds == {"null"} else values_of(simple)
-            if values is not None:  # With its padding, a constant is one lexeme and competes with the strings.
-                texts = [value for value in values if isinstance(value, str)]
-                others = [each for value in values if value not in texts for each in self._constant_spellings(value)]
-                as_text += [f"{literal(padding + each)} {last}" for each in texts]
-                as_json += [f"{literal(padding + each)} {last}" for each in others]
+            if values is not None:
+                constants += values
                 continue
-            for kind in sorted(kinds):
-                if kind == "string":
-                    patterns = [f"/{pattern}/" for pattern in text_patterns(simple)]
-                    allows_any_text |= not patterns
-                    as_text.append(self._unquoted(patterns, name, key))
-                else:
-                    written = self._element({**simple, "type": kind}, depth)
-                    as_json.append(f"{self._lark.text(padding)} {written} {last}")
-        is_covered = allows_any_text and "IS_STRING" not in begin and not self._form.nested
-        return as_text, [] if is_covered else as_json
+            if "string" in kinds:
+                strings.append([f"/{pattern}/" for pattern in text_patterns(simple)])
+            others += [{**simple, "type": kind} for kind in sorted(kinds - {"string"})]
+        if [] in strings and "IS_STRING" not in begin and not self._form.nested:  # That covers all other values.
+            return [self._unquoted([], name, key)], []
+        texts = [value for value in constants if isinstance(value, str)]
+        words = [each for value in constants if not isinstance(value, str) for each in self._constant_spellings(value)]
+        if "IS_STRING" in begin:  # The start tag has already told strings from other values.
+            strings = [self._beside(patterns, texts, ()) for patterns in strings]
+        else:
+            strings = [self._beside(patterns, [*texts, *words], others) for patterns in strings]
+        start = literal(padding) if padding else ""
+        as_text = [f"{start} {literal(text)} {last}" for text in texts]
+        as_text += [self._unquoted(patterns, name, key) for patterns in strings]
+        as_json = [f"{start} {literal(word)} {last}" for word in words]
+        as_json += [f"{self._lark.text(padding)} {self._element(simple, depth)} {last}" for simple in others]
+        return as_text, as_json
+
+    def _beside(self, patterns: list[str], words: Sequence[str], others: Sequence[dict[str, Any]]) -> list[str]:
+        """Narrow a string's ``patterns``, so that the argument can also be one of some words or other values.
+
+        The lexer follows a string for as long as it may still fit, and cannot go back to another value afterwards. So
+        the string must not begin like a list or an object, nor with a word that is no valid string and an end tag.
+        """
+        assert self._form.parameter is not None
+        if not patterns:
+            return patterns
+        scalars = list(map(literal, words))
+        starts = list[str]()
+        for simple in others:
+            if simple["type"] in ("integer", "number"):
+                scalars.append(_NUMBER)
+            elif simple["type"] == "boolean":
+                scalars += map(literal, [*self._constant_spellings(True), *self._constant_spellings(False)])
+            elif simple["type"] == "object":
+                starts += map(literal, ('{"', "{'", "{}"))
+            elif simple["type"] == "array":
+                first, rest = item_schemas(simple)
+                kinds = possible_types(first[0] if first else rest, self._whole)
+                starts += [literal(f"[{char}") for kind in sorted(kinds) for char in _FIRST_CHARACTERS[kind]]
+                starts.append(literal("[]"))
+        if scalars:
+            starts.append(f"({one_of(scalars)} & ~({' & '.join(patterns)})) {literal(self._form.parameter[1][0])}")
+        return [*patterns, f"~({one_of(starts)} {ANY_TEXT})"] if starts else patterns
 
     def _unquoted(self, patterns: Sequence[str], name: str, key: str) -> str:
         """Match a string that fits all ``patterns``, and its end tag. It has no tag that would begin another value."""
@@ -387,9 +403,11 @@ class _Arguments:
         value = f"({' & '.join([*(patterns or [ANY_TEXT]), is_clean, without([literal(tag)])])})"
         if rest:  # The tag begins with plain text, and goes on with a token.
             return f"{self._lark.lexeme(f'{value} {literal(first)}')} {self._lark.text(end.removeprefix(first))}"
+        start = ""
         if patterns and padding:  # The padding is not part of the value.
-            value = f"{literal(padding)} {value} {literal(padding)}"
-        return f"{self._lark.lexeme(f'{value} {literal(tag)}', is_lazy=True)} {self._lark.text(after)}"
+            start = literal(padding)
+            value = f"{value} {start}"
+        return f"{start} {self._lark.lexeme(f'{value} {literal(tag)}', is_lazy=True)} {self._lark.text(after)}"
 
     def _element(self, simple: dict[str, Any], depth: int) -> str:
         """Match a value that is not a string. Some formats write lists and objects as they write arguments."""
@@ -400,16 +418,59 @@ class _Arguments:
             return self._parameter(name, key, schema, depth + 1)
 
         if simple["type"] == "array":
-            return self._lark.rule(_items(simple, lambda schema: inner("item", literal("item"), schema), ""))
+            return self._items(simple, lambda schema: inner("item", literal("item"), schema), "")
         return self._members(simple, inner) if simple.get("properties") else self._value(simple)
 
 
-def _items(simple: dict[str, Any], item_of: Callable[[Any], str], comma: str) -> str:
-    """Match the items of an array, as many as its schema allows."""
-    least = simple.get("minItems", 0)
-    most = simple.get("maxItems")
-    if most == 0 or simple.get("items") is False:
-        return '""'
-    item = item_of(simple.get("items", True))
-    more = "" if most == 1 else f"({comma} {item}){{{max(0, least - 1)},{'' if most is None else most - 1}}}"
-    return f"({item} {more}){'' if least else '?'}"
+def _named_members(simple: dict[str, Any]) -> dict[str, Any]:
+    """Return the schemas of the members that an object lists or requires."""
+    listed = simple.get("properties", {})
+    found = dict[str, Any]()
+    for name in dict.fromkeys([*listed, *simple.get("required", ())]):
+        schemas = pattern_schemas(simple, name)
+        if name in listed:
+            schemas.append(listed[name])
+        first, *more = schemas or [unlisted_schema(simple) or True]
+        if any(schema is False for schema in schemas):
+            found[name] = False
+        else:
+            found[name] = {"allOf": schemas} if more else first
+    return found
+
+
+def _unnamed_members(simple: dict[str, Any]) -> list[tuple[list[str], Any]]:
+    """Return the kinds of further members of an object, each with the conditions for its names and its schema.
+
+    A name that matches two of the ``patternProperties`` is never generated.
+    """
+    schemas = {
+        f"/{each}/": schema
+        for pattern, schema in simple.get("patternProperties", {}).items()
+        for each in text_patterns({"pattern": pattern}) or ["(?s:.*)"]
+    }
+    found = [([own, *(f"~{other}" for other in schemas if other != own)], schema) for own, schema in schemas.items()]
+    found.append(([f"~{pattern}" for pattern in schemas], unlisted_schema(simple)))
+    return [(names, schema) for names, schema in found if schema is not False]
+
+
+def _can_count_members(simple: dict[str, Any]) -> bool:
+    """Return whether an object's limits on its number of members can be expanded.
+
+    A rule's parameter counts only the named members, and a repetition only the others.
+    """
+    least: int = simple.get("minProperties", 0)
+    most: int | None = simple.get("maxProperties")
+    if not least and most is None:
+        return True
+    named = sum(schema is not False for schema in _named_members(simple).values())
+    required = len(set(simple.get("required", ())))
+    if named > _UNORDERED_MAX or (most is not None and most < max(least, required)):
+        return False
+    if not _unnamed_members(simple):
+        return least <= named
+    return not named or (least <= 1 and most is None)
+
+
+def _only_if(conditions: Sequence[str]) -> str:
+    """Return what ends an alternative of a rule that applies only under all of some conditions on its parameter."""
+    return "%if " + reduce(lambda first, second: f"and({first}, {second})", conditions) if conditions else ""

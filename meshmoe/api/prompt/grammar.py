@@ -9,7 +9,10 @@ For JSON schemas:
   JSON, they are ignored at the top level and on strings, as is ``format``. Gemma's ignores them everywhere.
 - If a schema lists ``properties`` and says nothing about additional ones, none are generated.
 - A string that is not escaped cannot contain a tag that would end it or begin the next argument.
-- The keys of a JSON answer have the schema's order. Those of a call may have any.
+- If a string that is not quoted has a pattern or a limit on its length, and its argument may also be a list or an
+  object, it cannot begin like one.
+- The keys of a JSON answer have the schema's order. Those of a call may have any, except in an object with more than 64
+  members, or one that limits their number and allows both listed and other ones.
 - After 64 digits, a number ends as soon as its schema allows. The same applies to a string whose pattern allows digits
   but no letters. Strings and arrays are limited only by ``maxLength``, ``maxItems`` and ``max_tokens``.
 - Non-standard formats (``path``, ``binary``) and patterns with lookahead or lookbehind are not enforced.

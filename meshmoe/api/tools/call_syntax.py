@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from meshmoe.api.tools.schemas import member_schema, possible_types, read_value, simple_schemas
+from meshmoe.api.tools.fitting import value_or_text
+from meshmoe.api.tools.schemas import item_schema, member_schema, possible_types, read_value, simple_schemas
 
 Ending = Literal["tag", "stop", "length"]
 """What ended the text of a call: its end tag, or else the end of the output, with this finish reason."""
@@ -142,13 +143,13 @@ def _element(schema: Any, whole: dict[str, Any], text: str) -> Any:
     types = possible_types(schema, whole)
     inner = _elements(text)
     if inner and all(name == "item" for name, _ in inner) and "array" in types:
-        items: Any = next((each["items"] for each in simple if "items" in each), {})
-        return [_element(items, whole, each) for _, each in inner]
+        array = next((each for each in simple if each.keys() & {"items", "prefixItems"}), {})
+        return [_element(item_schema(array, index), whole, each) for index, (_, each) in enumerate(inner)]
     if inner and ("object" in types or "string" not in types):
         return {name: _element(member_schema(schema, whole, name), whole, each) for name, each in inner}
     if "string" not in types and not text.strip() and types & {"object", "array"}:
         return {} if "object" in types else []
-    return read_value(text, types)
+    return value_or_text(read_value(text, types), text, schema, whole)
 
 
 def _elements(text: str) -> list[tuple[str, str]]:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 from urllib.parse import unquote
 
-from llguidance import LLMatcher
+from llguidance import LLMatcher, LLTokenizer
 
 _JSON_TYPES = {str: "string", bool: "boolean", int: "integer", float: "number", type(None): "null"}
 _TYPE_NAMES = {name: name for name in (*_JSON_TYPES.values(), "array", "object")}
@@ -157,6 +157,20 @@ def member_schema(schema: Any, whole: dict[str, Any], name: str) -> Any:
     return members_of(schema, whole).get(name, next((other for other in others if isinstance(other, dict)), {}))
 
 
+def item_schemas(simple: dict[str, Any]) -> tuple[list[Any], Any]:
+    """Return the schemas of an array's first items, as in a tuple, and the schema of all later ones."""
+    items = simple.get("items", True)
+    if isinstance(items, list):  # the spelling before draft 2020-12
+        return items, simple.get("additionalItems", True)
+    return simple.get("prefixItems", []), items
+
+
+def item_schema(simple: dict[str, Any], index: int) -> Any:
+    """Return the schema of one item of an array."""
+    first, rest = item_schemas(simple)
+    return first[index] if index < len(first) else rest
+
+
 def is_spelling_of(text: str, value: Any) -> bool:
     """Return whether a template may write exactly this text for a value. ``1.10`` and ``{a: 1}`` are only strings."""
     if text in (json.dumps(value), str(value)):
@@ -173,7 +187,7 @@ def _implied_type(simple: dict[str, Any]) -> str | None:
         return "string"
     if "properties" in simple:
         return "object"
-    return "array" if "items" in simple else None
+    return "array" if simple.keys() & {"items", "prefixItems"} else None
 
 
 def typed(tools: Sequence[dict[str, Any]]) -> list[Any]:
@@ -257,6 +271,27 @@ def text_patterns(simple: dict[str, Any]) -> list[str]:
 @lru_cache(maxsize=256)
 def _is_regex(pattern: str) -> bool:
     return not LLMatcher.validate_grammar(LLMatcher.grammar_from_lark(f"start: /{pattern}/"))
+
+
+def matches(pattern: str, text: str) -> bool:
+    """Return whether a text matches one of `text_patterns`. Unlike with `re`, no pattern takes exponential time."""
+    matcher = LLMatcher(_byte_tokenizer(), LLMatcher.grammar_from_lark(f"start: /{pattern}/"), log_level=0)
+    encoded = list(text.encode(errors="replace"))
+    return matcher.try_consume_tokens(encoded) == len(encoded) and matcher.is_accepting()
+
+
+@cache
+def _byte_tokenizer() -> LLTokenizer:
+    return LLTokenizer("byte")
+
+
+def pattern_schemas(simple: dict[str, Any], name: str) -> list[Any]:
+    """Return the schemas in an object's ``patternProperties`` that apply to a member."""
+    return [
+        schema
+        for pattern, schema in simple.get("patternProperties", {}).items()
+        if any(matches(each, name) for each in text_patterns({"pattern": pattern}))
+    ]
 
 
 _OPEN = {"additionalProperties", "unevaluatedProperties", "patternProperties", "anyOf", "oneOf", "if", "$ref"}

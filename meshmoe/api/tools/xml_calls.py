@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from meshmoe.api.tools.call_syntax import ToolCallFormat
+from meshmoe.api.tools.fitting import value_or_text
 from meshmoe.api.tools.partial_calls import Parsing, PartialCall, UnreadableCallError, json_value
 from meshmoe.api.tools.python_calls import python_value
 from meshmoe.api.tools.schemas import (
@@ -108,9 +109,13 @@ class PartialXmlCall(PartialCall):
             return {"string"}
         return types - {"string"} if is_string == "false" else types
 
-    def _is_listed_string(self, key: str, text: str) -> bool:
-        alternatives = simple_schemas(self._parameters.get(key), self._schema)
-        return any(text in (values_of(simple) or ()) for simple in alternatives)
+    def _read(self, key: str, text: str, types: set[str]) -> Any:
+        """Convert the text of an argument to one of its ``types``."""
+        schema = member_schema(self._schema, self._schema, key)
+        if any(text in (values_of(simple) or ()) for simple in simple_schemas(schema, self._schema)):
+            return text
+        value = _typed_value(text, types)
+        return value_or_text(value, text, schema, self._schema) if "string" in types else value
 
     def _argument(self, tag: re.Match[str]) -> Parsing[None]:
         key = _key_of(tag)
@@ -135,7 +140,7 @@ class PartialXmlCall(PartialCall):
         else:
             cdata = _CDATA.fullmatch(value) if self._has_cdata else None
             value = value if cdata is None else cdata["text"]
-            self._member(key, value if self._is_listed_string(key, value) else _typed_value(value, types))
+            self._member(key, self._read(key, value, types))
         self._at = following
 
     def _is_cdata(self, begin: int) -> bool:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 from functools import cache
-from itertools import permutations
+from itertools import combinations, permutations
 from typing import Any
 
+import jsonschema_rs
 import msgspec
 import pytest
 from llguidance import LLMatcher
@@ -306,10 +307,109 @@ def test_no_argument_is_given_twice() -> None:
     assert follows("hermes", call, required=True)[0] == call[: call.rindex("days")]
 
 
-def test_a_rare_keyword_keeps_the_order_that_the_model_sees() -> None:
-    schema = {**PAIR, "minProperties": 1}
-    assert is_allowed("inkling 2", schema, {"limit": 5, "offset": 7})
-    assert is_allowed("hermes", schema, {"offset": 7, "limit": 5})
+def matcher_of(name: str, schema: dict[str, Any]) -> LLMatcher:
+    tokenizer, known = model(name)
+    tools = [FunctionTool("f", None, schema, strict=True)]
+    written = grammar(tokenizer, tool_format_of(tokenizer), "", tools, None, required=True, one_call=True)
+    matcher = LLMatcher(known, LLMatcher.grammar_from_lark(written), log_level=0)
+    assert not matcher.is_error(), matcher.get_error()
+    return matcher
+
+
+def accepted(name: str, schema: dict[str, Any], candidates: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return those of some arguments that a strict tool's grammar accepts, by the text of their call."""
+    tokenizer, _ = model(name)
+    start = matcher_of(name, schema)
+    found = {}
+    for arguments in candidates:
+        call = tool_format_of(tokenizer).written([{"name": "f", "arguments": arguments}])
+        ids = tokenizer.encode(call, add_special_tokens=False)
+        matcher = start.deep_copy()
+        if matcher.try_consume_tokens(ids) == len(ids) and matcher.is_accepting():
+            found[call] = arguments
+    return found
+
+
+ABC = {"type": "object", "properties": dict.fromkeys("cab", NUMBER), "additionalProperties": False}
+ORDERS = [dict.fromkeys(names, 1) for count in range(4) for names in permutations("abc", count)]
+OBJECTS = [*ORDERS, *({first: 5, second: 1} for first, second in combinations("abc", 2)), {"b": 1, "a": 10}]
+
+
+@pytest.mark.parametrize(
+    "of",
+    [
+        ABC | {"anyOf": [{"required": ["a"]}, {"required": ["b", "c"]}]},
+        ABC | {"oneOf": [{"required": ["a"]}, {"required": ["b"]}]},
+        ABC | {"required": ["a"], "oneOf": [{"properties": {"a": {"const": 1}}}, {"properties": {"a": {"enum": [5]}}}]},
+        ABC | {"allOf": [{"properties": {"a": {"maximum": 99}}}, {"properties": {"b": {"maximum": 2}}}]},
+        ABC | {"minProperties": 1},
+        ABC | {"minProperties": 2, "maxProperties": 2},
+        ABC | {"required": ["b"], "maxProperties": 2},
+        ABC | {"required": ["b"], "maxProperties": 1},
+        {"$ref": "#/$defs/Abc", "required": ["b"]},
+        {"allOf": [{"properties": {"c": NUMBER, "b": NUMBER}}, {"properties": {"a": NUMBER}, "required": ["b"]}]},
+        {"type": "object", "additionalProperties": NUMBER, "minProperties": 1, "maxProperties": 2},
+        ABC | {"properties": {"b": NUMBER}, "patternProperties": {r"^[ab]\w*$": {"type": "integer", "maximum": 2}}},
+        {"type": "object", "properties": dict.fromkeys("cab", NUMBER), "patternProperties": {"^b$": False}},
+    ],
+)
+@pytest.mark.parametrize("name", ["inkling 2", "qwen-coder"])
+def test_a_combined_schema_allows_exactly_its_objects_in_any_order(name, of) -> None:
+    nested = {"properties": {"x": of}, "$defs": {"Abc": ABC}}
+    for schema, candidates in ((of | {"$defs": {"Abc": ABC}}, OBJECTS), (nested, [{"x": each} for each in OBJECTS])):
+        valid = list(filter(jsonschema_rs.validator_for(schema).is_valid, candidates))
+        assert 0 < len(valid) < len(candidates)
+        assert list(accepted(name, schema, candidates).values()) == valid
+
+
+@pytest.mark.parametrize(
+    "of", [{"prefixItems": [NUMBER, PAIR], "items": False}, {"items": [NUMBER, PAIR], "additionalItems": False}]
+)
+def test_the_objects_of_a_tuple_may_have_any_order(of) -> None:
+    pair = {"limit": 5, "offset": 7}
+    valid = [{"a": [1]}, {"a": [1, pair]}]
+    invalid = [{"a": []}, {"a": [pair]}, {"a": [1, pair, 1]}]
+    schema = {"properties": {"a": {"type": "array", "minItems": 1, **of}}}
+    assert list(accepted("hermes", schema, valid + invalid).values()) == valid
+
+
+def test_very_many_members_may_be_sorted() -> None:
+    valid = [{"k9": 1, "k10": 2}, {"k10": 2, "k9": 1}]
+    schema = {"properties": MANY, "required": ["k10"]}
+    assert list(accepted("inkling 2", schema, [*valid, {"k9": 1}]).values()) == valid
+
+
+def test_a_schema_that_narrows_itself_forever_gets_a_grammar() -> None:
+    again = {"$ref": "#", "properties": {"a": {"$ref": "#"}}}
+    assert is_allowed("hermes", {"properties": {"a": again}}, {"a": {"a": {}}}, strict=False)
+
+
+WORDS = {"type": "array", "items": {"type": "string"}}
+
+
+@pytest.mark.parametrize(
+    ("of", "valid", "invalid"),
+    [
+        ({"type": ["integer", "string"], "maxLength": 3}, [7, -12345, "abc"], ["abcd", 1.255]),
+        ({"type": ["number", "boolean", "null", "string"], "minLength": 6}, [12, 0.5, True, None, "12 cats"], ["abc"]),
+        ({"type": ["integer", "string"], "pattern": r"\w+@"}, [12, "12@b"], ["12b"]),
+        ({"anyOf": [{"const": "auto"}, {"type": "string", "minLength": 6}]}, ["auto", "automat"], ["autom"]),
+        ({"anyOf": [WORDS, {"type": "string", "maxLength": 4}]}, [["abc", "def"], [], "[ok]", "[1]"], [[1, 2, 3]]),
+        ({"anyOf": [PAIR, {"type": "string", "maxLength": 4}]}, [{"offset": 1}, "{a}"], [{"limit": 1}]),
+        ({"anyOf": [NUMBER, WORDS, {"type": "string"}]}, [9, "10", ["a"], "[1]"], []),
+    ],
+)
+@pytest.mark.parametrize("name", ["qwen-coder", "glm", "minimax", "deepseek, markup"])
+def test_an_unquoted_string_rules_out_no_other_type_and_is_read_as_one_that_fits(name, of, valid, invalid) -> None:
+    tokenizer, _ = model(name)
+    schema = {"type": "object", "properties": {"a": of}}
+    found = accepted(name, schema, [{"a": value} for value in (*valid, *invalid)])
+    assert [arguments["a"] for arguments in found.values()] == valid
+    tools = [{"type": "function", "function": {"name": "f", "parameters": schema}}]
+    for call, arguments in found.items():
+        reader = MessageReader(tokenizer, tool_format_of(tokenizer), "", tools)
+        ((_, read),) = together(reader.finish(call, "stop"))[2]
+        assert json.loads(read) == arguments
 
 
 @pytest.mark.parametrize("name", ["hermes", "qwen-coder"])

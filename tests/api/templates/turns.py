@@ -43,6 +43,8 @@ _SCALARS = [
     ({"type": "boolean"}, [True, False], [2]),
     ({"anyOf": [{"type": "integer"}, {"type": "null"}]}, [3, None], ["many"]),
     ({"$ref": "#/$defs/Unit"}, ["C"], ["K"]),
+    ({"type": ["integer", "string"], "maximum": 99999, "maxLength": 3}, [7, 12345, "abc"], [123456, "abcd"]),
+    ({"type": ["integer", "string"], "minLength": 5}, [12, "abcde"], ["abc"]),
 ]
 """Schemas, each with some valid and some invalid values."""
 
@@ -57,6 +59,8 @@ def random_schema(rng: Random, depth: int = 0) -> dict[str, Any]:
     members = {key: random_schema(rng, depth + 1) for key in rng.sample([*KEYS, "Zone"], rng.randint(2, 4))}
     required = rng.sample(list(members), rng.randint(1, 2))
     schema = {"type": "object", "properties": members, "required": required, "additionalProperties": False}
+    if depth and rng.random() < 0.5:
+        schema |= rng.choice([{"minProperties": 1}, {"anyOf": [{"required": [name]} for name in members]}])
     return schema if depth else schema | {"$defs": {"Unit": {"enum": ["C", "F"]}}}
 
 
