@@ -21,9 +21,9 @@ import trio
 
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
+from meshmoe.model.checkpoint import Checkpoint
 from tests.firewalls import Home, Kind, home_network
 
-EXPERTS = 128
 TOP_K = 8
 VOCABULARY = 4096
 ROUNDS = 11
@@ -41,12 +41,12 @@ def add(mesh: LocalMesh, home: Home, name: str, kind: Kind) -> LocalNode:
     return node
 
 
-async def transfer_rate(receiver: LocalNode) -> float:
+async def transfer_rate(receiver: LocalNode, experts: int) -> float:
     """Return the bytes/s between the first tenth and the last tenth of the receiver's experts."""
     marks = []
     for share in (0.1, 0.9):
         status = await receiver.wait_status(
-            lambda now, share=share: bool(now["peers"]) and now["peers"][0]["experts_held"] >= share * EXPERTS, "loaded"
+            lambda now, share=share: bool(now["peers"]) and now["peers"][0]["experts_held"] >= share * experts, "loaded"
         )
         marks.append((status["uptime_s"], status["peers"][1]["received_bytes"]))
     (began_s, before), (ended_s, after) = marks
@@ -62,7 +62,8 @@ async def measure(directory: Path, home: Home) -> None:
     model = make_random_gguf(
         directory / "model.gguf", replace(GGUF_SHAPES["qwen3-30b"], vocabulary=VOCABULARY), "Q4_K_M", 2
     )
-    layers = np.repeat(np.eye(2, dtype=bool)[:, :, None], EXPERTS, axis=2)
+    experts = Checkpoint.open(model).layers[0].n_experts
+    layers = np.repeat(np.eye(2, dtype=bool)[:, :, None], experts, axis=2)
     np.savez(directory / "plan.npz", **{f"{pair}{at}": layers[at] for pair in PAIRS for at in (0, 1)})
     async with open_local_mesh(directory) as mesh:
         pairs = {
@@ -72,12 +73,12 @@ async def measure(directory: Path, home: Home) -> None:
         for first, _ in pairs.values():
             first.start("--model", str(model), "--drafts", "off")
         for first, _ in pairs.values():
-            await first.wait_status(lambda now: now["peers"] and now["peers"][0]["experts_held"] >= EXPERTS, "loaded")
+            await first.wait_status(lambda now: now["peers"] and now["peers"][0]["experts_held"] >= experts, "loaded")
         weights = {}
         for pair, (first, second) in pairs.items():
             second.start("--peer", await first.join_token())
-            weights[pair] = 8e-6 * await transfer_rate(second)
-            await first.wait_status(lambda now: now["coverage"]["covered"] == 2 * EXPERTS, "complete")
+            weights[pair] = 8e-6 * await transfer_rate(second, experts)
+            await first.wait_status(lambda now: now["coverage"]["covered"] == 2 * experts, "complete")
             await mesh.wait_serving(first.name, second.name)
         await trio.sleep(ROUTES_S)
         rounds = [{pair: await decode_rate(first) for pair, (first, _) in pairs.items()} for _ in range(ROUNDS)]

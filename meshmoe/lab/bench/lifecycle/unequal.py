@@ -153,7 +153,8 @@ class Unequal(Lifecycle):
             before_bytes = before_bytes or machine.read_bytes()
         self._text = self._text or "".join(pieces)
         self.figures["same_text"] = self.figures.get("same_text", True) and self._text == "".join(pieces)
-        speed = (_RESPONSE_TOKENS - 1) / (times_s[-1] - times_s[0])
+        decode_s = times_s[-1] - (times_s[0] if len(times_s) > 1 else began_s)  # All tokens can be in one piece.
+        speed = (_RESPONSE_TOKENS - 1) / decode_s
         timing = _Timing(times_s[0] - began_s, speed, times_s[-1] - began_s, machine.read_bytes() - before_bytes)
         show_progress(f"{machine.name}: first token after {timing.first_token_s:.1f} s, then {speed:.2f} tokens/s")
         return timing
