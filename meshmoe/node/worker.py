@@ -155,7 +155,7 @@ class Worker:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
-            for part in (*parts, self.groups, self.spares, self.rechecks, self.memory):
+            for part in (*parts, self.groups, self.spares, self.rechecks, self.memory, self.serving.vision):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self.serving.keep_history)
@@ -280,7 +280,7 @@ class Worker:
         is_in_ram = not self.maps_experts or form_of(0, self.custody.reloader.conditions) is not Form.MAPPED
         resident_bytes = self.pool.used_bytes if is_in_ram else system.mapped_bytes()
         free_bytes = memory().available_bytes // nodes_here + self._trunk_used_bytes()
-        free_bytes += min(self.pool.used_bytes, resident_bytes)
+        free_bytes += min(self.pool.used_bytes, resident_bytes) + self.serving.vision.weight_bytes
         backend = self.engine.backend
         gpu = backend.gpu
         if gpu is None or self.gpu_room is None:

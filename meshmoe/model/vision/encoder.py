@@ -12,6 +12,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from hashlib import sha256
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from torch import Tensor, nn
 from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
 
 from meshmoe.core.errors import CheckpointError, RequestError
+from meshmoe.core.system import system
 from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.building import building
 from meshmoe.model.checkpoint import Checkpoint
@@ -122,6 +124,8 @@ class VisionEncoder:
         mark: The text that chat templates emit for an image.
         token: The id of the image token.
         whole: Whether an image's rows attend to each other. See `meshmoe.engine.generation.PromptImage`.
+        digest: Identifies its weights.
+        weight_bytes: The memory that they take; 0 after `release`.
     """
 
     def __init__(
@@ -141,7 +145,7 @@ class VisionEncoder:
             CheckpointError: Its files are damaged or incomplete.
         """
         self._device = device
-        self._digest = digest
+        self.digest = digest
         self._processing = threading.Lock()
         """Held while an image is decoded and processed: that takes much memory, and processors are not thread-safe."""
         try:
@@ -153,6 +157,7 @@ class VisionEncoder:
             raise
         except Exception as error:  # transformers raises many kinds of errors for damaged files
             raise CheckpointError(f"{directory}: the vision encoder cannot be loaded: {brief(error)}") from error
+        self.weight_bytes = sum(one.nbytes for one in chain(self._module.parameters(), self._module.buffers()))
         self.whole = getattr(config.get_text_config(), "use_bidirectional_attention", None) == "vision"
         self._by_patches = config.model_type in _BY_PATCHES
         self._tokens_max = tokens_max or _TOKENS_DEFAULT
@@ -176,6 +181,12 @@ class VisionEncoder:
         self.token = int(config.image_token_id)
         self.mark = str(self._tokenizer.convert_ids_to_tokens(self.token))
 
+    def release(self) -> None:
+        """Free the weights for good, while no `read` is running. All other methods work without them."""
+        self.weight_bytes = 0
+        self._module.to("meta")
+        system.release_free_memory()
+
     def look(self, data: bytes) -> PreparedImage:
         """Decode an image file and preprocess it.
 
@@ -198,7 +209,7 @@ class VisionEncoder:
         scaled = self._scaled(image)
         budget = next(filter(None, map(self._options.get, ("max_soft_tokens", "max_image_tokens", "size"))), None)
         scaling = "" if scaled is image and budget is None else f"{scaled.size} {budget}"
-        digest = sha256(self._digest + scaling.encode() + data).digest()
+        digest = sha256(self.digest + scaling.encode() + data).digest()
         if self._by_patches:
             inputs = dict(self._processor([scaled], return_tensors="pt", **self._options))
             text = self._text_of(inputs)
@@ -239,6 +250,7 @@ class VisionEncoder:
         ``check`` is called before each of the encoder's modules, and stops the work by raising an exception.
         """
         if look.rows is None:
+            assert self.weight_bytes, "without weights, torch would return undefined rows"
             processed = look.inputs or self.look(look.file).inputs
             inputs = {name: value.to(self._device) for name, value in processed.items()}
             with ExitStack() as hooks:

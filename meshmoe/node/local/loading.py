@@ -171,6 +171,7 @@ async def _open_generator(
         local = ServedModel(entry.name, engine, serving)
         local.defaults = defaults
         nursery.start_soon(_raise_on_failure, engine)
+        nursery.start_soon(vision.run)
         try:
             yield local
         finally:

@@ -1,4 +1,4 @@
-"""A node's image input: loads the vision encoder at the first image, and caches recently encoded images."""
+"""A node's image input: keeps the vision encoder in memory while images arrive, and caches the encoded ones."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from safetensors.torch import load, save
 from meshmoe.core.checksums import checked, with_checksum
 from meshmoe.core.errors import CheckpointError, MeshmoeError, NotReadyError, PeerError, RequestError, WireError
 from meshmoe.core.files import write_whole
+from meshmoe.core.units import format_size
 from meshmoe.engine.generation import GenerationRequest, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
@@ -45,6 +46,15 @@ _KEPT = "pictures"
 
 _REMEMBERED_BYTES = 256 << 20
 """The size of the image cache, in memory and on disk. The latest image is kept whatever its size."""
+
+_IDLE_S = 60.0
+"""The encoder's weights are freed after this long without an image to encode.
+
+Unlike unused layers, they go even if the node is idle: they are converted to float32, so the operating system cannot
+drop them and read them from a file again.
+"""
+
+_CHECK_S = 10.0
 
 
 class VisionService:
@@ -83,11 +93,30 @@ class VisionService:
         if not self.unsupported_reason and model.native is None:
             self.unsupported_reason = "images are not supported when the model runs on the transformers backend"
         self._encoder: VisionEncoder | None = None
+        self._used_s = 0.0
+        self._readers = 0
         self._looks: OrderedDict[bytes, PreparedImage] = OrderedDict()
         """The cached images, least recently used first."""
         self._latest: PreparedImage | None = None
         self._looking = trio.CapacityLimiter(1)
         self._reading = trio.CapacityLimiter(1)
+
+    @property
+    def weight_bytes(self) -> int:
+        """The RAM that the encoder's weights take now."""
+        return 0 if self._encoder is None else self._encoder.weight_bytes
+
+    async def run(self) -> None:
+        """Free the encoder's weights whenever they are unused, until cancelled."""
+        while not self.unsupported_reason:
+            await trio.sleep(_CHECK_S)
+            async with self._looking:
+                # The thread of a cancelled request keeps its token until it has stopped.
+                if self._readers or self._reading.borrowed_tokens:
+                    continue
+                if self._encoder is not None and self.weight_bytes and trio.current_time() >= self._used_s + _IDLE_S:
+                    logger.info("unloading the vision encoder (%s) until it is needed", format_size(self.weight_bytes))
+                    await trio.to_thread.run_sync(self._encoder.release)
 
     async def mark(self) -> str:
         """Return the text that the chat template emits for an image."""
@@ -137,49 +166,47 @@ class VisionService:
         return replace(request, pictures=images, positions=turned)
 
     async def read(self, images: Sequence[PromptImage]) -> None:
-        """Encode the images that are not encoded yet. Cancellation stops the encoder at its next module."""
-        for image in images:
-            if image.look.rows is None:
-                vision_encoder = await self._open()
+        """Encode the images that are not encoded yet. Cancellation stops the encoder at its next module.
+
+        Raises:
+            MeshmoeError: The encoder's weights cannot be loaded again, or are no longer the same.
+        """
+        for look in (image.look for image in images):
+            if look.rows is None and self._kept is not None:
+                await trio.to_thread.run_sync(_restore_rows, self._kept, look, limiter=self._reading)
+            if look.rows is not None:
+                continue
+            self._readers += 1
+            try:
+                vision_encoder = await self._open(needs_weights=True)
                 await trio.to_thread.run_sync(
-                    self._read, vision_encoder, image.look, limiter=self._reading, abandon_on_cancel=True
+                    self._read, vision_encoder, look, limiter=self._reading, abandon_on_cancel=True
                 )
+            finally:
+                self._readers -= 1
+                self._used_s = trio.current_time()
 
     def _read(self, vision_encoder: VisionEncoder, look: PreparedImage) -> None:
-        """Encode an image, or load the result from the disk cache, which takes milliseconds. Runs in a thread."""
-        if self._kept is None or look.rows is not None:
-            vision_encoder.read(look, trio.from_thread.check_cancelled)
-            return
-        name = sha256(self._kept.model.encode() + look.digest).hexdigest()
-        file = self._kept.directory.parent / _KEPT / f"{name}.rows"
-        with suppress(OSError, SafetensorError, KeyError):
-            if (content := checked(file.read_bytes())) is None:
-                logger.warning("%s is damaged: encoding the image again", file)
-            elif len(rows := load(content)["rows"]) == look.row_count:
-                look.rows = rows
-                look.inputs = {}
-                look.file = b""
-                file.touch()
-                return
-        rows = vision_encoder.read(look, trio.from_thread.check_cancelled)
-        with suppress(OSError, MeshmoeError):  # if the disk is full, the image is encoded again next time
-            file.parent.mkdir(mode=0o700, exist_ok=True)
-            write_whole(file, with_checksum(save({"rows": rows})), 0o600)
-            files = sorted(file.parent.iterdir(), key=lambda one: one.stat().st_mtime)
-            held_bytes = sum(one.stat().st_size for one in files)
-            for old in files[:-1]:
-                if held_bytes > _REMEMBERED_BYTES:
-                    held_bytes -= old.stat().st_size
-                    old.unlink()
+        """Encode an image, unless another request has done so meanwhile. Runs in a thread."""
+        if look.rows is None:
+            rows = vision_encoder.read(look, trio.from_thread.check_cancelled)
+            if self._kept is not None:
+                _save_rows(_rows_file(self._kept, look), rows)
 
-    async def _open(self) -> VisionEncoder:
+    async def _open(self, *, needs_weights: bool = False) -> VisionEncoder:
         async with self._looking:
-            if self._encoder is None:
-                if isinstance(self._source, Checkpoint):
-                    self._encoder = await trio.to_thread.run_sync(self._load_own, self._source)
-                else:
-                    self._encoder = await self._load_from_store()
-            return self._encoder
+            before = self._encoder
+            if before is not None and (before.weight_bytes or not needs_weights):
+                return before
+            if isinstance(self._source, Checkpoint):
+                loaded = await trio.to_thread.run_sync(self._load_own, self._source)
+            else:
+                loaded = await self._load_from_store()
+            if before is not None and loaded.digest != before.digest:  # the caches are keyed by the first one
+                raise CheckpointError("the vision encoder's files have changed since it was loaded: restart this node")
+            self._encoder = loaded
+            self._used_s = trio.current_time()
+            return loaded
 
     def _load_own(self, source: Checkpoint) -> VisionEncoder:
         """Load the encoder from the model's own files. Runs in a thread."""
@@ -215,6 +242,37 @@ class VisionService:
                 "no digest for it: to verify it, restart this node with --peer set to one that is up to date"
             )
         return await trio.to_thread.run_sync(self._load, place, TensorFiles(place), digest)
+
+
+def _rows_file(kept: KvDisk, look: PreparedImage) -> Path:
+    name = sha256(kept.model.encode() + look.digest).hexdigest()
+    return kept.directory.parent / _KEPT / f"{name}.rows"
+
+
+def _restore_rows(kept: KvDisk, look: PreparedImage) -> None:
+    """Give an image its rows if the disk cache has them, which takes milliseconds. Blocks."""
+    file = _rows_file(kept, look)
+    with suppress(OSError, SafetensorError, KeyError):
+        if (content := checked(file.read_bytes())) is None:
+            logger.warning("%s is damaged: encoding the image again", file)
+        elif len(rows := load(content)["rows"]) == look.row_count:
+            look.rows = rows
+            look.inputs = {}
+            look.file = b""
+            file.touch()
+
+
+def _save_rows(file: Path, rows: torch.Tensor) -> None:
+    """Add an image's rows to the disk cache, and delete the oldest ones beyond its size. Blocks."""
+    with suppress(OSError, MeshmoeError):  # if the disk is full, the image is encoded again next time
+        file.parent.mkdir(mode=0o700, exist_ok=True)
+        write_whole(file, with_checksum(save({"rows": rows})), 0o600)
+        files = sorted(file.parent.iterdir(), key=lambda one: one.stat().st_mtime)
+        held_bytes = sum(one.stat().st_size for one in files)
+        for old in files[:-1]:
+            if held_bytes > _REMEMBERED_BYTES:
+                held_bytes -= old.stat().st_size
+                old.unlink()
 
 
 async def fetch_encoder(network: Network, file: Path) -> None:

@@ -8,6 +8,7 @@ import logging
 import random
 import shutil
 import threading
+import weakref
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,13 +18,14 @@ import pytest
 import torch
 import trio
 import trio.lowlevel
+import trio.testing
 from hypothesis import example, given
 from hypothesis import strategies as st
 from PIL import Image
 from safetensors.torch import load_file, save_file
 
-from meshmoe.core.errors import NotReadyError, RequestError, WireError
-from meshmoe.engine.generation import PromptImage
+from meshmoe.core.errors import CheckpointError, NotReadyError, RequestError, WireError
+from meshmoe.engine.generation import GenerationRequest, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
@@ -93,6 +95,64 @@ def test_a_loaded_encoder_does_not_change_with_its_file(whole: Checkpoint, tmp_p
         assert torch.equal((await _read(vision)).rows, (await _read(intact)).rows)
 
     trio.run(main)
+
+
+async def _idle_for(seconds: float, vision: VisionService) -> None:
+    """Run the service while a test's clock advances."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(vision.run)
+        await trio.testing.wait_all_tasks_blocked()
+        trio.lowlevel.current_clock().jump(seconds)
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()  # which waits for a thread that frees the weights
+
+
+@pytest.mark.parametrize("family", slow_except(["qwen3_vl", "glm4v_moe", "gemma4"], "qwen3_vl"))
+def test_the_weights_take_memory_only_while_images_are_encoded(family: str, tmp_path: Path) -> None:
+    (tmp_path / "model").mkdir()
+    seeing(tmp_path / "model", family)
+    source = Checkpoint.open(tmp_path / "model")
+    kept = KvDisk(tmp_path / "read", "this model", 1 << 20)
+    vision = VisionService(source, load_model(source, torch.float32), _unasked, kept)
+
+    def positions(look: PreparedImage) -> list[Any] | None:
+        request = GenerationRequest(prompt_ids=(5, *[vision._encoder.token] * look.row_count, 6))
+        found = vision.place(request, [look]).positions
+        return None if found is None else found.tolist()
+
+    async def main() -> None:
+        await _idle_for(100, vision)
+        assert vision._encoder is None
+        first = await _read(vision)
+        placed = positions(first)
+        storages = [weakref.ref(one.untyped_storage()) for one in vision._encoder._module.parameters()]
+        await _idle_for(40, vision)
+        assert vision.weight_bytes >= sum(one().nbytes() for one in storages) > 0
+        await _idle_for(40, vision)
+        assert all(one() is None for one in storages)
+
+        vision._looks.clear()
+        assert positions(await _read(vision)) == placed
+        assert vision.weight_bytes == 0, "an image in the disk cache needs no weights"
+        vision._looks.clear()
+        shutil.rmtree(tmp_path / "pictures")
+        assert torch.equal((await _read(vision)).rows, first.rows)
+        assert vision.weight_bytes
+
+    trio.run(main, clock=trio.testing.MockClock())
+
+
+def test_other_weights_are_not_loaded_in_place_of_freed_ones(whole: Checkpoint, retrained: Checkpoint) -> None:
+    vision = VisionService(whole, load_model(whole, torch.float32), _unasked)
+
+    async def main() -> None:
+        await vision.look(_image())
+        await _idle_for(100, vision)
+        vision._source = retrained
+        with pytest.raises(CheckpointError, match="have changed since it was loaded: restart this node"):
+            await _read(vision)
+
+    trio.run(main, clock=trio.testing.MockClock())
 
 
 def test_odd_image_sizes_are_read_or_refused(tmp_path: Path) -> None:
