@@ -91,6 +91,8 @@ class EngineLimits:
             decode fastest, starting from ``threads``.
         kv_cache_bytes_max: Without ``kv_cache_bytes``, the size up to which `Engine.resize_kv_cache` can go.
         context_tokens: Without ``kv_cache_bytes``, the context for which GPUs are chosen. None uses the default.
+        expects_requests: Whether clients are likely to send requests here. Otherwise an MTP layer or an assistant
+            takes GPU memory only from the first request on.
     """
 
     active_max: int = 24
@@ -105,6 +107,7 @@ class EngineLimits:
     threads_max: int = 0
     kv_cache_bytes_max: int = 0
     context_tokens: int | None = None
+    expects_requests: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -478,7 +481,7 @@ async def open_engine(
         backend.remote_layers = remote_layers
         attach_drafters(backend, model, compute.hub.flush)
         can_hold_all = pool.capacity_bytes >= sum(model.expert_bytes[expert.layer] for expert in model.experts)
-        if backend.gpu is not None and can_hold_all:  # in a larger mesh, this node may never take a request
+        if backend.gpu is not None and can_hold_all and limits.expects_requests:
             await trio.to_thread.run_sync(move_mtp_to_gpu, backend)
         if limits.kv_disk is not None and model.modules is None:  # The transformers backend has no prefix caching.
             files = KvFiles(

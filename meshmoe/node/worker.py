@@ -383,6 +383,7 @@ async def open_worker(
         kv_cache_bytes=settings.kv_cache_bytes,
         kv_disk=kept if settings.kv_disk_bytes else None,
         context_tokens=settings.context_tokens,
+        expects_requests=settings.http is not None or not settings.peers,
     )
     needs = needs_of_loaded(model)
     room = _gpu_room(model, limits)

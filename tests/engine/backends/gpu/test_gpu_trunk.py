@@ -32,6 +32,7 @@ from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.models.needs import needs_of_loaded
 from meshmoe.switching.fit import MemoryOffer, divide_memory, kv_bytes_reserved
 from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
+from tests.engine.backends.gpu.gpu_drafts import model_with_drafter
 from tests.engine.backends.gpu.gpu_loading import loaded
 from tests.engine.batches import IDS, NoJob
 from tests.engine.support import subset
@@ -142,6 +143,19 @@ def test_a_layer_is_uploaded_by_its_first_pass_and_freed_when_it_is_unused(qwen,
                 pool.evict(expert)
         backend.refresh()
         assert trunk.held == set(range(2, count + 1))
+
+
+def test_a_node_that_expects_no_requests_uploads_neither_its_drafter_nor_the_head(tmp_path, monkeypatch):
+    monkeypatch.setenv(SELF_TEST_VARIABLE, "off")
+    model, pool = model_with_drafter("qwen3_moe", tmp_path)
+
+    async def uploaded(expects_requests):
+        limits = EngineLimits(kv_cache_bytes=1 << 20, expects_requests=expects_requests)
+        async with open_engine(replace(model, gpus=(CountingGpu(8 * GIB),)), pool, limits=limits) as engine:
+            return engine.backend.mtp.device.gpu is not None, engine.backend.residents.gpus[0].trunk.held
+
+    assert trio.run(uploaded, False) == (False, set())
+    assert trio.run(uploaded, True) == (True, {len(model.layers)})
 
 
 @needs_emulator
