@@ -116,6 +116,7 @@ class ResidentExperts:
 
     def join(self, workspace: WorkspaceTable, layer: int) -> int:
         """Finish a layer whose experts' outputs are in place: see ``meshmoe_join``."""
+        self._use.resume(layer)
         return int(library().meshmoe_join(byref(self.model), byref(workspace), layer))
 
     def serve(self, workspace: WorkspaceTable, layer: int, told: Sequence[int]) -> int:

@@ -30,6 +30,10 @@ class LayerUse:
         self._passes += 1
         self._last[begin:end] = [self._passes] * (end - begin)
 
+    def resume(self, layer: int) -> None:
+        """Record that a pass goes on within a layer, which may have been released while that pass was waiting."""
+        self._last[layer] = self._passes
+
     def age(self, layer: int) -> int:
         """Return the number of passes since a layer was computed."""
         return self._passes - self._last[layer]
