@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest import mock
 
+from meshmoe.engine.backends.native.trunk import layer_use
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache import state as recurrent
 from meshmoe.engine.kvcache.pages import PageStore
@@ -113,6 +114,25 @@ def pool_damage(pool: BlockPool) -> str:
     if evictable != {at for at, block in live.items() if not block.users or block.allocated & ~block.used}:
         return "the pages that can be evicted are not those that nobody uses"
     return ""
+
+
+def kv_excess(engine: Engine, budget_bytes: int) -> str:
+    """Describe how a node's KV blocks and recurrent states together exceed its budget, or return an empty string.
+
+    The MTP layer shares that budget. A draft model has its own.
+    """
+    backend = engine.backend
+    states = backend.blocks.states
+    if states is not None and states.capacity == 2:  # A node has that many states, whatever its budget.
+        budget_bytes += states.budget_bytes
+    pools = (backend.blocks, states, getattr(backend.mtp, "blocks", None))
+    size_bytes = sum(pool._allocated_bytes for pool in pools if pool is not None)
+    return f"the KV cache takes {size_bytes} bytes with a budget of {budget_bytes}" if size_bytes > budget_bytes else ""
+
+
+def trunk_passes_max() -> int:
+    """Return for how many passes a node may keep the trunk of a layer that it no longer computes."""
+    return layer_use.UNUSED_PASSES + layer_use._LOOK_PASSES
 
 
 def _pools(engine: Engine) -> list[BlockPool]:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Literal, NamedTuple
+from unittest import mock
 
 import torch
 from safetensors.torch import load, save_file
 
 from meshmoe.core.ids import ExpertId
+from meshmoe.engine import loaded_model
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import Decode, LoadedModel, load_model
@@ -20,6 +22,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.lab.models.tiny_drafters import make_assistant, make_with_mtp
 from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.packed_files import PackedFiles
 
 _CONTEXT_TOKENS = 1536
 """Long enough for standby copies and for the repair of lost layers."""
@@ -90,6 +93,16 @@ class Model:
     experts: dict[ExpertId, Expert]
 
 
+class _SmallFiles(PackedFiles):
+    """Maps a tiny trunk as a real one is mapped, however full the disk is."""
+
+    def is_worth_a_file(self, size_bytes: int) -> bool:
+        return True
+
+    def _has_room(self, size_bytes: int) -> bool:
+        return True
+
+
 @cache
 def _directory() -> TemporaryDirectory[str]:
     """Return the directory of this process's checkpoints, which is deleted when the process ends."""
@@ -99,14 +112,17 @@ def _directory() -> TemporaryDirectory[str]:
 @cache
 def load_kind(name: str) -> Model:
     """Make and load one of `KINDS`."""
-    with quiet_transformers():
+    with quiet_transformers(), mock.patch.object(loaded_model, "SIZE_BYTES_MIN", 0):
         return _load(KINDS[name], Path(_directory().name) / name.replace(" ", "-"))
 
 
 def _load(kind: _ModelKind, path: Path) -> Model:
     _write(kind, path)
     checkpoint = Checkpoint.open(path)
-    own = load_model(checkpoint, decode=kind.decode, mtp=kind.drafter == "mtp")
+    files = partial(_SmallFiles, path.with_suffix(".packed"), "model", "0" * 40)
+    # Each mapping holds a file descriptor, and those of the drafters would exceed the default limit of macOS.
+    own_files = files if kind.drafter is None else None
+    own = load_model(checkpoint, decode=kind.decode, files=own_files, mtp=kind.drafter == "mtp", map_trunk=True)
     plain = replace(own, mtp=None)
     if kind.drafter == "assistant":
         make_assistant(checkpoint.config, path.with_suffix(".assistant"))
@@ -115,7 +131,8 @@ def _load(kind: _ModelKind, path: Path) -> Model:
     if plain.native is not None:
         small = with_draft_model(plain, path).draft_model
         drafting += [replace(model, draft_model=small) for model in (plain, *drafting)]
-    return Model(plain, tuple(drafting), {expert: plain.load_expert(checkpoint, expert) for expert in plain.experts})
+    experts = {expert: plain.load_expert(checkpoint, expert, in_ram=True) for expert in plain.experts}
+    return Model(plain, tuple(drafting), experts)
 
 
 def _write(kind: _ModelKind, path: Path) -> None:

@@ -33,6 +33,7 @@ from meshmoe.lab.sim.engine import audit
 from meshmoe.lab.sim.engine.models import Model
 from meshmoe.lab.sim.engine.network import Network, Port
 from meshmoe.lab.sim.engine.threads import Simulation, VirtualThread
+from meshmoe.lab.sim.engine.trunk import TrunkPages
 from meshmoe.native.library import ROW, WorkspaceTable
 from meshmoe.remote.calls import CallTable, Home
 from meshmoe.remote.client import Client
@@ -195,7 +196,7 @@ class Node:
                 backend = self.engine.backend
                 self.server = Server(self._messenger, self, self.engine, ranges=True, concurrent_max=machine.calls_max)
                 self.thread.before_sleep = self._audit
-                audit.before_scheduling(self.engine, self._fail_scheduling)
+                audit.before_scheduling(self.engine, self._before_step)
                 nursery.start_soon(self.server.run)
                 nursery.start_soon(self.client.run)
                 if isinstance(backend, NativeBackend):
@@ -222,8 +223,19 @@ class Node:
 
         return check
 
-    def _fail_scheduling(self) -> None:
+    def check_memory(self) -> None:
+        """Fail the seed if the KV cache or the trunk exceeds its part of the node's budget. Use the compute thread."""
+        backend = self.engine.backend
+        kv_bytes = self.machine.limits.kv_cache_bytes
+        excess = "" if kv_bytes is None else audit.kv_excess(self.engine, kv_bytes)
+        if isinstance(backend, NativeBackend) and isinstance(backend.residents, _TimedExperts):
+            excess = excess or backend.residents.pages.excess(backend.residents)
+        if excess:
+            self._mesh.fail(f"on {self.node}, {excess}")
+
+    def _before_step(self) -> None:
         mesh = self._mesh
+        self.check_memory()
         if mesh.scheduling_failure_chance and mesh.rng.random() < mesh.scheduling_failure_chance:
             mesh.counts["failed schedulers"] += 1
             self.scheduler_failed_s = mesh.simulation.clock.current_time()
@@ -307,17 +319,35 @@ class Node:
 
 
 class _TimedExperts(ResidentExperts):
-    """Makes the C library's computations take virtual time, and lets some of them fail after a few layers."""
+    """Makes the C library's computations take virtual time, and lets some of them fail after a few layers.
+
+    Attributes:
+        pages: Observes which layers of the trunk it reads and releases.
+    """
 
     def __init__(self, model: NativeModel, node: Node, mesh: Mesh) -> None:
-        super().__init__(model, node.pool)
+        self.pages = TrunkPages(model, mesh.counts)
+        super().__init__(self.pages.model, node.pool)
         self._node = node
         self._thread = node.thread
         self._layer_s = node.machine.layer_s
         self._mesh = mesh
 
+    def refresh(self) -> None:
+        """See `ResidentExperts.refresh`."""
+        had_experts = self.addresses.any(axis=1)
+        super().refresh()
+        for moe in np.flatnonzero(had_experts & ~self.addresses.any(axis=1)).tolist():
+            self.pages.lose_experts(self.native.moe.index(moe))
+
+    def join(self, workspace: WorkspaceTable, layer: int) -> int:
+        """See `ResidentExperts.join`."""
+        self.pages.read(layer)
+        return super().join(workspace, layer)
+
     def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
         """See `ResidentExperts.run`. Work that arrives meanwhile makes it return after the current layer."""
+        self._node.check_memory()
         if self._mesh.failure_chance and self._fails(workspace):
             if begin < end:
                 self._run_timed(workspace, begin, self._mesh.rng.randint(begin + 1, end))
@@ -328,9 +358,11 @@ class _TimedExperts(ResidentExperts):
         at = begin
         while at < end:
             self._thread.spend(self._layer_s * (1 + _ROW_SHARE * workspace.count))
+            self.pages.add_pass(range(at, at + 1))
             at = super().run(workspace, at, at + 1)
             if at < 0 or at == end or self._node.engine.compute.hub.stop_flag.is_set:
                 return at
+        self.pages.add_pass(range(begin, end))
         return super().run(workspace, begin, end)
 
     def _fails(self, workspace: WorkspaceTable) -> bool:

@@ -78,7 +78,7 @@ def run_seed(seed: int, say: Callable[[str], None] | None = None) -> Outcome:
 
     Raises:
         InvariantError: A response differs from a plain node's, a request hangs or fails without a cause, a node logs an
-            error or sleeps although it has work, or an idle node still holds something.
+            error, exceeds its memory or sleeps although it has work, or an idle node still holds something.
     """
     run = _Run(seed, say)
     with run.watching_logs(), with_thresholds(run.thresholds), audit.watching_calls(run.counts, run.fail):

@@ -27,6 +27,8 @@ def draw_thresholds(rng: Random) -> dict[str, int]:
         "LEAD_TOKENS": 64,
         "ROWS_FOLLOWING_MAX": rng.choice((24, 48, 128)),
         "CHUNK_BYTES": rng.choice((1 << 14, 1 << 20)),
+        "UNUSED_PASSES": snapshot_tokens // 8,
+        "_LOOK_PASSES": 2,
     }
 
 

@@ -9,7 +9,11 @@ import pytest
 from click.testing import CliRunner
 
 from meshmoe.cli.main import cli
+from meshmoe.engine.backends.native import backend
+from meshmoe.engine.backends.native.residents import ResidentExperts
+from meshmoe.engine.backends.native.trunk.layer_use import LayerUse
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences
+from meshmoe.lab.sim.checker import InvariantError
 from meshmoe.lab.sim.engine.faults import Focus
 from meshmoe.lab.sim.engine.seed import _Run, run_seed
 
@@ -17,8 +21,26 @@ pytestmark = pytest.mark.xdist_group("engine simulation")  # They share their mo
 
 
 def test_responses_are_a_plain_nodes_and_everything_is_released():
-    counts = sum((run_seed(seed).counts for seed in (0, 1, 4, 9, 16, 55, 63)), Counter())
+    counts = sum((run_seed(seed).counts for seed in (0, 1, 4, 5, 9, 16, 55, 63)), Counter())
     assert counts["compared tokens"] and counts["pipeline calls"]
+    assert counts["released window blocks"] and counts["released layers"] and counts["reloaded layers"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "name", "fault", "problem"),
+    [
+        (LayerUse, "unused", lambda _: [], "keeps the unused layers"),
+        (ResidentExperts, "_release", lambda self, layer: self._use.forget(layer), "but the node counts"),
+        (backend, "_divided", lambda _, kv_bytes, *__: (8 * kv_bytes, kv_bytes), "the KV cache takes"),
+    ],
+    ids=["layers stay", "pages stay", "the KV cache is too large"],
+)
+def test_a_node_that_exceeds_its_memory_fails_a_seed(owner, name, fault, problem, monkeypatch):
+    monkeypatch.setattr(owner, name, fault)
+    with pytest.raises(InvariantError, match=problem):
+        for seed in range(4, 60):
+            run_seed(seed)
 
 
 def test_a_leak_fails_its_seed_and_the_command_says_how_to_replay_it(monkeypatch):
