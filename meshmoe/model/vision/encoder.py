@@ -157,7 +157,8 @@ class VisionEncoder:
             raise
         except Exception as error:  # transformers raises many kinds of errors for damaged files
             raise CheckpointError(f"{directory}: the vision encoder cannot be loaded: {brief(error)}") from error
-        self.weight_bytes = sum(one.nbytes for one in chain(self._module.parameters(), self._module.buffers()))
+        storages = (one.untyped_storage() for one in chain(self._module.parameters(), self._module.buffers()))
+        self.weight_bytes: int = sum({one.data_ptr(): one.nbytes() for one in storages}.values())
         self.whole = getattr(config.get_text_config(), "use_bidirectional_attention", None) == "vision"
         self._by_patches = config.model_type in _BY_PATCHES
         self._tokens_max = tokens_max or _TOKENS_DEFAULT

@@ -125,7 +125,7 @@ def test_the_weights_take_memory_only_while_images_are_encoded(family: str, tmp_
         assert vision._encoder is None
         first = await _read(vision)
         placed = positions(first)
-        storages = [weakref.ref(one.untyped_storage()) for one in vision._encoder._module.parameters()]
+        storages = {weakref.ref(one.untyped_storage()) for one in vision._encoder._module.parameters()}
         await _idle_for(40, vision)
         assert vision.weight_bytes >= sum(one().nbytes() for one in storages) > 0
         await _idle_for(40, vision)
