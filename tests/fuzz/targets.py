@@ -1,4 +1,4 @@
-"""What is fuzzed: each target takes bytes from anybody and may raise only what it is said to raise.
+"""The fuzz targets in Python: each target takes bytes from anybody and may raise only what it is said to raise.
 
 An input is a crash when anything else comes out: another exception, or (under atheris) a hang or a fatal signal.
 """
@@ -8,18 +8,14 @@ from __future__ import annotations
 import contextlib
 import copy
 import random
-import socket
-import struct
 import tempfile
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
-from zipfile import ZipFile
 
 import msgspec
 from hypothesis import HealthCheck, Phase, given, settings
-from nacl.bindings import crypto_aead_chacha20poly1305_ietf_encrypt
 
 from meshmoe.admission.member_list import MemberList, MemberListNews, MemberListState, SecretStaleError, new_secret
 from meshmoe.api.openai.completions import CompletionBody
@@ -48,7 +44,6 @@ from meshmoe.membership.machine import Membership
 from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
 from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE, TensorFiles
 from meshmoe.model.store.manifest import decode_manifest
-from meshmoe.native.exchange import Exchange, derive
 from meshmoe.placement.messages import PLAN_MESSAGES, PlanDecision, PlanProposal, PlanRow, pack_held
 from meshmoe.placement.planner import MessageReceived, Planner, Wake
 from meshmoe.transport.codec import CODEC, seal, unseal
@@ -59,7 +54,6 @@ from tests.placement.meshes import agreed_on, graph_of, model_of
 from tests.transport.strategies import messages
 
 ME, PEER = NodeId("me"), NodeId("peer")
-KEPT = Path(__file__).parent / "corpus"
 
 
 def wire(data: bytes) -> None:
@@ -198,34 +192,6 @@ def http(data: bytes) -> None:
             assert error.http_status in (400, 422)
 
 
-def _received(stream: bytes) -> list[bytes]:
-    """Return the frames that the C decoder accepts of a leader's stream."""
-    ours, theirs = socket.socketpair()
-    with theirs, contextlib.closing(Exchange(1, {0: ours}, bytes(32))) as exchange:
-        exchange.table.patience_ns = 1_000_000  # all bytes are there, but a head may ask for a delay
-        theirs.sendall(stream)
-        theirs.shutdown(socket.SHUT_WR)
-        return list(iter(lambda: exchange.receive(0), None))
-
-
-def _frame(number: int, content: bytes, times: bytes = bytes(12)) -> bytes:
-    head = struct.pack("<IIQ2xH12x8s4x4s24x", len(content), 0b10, number, number, times[4:], times[:4])
-    key = derive(bytes(32), b"frames", 0, 0)
-    return head + crypto_aead_chacha20poly1305_ietf_encrypt(content, head, number.to_bytes(12, "little"), key)
-
-
-def raw_frames(data: bytes) -> None:
-    """Bytes on a group's connection, from someone without its key: only an unchanged frame is accepted."""
-    assert _received(data[:4096]) == [b"valid"] * data.startswith(_frame(0, b"valid"))
-
-
-def frames(data: bytes) -> None:
-    """Correctly encrypted frames, divided at each 0xFF. The first 12 bytes are their delay and time of sending."""
-    times, contents = data[:12], data[12:4096].split(b"\xff", 8)
-    found = _received(b"".join(_frame(number, content, times) for number, content in enumerate(contents)))
-    assert found == (contents[: len(found)] if any(times[:4]) else contents)
-
-
 def runs(data: bytes) -> None:
     """A leader's frame. What is accepted must be safe for the C library, which checks nothing."""
     sizes, native = SimpleNamespace(moe=range(4)), SimpleNamespace(tied={2})
@@ -248,20 +214,8 @@ TARGETS: dict[str, Callable[[bytes], None]] = {
     "manifest": manifest,
     "files": files,
     "http": http,
-    "raw_frames": raw_frames,
-    "frames": frames,
     "runs": runs,
 }
-
-
-def kept(target: str) -> list[bytes]:
-    """What fuzzing has found worth keeping: a corpus of atheris in one file, and inputs that once crashed beside it."""
-    found = [path.read_bytes() for path in sorted(KEPT.glob(f"{target}/*"))]
-    packed = KEPT / f"{target}.zip"
-    if packed.exists():
-        with ZipFile(packed) as archive:
-            found += [archive.read(name) for name in archive.namelist()]
-    return found
 
 
 def seeds() -> dict[str, list[bytes]]:
@@ -275,8 +229,6 @@ def seeds() -> dict[str, list[bytes]]:
     opens = GroupPass(0, 4, [("a", True, SequenceRows(1, 7, 2))], [3, -1], [False, True], True)
     valid_runs = GroupRun(1), GroupRun(1, 0, 2, [9, 5], opens=opens), GroupRun(1, 2, 4, [9, 5], hidden=bytes(8))
     return {
-        "raw_frames": [_frame(0, b"valid"), _frame(0, b"valid") * 2, struct.pack("<I68x", 256 << 20), b"\xff" * 40],
-        "frames": [bytes(12) + b"one\xff\xffthree", b"\xff" * 12 + b"late", struct.pack("<Iq", 0, -(1 << 63))],
         "runs": list(map(msgspec.msgpack.encode, valid_runs)),
         "wire": [seal([header]) for header in headers],
         "machines": headers,
