@@ -36,6 +36,8 @@ class Stage:
 SETUP = (Stage("packages", ".ci/packages", is_setup=True), Stage("install", "make .venv/cross-compiler", is_setup=True))
 """These come before any other stage."""
 
+_TOOLS = ".ci/replica-tools"
+
 _ABLATION_SOURCES = (
     "meshmoe/core/pace.py",
     "meshmoe/core/slowdown.py",
@@ -100,10 +102,10 @@ def all_stages(seed, *, is_release):
         Stage("agents", f".ci/test-agents {agents}", f".ci/test-agents --install {agents}", sources=_AGENT_SOURCES),
         Stage("vulkan", "make test-vulkan", ".ci/vulkan true", counts_tests=True, further_s=0, sources=_VULKAN_SOURCES),
         # These are last in CI, so that their further parameters take only the time that remains.
-        Stage("slow", "make slow", ".ci/replica-tools", counts_tests=True, further_s=math.inf, leaves_s=480),
+        Stage("slow", f"{_TOOLS} && make slow", _TOOLS, counts_tests=True, further_s=math.inf, leaves_s=480),
         Stage("benchmarks", "make benchmarks", counts_tests=True, further_s=150),
-        Stage("replicas", "make test-replicas", ".ci/replica-tools", counts_tests=True, further_s=math.inf),
-        Stage("soak-tests", "make test-soak", ".ci/replica-tools", counts_tests=True, only_for_release=True),
+        Stage("replicas", "make test-replicas", _TOOLS, counts_tests=True, further_s=math.inf),
+        Stage("soak-tests", "make test-soak", _TOOLS, counts_tests=True, only_for_release=True),
         Stage("transport-soak", f"make soak SEED={seed}", only_for_release=True),
         Stage("failover", "make failover", only_for_release=True),
         Stage("gpu-sanitizer", "make sanitize", only_for_release=True),
