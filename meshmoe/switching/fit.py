@@ -98,7 +98,7 @@ class ContextNeeds(msgspec.Struct, frozen=True):
     def share_of(self, layers_share: float) -> float:
         """Return the share of a KV cache that a range with this share of the layers has at most.
 
-        The layers with the largest share are taken to be evenly spaced, as in all supported families.
+        The layers with the largest share are taken to be evenly spaced. Looped layers may have more.
         """
         if not self.layer_share:
             return min(1.0, layers_share)

@@ -112,6 +112,7 @@ def test_a_peer_gets_no_more_than_it_accepts(tmp_path, model):
             backend.chunk_rows = {route: lambda _: CHUNK_ROWS}
             sizes = record_chunks(peer)
 
+            backend.peer_kv_bytes = {}  # as for a peer that states its limit in tokens
             backend.peer_tokens_max = {"b": len(PROMPTS[0]) - 1}
             assert await written(home, PROMPTS[0], GREEDY) == expected[0]
             assert not sizes

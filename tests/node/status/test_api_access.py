@@ -1,6 +1,7 @@
 """What the API of a real node reports to clients that may move to another node, and ``tool_choice`` on its engine."""
 
 import shutil
+import string
 from functools import partial
 
 import pytest
@@ -90,5 +91,7 @@ async def test_a_model_that_insists_on_a_call_makes_none_if_tools_are_forbidden(
             return answer["meshmoe"]["token_ids"], answer["finish_reason"]
 
         assert mark in (await ask("auto", {mark: 100}))[0]
-        assert await ask("none", {mark: 100}) == await ask("auto", {mark: -100})
+        # Random weights also write bytes that are no UTF-8, which a grammar of text rules out.
+        letters = dict.fromkeys(tokenizer.convert_tokens_to_ids(list(string.ascii_lowercase)), 50)
+        assert await ask("none", letters | {mark: 100}) == await ask("auto", letters | {mark: -100})
         assert (await ask("none", {mark: 100, tokenizer.eos_token_id: 50}))[1] == "stop"
