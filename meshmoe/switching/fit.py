@@ -75,7 +75,7 @@ class ContextNeeds(msgspec.Struct, frozen=True):
         window_token_bytes: The size of a token in those with one.
         window_tokens: The most tokens that a sequence keeps in them.
         state_bytes: The size of a recurrent state.
-        layer_share: The largest share of any of these sizes that one layer has; 1 if layers cannot be kept apart.
+        layer_share: The largest share of any of these sizes that one layer has, or layers that cannot be kept apart.
     """
 
     tokens_max: TokenCount = 0
@@ -98,7 +98,7 @@ class ContextNeeds(msgspec.Struct, frozen=True):
     def share_of(self, layers_share: float) -> float:
         """Return the share of a KV cache that a range with this share of the layers has at most.
 
-        The layers with the largest share are taken to be evenly spaced. Looped layers may have more.
+        The layers with the largest share are taken to be evenly spaced.
         """
         if not self.layer_share:
             return min(1.0, layers_share)

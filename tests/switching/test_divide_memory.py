@@ -5,6 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from meshmoe.node.models.choosing import outline_of
+from meshmoe.node.models.recommended import recommended_model
 from meshmoe.switching.fit import (
     CONTEXT_TOKENS_WANTED,
     ContextNeeds,
@@ -26,7 +28,7 @@ def needs_of(trunk_gib, experts_gib, head_gib, context):
 
 
 GEMMA = needs_of(2.4, 13.6, 0.73, ContextNeeds(262_144, 20_640, 208_000, 1600, layer_share=1 / 5))
-INKLING = needs_of(1.6, 14.7, 0.4, ContextNeeds(1 << 20, 33_792, 168_960, 1600, 25_559_040, 1 / 8))
+INKLING = needs_of(1.6, 14.7, 0.4, ContextNeeds(1 << 20, 33_792, 168_960, 1600, 25_559_040, 7 / 8))
 DENSE = needs_of(6.0, 9.3, 1.0, ContextNeeds(262_144, 66_560, 0, 0, 190 << 20, 1 / 16))
 MODELS = st.sampled_from([GEMMA, INKLING, DENSE])
 
@@ -132,3 +134,10 @@ def test_the_default_context_pushes_no_weights_off_gpus_that_can_hold_them(needs
         assert node.kv_bytes + node.gpu_expert_bytes + needs.head_bytes <= offer.vram_bytes
         if offer.vram_bytes >= least_bytes or node.pooled_share < 1:
             assert node.gpu_expert_bytes >= 0.999 * node.pooled_share * needs.expert_bytes
+
+
+def test_a_node_that_computes_a_loop_has_room_for_all_of_its_visits():
+    """Inkling 2 has six of its eight passes through full attention in its loop, which one node computes."""
+    needs = outline_of(recommended_model("inkling-2-mini")).needs
+    assert needs.context.share_of(0.5) == needs.context.share_of(0.25) == 7 / 8
+    assert divide_memory(needs, [machine(12)] * 2).context_tokens >= 64_000
