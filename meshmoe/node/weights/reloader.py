@@ -120,7 +120,6 @@ class Reloader:
 
     async def run(self, intake: ExpertIntake) -> None:
         """Work until cancelled."""
-        await trio.to_thread.run_sync(self._announce_copy)
         finished = None
         while True:
             changes = self._pool.changes
@@ -152,8 +151,8 @@ class Reloader:
                 await trio.sleep(_BUSY_PAUSE_S)
             await intake.reload(expert)
 
-    def _announce_copy(self) -> None:
-        """Tell the user what a packed copy of the model's files will cost, unless it has been begun."""
+    def announce_copy(self) -> None:
+        """Tell the user what a packed copy of the model's files will cost, unless it has been begun. Blocks."""
         is_copied = form_of(0, self.conditions) is Form.MAPPED and not self._files.is_from_peers
         if is_copied and not self._files.has_copies():
             logger.info(

@@ -94,7 +94,7 @@ def test_memory_comes_and_the_node_expands_its_experts_and_deletes_its_spares(tm
                     <= 0.1 * pool.used_bytes
                 )
             )
-            assert len(list(store.directory.glob("experts/*"))) == len(store.stored_experts())
+            await until(lambda: len(list(store.directory.glob("experts/*"))) == len(store.stored_experts()))
             assert not list(tmp_path.glob("cache/packed/*/???-???"))
             texts += [await written(node, PROMPT, GREEDY) for node in (a, b, c)]
 

@@ -186,6 +186,7 @@ class CustodyDriver(CustodyInputs):
     async def run(self) -> None:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
+            await trio.to_thread.run_sync(self.reloader.announce_copy)  # before the first expert is written
             nursery.start_soon(self.intake.run)
             nursery.start_soon(self._follow_view)
             nursery.start_soon(self._each_second)
