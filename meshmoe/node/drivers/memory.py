@@ -74,7 +74,9 @@ class MemoryDriver:
         """Return whether the routes give this node's GPUs about as many layers as its KV cache would have, or fewer."""
         shares = self._engine.backend.gpu_shares or (1.0,)
         routed_share = sum(share > 0 for share in shares) / len(shares)
-        return routed_share <= own.pooled_share + self._needs.context.layer_share
+        # A loop can have most of the KV cache, and the tolerance of one layer would then allow any route.
+        is_divided = routed_share < 1 or own.pooled_share == 1
+        return is_divided and routed_share <= own.pooled_share + self._needs.context.layer_share
 
     def _own_part(self) -> NodeMemory:
         infos = [view.info for name, view in self._peers.serving().items() if name != self._peers.node and view.info]

@@ -1,5 +1,6 @@
 """A node's KV cache follows the division of the mesh's memory."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import msgspec
@@ -58,7 +59,9 @@ def test_the_cache_grows_with_a_second_machine_and_shrinks_only_for_experts():
     assert size_bytes() == alone
 
 
-def test_a_gpu_keeps_the_context_for_all_layers_until_the_routes_pool_it_with_another():
+@pytest.mark.parametrize(("layer_share", "pooled_share"), [(1 / 30, 0.5), (0.75, 0.75)], ids=["plain", "looped"])
+def test_a_gpu_keeps_the_context_for_all_layers_until_the_routes_pool_it_with_another(layer_share, pooled_share):
+    needs = replace(NEEDS, context=msgspec.structs.replace(NEEDS.context, layer_share=layer_share))
     offer = MemoryOffer(28 * GIB, maps_trunk=True, context_tokens=65_536).with_gpus(10 * GIB, 10 * GIB)
     views = {"b": SimpleNamespace(info=SimpleNamespace(memory=offer))}
     backend = SimpleNamespace(blocks=SimpleNamespace(budget_bytes=0), gpu_shares=())
@@ -67,7 +70,7 @@ def test_a_gpu_keeps_the_context_for_all_layers_until_the_routes_pool_it_with_an
         backend.blocks.budget_bytes = kv_bytes
 
     engine = SimpleNamespace(resize_kv_cache=resize, backend=backend)
-    driver = MemoryDriver(offer, NEEDS, engine, SimpleNamespace(node="a", serving=lambda: views), lambda: 0)
+    driver = MemoryDriver(offer, needs, engine, SimpleNamespace(node="a", serving=lambda: views), lambda: 0)
 
     def share_after(gpu_shares):
         backend.gpu_shares = gpu_shares
@@ -75,6 +78,6 @@ def test_a_gpu_keeps_the_context_for_all_layers_until_the_routes_pool_it_with_an
         return backend.blocks.budget_bytes / NEEDS.context.size_bytes(65_536)
 
     assert share_after(()) == share_after((0.5,) * 30) == 1
-    assert share_after((1.0,) * 15 + (0.0,) * 15) == pytest.approx(0.5)
+    assert share_after((1.0,) * 15 + (0.0,) * 15) == pytest.approx(pooled_share)
     views.clear()
     assert share_after(()) == 1
