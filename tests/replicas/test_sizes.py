@@ -2,9 +2,12 @@
 
 import re
 from bisect import bisect_left
+from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
 
+import networkx as nx
+import numpy as np
 import pytest
 from packaging.requirements import Requirement
 
@@ -12,7 +15,12 @@ from meshmoe.node.models.choosing import encode_outlines, outline_of, read_outli
 from meshmoe.node.models.mesh_fit import machine_fit
 from meshmoe.node.models.needs import needs_of
 from meshmoe.node.models.recommended import RECOMMENDED, recommended_model
-from meshmoe.switching.fit import MemoryOffer, divide_memory, missing_bytes
+from meshmoe.placement.cost.from_graph import mesh_of
+from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine
+from meshmoe.placement.cost.paging import paged_shares
+from meshmoe.placement.cost.token_time import token_times
+from meshmoe.switching.fit import MemoryOffer, divide_memory, expert_memory_bytes, missing_bytes
+from tests.placement.meshes import agreed_on
 from tests.replicas.models import REPLICAS
 from tests.replicas.outlines import full_size
 
@@ -74,6 +82,25 @@ def test_two_machines_with_16_gb_give_a_coding_agent_its_context(name):
     division = divide_memory(needs, [MemoryOffer((16 - SYSTEM_GIB) * GIB, maps_trunk=True)] * 2)
     assert division.context_tokens >= 64 * 1024
     assert missing_bytes([node.expert_bytes for node in division.nodes], needs) == 0
+
+
+@pytest.mark.parametrize("name", ["gemma4:26b", "inkling-2-mini"])
+@pytest.mark.parametrize("first_bytes_per_s", [20e9, 60e9])
+def test_the_routes_of_those_machines_stay_within_their_memory(name, first_bytes_per_s):
+    outline = outline_of(recommended_model(name))
+    model = outline.sizes
+    offer = MemoryOffer((16 - SYSTEM_GIB) * GIB, maps_trunk=True)
+    machine = Machine(expert_memory_bytes(offer, outline.needs), 1 / 20e9, 1 / 1e9, offer=offer)
+    graph = nx.Graph([("a", "b", {"rtt_s": 0.3e-3, "rate_bytes_per_s": 125e6})])
+    first = replace(machine, read_s=1 / first_bytes_per_s, stores_model=True)
+    nx.set_node_attributes(graph, {"a": first, "b": machine}, MACHINE_KEY)
+    held = agreed_on(graph, model).held()
+    mesh = mesh_of(model, graph)
+    times = token_times(mesh, held)
+    assert not paged_shares(mesh, held).any()
+    for route in times.at:
+        assert (np.bincount(route) <= mesh.layer_limits).all()
+        assert held[route, range(len(route))].mean() > 0.95
 
 
 def dependencies(name):

@@ -175,12 +175,20 @@ def parts_of(mesh: MeshCosts, result: SearchResult) -> Floats:
     """``[team, layer]``: the part of each layer that a team holds."""
     until = _line(mesh)
     capacity = np.array([min(until[-1], mesh.capacity_bytes[list(team)].sum()) for team in result.teams])
-    return _parts(until, result.begins, capacity)
+    return _parts(until, result.begins, capacity)[:, _layer_order(mesh).argsort()]
+
+
+def _layer_order(mesh: MeshCosts) -> Ints:
+    """Return the layers in the order in which ranges take them. A loop comes first, and the layers before it last."""
+    # Otherwise, every division in two would cut a loop in the middle of the model:
+    # test_one_of_two_nodes_holds_the_loop_and_the_other_the_layers_around_it.
+    return np.roll(np.arange(len(mesh.model.expert_bytes)), -mesh.model.loop.start)
 
 
 def _line(mesh: MeshCosts) -> Floats:
-    """Return the byte offsets of the layer boundaries, with all layers' experts laid end to end."""
-    return np.concatenate([[0.0], np.cumsum(mesh.model.expert_bytes.sum(axis=1, dtype=np.float64))])
+    """Return the byte offsets of the layer boundaries, with the experts laid end to end in `_layer_order`."""
+    layer_bytes = mesh.model.expert_bytes.sum(axis=1, dtype=np.float64)
+    return np.concatenate([[0.0], np.cumsum(layer_bytes[_layer_order(mesh)])])
 
 
 def _parts(until: Floats, begin: Floats, capacity: Floats) -> Floats:
@@ -205,11 +213,12 @@ class _Search:
         self._starts = starts
         line = _line(mesh)
         # Merge the layers of a loop, and neighboring layers of a deep model.
-        begins = mesh.model.begins
+        order = _layer_order(mesh)
+        begins = np.flatnonzero(np.isin(order, mesh.model.begins))
         begins = begins[:: -(-len(begins) // _GROUPS_MAX)]
         self._until = np.append(line[begins], line[-1])
         depth = (len(line) - 1) / (len(self._until) - 1)
-        self._visits = np.add.reduceat(mesh.model.visits, begins) / depth if mesh.model.loop else 1.0
+        self._visits = np.add.reduceat(mesh.model.visits[order], begins) / depth if mesh.model.loop else 1.0
         self._homes, self._weights = _homes(mesh)
         shape = len(starts), max(len(start.teams) for start in starts)
         layers = len(self._until) - 1
@@ -227,7 +236,7 @@ class _Search:
         backups = mesh.backups
         here = np.searchsorted(self._until, line[:-1], side="right") - 1
         held = np.zeros((len(current), layers))
-        np.add.at(held.T, here, (current * mesh.model.expert_bytes).sum(axis=2).T)
+        np.add.at(held.T, here, (current * mesh.model.expert_bytes).sum(axis=2).T[order])
         held /= np.diff(self._until)
         known: dict[Team, tuple[int, float, float]] = {}
         for number, start in enumerate(starts):
