@@ -56,7 +56,7 @@ def test_a_node_with_enough_memory_holds_the_whole_loop(seed):
         assert held[route[LOOP.start], LOOP].all()
 
 
-@pytest.mark.parametrize("loop", [range(0, 4), range(1, 5), LOOP, range(4, 8)])
+@pytest.mark.parametrize("loop", [range(4), range(1, 5), LOOP, range(4, 8)])
 def test_one_of_two_nodes_holds_the_loop_and_the_other_the_layers_around_it(loop):
     mesh = mesh_for(replace(LOOPED, loop=loop), 0.51)
     held, _ = best_plan(mesh, np.zeros((2, 8, 16), bool), np.random.default_rng(0))
