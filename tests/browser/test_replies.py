@@ -92,3 +92,19 @@ def test_each_paragraph_runs_in_the_direction_of_its_script(opened, tmp_path):
         parts = page.locator(".answer").locator("p, p code, .formula, li, pre")
         directions = parts.evaluate_all("parts => parts.map((part) => getComputedStyle(part).direction)")
         assert directions == ["rtl", "ltr", "ltr", "rtl", "ltr", "ltr"]
+
+
+@pytest.mark.slow
+def test_a_table_on_a_phone_scrolls_and_breaks_no_word(opened, tmp_path):
+    words = ["discriminant", "multiplicity", "coefficient", "intersection", "factorization"]
+    with chat_of(table_of([words, words]), path=tmp_path) as served:
+        page = opened(url_of(served), viewport={"width": 390, "height": 800})
+        send(page, "Compare them.")
+        expect(page.locator(".after")).to_contain_text("tokens/s")
+        count_lines = """(cells) => cells.map((cell) => {
+          const range = new Range();
+          range.selectNodeContents(cell);
+          return new Set([...range.getClientRects()].map(({ top }) => top)).size;
+        })"""
+        assert page.locator(".answer").locator("th, td").evaluate_all(count_lines) == [1] * 10
+        assert page.locator("#messages").evaluate("messages => messages.scrollWidth <= messages.clientWidth")
