@@ -74,7 +74,8 @@ async def pull(request: Request) -> ASGIApp:
             return JsonResponse(_SUCCESS)
         raise
     if settings.models_dir is None or settings.local_memory_bytes == 0:
-        raise RequestError("this node runs no local models: pull on another node", http_status=409)
+        advice = "pull on another node, or run `meshmoe pull` on its machine"
+        raise RequestError(f"this node runs no local models: {advice}", http_status=409)
     if selection is not None and is_available:
         if selection.entry is not None and selection.entry.is_ollamas and recommended_model(body.named) is not None:
             return JsonResponse(_SUCCESS)
