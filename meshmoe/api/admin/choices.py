@@ -92,10 +92,7 @@ class ModelChoices:
         if host is None:
             return {}
         # The registry's own catalog is empty with --local-memory off, which does not prevent a switch.
-        settings = host.settings
-        catalog = self._catalog = self._catalog or Catalog(
-            settings.models_dir, settings.local_models, settings.ollama_dirs
-        )
+        catalog = self._catalog = self._catalog or Catalog.of_node(host.settings)
         history = request.app.state.service.switcher.history
 
         def scan() -> dict[str, _Files]:

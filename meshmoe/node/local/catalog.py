@@ -22,6 +22,7 @@ from meshmoe.node.models.finding import Copy
 from meshmoe.node.models.matching import NAME_CHARS_MAX, best_match
 from meshmoe.node.models.places import copies_in
 from meshmoe.node.paths import model_name
+from meshmoe.node.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
 
@@ -72,6 +73,13 @@ class Catalog:
         self._ollama_dirs = ollama_dirs
         self._known: dict[str, CatalogEntry] = {}
         self._warned: set[str] = set()
+
+    @classmethod
+    def of_node(cls, settings: NodeSettings) -> Catalog:
+        """Return a catalog of all places in which a node with these settings looks for models."""
+        return cls(
+            settings.models_dir, settings.local_models, settings.ollama_dirs, has_hub_cache=settings.offers_hub_cache
+        )
 
     def scan(self) -> dict[str, CatalogEntry]:
         """Return the models by name. Blocks on the disk, and leaves out what cannot be read."""

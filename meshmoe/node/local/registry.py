@@ -113,12 +113,7 @@ class ModelRegistry:
         """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
         settings = self._node.settings
         if settings.local_memory_bytes != 0:
-            self._catalog = Catalog(
-                settings.models_dir,
-                settings.local_models,
-                settings.ollama_dirs,
-                has_hub_cache=settings.offers_hub_cache,
-            )
+            self._catalog = Catalog.of_node(settings)
         self.residency = Residency(self._open, settings.local_memory_bytes, settings.keep_alive_s, self._promised_bytes)
         self.residency.on_change = self.announce
         self.residency.queue = self._queue

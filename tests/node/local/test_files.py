@@ -58,3 +58,27 @@ async def test_a_download_gets_a_packed_copy_only_if_the_meshs_model_would(tiny,
             slots = node.models.residency.slots.items()
             packed = {entry.name for entry, slot in slots if slot.model.worker.engine.model.files.expert_files()}
             assert packed == expected
+
+
+@pytest.mark.slow
+@in_trio
+async def test_the_page_lists_and_switches_to_every_model_that_a_request_may_name(tiny, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
+    install(tiny(seed=1), tmp_path / "models", "Org/Small")
+    cached(tiny(seed=2), tmp_path / "hub", "Org/Cached")
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models", offers_hub_cache=True)
+        client = await client_of(node, mesh)
+
+        async def downloaded():
+            models = (await client.get("/mesh/models")).json()["models"]
+            return {model["name"] for model in models if model["state"] == "downloaded"}
+
+        assert await downloaded() == {"Org/Small", "Org/Cached"}
+        assert (await client.get("/mesh/models/Org/Cached")).json()["fits"]
+        expected = tokens_of(await complete(client, "Org/Cached"))
+        first = node.model_name
+        switch = await client.post("/mesh/model", json={"name": "Org/Cached"})
+        assert json.loads(switch.text.splitlines()[-1]).get("switched"), switch.text
+        assert tokens_of(await complete(client, "default")) == expected
+        assert await downloaded() == {"Org/Small", first}
