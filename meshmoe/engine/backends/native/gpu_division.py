@@ -1,6 +1,7 @@
 """Divides a model among one machine's GPUs, by the memory that is free on them.
 
-Each GPU gets a range of layers in proportion to its memory. A model that fits on fewer GPUs leaves the others unused.
+Each GPU gets a range of layers in proportion to its memory. A model that fits on fewer GPUs leaves the others unused,
+and so does a GPU that is too small or too busy for its part.
 """
 
 from __future__ import annotations
@@ -116,43 +117,59 @@ def divide(
         kv_bytes = partial(lone_memory, sizes, context, None)
     rooms = [free_bytes(device) for device in devices]
     largest = sorted(range(len(devices)), key=lambda at: -rooms[at])
-    trunk_bytes = sum(sizes.trunk) + sizes.head
-    room_bytes = 0
-    for count in range(1, min(len(devices), len(sizes.trunk)) + 1):
+    usable = [devices[at] for at in largest if rooms[at] > 0] or [devices[largest[0]]]
+    weights_bytes = sum(sizes.trunk) + sizes.head + sum(sizes.experts)
+    found = list[GpuShares]()
+    errors = list[GpuError]()
+    for count in range(1, min(len(usable), len(sizes.trunk)) + 1):
         chosen = sorted(largest[:count])
         some = [devices[at] for at in chosen]
         if callable(kv_bytes):
             own = kv_bytes(some)
             room_bytes = min(kv_most_bytes, own.kv_bytes)
-            has_context = own.blocks_bytes >= kv_bytes(devices).blocks_bytes
+            has_context = own.blocks_bytes >= kv_bytes(usable).blocks_bytes
         else:
             room_bytes = kv_bytes
             has_context = True
-        if has_context and sum(rooms[at] for at in chosen) >= trunk_bytes + room_bytes + sum(sizes.experts):
+        try:
+            found.append(_shares_of(some, [rooms[at] for at in chosen], sizes, room_bytes))
+        except GpuError as error:
+            errors.append(error)
+            continue
+        if has_context and sum(rooms[at] for at in chosen) >= weights_bytes + room_bytes:
             break
-    if sizes.head > (allocation_bytes := allocation_bytes_max(some[-1])):  # no other matrix comes close
+    if not found:
+        raise errors[-1]
+    # A GPU that lacks memory for its layers' trunk would copy some of it for every token.
+    whole = [shares for shares in found if all(share.expert_bytes >= 0 for share in shares.gpus)]
+    return (whole or found)[-1]
+
+
+def _shares_of(devices: Sequence[Device], rooms: Sequence[int], sizes: LayerBytes, kv_bytes: int) -> GpuShares:
+    """Divide a model and its KV cache among GPUs that have so much memory. Raises `GpuError` if one has too little."""
+    last = devices[-1]
+    if sizes.head > (allocation_bytes := allocation_bytes_max(last)):  # no other matrix comes close
         raise GpuError(
-            f"the driver of {some[-1].name} limits one allocation to {format_size(allocation_bytes)}, too little for "
+            f"the driver of {last.name} limits one allocation to {format_size(allocation_bytes)}, too little for "
             f"this model's output head ({format_size(sizes.head)}): use a quantized model, or --weights 8bit"
         )
-    kept = [room_bytes * own // max(1, sum(sizes.kept)) for own in sizes.kept]
+    kept = [kv_bytes * own // max(1, sum(sizes.kept)) for own in sizes.kept]
     fixed = [trunk + own for trunk, own in zip(sizes.trunk, kept, strict=True)]
     fixed[-1] += sizes.head
-    parts = _cut(
-        [own + experts for own, experts in zip(fixed, sizes.experts, strict=True)], [rooms[at] for at in chosen]
-    )
-    left = [rooms[at] - sum(fixed[part.start : part.stop]) for at, part in zip(chosen, parts, strict=True)]
+    parts = _cut([own + experts for own, experts in zip(fixed, sizes.experts, strict=True)], rooms)
+    left = [room - sum(fixed[part.start : part.stop]) for room, part in zip(rooms, parts, strict=True)]
     optional = [int((1 - _TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
     if min(map(add, left, optional)) < 0:
-        reserved_bytes = sum(map(reserve_bytes, some))
-        unused_bytes = sum(one.free_bytes() for one in some)
+        trunk_bytes = sum(sizes.trunk) + sizes.head
+        reserved_bytes = sum(map(reserve_bytes, devices))
+        unused_bytes = sum(one.free_bytes() for one in devices)
         raise GpuError(
-            f"{names_of(some)} has {format_size(unused_bytes)} free, too little for this model's trunk "
-            f"(at least {format_size(trunk_bytes - sum(optional))}), {format_size(room_bytes)} of KV cache, and "
+            f"{names_of(devices)} has {format_size(unused_bytes)} free, too little for this model's trunk "
+            f"(at least {format_size(trunk_bytes - sum(optional))}), {format_size(kv_bytes)} of KV cache, and "
             f"a reserve of {format_size(reserved_bytes)}"
         )
-    gpus = tuple(GpuShare(*one) for one in zip(some, parts, left, strict=True))
-    return GpuShares(room_bytes, sum(left), gpus)
+    gpus = tuple(GpuShare(*one) for one in zip(devices, parts, left, strict=True))
+    return GpuShares(kv_bytes, sum(left), gpus)
 
 
 def expert_room_bytes(share: GpuShare, sizes: LayerBytes) -> int:

@@ -15,6 +15,8 @@ import psutil
 import pytest
 import torch
 import trio
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
 
 from meshmoe.core import resources
 from meshmoe.core.system import Memory, system
@@ -191,6 +193,21 @@ def test_a_second_gpu_is_used_only_if_it_adds_context(monkeypatch):
     monkeypatch.setattr(system, "memory", lambda: Memory(64 * GIB, 64 * GIB))
     gpus = [fake_gpu(12, integrated=False)] * 2
     assert [len(divide(gpus, *sized(tokens)).gpus) for tokens in (8192, None, 1 << 17)] == [1, 2, 2]
+
+
+@settings(derandomize=True, deadline=None, max_examples=60)
+@given(st.floats(8, 24), st.floats(0, 12), st.booleans())
+@example(12, 0.3, False)  # another program has nearly all of it
+@example(12, 2, False)  # it has no room for the head
+def test_a_busy_or_small_gpu_does_not_hold_back_another(free_gib, other_gib, is_first):
+    sizes = LayerBytes([GIB // 10] * 40, [1] * 40, [GIB // 2] * 40, GIB)
+    gpu = fake_gpu(free_gib, integrated=False)
+    other = fake_gpu(12, integrated=False)
+    other.free_bytes = lambda: int(other_gib * GIB)
+    alone = divide([gpu], sizes, 1 << 50, GIB)
+    both = divide([other, gpu] if is_first else [gpu, other], sizes, 1 << 50, GIB)
+    assert both.expert_bytes >= alone.expert_bytes
+    assert all(share.expert_bytes >= 0 for share in both.gpus), "no GPU has to copy its trunk for every token"
 
 
 def test_experts_without_files_need_ram_and_a_warning(monkeypatch, caplog):
