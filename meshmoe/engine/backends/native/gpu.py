@@ -169,6 +169,8 @@ class GpuLayers:
 
     def give_to_kv_cache(self, size_bytes: int) -> None:
         """Free VRAM that the weights had, or give them more if the size is negative. Raises `GpuError`."""
+        if size_bytes > 0:  # An idle node has not checked.
+            self._measure_free_memory()
         self._share = self._share._replace(expert_bytes=self._share.expert_bytes - size_bytes)
         self._take_from_weights(size_bytes)
         self._unload_layers_for(0)
@@ -215,14 +217,20 @@ class GpuLayers:
             if not self._place(self._outside.pop()):
                 self._outside.clear()
 
+    def _measure_free_memory(self) -> None:
+        """Find out how much VRAM other programs leave for the weights."""
+        reserved_bytes = reserve_bytes(self.device)
+        # Working buffers are part of the reserve, but some of it always stays free.
+        least_bytes = int(reserved_bytes * (1 - _WORKING_SHARE))
+        others_bytes = max(reserved_bytes - self.gpu.working_bytes, least_bytes)
+        left_bytes = self.trunk.used_bytes + self.used_bytes + self.device.free_bytes() + self.gpu.spare_bytes
+        self._available_bytes = left_bytes - others_bytes
+        # Further layers take turns with those that are there if their memory is gone, so that the GPU stays in use.
+        self.trunk.available_bytes = max(self.trunk.used_bytes, left_bytes - least_bytes)
+
     def look(self, till_s: float) -> None:
         """Adapt to the VRAM that other programs use, and swap experts for more used ones."""
-        reserved_bytes = reserve_bytes(self.device)
-        working_bytes = self.gpu.working_bytes
-        # Working buffers are part of the reserve, but some of it always stays free.
-        others_bytes = max(reserved_bytes - working_bytes, int(reserved_bytes * (1 - _WORKING_SHARE)))
-        unused_bytes = self.device.free_bytes() + self.gpu.spare_bytes
-        self._available_bytes = self.trunk.used_bytes + self.used_bytes + unused_bytes - others_bytes
+        self._measure_free_memory()
         self.room_bytes = max(0, min(self.most_bytes, self._left_bytes()))
         self.shrink()
         if len(self.placed) == len(self._kept):

@@ -88,3 +88,15 @@ def test_a_cache_that_cannot_grow_stays_as_it_is(tiny, threads, caplog):
     assert (backend.kv_cache_bytes, backend.residents.gpus[0].weights_bytes) == (MIB, weights_bytes)
     assert gpu.free_bytes() >= 200 * MIB
     assert torch.equal(step(backend, backend.sequence(), 5), step(on_cpu, on_cpu.sequence(), 5))
+
+
+@needs_emulator
+def test_experts_make_room_for_the_cache_if_another_program_came_while_the_node_was_idle(tiny, threads, monkeypatch):
+    monkeypatch.setattr(gpu_blocks, "_STEP_BYTES_MIN", 1)
+    monkeypatch.setattr(gpu_blocks, "_STEPS_MAX", 1 << 16)
+    gpu = EmulatedGpu()
+    backend, _, pool = backends(tiny(), gpu, threads)
+    gpu.take(gpu.free_bytes())
+    large_bytes = MIB + pool.used_bytes // 2
+    backend.resize_kv_cache(large_bytes)
+    assert backend.kv_cache_bytes == large_bytes

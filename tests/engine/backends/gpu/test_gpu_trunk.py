@@ -13,7 +13,7 @@ import trio
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NO_MEMORY, NativeBackend, ResidentExperts
-from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.gpu import LOOK_S, GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import GpuShare, LayerBytes, divide, gpu_room, reserve_bytes
 from meshmoe.engine.backends.native.trunk import layer_use
 from meshmoe.engine.engine import EngineLimits, open_engine
@@ -188,6 +188,31 @@ def test_a_trunk_that_does_not_fit_has_the_same_bits(family, tmp_path):
     for found, expected in zip(outputs(residents, IDS), outputs(ResidentExperts(model.native, pool), IDS), strict=True):
         assert torch.equal(found, expected)
         assert trunk.held != trunk.sizes.keys()
+
+
+@needs_emulator
+def test_a_gpu_stays_in_use_if_another_program_took_the_memory_of_layers_that_it_did_not_hold(qwen):
+    model, pool = qwen
+    gpu = EmulatedGpu()
+    residents = with_trunk_share(model.native, pool, gpu, 1)
+    trunk = residents.gpus[0].trunk
+
+    def logits(backend):
+        batch = backend.batch(NoJob())
+        residents._looked_s = -LOOK_S
+        return batch.forward([Row(backend.sequence(), 5, GenerationStats())]).clone()
+
+    with ThreadPool(1) as threads:
+        expected = logits(NativeBackend(ResidentExperts(model.native, pool), None, 1 << 20, threads))
+        backend = NativeBackend(residents, None, 1 << 20, threads)
+        assert torch.equal(logits(backend), expected)
+        trunk.unload(0)
+        gpu.take(gpu.free_bytes() - trunk.sizes[0] // 2)
+        assert torch.equal(logits(backend), expected)
+        assert trunk.held != trunk.sizes.keys()
+        gpu.take(0)
+        assert torch.equal(logits(backend), expected)
+        assert trunk.held == trunk.sizes.keys()
 
 
 def test_a_gpu_needs_room_for_half_of_the_layers():

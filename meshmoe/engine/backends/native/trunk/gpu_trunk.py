@@ -33,6 +33,7 @@ class GpuTrunk:
         held: The parts in VRAM.
         used_bytes: The sum of their sizes.
         most_bytes: The VRAM that the parts may take together.
+        available_bytes: The VRAM that other programs leave for them, which may be less.
         keeps_head: Whether the head must stay where it is, because a drafter has its address.
     """
 
@@ -47,6 +48,7 @@ class GpuTrunk:
         self.held = set[int]()
         self.used_bytes = 0
         self.most_bytes = sum(self.sizes.values())
+        self.available_bytes = self.most_bytes
         self.keeps_head = False
         self._gpu = gpu
         self._loop = range(model.loop_begin, model.loop_end)
@@ -61,7 +63,7 @@ class GpuTrunk:
         if self.held.issuperset(needed):
             return self._gpu.run(workspace, begin, end)
         needed = range(first, end + (end == self.head and _wants_logits(workspace)))
-        if sum(self.sizes[part] for part in needed) > self.most_bytes:
+        if sum(self.sizes[part] for part in needed) > self._limit_bytes:
             self._count_swap()
         at = begin
         for parts in self._steps(needed):
@@ -100,10 +102,14 @@ class GpuTrunk:
             self.used_bytes -= self.sizes[part]
             self._gpu.unload(part)
 
+    @property
+    def _limit_bytes(self) -> int:
+        return min(self.most_bytes, self.available_bytes)
+
     def _lacking_bytes(self, parts: range) -> int:
         """Return how much would have to be freed for some parts to fit."""
         added_bytes = sum(self.sizes[part] for part in parts if part not in self.held)
-        return added_bytes and self.used_bytes + added_bytes - self.most_bytes
+        return added_bytes and self.used_bytes + added_bytes - self._limit_bytes
 
     def _steps(self, needed: range) -> Iterator[range]:
         """Split parts where a pass can be cut: not within a loop, and not between the last layer and the head."""
