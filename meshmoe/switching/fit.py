@@ -274,35 +274,53 @@ def _memory_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
     return offer.usable_bytes + max(0, (offer.gpu_bytes or 0) - (0 if offer.maps_trunk else needs.trunk_bytes))
 
 
+def _pooled_shares(needs: ModelNeeds, rooms: Sequence[int], tokens: int) -> list[float]:
+    """Return each node's `NodeMemory.pooled_share`, given its GPUs' memory beside the head.
+
+    GPUs are pooled if they hold the weights together, and no node's do so alone with a context of ``tokens``. The pool
+    leaves out the smallest GPUs if it then has more context.
+    """
+    context = needs.context
+    layers_bytes = max(0, needs.trunk_bytes - needs.trunk_bytes_for(0)) + needs.expert_bytes
+
+    def whole_kv_bytes(pool: Sequence[int]) -> float:
+        """Return the size in all layers of the largest KV cache that a pool holds beside the weights."""
+        shares = {room: room / sum(pool) for room in pool}
+        return min((room - share * layers_bytes) / context.share_of(share) for room, share in shares.items())
+
+    lone_bytes = max(rooms, default=0) - layers_bytes
+    least_bytes = context.size_bytes(_CONTEXT_TOKENS_MIN)
+    pools = [[room for room in rooms if room >= smallest] for smallest in sorted(set(rooms) - {0})]
+    pool = max(pools, key=whole_kv_bytes, default=[])
+    is_enough = lone_bytes >= max(least_bytes, context.blocks_bytes(tokens) + _STATES_MIN * context.state_bytes)
+    if is_enough or not pool or whole_kv_bytes(pool) < max(least_bytes, lone_bytes):
+        return [1.0] * len(rooms)
+    return [room / sum(pool) if room in pool else 1.0 for room in rooms]
+
+
 def _vram_limits(needs: ModelNeeds, offers: Sequence[MemoryOffer]) -> list[_VramLimits]:
-    """Return each node's limits. GPUs are pooled if they hold the weights together, and no node's do so alone."""
+    """Return each node's limits."""
     head_bytes = needs.trunk_bytes_for(0)
     layers_bytes = max(0, needs.trunk_bytes - head_bytes) + needs.expert_bytes
     least_bytes = needs.context.size_bytes(_CONTEXT_TOKENS_MIN)
     rooms = [max(0, _vram_bytes(offer) - head_bytes) for offer in offers]
+    tokens = max((offer.context_tokens or CONTEXT_TOKENS_WANTED for offer in offers), default=0)
 
-    def holds(room_bytes: int, share: float) -> bool:
-        return room_bytes >= share * layers_bytes + needs.context.share_of(share) * least_bytes
-
-    is_pooled = not any(holds(room, 1.0) for room in rooms)
-    is_pooled = is_pooled and all(holds(room, room / sum(rooms)) for room in rooms if room)
-
-    def limits_of(offer: MemoryOffer, room_bytes: int) -> _VramLimits:
+    def limits_of(offer: MemoryOffer, room_bytes: int, share: float) -> _VramLimits:
         vram_bytes = _vram_bytes(offer)
         if not vram_bytes:
             return _VramLimits()
-        share = room_bytes / sum(rooms) if is_pooled and room_bytes else 1.0
         beside_trunk_bytes = vram_bytes - needs.trunk_bytes_for(share)
         spare_bytes = max(0, room_bytes - share * layers_bytes)
         context_bytes = spare_bytes
-        if not holds(room_bytes, share):
+        if share == 1 and room_bytes < layers_bytes + least_bytes:
             context_bytes = max(_REQUESTED_KV_SHARE * beside_trunk_bytes, _VRAM_SHARE_MIN * vram_bytes)
         # The KV cache moves to RAM if the GPU fails.
         default_bytes = min(context_bytes, _REQUESTED_KV_SHARE * offer.free_bytes)
         prefixes_bytes = min(spare_bytes, default_bytes, _KV_SHARE * vram_bytes)
         return _VramLimits(default_bytes, max(context_bytes, beside_trunk_bytes), prefixes_bytes, share)
 
-    return list(map(limits_of, offers, rooms))
+    return list(map(limits_of, offers, rooms, _pooled_shares(needs, rooms, tokens)))
 
 
 def _lone_memory(offer: MemoryOffer, needs: ModelNeeds, tokens: int, *, has_all_layers: bool = False) -> NodeMemory:
@@ -407,7 +425,11 @@ def _with_gpu_experts(node: NodeMemory, offer: MemoryOffer, needs: ModelNeeds) -
     room_bytes = _vram_bytes(offer) - node.kv_bytes - needs.trunk_bytes_for(0)
     layers_bytes = max(0, needs.trunk_bytes - needs.trunk_bytes_for(0))
     in_layers_bytes = room_bytes * needs.expert_bytes // (layers_bytes + needs.expert_bytes)
-    return node._replace(gpu_expert_bytes=min(node.expert_bytes, max(0, in_layers_bytes, room_bytes - layers_bytes)))
+    gpu_bytes = min(node.expert_bytes, max(0, in_layers_bytes, room_bytes - layers_bytes))
+    if node.pooled_share < 1:  # Further layers would need more KV cache too.
+        whole_bytes = layers_bytes + needs.expert_bytes + node.kv_bytes / node.pooled_share
+        gpu_bytes = min(gpu_bytes, math.ceil((room_bytes + node.kv_bytes) / whole_bytes * needs.expert_bytes))
+    return node._replace(gpu_expert_bytes=gpu_bytes)
 
 
 def _context_tokens(needs: ModelNeeds, nodes: Sequence[NodeMemory], stretch: float) -> int:

@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.node.models.choosing import outline_of
@@ -141,3 +141,27 @@ def test_a_node_that_computes_a_loop_has_room_for_all_of_its_visits():
     needs = outline_of(recommended_model("inkling-2-mini")).needs
     assert needs.context.share_of(0.5) == needs.context.share_of(0.25) == 7 / 8
     assert divide_memory(needs, [machine(12)] * 2).context_tokens >= 64_000
+
+
+def test_gpus_that_each_just_hold_the_weights_are_pooled_for_the_context():
+    assert divide_memory(DENSE, [with_gpu(18)]).context_tokens < 40_000
+    assert divide_memory(DENSE, [with_gpu(18)] * 2).context_tokens >= CONTEXT_TOKENS_WANTED
+    assert all(node.pooled_share == 1 for node in divide_memory(DENSE, [with_gpu(21.6)] * 2).nodes)
+    asked = divide_memory(DENSE, [with_gpu(18, context_tokens=131_072)] * 2)
+    assert asked.context_tokens >= 131_072
+    assert sum(node.gpu_expert_bytes for node in asked.nodes) >= DENSE.expert_bytes
+    large, _ = divide_memory(DENSE, [with_gpu(21.6, context_tokens=131_072)] * 2).nodes
+    assert large.pooled_share == 0.5
+    assert large.gpu_expert_bytes < DENSE.expert_bytes, "the routes pool only GPUs that cannot hold all experts"
+
+
+@settings(derandomize=True, deadline=None, max_examples=60)
+@given(MODELS, st.lists(st.floats(10, 24), min_size=2, max_size=3), st.floats(2, 10))
+@example(INKLING, [10.8, 10.8], 3.5)
+def test_a_smaller_gpu_takes_no_context_from_a_pool_in_any_order_of_the_nodes(needs, sizes, added):
+    offers = [with_gpu(size) for size in sizes]
+    before = divide_memory(needs, offers)
+    after = divide_memory(needs, [*offers, with_gpu(added)])
+    assert divide_memory(needs, [with_gpu(added), *offers[::-1]]).nodes == after.nodes[::-1]
+    if any(node.pooled_share < 1 for node in before.nodes):
+        assert after.context_tokens >= min(CONTEXT_TOKENS_WANTED, before.context_tokens) - 64

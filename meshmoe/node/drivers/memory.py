@@ -12,11 +12,16 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.engine import Engine
+from meshmoe.engine.kvcache.layout import layer_mask
+from meshmoe.engine.kvcache.remote import local_layers
 from meshmoe.node.cluster.peers import Peers
 from meshmoe.switching.fit import MemoryOffer, ModelNeeds, NodeMemory, divide_memory
 
 _INTERVAL_S = 0.5
 """The shortest interval between two divisions."""
+
+_RETRY_S = 60.0
+"""How often a GPU's KV cache tries to grow to its part, which another program may have occupied."""
 
 
 class MemoryDriver:
@@ -36,13 +41,15 @@ class MemoryDriver:
         self._peers = peers
         self._pinned_bytes = pinned_bytes
         self._applied: NodeMemory | None = None
+        self._applied_s = 0.0
         self._inputs: object = None
         self._divided: NodeMemory | None = None
 
     async def run(self) -> None:
         """Work until cancelled."""
         while True:
-            await self._peers.wait_changed()
+            with trio.move_on_after(_RETRY_S):
+                await self._peers.wait_changed()
             with suppress(MeshmoeError):  # The node is overloaded or stopping, and the next change tries again.
                 await self.update()
             await trio.sleep(_INTERVAL_S)
@@ -56,27 +63,46 @@ class MemoryDriver:
             return
         own = self._own_part()
         applied = self._applied
-        if applied is None and not self._has_routes_of(own):
+        if own.pooled_share < 1 and self._routed_share() == 1:
             (own,) = divide_memory(self._needs, [self.offer]).nodes
-        if applied is not None and own.kv_bytes < applied.kv_bytes and not self._is_needed(own, applied):
-            return
-        if own != applied:
+        stays = applied is not None and own.kv_bytes < applied.kv_bytes and not self._is_needed(own, applied)
+        if (own != applied and not stays) or self._should_retry(own):
             await self._engine.resize_kv_cache(own.kv_bytes, own.blocks_bytes)
             # Running requests keep their blocks, and the cache then shrinks further at a later change.
             self._applied = own if self._engine.backend.blocks.budget_bytes <= own.kv_bytes else applied
+            self._applied_s = trio.current_time()
+
+    def _should_retry(self, own: NodeMemory) -> bool:
+        """Return whether a GPU's KV cache is smaller than its part, and has not tried to grow lately."""
+        backend = self._engine.backend
+        is_short = backend.gpu is not None and backend.kv_cache_bytes < own.kv_bytes
+        return is_short and trio.current_time() - self._applied_s >= _RETRY_S
 
     def _is_needed(self, smaller: NodeMemory, applied: NodeMemory) -> bool:
-        """Return whether experts need the memory that a smaller KV cache would free, in RAM or on pooled GPUs."""
-        is_pooled = smaller.pooled_share < 1 and self._has_routes_of(smaller)
-        return is_pooled or self._pinned_bytes() > applied.expert_bytes
+        """Return whether experts need the memory that a smaller KV cache would free, in RAM or on GPUs."""
+        if smaller.pooled_share < 1 and self._has_routes_of(smaller):
+            return True
+        holds_all_again = applied.pooled_share < 1 and smaller.gpu_expert_bytes >= self._needs.expert_bytes
+        if holds_all_again and not self._engine.backend.blocks.used_bytes:
+            return True
+        return self._pinned_bytes() > applied.expert_bytes
 
     def _has_routes_of(self, own: NodeMemory) -> bool:
         """Return whether the routes give this node's GPUs about as many layers as its KV cache would have, or fewer."""
-        shares = self._engine.backend.gpu_shares or (1.0,)
-        routed_share = sum(share > 0 for share in shares) / len(shares)
+        routed_share = self._routed_share()
         # A loop can have most of the KV cache, and the tolerance of one layer would then allow any route.
-        is_divided = routed_share < 1 or own.pooled_share == 1
-        return is_divided and routed_share <= own.pooled_share + self._needs.context.layer_share
+        return routed_share < 1 and routed_share <= own.pooled_share + self._needs.context.layer_share
+
+    def _routed_share(self) -> float:
+        """Return the share of the layers that the routes give to this node's GPUs.
+
+        GPUs with spare memory also keep the experts of further layers, so the node's own route counts if it has fewer.
+        """
+        backend = self._engine.backend
+        shares = backend.gpu_shares or (1.0,)
+        count = len(backend.sizes.moe)
+        own_layers = local_layers(backend.pipelines) & layer_mask(0, count)
+        return min(sum(share > 0 for share in shares) / len(shares), own_layers.bit_count() / count)
 
     def _own_part(self) -> NodeMemory:
         infos = [view.info for name, view in self._peers.serving().items() if name != self._peers.node and view.info]

@@ -6,11 +6,13 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 import trio
+from trio.testing import MockClock
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.node.drivers.memory import MemoryDriver
 from meshmoe.switching.fit import ContextNeeds, MemoryOffer, ModelNeeds
+from meshmoe.transport.messages import LayerRange
 from tests.node.support import open_test_mesh
 
 GIB = 1 << 30
@@ -42,7 +44,7 @@ def test_the_cache_grows_with_a_second_machine_and_shrinks_only_for_experts():
     async def resize(kv_bytes, _):
         blocks.budget_bytes = kv_bytes
 
-    engine = SimpleNamespace(resize_kv_cache=resize, backend=SimpleNamespace(blocks=blocks, gpu_shares=()))
+    engine = SimpleNamespace(resize_kv_cache=resize, backend=SimpleNamespace(blocks=blocks, gpu=None))
     driver = MemoryDriver(offer, NEEDS, engine, SimpleNamespace(node="a", serving=lambda: views), lambda: pinned[0])
 
     def size_bytes():
@@ -59,25 +61,86 @@ def test_the_cache_grows_with_a_second_machine_and_shrinks_only_for_experts():
     assert size_bytes() == alone
 
 
+class GpuNode:
+    """The memory driver of one of two equal nodes with GPUs, and a KV cache that has only a size."""
+
+    def __init__(self, vram_gib, needs=NEEDS, context_tokens=65_536):
+        offer = MemoryOffer(28 * GIB, maps_trunk=True, context_tokens=context_tokens)
+        offer = offer.with_gpus(vram_gib * GIB, vram_gib * GIB)
+        self.views = {"b": SimpleNamespace(info=SimpleNamespace(memory=offer))}
+        self.is_gpu_full = False
+        self.clock = MockClock(autojump_threshold=0)
+        self.backend = SimpleNamespace(blocks=SimpleNamespace(budget_bytes=0), kv_cache_bytes=0, gpu=object())
+        self.backend.sizes = SimpleNamespace(moe=range(30))
+        self.route()
+        engine = SimpleNamespace(resize_kv_cache=self._resize, backend=self.backend)
+        peers = SimpleNamespace(node="a", serving=lambda: self.views, wait_changed=trio.sleep_forever)
+        self.driver = MemoryDriver(offer, needs, engine, peers, lambda: 0)
+
+    def route(self, gpu_shares=(), own_layers=30):
+        self.backend.gpu_shares = gpu_shares
+        self.backend.pipelines = ((LayerRange("b", own_layers, 30),),) if own_layers < 30 else ()
+
+    def share_after(self, gpu_shares=(), own_layers=30):
+        """Return the KV cache's share of that for all layers, once the routes have changed."""
+        self.route(gpu_shares, own_layers)
+        trio.run(self.driver.update, clock=self.clock)
+        return self.backend.kv_cache_bytes / NEEDS.context.size_bytes(65_536)
+
+    async def _resize(self, kv_bytes, _):
+        if not self.is_gpu_full:
+            self.backend.blocks.budget_bytes = kv_bytes
+            self.backend.kv_cache_bytes = kv_bytes
+
+
+HALF = (1.0,) * 15 + (0.0,) * 15
+
+
 @pytest.mark.parametrize(("layer_share", "pooled_share"), [(1 / 30, 0.5), (0.75, 0.75)], ids=["plain", "looped"])
 def test_a_gpu_keeps_the_context_for_all_layers_until_the_routes_pool_it_with_another(layer_share, pooled_share):
-    needs = replace(NEEDS, context=msgspec.structs.replace(NEEDS.context, layer_share=layer_share))
-    offer = MemoryOffer(28 * GIB, maps_trunk=True, context_tokens=65_536).with_gpus(10 * GIB, 10 * GIB)
-    views = {"b": SimpleNamespace(info=SimpleNamespace(memory=offer))}
-    backend = SimpleNamespace(blocks=SimpleNamespace(budget_bytes=0), gpu_shares=())
+    node = GpuNode(10, replace(NEEDS, context=msgspec.structs.replace(NEEDS.context, layer_share=layer_share)))
+    assert node.share_after() == node.share_after((0.5,) * 30) == 1
+    assert node.share_after(HALF) == pytest.approx(pooled_share)
+    node.views.clear()
+    assert node.share_after() == 1
 
-    async def resize(kv_bytes, _):
-        backend.blocks.budget_bytes = kv_bytes
 
-    engine = SimpleNamespace(resize_kv_cache=resize, backend=backend)
-    driver = MemoryDriver(offer, needs, engine, SimpleNamespace(node="a", serving=lambda: views), lambda: 0)
+def test_a_gpu_gets_its_context_back_if_the_routes_leave_a_peer_that_stays():
+    node = GpuNode(10)
+    assert node.share_after(HALF, 15) == pytest.approx(0.5)
+    assert node.share_after((0.5,) * 30) == 1
 
-    def share_after(gpu_shares):
-        backend.gpu_shares = gpu_shares
-        trio.run(driver.update)
-        return backend.blocks.budget_bytes / NEEDS.context.size_bytes(65_536)
 
-    assert share_after(()) == share_after((0.5,) * 30) == 1
-    assert share_after((1.0,) * 15 + (0.0,) * 15) == pytest.approx(pooled_share)
-    views.clear()
-    assert share_after(()) == 1
+def test_a_gpu_counts_as_pooled_although_it_has_spare_memory_for_further_layers():
+    node = GpuNode(14)
+    assert node.share_after() == 1
+    assert node.share_after((1.0,) * 22 + (0.0,) * 8, 15) == pytest.approx(0.5)
+
+
+def test_a_gpu_that_holds_the_weights_alone_has_a_larger_cache_only_while_it_is_pooled():
+    node = GpuNode(17, context_tokens=None)
+    alone = node.share_after()
+    assert alone == GIB / NEEDS.context.size_bytes(65_536)
+    pooled = node.share_after(HALF, 15)
+    assert pooled > 0.5 > alone
+    node.views.clear()
+    node.backend.blocks.used_bytes = 1
+    assert node.share_after() == pooled, "a running request may need it"
+    node.backend.blocks.used_bytes = 0
+    assert node.share_after() == alone
+
+
+def test_a_cache_that_another_program_kept_from_growing_grows_once_that_has_ended():
+    node = GpuNode(10)
+    pooled_share = node.share_after(HALF, 15)
+    node.views.clear()
+    node.is_gpu_full = True
+    assert node.share_after() == pooled_share
+    node.is_gpu_full = False
+
+    async def wait():
+        with trio.move_on_after(130):
+            await node.driver.run()
+
+    trio.run(wait, clock=node.clock)
+    assert node.backend.kv_cache_bytes == NEEDS.context.size_bytes(65_536)
