@@ -74,6 +74,7 @@ MODULES: dict[str, str] = {
     "meshmoe.engine.request": "meshmoe.engine.scheduler.request",
     "meshmoe.engine.sampling": "meshmoe.engine.sampling.sampler",
     "meshmoe.engine.scheduler": "meshmoe.engine.scheduler.scheduler",
+    "meshmoe.engine.scheduler.chunk_rows": "meshmoe.engine.scheduler.chunking",
     "meshmoe.engine.scheduler.released": "meshmoe.compat.retired.request",
     "meshmoe.engine.step": "meshmoe.engine.backends.base",
     "meshmoe.lab.bench.calls": "meshmoe.lab.bench.cpu.calls",
@@ -275,6 +276,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "meshmoe.membership.messages",
         "meshmoe.membership.table",
     ),
+    "meshmoe.compat.retired.constants": ("meshmoe.compat.retired.routes",),
     "meshmoe.cli.model_fit": ("meshmoe.node.models.mesh_fit",),
     "meshmoe.cli.views.status_summary": ("meshmoe.node.status.slowdowns",),
     "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter",),
@@ -284,10 +286,12 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "meshmoe.compat.retired.node.kv_budget",
     ),
     "meshmoe.engine.scheduler.scheduler": (
-        "meshmoe.engine.scheduler.chunk_rows",
+        "meshmoe.engine.scheduler.chunking",
         "meshmoe.engine.scheduler.prefill",
         "meshmoe.engine.scheduler.step_planner",
     ),
+    "meshmoe.engine.scheduler.prefill": ("meshmoe.engine.scheduler.chunking",),
+    "meshmoe.engine.scheduler.step_planner": ("meshmoe.engine.scheduler.chunking",),
     "meshmoe.engine.scheduler.layer_server": ("meshmoe.engine.scheduler.remote_sequences",),
     "meshmoe.lab.emulation.links": ("meshmoe.lab.emulation.link_model",),
     "meshmoe.lab.bench.command": ("meshmoe.compat.retired.bench.commands",),
@@ -306,7 +310,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "meshmoe.custody.budget",
         "meshmoe.compat.retired.call_pacer",
     ),
-    "meshmoe.node.drivers.routes": ("meshmoe.placement.cost.routing",),
+    "meshmoe.node.drivers.routes": ("meshmoe.placement.cost.routing", "meshmoe.compat.retired.routes"),
     "meshmoe.placement.cost.contention": ("meshmoe.placement.cost.token_time", "meshmoe.compat.retired.saturation"),
     "meshmoe.placement.cost.inputs": (
         "meshmoe.placement.cost.from_graph",
@@ -668,8 +672,9 @@ DROPPED: dict[str, dict[str, dict[str, int | None]]] = {
 """By module and function: the released parameters that have no effect, with their positions. ``self`` is at 0."""
 
 EXTENDED: dict[str, dict[str, str]] = {
-    "meshmoe.engine.backends.base": {"Backend": "meshmoe.compat.retired.constants.ReleasedBackend"},
+    "meshmoe.engine.backends.base": {"Backend": "meshmoe.compat.retired.routes.ReleasedBackend"},
     "meshmoe.engine.loaded_model": {"LoadedModel": "meshmoe.compat.retired.expert_members.ReleasedModel"},
+    "meshmoe.engine.scheduler.prefill": {"PrefillPlanner": "meshmoe.compat.retired.routes.ReleasedPrefillPlanner"},
     "meshmoe.engine.scheduler.request": {"Request": "meshmoe.compat.retired.request.ReleasedRequest"},
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver": "meshmoe.compat.retired.constants.ReleasedCustodyDriver"},
     "meshmoe.node.weights.reloader": {"Reloader": "meshmoe.compat.retired.expert_members.ReleasedReloader"},

@@ -192,7 +192,7 @@ class Engine:
         schema = request.sampling.json_schema
         constraint = None if schema is None else await self._grammars.constraint(schema)
         arrived = perf_counter()
-        self._admission.fit(len(self.backend.route_offers))
+        self._admission.fit(len(self.backend.routes.offers))
         async with self._admission.place(is_accepted=request.is_accepted, client=request.client):
             stats = GenerationStats(queue_s=perf_counter() - arrived)
             events = EventQueue(self.limits.events_max, self._scheduler.look)

@@ -206,3 +206,16 @@ def test_a_parameter_without_effect_is_accepted_by_position_and_by_name():
     costs = MeshCosts(*range(17), "stall", "storing")
     assert (costs.demand, costs.stall_s, costs.storing) == (16, None, "storing")
     assert dataclasses.replace(costs, stall_s="stall").storing == "storing"
+
+
+def test_a_backends_released_route_attributes_are_those_of_its_table():
+    from meshmoe.engine.backends.base import Backend
+    from meshmoe.engine.routes import RouteTable
+
+    with mock.patch.object(Backend, "__abstractmethods__", frozenset()):
+        backend = Backend(None, None, None, None, None)
+    spare = ((("b", 0, 2),),)
+    backend.link_s = 0.5
+    backend.route_offers = {spare: "spare", None: "usual"}
+    assert backend.routes == RouteTable(link_s=0.5, offers={(): "usual", spare: "spare"})
+    assert list(backend.route_offers.items()) == [(None, "usual"), (spare, "spare")]

@@ -102,7 +102,7 @@ def test_a_group_uses_aegis_only_if_every_member_offers_it(tmp_path, model, monk
 def test_a_follower_with_a_small_kv_cache_does_not_shorten_the_cached_prefix(tmp_path, model):
     async def case(_, a, b):
         await formed(a, b)
-        await until(lambda: a.worker.engine.backend.peer_tokens_max)
+        await until(lambda: a.worker.engine.backend.routes.peer_tokens_max)
         tokens = await expected(model, LONG)
         assert (await ask(a, LONG)).tokens == tokens
         again = await ask(a, LONG)

@@ -37,12 +37,6 @@ CONSTANTS: dict[str, dict[str, float]] = {
 """By module: each name with its released value."""
 
 
-class ReleasedBackend:
-    """The released attribute of `meshmoe.engine.backends.base.Backend` that ``chunk_rows`` has replaced."""
-
-    long_chunks = False
-
-
 class ReleasedMeshCosts:
     """The released field of `meshmoe.placement.cost.inputs.MeshCosts` that has no effect."""
 

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+from typing import Any
+
 from meshmoe.engine.kvcache.remote import RoutedPrefix
 from meshmoe.engine.scheduler.in_flight import Flight, StepsInFlight
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
+
+_CHUNKING = "meshmoe.engine.scheduler.chunking"
+"""That module imports the request's, so it cannot be imported while the request's class is being extended."""
 
 
 class ReleasedRequest:
@@ -12,6 +18,16 @@ class ReleasedRequest:
 
     transfer: TransferState
     flight: StepsInFlight
+
+    @property
+    def planned_rows(self: Any) -> int | None:
+        """The chunk size that the router has chosen for its route and its length; None if there is none."""
+        rows: int | None = import_module(_CHUNKING).routers_size(self._backend, self)
+        return rows
+
+    def uncut(self, count: int) -> int:
+        """Adjust a chunk size so that the chunk does not split an image with bidirectional attention."""
+        return int(import_module(_CHUNKING).around_images(self, count))
 
     @property
     def stale(self) -> bool:

@@ -40,7 +40,6 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, BlockPool, KvSequence, Progress, Row
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.kvcache.remote import (
-    PrefillRoute,
     RemoteCache,
     RemoteReleases,
     layers_by_node,
@@ -48,12 +47,11 @@ from meshmoe.engine.kvcache.remote import (
     within,
 )
 from meshmoe.engine.remote_interface import LayerOutput, PassRows, Pipeline, PipelineError, RemoteExperts, RemoteLayers
+from meshmoe.engine.routes import RouteTable
 from meshmoe.engine.runtime.job import Job, Wakeup
 from meshmoe.engine.speculative import DraftLengths, DraftMode, DraftModel
 from meshmoe.native.gpu import GpuUse
 from meshmoe.native.library import ThreadPool
-from meshmoe.placement.balance import RouteOffer
-from meshmoe.placement.cost.inputs import RESPONSE_TOKENS
 from meshmoe.placement.demand import RoutingLog
 from meshmoe.transport.messages import LayerRange, SequenceRows
 
@@ -495,7 +493,7 @@ class Backend(ABC):
     - The trio thread assigns the ``remote`` attributes, ``relay``, ``direct`` and ``on_wait`` before the first request.
       It assigns ``mtp``, ``draft_warning``, ``peer_groups`` and a native backend's ``group`` at any time.
       Each is replaced whole, and a request or a pass keeps the ``mtp`` or ``group`` with which it began.
-    - Route planning assigns the attributes that are listed from ``link_s`` to ``gpu_shares``, and ``prefill_token_s``.
+    - Route planning assigns ``routes`` and ``tokens_max_before``.
     - All others are constant once the engine is open.
 
     Attributes:
@@ -514,23 +512,14 @@ class Backend(ABC):
         remote_layers: Runs layer ranges on peers. None if all layers run on this node.
         remote_cache: Copies KV blocks between nodes. None without peers, or without prefix caching.
         remote_releases: Frees sequences on peers if there is no ``remote_cache``, which otherwise does that.
-        link_s: The estimated time that a decode step spends on the links of the current route.
-        prefill_route: The route for long prompts, if they have one of their own.
-        route_offers: The usual route under the key None, and then each spare route; empty if there is no spare one.
-        response_tokens: The expected length of a response.
-        compute_bound: The planned routes whose chunks wait only for CPUs, and so may shrink if they take too long.
-        chunk_rows: For each planned route, a function from a prompt's uncached tokens to the size of its chunks.
-        peer_tokens_max: The longest sequence with all layers that fits on each peer that has published it.
-        peer_kv_bytes: The budget for KV blocks of those peers that spend it only on the layers that they compute.
+        routes: What route planning has found.
         tokens_max_before: The highest `tokens_max` of the last minutes.
-        gpu_shares: For each MoE layer, the share of its experts that the routes expect on this node's GPUs.
         peer_groups: For each peer that leads a group, its followers with the group's layers.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
         relay: Forwards decode steps between nodes without Python, if available.
         direct: Calls peers through the relay. None without a relay.
         gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
         steps_s: The durations of the most recent single-token decode steps.
-        prefill_token_s: An estimate of the prefill time per token, until requests have shown it. By default a CPU's.
         on_wait: Callbacks that run on the compute thread when a batch starts to wait, so that another can compute.
     """
 
@@ -560,20 +549,11 @@ class Backend(ABC):
         self.relay: StepRelay | None = None
         self.direct: DirectCaller | None = None
         self.peer_groups: Mapping[NodeId, tuple[LayerRange, ...]] = {}
-        self.link_s = 0.0
-        self.prefill_route: PrefillRoute | None = None
-        self.route_offers: Mapping[tuple[Pipeline, ...] | None, RouteOffer] = {}
-        self.response_tokens: float = RESPONSE_TOKENS
-        self.compute_bound: Collection[tuple[Pipeline, ...]] = ()
-        self.chunk_rows: Mapping[tuple[Pipeline, ...], Callable[[int], int]] = {}
-        self.peer_tokens_max: Mapping[NodeId, int] = {}
-        self.peer_kv_bytes: Mapping[NodeId, int] = {}
+        self.routes = RouteTable()
         self.tokens_max_before = 0
-        self.gpu_shares: tuple[float, ...] = ()
         self.pauses = 1
         self.gpu_warning = ""
         self.steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
-        self.prefill_token_s = 0.01
         self.on_wait: list[Callable[[], None]] = []
 
     @property
@@ -603,10 +583,10 @@ class Backend(ABC):
         """
         found = math.inf
         for node, layers in layers_by_node(ranges).items():
-            if budget_bytes := self.peer_kv_bytes.get(node):
+            if budget_bytes := self.routes.peer_kv_bytes.get(node):
                 found = min(found, self.blocks.layout.tokens_max(layers, budget_bytes, rows))
             else:
-                found = min(found, self.peer_tokens_max.get(node, math.inf))
+                found = min(found, self.routes.peer_tokens_max.get(node, math.inf))
         return found
 
     @property

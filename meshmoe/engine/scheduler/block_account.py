@@ -53,7 +53,7 @@ class BlockAccount:
             pool: The KV cache.
             requests: The scheduler's own list, oldest first.
             wake: Makes the scheduler look for work.
-            peer_budgets: Returns `Backend.peer_kv_bytes`.
+            peer_budgets: Returns `RouteTable.peer_kv_bytes`.
         """
         self._peer_budgets = peer_budgets
         self._pool = pool

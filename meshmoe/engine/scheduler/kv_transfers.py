@@ -80,7 +80,7 @@ class KvTransfers:
     def token_s(self) -> float:
         """The measured prefill time per token, including the time spent on peers."""
         if self._prefill_tokens < BLOCK_TOKENS:
-            return max(_ESTIMATE_S_MIN, self._backend.prefill_token_s)
+            return max(_ESTIMATE_S_MIN, self._backend.routes.prefill_token_s)
         return self._prefill_s / self._prefill_tokens
 
     def prefilled(self, tokens: int, began_s: float) -> None:
@@ -194,7 +194,7 @@ class KvTransfers:
     ) -> RoutedPrefix | None:
         """Return a prompt's start on the route for long prompts, or None if it is faster on the usual route.
 
-        The nodes of that one have so many ``blocks`` of the ``wanted`` prefix.
+        ``blocks`` is how much of the ``wanted`` prefix the usual route has cached.
         """
         route = request.prefill_route()
         usual_tokens = len(request.writer.ids) - blocks * BLOCK_TOKENS

@@ -17,7 +17,7 @@ from time import perf_counter
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import Route
-from meshmoe.engine.scheduler.chunk_rows import ChunkRows
+from meshmoe.engine.scheduler.chunking import ChunkRows
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.placement.balance import Balancer, RouteLoad, RouteOffer
 from meshmoe.placement.settings import SETTINGS
@@ -61,59 +61,57 @@ class Lanes:
         self._backend = backend
         self._requests = requests
         self.usual = Lane(None)
-        self._lanes: dict[Route | None, Lane] = {None: self.usual}
+        self._spares: dict[Route, Lane] = {}
         self._balancer = Balancer[Route](BLOCK_TOKENS)
-        self._offers: Mapping[Route | None, RouteOffer] = {}
+        self._offers: Mapping[Route, RouteOffer] = {}
         self._usual_route: Route = ()
         """The usual route when those offers were made."""
-        self._avoided_until_s: dict[Route | None, float] = {}
+        self._avoided_until_s: dict[Route, float] = {}
 
     @property
     def is_spread(self) -> bool:
         """Whether any request is on a spare route."""
-        return len(self._lanes) > 1 and any(lane.requests for lane in self._lanes.values() if lane is not self.usual)
+        return bool(self._spares) and any(lane.requests for lane in self._spares.values())
 
     def in_use(self) -> list[Lane]:
         """Return the lanes that have requests. This node's own route is last, so peers get their work first."""
-        lanes = [lane for lane in reversed(self._lanes.values()) if lane.requests]
-        return sorted(lanes, key=lambda lane: not self._actual(lane.route))
+        lanes = [lane for lane in (*reversed(self._spares.values()), self.usual) if lane.requests]
+        return sorted(lanes, key=lambda lane: not self._route_of(lane))
 
     def of(self, request: Request) -> Lane:
         """Return a request's lane."""
-        return self._lanes.get(request.spare_route, self.usual)
+        return self.usual if request.spare_route is None else self._spares.get(request.spare_route, self.usual)
 
     def prefill_s(self, lane: Lane) -> float:
         """Predict the time for a lane's remaining prompts. It is infinite if its route is not offered."""
-        offer = self._backend.route_offers.get(lane.route)
+        offer = self._offers.get(self._route_of(lane))
         return math.inf if offer is None else lane.load.prompt_tokens * offer.speed.prefill_s
 
     def assign(self, request: Request) -> None:
         """Choose the lane of a request that has just been added to the scheduler's list."""
         self._take_offers()
         if len(self._offers) > 1:
-            now_s = perf_counter()
-            usable = {
-                self._actual(route): offer
-                for route, offer in self._offers.items()
-                if route is None or (request.can_take(route) and now_s >= self._avoided_until_s.get(route, 0.0))
-            }
-            loads = {self._actual(route): lane.load for route, lane in self._lanes.items()}
+            usable = {route: offer for route, offer in self._offers.items() if self._is_usable(route, request)}
+            loads = {self._route_of(lane): lane.load for lane in (self.usual, *self._spares.values())}
             digests = request.digests()
-            response_tokens = min(request.writer.room, self._backend.response_tokens)
+            response_tokens = min(request.writer.room, self._backend.routes.response_tokens)
             choice = self._balancer.choose(usable, loads, digests, len(request.writer.ids), response_tokens)
-            request.spare_route = None if choice.route == self._usual_route else choice.route
+            if choice.route != self._usual_route:
+                request.spare_route = choice.route
+                self._spares.setdefault(choice.route, Lane(choice.route))
             request.expected_cached_tokens = choice.cached_tokens
             request.is_spread = any(one.spare_route is not None for one in self._requests)
-            self._balancer.keep_only(dict.fromkeys(map(self._actual, self._offers)))
+            self._balancer.keep_only(self._offers)
             self._balancer.remember(choice.route, digests)
-        self._lanes.setdefault(request.spare_route, Lane(request.spare_route)).requests.append(request)
+        self.of(request).requests.append(request)
 
     def remove(self, request: Request) -> None:
         """Take out a request that has ended, and remember where its conversation can continue."""
-        self.of(request).requests.remove(request)
+        lane = self.of(request)
+        lane.requests.remove(request)
         if len(self._offers) > 1:
             is_computed = request.stats.completion_tokens > 0
-            self._balancer.remember(self._actual(request.spare_route), request.digests(), is_computed=is_computed)
+            self._balancer.remember(self._route_of(lane), request.digests(), is_computed=is_computed)
 
     def fail(self, request: Request) -> None:
         """Move a request whose pipeline has failed to the usual lane."""
@@ -124,37 +122,44 @@ class Lanes:
     def review(self) -> None:
         """Follow the router's offers, and give an idle usual lane a request from a clearly slower one."""
         self._take_offers()
-        offers = self._offers
-        if self.usual.requests or len(self._lanes) == 1 or offers[None].others.requests:
+        if self.usual.requests or not self._spares:
+            return
+        usual = self._offers[self._usual_route]
+        if usual.others.requests:
             return
         for lane in self.in_use():
-            is_slower = SETTINGS.peer_speed_trust * offers[lane.route].speed.token_s > offers[None].speed.token_s
-            if is_slower and lane.requests[0].decoding:
+            token_s = self._offers[self._route_of(lane)].speed.token_s
+            if SETTINGS.peer_speed_trust * token_s > usual.speed.token_s and lane.requests[0].decoding:
                 self._recall(lane.requests[0])
                 return
 
+    def _is_usable(self, route: Route, request: Request) -> bool:
+        if route == self._usual_route:
+            return True
+        return request.can_take(route) and perf_counter() >= self._avoided_until_s.get(route, 0.0)
+
     def _take_offers(self) -> None:
         """Empty the lanes of withdrawn routes. A burst's requests stay on a usual route that has become a spare one."""
-        offers = self._backend.route_offers
+        offers = self._backend.routes.offers
         if offers is self._offers:
             return
         before = self._usual_route
         self._offers = offers
-        self._usual_route = self._backend.pipelines
-        if before != self._usual_route and before in offers and self.is_spread:
-            lane = self._lanes.setdefault(before, Lane(before))
+        self._usual_route, *spares = offers or [self._backend.pipelines]
+        if before in spares and self.is_spread:
+            lane = self._spares.setdefault(before, Lane(before))
             for request in [one for one in self.usual.requests if one.can_take(before)]:
                 self.usual.requests.remove(request)
                 request.spare_route = before
                 lane.requests.append(request)
-        for route in [route for route in self._lanes if route is not None and route not in offers]:
-            for request in self._lanes[route].requests.copy():
+        for route in [route for route in self._spares if route not in spares]:
+            for request in self._spares[route].requests.copy():
                 self._recall(request)
-            del self._lanes[route]
+            del self._spares[route]
             self._avoided_until_s.pop(route, None)
 
-    def _actual(self, route: Route | None) -> Route:
-        return self._usual_route if route is None else route
+    def _route_of(self, lane: Lane) -> Route:
+        return self._usual_route if lane.route is None else lane.route
 
     def _recall(self, request: Request) -> None:
         self.of(request).requests.remove(request)

@@ -25,6 +25,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import LayerOutput, PeerStep, PipelineError
 from meshmoe.engine.runtime.job import Job, JobCancelled, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
+from meshmoe.engine.scheduler.chunking import is_large
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences, SequenceKey
 from meshmoe.transport.base import next_beat
 from meshmoe.transport.messages import SequenceRows
@@ -178,7 +179,7 @@ class LayerServer:
         return Priority.PREFILL if self._is_large(step) else Priority.PEER_PREFILL
 
     def _is_large(self, step: PeerStep) -> bool:
-        return step.rows.size > ROWS_MAX and self._backend.gpu is None
+        return is_large(step.rows.size, has_gpu=self._backend.gpu is not None)
 
     def _schedule(self) -> list[PeerStep]:
         """Choose the next batch: the first runnable step, and later ones for the same layer range."""
@@ -275,7 +276,7 @@ def _keys(step: PeerStep) -> list[SequenceKey]:
 
 
 def _is_large_chunk_of(step: PeerStep, home: NodeId, name: int) -> bool:
-    return step.rows.size > ROWS_MAX and step.home == home and all(one.name == name for one in step.rows.sequences)
+    return is_large(step.rows.size) and step.home == home and all(one.name == name for one in step.rows.sequences)
 
 
 def _corrected(steps: Sequence[PeerStep]) -> list[PeerStep]:

@@ -11,9 +11,7 @@ half of the tokens.
 Prompts that arrive together are all prefilled before their responses begin, within limits. The responses then share
 their decode steps. Otherwise the first would end before the last began, and each would read the weights for itself.
 
-The router chooses the size of a chunk by the cost of reading the experts (`meshmoe.placement.cost.chunks`). Without a
-router, it is as large as the budget, which keeps a layer short by measured times. The budget also limits the router's
-size while other requests decode, and on a route that waits only for CPUs.
+`meshmoe.engine.scheduler.chunking` decides the size of each chunk.
 """
 
 from __future__ import annotations
@@ -23,22 +21,20 @@ from collections.abc import Sequence
 from time import perf_counter
 
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX
+from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX
 from meshmoe.engine.scheduler.block_account import BlockAccount
+from meshmoe.engine.scheduler.chunking import chunk_size, fitted_size
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import Request
 
 TOGETHER_S = 0.25
-"""On a GPU, a request delays decoding for this long after its arrival so that other short prompts can be prefilled."""
+"""For so long after its arrival, a response may wait for any prompts. A user does not notice that."""
 
 _APART_S_MAX = 1.0
 """Requests arrive together if they do so within this time. A node whose cores all compute is slow to parse them."""
 
 _TOGETHER_TOKENS_MAX = 1024
 """The most tokens of such prompts for which a response waits. With more, batching gains little beside the prefill."""
-
-ROWS_FOLLOWING_MAX = 128
-"""The size of a long prompt's chunks in a pipeline, if the router has chosen none or other requests decode."""
 
 _SHORT_SHARE = 0.25
 """A higher value lets more prompts overtake, and computes more of a prefix twice if they share it with the long one."""
@@ -60,20 +56,28 @@ class PrefillPlanner:
         self._transfers = transfers
         self._lead_tokens = 0
 
-    def goes_before_decode(self, oldest: Request) -> bool:
-        """Whether the pending prompts arrived with the oldest decoding request, and should be prefilled first."""
-        prompts = [request for request in self._requests if not request.decoding]
-        return (
-            self._backend.gpu_only
-            and perf_counter() - oldest.arrived_s < TOGETHER_S
-            and sum(request.pending for request in prompts) <= GPU_ROWS_MAX
-        )
+    def holds_decode_back(self, requests: Sequence[Request], remote_prefill_s: float | None) -> bool:
+        """Return whether a lane's responses should wait for its prompts. At least one response must be decoding.
+
+        They should if the wait is too short to notice, or if the requests `are_together`. The nodes of a pipeline
+        compute different steps at once, so nothing waits there.
+
+        Args:
+            requests: The lane's requests, oldest first.
+            remote_prefill_s: The predicted time of its prompts if it only passes through this node; otherwise None.
+        """
+        oldest = next(request for request in requests if request.decoding)
+        if remote_prefill_s is not None:
+            wait_s = remote_prefill_s
+        elif oldest.pipelines:
+            return False
+        else:
+            rows = sum(request.pending for request in requests if not request.decoding)
+            wait_s = 0.0 if self._backend.gpu_only and rows <= GPU_ROWS_MAX else math.inf
+        return perf_counter() - oldest.arrived_s + wait_s < TOGETHER_S or self.are_together(requests)
 
     def are_together(self, requests: Sequence[Request]) -> bool:
-        """Whether a lane's responses have not begun, and should wait for its prompts.
-
-        They do if all have arrived together, and none was a short prompt beside one of those that are left.
-        """
+        """Return whether some requests have arrived together, have prompts of similar lengths, and no response yet."""
         decoding = [request for request in requests if request.decoding]
         if any(request.stats.completion_tokens > 1 for request in decoding):
             return False
@@ -99,7 +103,7 @@ class PrefillPlanner:
             beside: Whether other requests decode meanwhile.
             among: The requests of the step's lane, oldest first. The default is all.
             overtakes: Whether the step interrupts a large chunk, which only short prompts may do.
-            small_rows: The most rows of a step that a prompt shares with a much longer chunk, and so waits for.
+            small_rows: A short prompt shares no step of more rows with a much longer chunk, for which it would wait.
         """
         requests = self._requests if among is None else among
         prompts = [request for request in requests if not request.decoding and request.has_event_capacity]
@@ -152,26 +156,13 @@ class PrefillPlanner:
         """Add a running request's next chunk if it can share the step and gets its blocks. Returns the budget left."""
         if request.nodes != next(iter(chunks), request).nodes:
             return left
-        planned = None if beside else request.planned_rows
-        most = self._rows_max(request, left, None if chunks else planned)
-        alone = bool(request.pipelines) and (request.busy or request.pending > min(most, ROWS_FOLLOWING_MAX))
+        size = chunk_size(self._backend, request, left, is_first=not chunks, is_urgent=beside)
         # Pipelined chunks hold one sequence each, so a failure affects only that request.
-        shares = not alone and request.sequence.reading >= request.isolated_until
+        shares = not size.is_alone and request.sequence.reading >= request.isolated_until
         if chunks and not shares:
             return left
-        size = min(most, request.pending, (planned or ROWS_FOLLOWING_MAX) if alone else most)
-        count = request.chunk or request.uncut(self._account.chunk_rows(request, size))
+        count = fitted_size(request, size.rows, self._account)
         if not self._account.grant(request, count):
             return left
         chunks[request] = count
-        return most - count if self._backend.steady and shares else 0
-
-    def _rows_max(self, request: Request, left: int, planned: int | None) -> int:
-        """Return the most rows that a request may add to a step, given the budget and the router's size, if any."""
-        is_shared = bool(request.pipelines or request.followers)
-        most = min(left, ROWS_MAX) if is_shared else left  # Every peer accepts so many.
-        if planned is None:
-            return most
-        if request.pipelines in self._backend.compute_bound:
-            return min(left, max(planned, ROWS_MAX))
-        return max(most, planned) if planned > ROWS_FOLLOWING_MAX else most
+        return size.available_rows - count if self._backend.steady and shares else 0

@@ -62,6 +62,7 @@ class Request:
         failure: The error that stopped it.
         pipeline_failures: The number of pipeline failures since its last token.
         isolated_until: Its prompt chunks share no step up to this token, because a shared step has failed there.
+        whole_images: The ranges of image rows with bidirectional attention. Each must be prefilled in a single step.
         drafter: Proposes its draft tokens.
         mtp: Its state in the multi-token prediction layer. None if that layer is not used.
     """
@@ -112,8 +113,7 @@ class Request:
             for place, row in zip(one.places, one.look.rows, strict=True)
         }
         """Image embeddings, by their index in the prompt."""
-        self._whole = [range(one.places[0], one.places[-1] + 1) for one in asked.images if one.whole]
-        """Ranges of image rows with bidirectional attention. Each must be prefilled in a single step."""
+        self.whole_images = [range(one.places[0], one.places[-1] + 1) for one in asked.images if one.whole]
         self._digests: list[bytes] = []
         self._alone = False
         """Whether to bypass the prefix cache, because a peer keeps evicting its part of the prefix."""
@@ -202,30 +202,9 @@ class Request:
         return self._backend.chunk(self.sequence.reading, len(self._asked.prompt_ids), len(self.writer.ids))
 
     @property
-    def planned_rows(self) -> int | None:
-        """The chunk size that the router has chosen for its route and its length; None if there is none."""
-        backend = self._backend
-        choose = backend.chunk_rows.get(self.pipelines)
-        if choose is None or self.pipeline_failures:  # A node may have refused the size.
-            return None
-        rows = choose(len(self.writer.ids) - self.stats.shared_tokens)
-        if not self.pipelines and not self.followers:
-            return min(rows, backend.rows_max)
-        # Image rows and their positions would not fit in a message.
-        return min(
-            rows, backend.pipeline_rows_max if self._asked.positions is None and not self._image_rows else ROWS_MAX
-        )
-
-    def uncut(self, count: int) -> int:
-        """Adjust a chunk size so that the chunk does not split an image with bidirectional attention.
-
-        Only a lone CPU computes such attention, so a large chunk leaves the image to a chunk of its own.
-        """
-        begin = self.sequence.reading
-        for places in self._whole:
-            if begin + count in places[1:] or (count > ROWS_MAX and begin <= places.start < begin + count):
-                return places.start - begin if begin < places.start else places.stop - begin
-        return count
+    def has_images(self) -> bool:
+        """Whether its prompt has image rows, or the rotary positions that go with them."""
+        return bool(self._image_rows) or self._asked.positions is not None
 
     def best_route(self) -> Route:
         """Return the pipelines that the request would use if it started now. Safe on any thread."""
@@ -234,7 +213,7 @@ class Request:
 
     def prefill_route(self) -> PrefillRoute | None:
         """Return the route for long prompts, if there is one that the request can use. Safe on any thread."""
-        route = self._backend.prefill_route
+        route = self._backend.routes.prefill
         if route is None or self.pipeline_failures or self.transfer.repair is not None or self._alone:
             return None
         is_usable = not self.is_spread and self.can_take(route.pipelines)
@@ -282,7 +261,7 @@ class Request:
     def _tokens_max_here(self, route: Route) -> int:
         repair = self.transfer.repair
         layers = local_layers(route) & (ALL_LAYERS if repair is None else repair.mask)
-        return self._backend.blocks.tokens_max(layers, max([ROWS_MAX, *map(len, self._whole)]))
+        return self._backend.blocks.tokens_max(layers, max([ROWS_MAX, *map(len, self.whole_images)]))
 
     def digests(self) -> list[bytes]:
         """Return the digests of the full blocks of its prompt and its output so far."""
@@ -290,7 +269,7 @@ class Request:
 
     def followers_on(self, route: Route) -> tuple[LayerRange, ...]:
         """Return the followers that need its KV cache on a route, if all of them can hold it. Safe on any thread."""
-        followers = () if self._whole or self.transfer.repair is not None else self._backend.followers(route)
+        followers = () if self.whole_images or self.transfer.repair is not None else self._backend.followers(route)
         return followers if self._fits_on(followers) else ()
 
     def wanted(self) -> RoutedPrefix:
@@ -340,7 +319,7 @@ class Request:
         if (self._backend.chunk(0, len(self._asked.prompt_ids), len(self.writer.ids)) or 0) > ROWS_MAX:
             return False
         wide = max((row.shape[0] for row in self._image_rows.values()), default=0) // self._backend.sizes.hidden
-        return not self._whole and not any(0 < layers.begin < wide - 1 for layers in pipeline)
+        return not self.whole_images and not any(0 < layers.begin < wide - 1 for layers in pipeline)
 
     def _fits_on(self, ranges: Sequence[LayerRange]) -> bool:
         """Whether the KV cache of each of these peers can hold this request, for a while or for longer than here."""
@@ -401,8 +380,8 @@ class Request:
         rows = list(map(tuple.__new__, repeat(Row), zip(repeat(self.sequence), ids[begin:end], *alike)))
         if self._asked.images:
             for at in range(begin, end):
-                if ids[at] < 0 or self._whole:
-                    ahead = next((places.stop - 1 - at for places in self._whole if at in places), 0)
+                if ids[at] < 0 or self.whole_images:
+                    ahead = next((places.stop - 1 - at for places in self.whole_images if at in places), 0)
                     rows[at - begin] = rows[at - begin]._replace(
                         token=max(ids[at], -1), seen=self._image_rows.get(at), ahead=ahead
                     )

@@ -98,7 +98,7 @@ class Scheduler:
         self.computes_for_peers: Callable[[], bool] = lambda: False
         """Returns whether a peer's step holds KV blocks on this node right now."""
         self._transfers = KvTransfers(backend, compute, nursery, self.look)
-        self._account = BlockAccount(backend.blocks, self._requests, self.look, lambda: backend.peer_kv_bytes)
+        self._account = BlockAccount(backend.blocks, self._requests, self.look, lambda: backend.routes.peer_kv_bytes)
         self._steps = StepPlanner(
             backend,
             compute.hub,
@@ -401,8 +401,8 @@ class Scheduler:
         """
         self._arrivals.append(request)
         self._serving += 1
-        routes = len(self._backend.route_offers)
-        has_peers = bool(self._backend.pipelines) or self._backend.prefill_route is not None or routes > 1
+        routes = len(self._backend.routes.offers)
+        has_peers = bool(self._backend.pipelines) or self._backend.routes.prefill is not None or routes > 1
         count = min(WORKERS, self._serving)
         if has_peers:  # A further request may need a worker that overtakes large chunks.
             count = WORKERS * max(1, min(routes, self._serving)) + (self._serving > 1)

@@ -1,10 +1,8 @@
 """Chooses the scheduler's next step, and its priority on the compute thread.
 
-Prefill and decode share the thread, and prefill yields after every layer (see `meshmoe.engine.runtime.job`). While
-requests decode, chunks are sized so that one layer takes no longer than a decode step, or `_CHUNK_BESIDE_S` if that is
-more. Otherwise chunks are large, because each reads nearly all experts. A large chunk waits between two layers for
-short prompts, and for up to `_LARGE_WAIT_S` for decode steps. Requests that arrive together may all be prefilled before
-any decodes.
+Prefill and decode share the thread, and prefill yields after every layer (see `meshmoe.engine.runtime.job`).
+`meshmoe.engine.scheduler.prefill` orders the prompts, and `meshmoe.engine.scheduler.chunking` sizes their chunks. A
+large chunk waits between two layers for short prompts, and for up to `_LARGE_WAIT_S` for decode steps.
 
 Concurrent requests are spread over routes, each with a *lane* (`meshmoe.engine.scheduler.lanes`). In a lane, one decode
 step and one prefill step compute at a time. While a worker waits for peers, another takes the idle requests, or the
@@ -15,7 +13,6 @@ further chunks of its prompt may be scheduled. A request that has the pipeline t
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from time import perf_counter
 
@@ -23,26 +20,21 @@ from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.runtime.job import JobLoop, Priority
 from meshmoe.engine.scheduler.block_account import BlockAccount
+from meshmoe.engine.scheduler.chunking import is_large, step_budget
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.lanes import Lane, Lanes
-from meshmoe.engine.scheduler.prefill import TOGETHER_S, PrefillPlanner
+from meshmoe.engine.scheduler.prefill import PrefillPlanner
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
 from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
 from meshmoe.engine.scheduler.transfer_state import Phase
-from meshmoe.placement.cost.inputs import CHUNK_LAYER_S
+from meshmoe.placement.cost.inputs import CHUNKS_IN_FLIGHT
 
-WORKERS = 4
+WORKERS = CHUNKS_IN_FLIGHT
 """The number of a lane's steps that can wait for peers at the same time. One more may overtake large chunks."""
 
 _PREFILLS_BESIDE_MAX = 2
 """Maximum number of prefill steps in flight while requests decode, so that a worker stays free for decoding."""
-
-_CHUNK_BESIDE_S = 0.004
-"""Seconds that one layer of a prefill chunk may take while requests decode, if a decode step is faster than this."""
-
-CHUNK_ALONE_S = 30.0
-"""Seconds that a whole prefill chunk may take when nothing decodes. Its client sees no progress meanwhile."""
 
 _LARGE_WAIT_S = 20.0
 """How long a large chunk waits for decode steps before it gets half of the time. Other long prompts wait behind it."""
@@ -98,7 +90,7 @@ class StepPlanner:
         """Choose a lane's next step, as `next_step` does."""
         workers = [one for one in self.workers if self._works_in(one, lane)]
         is_full = len(workers) >= WORKERS
-        has_large_chunk = any(one.step is not None and sum(one.step.chunks) > ROWS_MAX for one in workers)
+        has_large_chunk = any(one.step is not None and is_large(sum(one.step.chunks)) for one in workers)
         if is_full and (len(workers) > WORKERS or not has_large_chunk):
             return None
         computing = [one.step for one in workers if one.step is not None and one.computing]
@@ -128,41 +120,28 @@ class StepPlanner:
         return not self._backend.gpu_only and any(one.transfer.phase is Phase.FETCHING for one in lane.requests)
 
     def _holds_back(self, lane: Lane, oldest: Request) -> bool:
-        """Return whether a lane's oldest decoding request should wait for prompts that have arrived with it."""
-        if self._passes_through(oldest):
-            is_quick = perf_counter() - oldest.arrived_s + self.lanes.prefill_s(lane) < TOGETHER_S
-            return is_quick or self._prefill.are_together(lane.requests)
-        if self._prefill.goes_before_decode(oldest):
-            return True
-        return not oldest.pipelines and self._prefill.are_together(lane.requests)
+        """Return whether a lane's decoding requests, of which this is the oldest, should wait for its prompts."""
+        remote_prefill_s = self.lanes.prefill_s(lane) if self._passes_through(oldest) else None
+        return self._prefill.holds_decode_back(lane.requests, remote_prefill_s)
 
     def _next_prefill(self, lane: Lane, decoding: Sequence[Request], *, overtakes: bool) -> ScheduledStep | None:
         """Fill a prefill step with prompt chunks, up to the token budget. It ``overtakes`` a large one in progress."""
         self._hub.flush()  # Deliver events first: starting a prompt may load a cached prefix from disk.
-        backend = self._backend
         beside = bool(decoding) and not self._holds_back(lane, decoding[0])
         prefills = sum(worker.prefills for worker in self.workers if worker.lane is lane)
         if beside and prefills >= _PREFILLS_BESIDE_MAX:
             return None
-        may_be_large = not beside and not overtakes and backend.pauses > 1 and backend.gpu is None
-        if beside:
-            limit_s = backend.pauses * max(_CHUNK_BESIDE_S, lane.decode_s)
-        else:
-            limit_s = min(CHUNK_ALONE_S, backend.pauses * CHUNK_LAYER_S) if may_be_large else CHUNK_LAYER_S
-        lane.chunk_rows.rows_max = backend.rows_max
-        allowed = lane.chunk_rows.within(limit_s, beside)
-        if not beside and backend.is_remote(backend.pipelines if lane.route is None else lane.route):
-            allowed = backend.rows_max  # This node's times say nothing about such a route.
-        small_rows = lane.chunk_rows.within(CHUNK_LAYER_S, False) if may_be_large else math.inf
+        route = self._backend.pipelines if lane.route is None else lane.route
+        budget = step_budget(self._backend, route, lane.chunk_rows, lane.decode_s, beside=beside, overtakes=overtakes)
         chunks = self._prefill.chunks(
-            allowed, beside=beside, among=lane.requests, overtakes=overtakes, small_rows=small_rows
+            budget.rows, beside=beside, among=lane.requests, overtakes=overtakes, small_rows=budget.small_rows
         )
         if not chunks:
             return None
         if beside:
             self._look()  # Another worker decodes meanwhile.
-        kind = LargeStep if sum(chunks.values()) > small_rows else ScheduledStep
-        return kind(list(chunks), list(chunks.values()), allowed, beside, ahead=())
+        kind = LargeStep if sum(chunks.values()) > budget.small_rows else ScheduledStep
+        return kind(list(chunks), list(chunks.values()), budget.rows, beside, ahead=())
 
     def priority(self, step: ScheduledStep) -> Priority:
         """Return a step's priority. One that only passes through this node must not leave its peers idle."""
@@ -228,4 +207,4 @@ class StepPlanner:
         source = request.drafter.best_source(request.writer.ids, lengths)
         if source is None:
             return None
-        return self.stage_times.pace(request.pipelines, self._backend.link_s, lengths, source)
+        return self.stage_times.pace(request.pipelines, self._backend.routes.link_s, lengths, source)

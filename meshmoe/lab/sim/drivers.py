@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
+from meshmoe.engine.routes import RouteTable
 from meshmoe.gossip.messages import ExchangeLink
 from meshmoe.lab.sim.parts import MeshPart
 from meshmoe.lab.sim.process import Process
@@ -159,6 +160,7 @@ class _Engine:
         self.blocks = SimpleNamespace(capacity=1, block_bytes=1 << 30)
         self.tokens_max = 0
         self.tokens_max_before = 0
+        self.routes = RouteTable()
         self.steps_s = deque[float]()
 
     @property

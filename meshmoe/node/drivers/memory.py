@@ -99,7 +99,7 @@ class MemoryDriver:
         GPUs with spare memory also keep the experts of further layers, so the node's own route counts if it has fewer.
         """
         backend = self._engine.backend
-        shares = backend.gpu_shares or (1.0,)
+        shares = backend.routes.gpu_shares or (1.0,)
         count = len(backend.sizes.moe)
         own_layers = local_layers(backend.pipelines) & layer_mask(0, count)
         return min(sum(share > 0 for share in shares) / len(shares), own_layers.bit_count() / count)

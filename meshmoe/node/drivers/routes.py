@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import groupby
 from statistics import fmean, median
 
@@ -12,12 +13,14 @@ import trio
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.kvcache.remote import PrefillRoute
+from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.remote_interface import Pipeline
+from meshmoe.engine.routes import RouteTable
 from meshmoe.gossip.messages import MISS_PERCENT_MAX, RoutedWork
 from meshmoe.node.drivers.pass_budget import PassBudget
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.placement.balance import RouteLoad, RouteOffer, RouteSpeed
+from meshmoe.placement.cost.inputs import MeshCosts
 from meshmoe.placement.observer import ROUTE_REFRESH_S
 from meshmoe.placement.router import Router, Routes
 from meshmoe.remote.client import Client
@@ -74,9 +77,7 @@ class PipelineRoutes:
         while True:
             await self.update()
             self._remember_context()
-            loads = (view.load for view in self._peers.serving().values() if view.load is not None)
-            others = [work for load in loads for work in load.routed]
-            self._backend.route_offers = offers_of(self._peers.node, self.router.speeds, others)
+            self._backend.routes = replace(self._backend.routes, offers=self._offers())
             with trio.move_on_after(ROUTE_REFRESH_S):
                 await self._peers.wait_changed()
             await trio.sleep(_INTERVAL_S_MIN)
@@ -94,11 +95,7 @@ class PipelineRoutes:
         before = self.router.routes
         mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self.budget)
         routes = await self.budget.run(self.router.update, mesh, held, groups)
-        self._apply(before, routes)
-        if mesh.prefill is not None:
-            self._backend.response_tokens = mesh.prefill.response_tokens
-            if own is not None and own.read_bytes_per_s:
-                self._backend.prefill_token_s = self.router.speeds[routes.decode].prefill_s
+        self._apply(before, routes, self._table(mesh, is_measured=own is not None and own.read_bytes_per_s > 0))
         is_alone = not groups and set(routes.decode) == {self._peers.node}
         if own is not None and own.read_bytes_per_s and is_alone and routes.paging_s:
             self._measure_paging(routes, own.miss_percent)
@@ -111,28 +108,39 @@ class PipelineRoutes:
             backend.tokens_max_before = backend.tokens_max
             self._context_until_s = trio.current_time() + _SHRUNK_S
 
-    def _apply(self, before: Routes, routes: Routes) -> None:
-        backend = self._backend
+    def _apply(self, before: Routes, routes: Routes, table: RouteTable) -> None:
+        decode = self._pipelines(routes.decode)
         if routes.decode != before.decode:
-            backend.steps_s.clear()
-            self._client.take_pipelines(self._pipelines(routes.decode))
-        apart = None
-        if routes.prefill is not None:
-            apart = PrefillRoute(self._pipelines(routes.prefill.nodes), routes.prefill.saved_s)
-        backend.prefill_route = apart
+            self._backend.steps_s.clear()
+            self._client.take_pipelines(decode)
+        self._backend.routes = table
         if not self._placement.is_moving:  # Meanwhile, the routes change with nearly every layer that arrives.
-            self._log(self._pipelines(routes.decode), None if apart is None else apart.pipelines)
-        backend.chunk_rows = {self._pipelines(nodes): choice.rows for nodes, choice in self.router.chunks.items()}
-        backend.compute_bound = set(map(self._pipelines, self.router.compute_bound))
-        infos = {name: view.info for name, view in self._peers.serving().items()}
-        backend.peer_tokens_max = {
-            name: info.kv_tokens_max for name, info in infos.items() if info and info.kv_tokens_max
-        }
-        backend.peer_kv_bytes = {
-            name: info.kv_blocks_bytes for name, info in infos.items() if info and info.kv_blocks_bytes
-        }
-        backend.gpu_shares = self.router.gpu_shares
-        backend.link_s = routes.link_s
+            self._log(decode, None if table.prefill is None else table.prefill.pipelines)
+
+    def _table(self, mesh: MeshCosts, *, is_measured: bool) -> RouteTable:
+        """Describe the router's choice to the engine. Its speeds count only once this node's own ``is_measured``."""
+        router = self.router
+        prefill = router.routes.prefill
+        infos = {name: view.info for name, view in self._peers.serving().items() if view.info is not None}
+        table = replace(
+            self._backend.routes,
+            offers=self._offers(),
+            prefill=None if prefill is None else PrefillRoute(self._pipelines(prefill.nodes), prefill.saved_s),
+            chunk_rows={self._pipelines(nodes): choice.rows for nodes, choice in router.chunks.items()},
+            compute_bound=set(map(self._pipelines, router.compute_bound)),
+            link_s=router.routes.link_s,
+            peer_tokens_max={name: info.kv_tokens_max for name, info in infos.items() if info.kv_tokens_max},
+            peer_kv_bytes={name: info.kv_blocks_bytes for name, info in infos.items() if info.kv_blocks_bytes},
+            gpu_shares=router.gpu_shares,
+        )
+        if mesh.prefill is None:
+            return table
+        token_s = router.speeds[router.routes.decode].prefill_s if is_measured else table.prefill_token_s
+        return replace(table, response_tokens=mesh.prefill.response_tokens, prefill_token_s=token_s)
+
+    def _offers(self) -> dict[Route, RouteOffer]:
+        loads = (view.load for view in self._peers.serving().values() if view.load is not None)
+        return route_offers(self._peers.node, self.router.speeds, [work for load in loads for work in load.routed])
 
     def _log(self, decode: tuple[Pipeline, ...], prefill: tuple[Pipeline, ...] | None) -> None:
         """Log the routes that have changed. ``prefill`` is None if long prompts have no route of their own."""
@@ -185,18 +193,18 @@ def pipelines_of(home: NodeId, route: Sequence[NodeId]) -> tuple[Pipeline, ...]:
     return tuple(pipelines)
 
 
-def offers_of(
+def route_offers(
     home: NodeId, speeds: Mapping[tuple[NodeId, ...], RouteSpeed], others: Iterable[RoutedWork]
-) -> dict[tuple[Pipeline, ...] | None, RouteOffer]:
-    """Return `Backend.route_offers`, given `Router.speeds` and the work that other nodes have published."""
+) -> dict[Route, RouteOffer]:
+    """Return `RouteTable.offers`, given `Router.speeds` and the work that other nodes have published."""
     loads = defaultdict[str, RouteLoad](RouteLoad)
     for work in others:
         before = loads[work.node]
         loads[work.node] = RouteLoad(before.requests + work.requests, before.prompt_tokens + work.prompt_tokens)
-    offers = dict[tuple[Pipeline, ...] | None, RouteOffer]()
+    offers = dict[Route, RouteOffer]()
     for nodes, speed in speeds.items():
         busiest = RouteLoad._make(map(max, zip(*(loads[node] for node in set(nodes)), strict=True)))
-        offers[pipelines_of(home, nodes) if offers else None] = RouteOffer(speed, busiest)
+        offers[pipelines_of(home, nodes)] = RouteOffer(speed, busiest)
     return offers if len(offers) > 1 else {}
 
 

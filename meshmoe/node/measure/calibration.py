@@ -191,7 +191,7 @@ def whole_run(engine: Engine) -> range:
     """
     counts = Counter(expert.layer for expert in engine.pool.weights())
     lacks = [moe >= 0 and counts[moe] < engine.model.layers[moe].n_experts for moe in engine.backend.sizes.moe]
-    if any(shares := engine.backend.gpu_shares):
+    if any(shares := engine.backend.routes.gpu_shares):
         lacks = [
             lack or (moe >= 0 and not shares[moe]) for lack, moe in zip(lacks, engine.backend.sizes.moe, strict=True)
         ]

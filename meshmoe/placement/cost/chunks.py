@@ -21,6 +21,7 @@ from meshmoe.placement.cost.groups import Group, group_prefill_times
 from meshmoe.placement.cost.inputs import (
     CHUNK_LAYER_S,
     CHUNK_ROWS,
+    CHUNKS_IN_FLIGHT,
     CPU_CHUNK_ROWS_MAX,
     LONG_CHUNK_ROWS,
     Floats,
@@ -33,9 +34,6 @@ from meshmoe.placement.cost.prefill import ComputeTimes, chunk_times
 from meshmoe.placement.cost.routing import balanced_routes
 from meshmoe.placement.cost.token_time import LayerCosts
 from meshmoe.placement.settings import SETTINGS
-
-_CHUNKS_IN_FLIGHT = 4
-"""How many chunks of a prompt the scheduler has under way."""
 
 
 class ChunkPace(NamedTuple):
@@ -104,7 +102,7 @@ class ChunkCosts:
         if self.mesh.nodes[home] not in self.mesh.mtp_readers:  # Only one row returns from the last.
             hops_s[-1] = self.mesh.hop_s[route[-1], home]
         first_s = float(stage_s.sum() + hops_s.sum())
-        period_s = max(float(busy_s.max()), float(hops_s.max()), first_s / _CHUNKS_IN_FLIGHT)
+        period_s = max(float(busy_s.max()), float(hops_s.max()), first_s / CHUNKS_IN_FLIGHT)
         return ChunkPace(self.rows, first_s, period_s)
 
     def waits_for_peers(self, home: int, route: Ints) -> bool:

@@ -12,7 +12,7 @@ import trio
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.scheduler import step_planner
-from meshmoe.engine.scheduler.chunk_rows import ChunkRows
+from meshmoe.engine.scheduler.chunking import CHUNK_ALONE_S, ChunkRows
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset
 
@@ -120,7 +120,7 @@ def test_prompts_are_read_beside_steps_that_write_one_at_a_time(monkeypatch, exp
     beside = [rows for rows, writing in steps.chunks if writing]
     assert sum(beside) > 100, "prompts were read beside writers"
     assert beside[0] < 20, "the first piece, of unknown cost, is short"
-    assert step_planner.CHUNK_ALONE_S not in {seconds for beside, seconds in steps.seconds if beside}
+    assert CHUNK_ALONE_S not in {seconds for beside, seconds in steps.seconds if beside}
 
 
 @pytest.mark.slow

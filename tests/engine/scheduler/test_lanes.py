@@ -26,7 +26,7 @@ from meshmoe.lab.sim.engine import nodes as simulated
 from meshmoe.lab.sim.engine.models import load_kind
 from meshmoe.lab.sim.engine.network import Network
 from meshmoe.lab.sim.engine.threads import Simulation
-from meshmoe.node.drivers.routes import offers_of, pipelines_of
+from meshmoe.node.drivers.routes import pipelines_of, route_offers
 from meshmoe.placement.cost.from_graph import mesh_of
 from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes
 from meshmoe.placement.router import Router
@@ -58,9 +58,12 @@ def offer_routes(home, layers_s, row_share, moves_kv):
     nx.set_edge_attributes(graph, 125e6, "rate_bytes_per_s")
     router = Router(home.node, backend.sizes.moe)
     router.update(mesh_of(model, graph), np.ones((len(graph), layers, 32), bool), [])
-    backend.route_offers = offers_of(home.node, router.speeds, [])
-    backend.chunk_rows = {pipelines_of(home.node, nodes): choice.rows for nodes, choice in router.chunks.items()}
-    backend.compute_bound = {pipelines_of(home.node, nodes) for nodes in router.compute_bound}
+    backend.routes = replace(
+        backend.routes,
+        offers=route_offers(home.node, router.speeds, []),
+        chunk_rows={pipelines_of(home.node, nodes): choice.rows for nodes, choice in router.chunks.items()},
+        compute_bound={pipelines_of(home.node, nodes) for nodes in router.compute_bound},
+    )
 
 
 @pytest.fixture
@@ -151,9 +154,9 @@ def test_a_burst_stays_spread_when_the_usual_route_and_a_spare_one_change_places
     async def with_a_change(engine, mesh):
         async def change():
             await trio.sleep(1)
-            (_, usual), (route, spare) = engine.backend.route_offers.items()
+            (_, usual), (route, spare) = engine.backend.routes.offers.items()
             mesh.members["n0"].client.take_pipelines(route)
-            engine.backend.route_offers = {None: spare, (): usual}
+            engine.backend.routes = replace(engine.backend.routes, offers={route: spare, (): usual})
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(change)
@@ -213,7 +216,7 @@ def test_follow_up_turns_find_their_cache(on_a_mesh, moves_kv):
             prompt += (*result.ids, *tokens(f"{seed} {turn}", 30))
 
     async def case(engine, mesh):
-        engine.backend.response_tokens = 12
+        engine.backend.routes = replace(engine.backend.routes, response_tokens=12)
         for node in mesh.members.values():  # A copy of the cache would hide a wrong route.
             node.engine.backend.remote_cache._source._offers = moves_kv
         async with trio.open_nursery() as nursery:
@@ -230,7 +233,7 @@ def test_a_request_returns_from_a_slower_route_when_the_usual_one_falls_idle(on_
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: complete(engine, tokens(0, 900), max_tokens=1))
             await trio.sleep(0.1)
-            engine.backend.response_tokens = 4
+            engine.backend.routes = replace(engine.backend.routes, response_tokens=4)
             nursery.start_soon(lambda: complete(engine, tokens(1, 8), max_tokens=300, ignore_eos=True))
             await trio.sleep(2)
             before = set(engine.routed_load("n0"))
@@ -419,9 +422,9 @@ def test_a_short_request_overtakes_the_large_chunks_that_are_queued_on_a_peer(on
     async def case(engine, mesh):
         backend = engine.backend
         route = pipelines_of("n0", ["n1"] * len(backend.sizes.moe))
-        backend.route_offers = {}
+        backend.routes = replace(backend.routes, offers={})
         mesh.members["n0"].client.take_pipelines(route)
-        backend.chunk_rows = {route: lambda _tokens: 320}
+        backend.routes = replace(backend.routes, chunk_rows={route: lambda _tokens: 320})
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: complete(engine, tokens(0, 1500), max_tokens=1))
             await trio.sleep(0.05)

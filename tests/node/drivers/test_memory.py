@@ -10,6 +10,7 @@ from trio.testing import MockClock
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.engine.kvcache.pool import BlockPool
+from meshmoe.engine.routes import RouteTable
 from meshmoe.node.drivers.memory import MemoryDriver
 from meshmoe.switching.fit import ContextNeeds, MemoryOffer, ModelNeeds
 from meshmoe.transport.messages import LayerRange
@@ -78,7 +79,7 @@ class GpuNode:
         self.driver = MemoryDriver(offer, needs, engine, peers, lambda: 0)
 
     def route(self, gpu_shares=(), own_layers=30):
-        self.backend.gpu_shares = gpu_shares
+        self.backend.routes = RouteTable(gpu_shares=gpu_shares)
         self.backend.pipelines = ((LayerRange("b", own_layers, 30),),) if own_layers < 30 else ()
 
     def share_after(self, gpu_shares=(), own_layers=30):

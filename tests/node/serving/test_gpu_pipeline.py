@@ -76,8 +76,10 @@ def test_two_gpus_prefill_in_large_chunks_and_survive_a_kill(tmp_path, model):
             backend = home.worker.engine.backend
             route = ((LayerRange("b", 1, 2),),)
             with trio.fail_after(120):
-                await until(lambda: route in backend.chunk_rows and backend.chunk_rows[route](2000) == CHUNK_ROWS)
-            assert backend.gpu_shares == (1, 0)
+                await until(
+                    lambda: route in backend.routes.chunk_rows and backend.routes.chunk_rows[route](2000) == CHUNK_ROWS
+                )
+            assert backend.routes.gpu_shares == (1, 0)
             token = trio.lowlevel.current_trio_token()
 
             def kill_in_second_prompt():
@@ -109,15 +111,15 @@ def test_a_peer_gets_no_more_than_it_accepts(tmp_path, model):
             run_pipelines(home, route)
             home.worker.routes._apply = lambda *_: None
             backend = home.worker.engine.backend
-            backend.chunk_rows = {route: lambda _: CHUNK_ROWS}
+            backend.routes = replace(backend.routes, chunk_rows={route: lambda _: CHUNK_ROWS})
             sizes = record_chunks(peer)
 
-            backend.peer_kv_bytes = {}  # as for a peer that states its limit in tokens
-            backend.peer_tokens_max = {"b": len(PROMPTS[0]) - 1}
+            backend.routes = replace(backend.routes, peer_kv_bytes={})  # as for a peer that states its limit in tokens
+            backend.routes = replace(backend.routes, peer_tokens_max={"b": len(PROMPTS[0]) - 1})
             assert await written(home, PROMPTS[0], GREEDY) == expected[0]
             assert not sizes
 
-            backend.peer_tokens_max = {}
+            backend.routes = replace(backend.routes, peer_tokens_max={})
             peer.worker.engine.backend._cpu_rows_max = ROWS_MAX
             assert await written(home, PROMPTS[1], GREEDY) == expected[1]
             assert sizes[0] == CHUNK_ROWS and home.worker.client.pipeline_calls["failed"]

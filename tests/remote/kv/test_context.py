@@ -22,7 +22,7 @@ def kv_bytes_for(model, tokens):
 
 async def divide(a, b):
     run_pipelines(a, at(b, 2, 4))
-    await until(lambda: "b" in a.worker.engine.backend.peer_kv_bytes)
+    await until(lambda: "b" in a.worker.engine.backend.routes.peer_kv_bytes)
 
 
 @pytest.fixture(scope="module")

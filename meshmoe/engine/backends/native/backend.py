@@ -175,7 +175,7 @@ class NativeBackend(Backend):
     def refresh(self) -> None:
         """Call `ResidentExperts.refresh` between passes. If a GPU fails during it, continue without that GPU."""
         try:
-            self.residents.expect(self.gpu_shares)
+            self.residents.expect(self.routes.gpu_shares)
             self.residents.refresh()
         except GpuError as error:
             self._reduce_gpu_use(error)
@@ -425,7 +425,7 @@ class NativeBatch(Batch):
             self._check_memory()
             residents = self._engine.residents
             try:
-                residents.expect(self._engine.gpu_shares)
+                residents.expect(self._engine.routes.gpu_shares)
                 residents.refresh()
                 began = perf_counter()
                 if self._shared is None:

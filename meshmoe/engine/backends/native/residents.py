@@ -127,7 +127,7 @@ class ResidentExperts:
         """Record the router's choices: ``[MoE layers, rows, k]`` from the `first` layer on, with -1 for none."""
 
     def expect(self, shares: tuple[float, ...]) -> None:
-        """Prefer the layers that the routes expect on the GPUs; see `Backend.gpu_shares`."""
+        """Prefer the layers that the routes expect on the GPUs; see `RouteTable.gpu_shares`."""
 
     def add_drafter(self, parts: DrafterParts) -> GpuDrafter | None:
         """Copy a drafter to the GPU that has the head. Returns None without a GPU.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from enum import Enum, auto
 from itertools import count, groupby
 from random import Random
@@ -234,25 +235,24 @@ class Faults:
         self._say(f"route of {node.node}: {' '.join(places)}")
         node.client.take_pipelines(route)
         hops = sum(len(pipeline) + 1 for pipeline in route)
-        node.engine.backend.link_s = hops * 1.5 * self._mesh.network.latency_s
-        is_long = self._rng.random() < 0.1
-        node.engine.backend.chunk_rows = (
-            {tuple(node.engine.backend.pipelines): lambda _: GPU_ROWS_MAX} if is_long else {}
+        backend = node.engine.backend
+        backend.routes = replace(
+            backend.routes,
+            link_s=hops * 1.5 * self._mesh.network.latency_s,
+            chunk_rows={backend.pipelines: lambda _: GPU_ROWS_MAX} if self._rng.random() < 0.1 else {},
+            compute_bound={route} if self._rng.random() < 0.5 else (),
+            offers=self._draw_offers(node, places),
+            prefill=self._draw_prefill_route(node) if self._rng.random() < self._prefill_route_chance else None,
         )
-        node.engine.backend.compute_bound = {route} if self._rng.random() < 0.5 else ()
-        node.engine.backend.route_offers = self._draw_offers(node, places)
-        node.engine.backend.prefill_route = None
-        if self._rng.random() < self._prefill_route_chance:
-            self._set_prefill_route(node)
 
-    def _draw_offers(self, node: Node, places: Sequence[NodeId]) -> dict[Route | None, RouteOffer]:
+    def _draw_offers(self, node: Node, places: Sequence[NodeId]) -> dict[Route, RouteOffer]:
         """Offer some of the nodes that the usual route leaves out as spare routes, with any speeds."""
         spares = [name for name in self._mesh.members if name not in places and self._rng.random() < 0.5]
-        routes = [None, *(_route(node.node, [name] * len(places)) for name in spares)]
+        routes = [_route(node.node, places), *(_route(node.node, [name] * len(places)) for name in spares)]
         offers = {route: RouteOffer(RouteSpeed(0.1, self._rng.choice((1.0, 2.0)), 0.5)) for route in routes}
         return offers if spares else {}
 
-    def _set_prefill_route(self, node: Node) -> None:
+    def _draw_prefill_route(self, node: Node) -> PrefillRoute:
         places = self._draw_places(node)
         self._say(f"prefill route of {node.node}: {' '.join(places)}")
         least_tokens = self._rng.choice((0, 40, 100))
@@ -261,7 +261,7 @@ class Faults:
         def saved_s(tokens: int, usual_tokens: int) -> float:
             return (2 * usual_tokens - tokens - least_tokens) * token_s
 
-        node.engine.backend.prefill_route = PrefillRoute(_route(node.node, places), saved_s)
+        return PrefillRoute(_route(node.node, places), saved_s)
 
     def _draw_places(self, node: Node) -> list[NodeId]:
         """Draw the node that computes each layer of a node's requests."""

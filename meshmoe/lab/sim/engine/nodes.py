@@ -8,7 +8,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import cast
 
@@ -119,8 +119,9 @@ class Mesh:
         """Wake the calls that wait for an expert's holder, and tell the nodes the sizes of each other's KV caches."""
         backends = {name: node.engine.backend for name, node in self.members.items()}
         if self.publishes_budgets:
+            budgets = {name: backend.blocks.budget_bytes for name, backend in backends.items()}
             for backend in backends.values():
-                backend.peer_kv_bytes = {name: other.blocks.budget_bytes for name, other in backends.items()}
+                backend.routes = replace(backend.routes, peer_kv_bytes=budgets)
         self._changed.set()
         self._changed = trio.Event()
 
@@ -201,7 +202,8 @@ class Node:
                 nursery.start_soon(self.client.run)
                 if isinstance(backend, NativeBackend):
                     backend.residents = _TimedExperts(backend.model, self, mesh)
-                    backend.prefill_token_s = _ROW_SHARE * machine.layer_s * len(backend.sizes.moe)
+                    token_s = _ROW_SHARE * machine.layer_s * len(backend.sizes.moe)
+                    backend.routes = replace(backend.routes, prefill_token_s=token_s)
                 nursery.start_soon(self._share_kv().run)
                 mesh.network.attach(self._port)
                 mesh.members[self.node] = self

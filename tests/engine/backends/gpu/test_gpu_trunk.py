@@ -135,7 +135,7 @@ def test_a_layer_is_uploaded_by_its_first_pass_and_freed_when_it_is_unused(qwen,
         assert launched
 
         compute(backend, 0, count)
-        backend.gpu_shares = (0.0, *[1.0] * (count - 1))
+        backend.routes = replace(backend.routes, gpu_shares=(0.0, *[1.0] * (count - 1)))
         backend.refresh()
         assert trunk.held == set(range(1, count + 1))
         for expert in model.experts:

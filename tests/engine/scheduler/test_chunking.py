@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
-from meshmoe.engine.scheduler.chunk_rows import ChunkRows
+from meshmoe.engine.scheduler.chunking import ChunkRows
 from meshmoe.engine.scheduler.scheduler import ROWS_MIN, ROWS_MIN_ALONE
 
 
