@@ -689,7 +689,10 @@ EXTENDED: dict[str, dict[str, str]] = {
 
 TUPLES: dict[str, dict[str, tuple[str, dict[str, object]]]] = {
     "meshmoe.engine.kvcache.remote": {"Context": ("RoutedPrefix", {"followers": ()})},
-    "meshmoe.engine.remote_interface": {"StepRows": ("PassRows", {"may_relay": True})},
+    "meshmoe.engine.remote_interface": {
+        "StepRows": ("PassRows", {"may_relay": True}),
+        "LayerOutput": ("RangeOutput", {"logits": None}),
+    },
     "meshmoe.engine.scheduler.scheduler": {"Step": ("ScheduledStep", {"ahead": ()})},
     "meshmoe.placement.cost.token_time": {"Times": ("TokenTimes", {"groups": ()})},
 }

@@ -32,6 +32,9 @@ from meshmoe.transport.messages import LayerRange, SequenceRows
 Pipeline = tuple[LayerRange, ...]
 """Adjacent layer ranges, in order. Never empty."""
 
+LOGITS_ROWS_MAX = 16
+"""The most rows of a step for which a peer sends logits. Each takes up to 1 MiB."""
+
 
 @dataclass(frozen=True)
 class PassRows:
@@ -44,6 +47,7 @@ class PassRows:
         wanted: Indices of the rows whose output the home node needs.
         size: Total number of rows.
         may_relay: Whether the step may take the relay's fast path.
+        wants_logits: Whether the node with the last layer should also compute the output head for the wanted rows.
     """
 
     sequences: Sequence[SequenceRows]
@@ -52,18 +56,22 @@ class PassRows:
     wanted: Sequence[int]
     size: int
     may_relay: bool = field(kw_only=True)
+    wants_logits: bool = field(default=False, kw_only=True)
 
 
-class LayerOutput(NamedTuple):
+@dataclass(frozen=True)
+class RangeOutput:
     """The output of some layers for a step's rows.
 
     Attributes:
         hidden: ``[R, H]`` in the model's dtype, the input of the next layer. The home node gets only the wanted rows.
         chosen: int16 ``[MoE layers, R, k]``, the experts that the routers selected; -1 for none.
+        logits: float32 ``[n, vocabulary]`` for the wanted rows, if they were asked for and the last node has sent them.
     """
 
     hidden: Tensor
     chosen: NDArray[np.int16]
+    logits: Tensor | None = field(kw_only=True)
 
 
 class PipelineError(Exception):
@@ -90,7 +98,7 @@ class RemoteLayers(Protocol):
         pipeline: Pipeline,
         rows: PassRows,
         hidden: Tensor | None,
-        done: Callable[[LayerOutput | Exception], None],
+        done: Callable[[RangeOutput | Exception], None],
     ) -> Callable[[], bool]:
         """Start a pipeline. Called on the compute thread by `meshmoe.engine.runtime.job.Job.call`; calls stay in order.
 
@@ -126,7 +134,7 @@ class PeerStep(NamedTuple):
     rows: PassRows
     hidden: Tensor | None
     expires_s: float
-    answer: Callable[[LayerOutput | Exception], None]
+    answer: Callable[[RangeOutput | Exception], None]
     call: int = 0
 
 

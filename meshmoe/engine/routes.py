@@ -20,6 +20,7 @@ class RouteTable:
         prefill: The route for long prompts, if they have one of their own.
         chunk_rows: For each planned route, a function from a prompt's uncached tokens to the size of its chunks.
         compute_bound: The planned routes whose chunks wait only for CPUs, and so may shrink if they take too long.
+        remote_head_rows: For spare routes, the most rows of a step for which their last node computes the output head.
         link_s: The estimated time that a decode step spends on the links of the usual route.
         prefill_token_s: An estimate of the prefill time per token, until requests have shown it. By default a CPU's.
         response_tokens: The expected length of a response.
@@ -32,6 +33,7 @@ class RouteTable:
     prefill: PrefillRoute | None = None
     chunk_rows: Mapping[Route, Callable[[int], int]] = field(default_factory=dict)
     compute_bound: Collection[Route] = ()
+    remote_head_rows: Mapping[Route, int] = field(default_factory=dict)
     link_s: float = 0.0
     prefill_token_s: float = 0.01
     response_tokens: float = RESPONSE_TOKENS

@@ -27,7 +27,12 @@ from meshmoe.placement.cost.token_time import LayerCosts, layer_costs
 from meshmoe.placement.settings import SETTINGS
 
 _SPARE_ROUTES_MAX = 7
-"""The home node computes every output head and samples every token, which limits what further routes would add."""
+"""The home node samples and streams every token, which limits what further routes would add."""
+
+_LOGIT_BYTES = 4
+
+_WITHOUT_RELAY_S = 1e-3
+"""About what a decode step takes longer through Python. The relay carries no logits."""
 
 
 class PrefillChoice(NamedTuple):
@@ -95,6 +100,7 @@ class Router:
         speeds: The speeds of the route of the decode steps, and then of each spare route.
         chunks: The sizes of a prompt's chunks on each of all these routes.
         compute_bound: The routes whose chunks wait only for CPUs.
+        remote_head_rows: For each spare route, the most rows for which its last node should compute the output head.
         gpu_shares: For each MoE layer, the share of this node's experts that the routes expect on its GPU.
     """
 
@@ -110,6 +116,7 @@ class Router:
         self.speeds: dict[tuple[NodeId, ...], RouteSpeed] = {}
         self.compute_bound: set[tuple[NodeId, ...]] = set()
         self.chunks: dict[tuple[NodeId, ...], ChunkChoice] = {}
+        self.remote_head_rows: dict[tuple[NodeId, ...], int] = {}
         self.gpu_shares: tuple[float, ...] = ()
 
     def update(self, mesh: MeshCosts, held: Mask, published: Sequence[Grouping]) -> Routes:
@@ -141,6 +148,7 @@ class Router:
                 nodes for nodes in self.chunks if prompt.is_compute_bound(home, self._places(mesh, nodes)[self._is_moe])
             }
             self.speeds = {nodes: self._speed(mesh, costs, layer_s, nodes, tokens) for nodes in busy}
+            self.remote_head_rows = {nodes: _remote_head_rows(mesh, self._node, nodes[-1]) for nodes in busy[1:]}
             if len(busy) > 1:
                 copy_s = self._copy_s(mesh, busy)
                 self.speeds = {nodes: speed._replace(copy_s=copy_s) for nodes, speed in self.speeds.items()}
@@ -285,3 +293,18 @@ class Router:
     @staticmethod
     def _places(mesh: MeshCosts, names: Sequence[NodeId]) -> Ints:
         return np.array([mesh.nodes.index(name) for name in names], np.int64)
+
+
+def _remote_head_rows(mesh: MeshCosts, home: NodeId, last: NodeId) -> int:
+    """Return the most rows of a step for which a spare route's last node should compute the output head.
+
+    That frees the home node for the usual route, but the logits must cross the network. It pays while the spare route
+    loses less time than the home node gains. A node that has no memory for the whole trunk is not asked.
+    """
+    here = mesh.nodes.index(home)
+    there = mesh.nodes.index(last)
+    if here == there or mesh.has_gpu[there] or mesh.lacks_layers[there] or not mesh.model.vocabulary:
+        return 0
+    row_s = _LOGIT_BYTES * mesh.model.vocabulary * mesh.byte_s[there, here]
+    spare_s = 2 * mesh.head_s[here] - mesh.head_s[there] - _WITHOUT_RELAY_S
+    return max(0, int(spare_s / max(row_s, 1e-9)))

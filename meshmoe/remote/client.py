@@ -31,7 +31,7 @@ from meshmoe.core.errors import ExpertUnavailableError, PeerError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.engine.remote_interface import LayerCall, LayerOutput, PassRows, Pipeline, PipelineError
+from meshmoe.engine.remote_interface import LayerCall, PassRows, Pipeline, PipelineError, RangeOutput
 from meshmoe.remote.calls import (
     REPLY_HEADER_BYTES,
     CallLatency,
@@ -53,7 +53,7 @@ from meshmoe.remote.calls import (
 from meshmoe.remote.peer_times import PeerTimes, SpotChecks
 from meshmoe.remote.progress import ProgressWatch
 from meshmoe.transport.base import Parcel
-from meshmoe.transport.codec import Decoded
+from meshmoe.transport.codec import Decoded, Frame
 from meshmoe.transport.messages import (
     CallCancel,
     CallFailed,
@@ -389,7 +389,7 @@ class Client:
         pipeline: Pipeline,
         rows: PassRows,
         hidden: Tensor | None,
-        done: Callable[[LayerOutput | Exception], None],
+        done: Callable[[RangeOutput | Exception], None],
     ) -> Callable[[], bool]:
         """See `RemoteLayers.run_pipeline`."""
         nodes = [layers.node for layers in pipeline]
@@ -409,6 +409,7 @@ class Client:
             wanted=list(rows.wanted),
             basis=self._calls.basis,
             progress=True,
+            logits=rows.wants_logits,
         )
         tensor = None if hidden is None else pack_tensor(hidden)
 
@@ -433,13 +434,15 @@ class Client:
         """Return the time allowed for a step's hidden states to cross the links to these nodes and back."""
         assert self._model is not None
         size_bytes = rows.size * self._model.sizes.hidden * self._model.sizes.dtype.itemsize
+        if rows.wants_logits:
+            size_bytes += 4 * len(rows.wanted) * self._model.sizes.vocabulary
         return TRANSIT_FACTOR * sum(self._mesh.call_time_s(node, size_bytes) for node in (*nodes, nodes[-1]))
 
     def _answered(
         self,
         pipeline: Pipeline,
         rows: PassRows,
-        done: Callable[[LayerOutput | Exception], None],
+        done: Callable[[RangeOutput | Exception], None],
         peer: NodeId,
         outcome: Decoded | PeerError,
     ) -> None:
@@ -465,7 +468,7 @@ class Client:
             at = end
         return done(found)
 
-    def _read_reply(self, pipeline: Pipeline, rows: PassRows, decoded: Decoded, peer: NodeId) -> LayerOutput:
+    def _read_reply(self, pipeline: Pipeline, rows: PassRows, decoded: Decoded, peer: NodeId) -> RangeOutput:
         """Validate a pipeline's reply and return its output. Raises `PipelineError` or `WireError`."""
         assert self._model is not None
         message = decoded.message
@@ -479,7 +482,7 @@ class Client:
             raise PipelineError(f"{peer}: {message.reason}", forgotten=forgotten)
         layers = sum(at >= 0 for at in sizes.moe[pipeline[0].begin : pipeline[-1].end])
         count = rows.size
-        data = decoded.payload[0] if len(decoded.payload) == 1 else b""
+        data, *further = decoded.payload if 1 <= len(decoded.payload) <= 1 + rows.wants_logits else [b""]
         if len(data) != 2 * layers * count * sizes.top_k:
             raise WireError(f"{pipeline[-1].node} sent a routing table of the wrong size")
         chosen = np.frombuffer(data, np.int16).reshape(layers, count, sizes.top_k)
@@ -488,7 +491,7 @@ class Client:
         ):
             raise WireError(f"{pipeline[-1].node} sent an expert index that is out of range")
         if tensor is None and not rows.wanted:
-            return LayerOutput(torch.empty(0, sizes.hidden, dtype=sizes.dtype), chosen)
+            return RangeOutput(torch.empty(0, sizes.hidden, dtype=sizes.dtype), chosen, logits=None)
         if tensor is None or (tensor.header.rows, tensor.header.columns) != (len(rows.wanted), sizes.hidden):
             raise WireError(f"{pipeline[-1].node} sent hidden states of the wrong shape")
         if not is_of(tensor.header, sizes.dtype):
@@ -496,7 +499,19 @@ class Client:
         found = unpack_tensor(tensor)
         if not is_finite(found):
             raise WireError(f"{pipeline[-1].node} sent NaN or infinite values")
-        return LayerOutput(found, chosen)
+        logits = self._read_logits(further[0], len(rows.wanted), pipeline[-1].node) if further else None
+        return RangeOutput(found, chosen, logits=logits)
+
+    def _read_logits(self, data: Frame, rows: int, peer: str) -> Tensor:
+        """Validate the logits in a pipeline's reply. Raises `WireError`."""
+        assert self._model is not None
+        native = self._model.native
+        if native is None or len(data) != 4 * rows * native.logits:
+            raise WireError(f"{peer} sent logits of the wrong size")
+        logits = torch.from_numpy(np.frombuffer(data, np.float32).reshape(rows, -1).copy())
+        if not is_finite(logits):
+            raise WireError(f"{peer} sent NaN or infinite logits")
+        return logits
 
     def leave_out(self, peer: NodeId) -> None:
         """Avoid pipelines through a node for a while. The time doubles with each failure."""

@@ -24,7 +24,7 @@ from meshmoe.core.messages import Lane, Message
 from meshmoe.engine.backends.expert_pool import NotResidentError
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.blocks import NoBlocksError
-from meshmoe.engine.remote_interface import LayerOutput, PassRows, PeerStep, PipelineError
+from meshmoe.engine.remote_interface import PassRows, PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.scheduler.layer_server import check_sequences
 from meshmoe.remote.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
@@ -215,11 +215,11 @@ class Server:
         before = bytes(decoded.payload[0])
         self._progress.hold(call)
 
-        def answered(result: LayerOutput | Exception) -> None:
+        def answered(result: RangeOutput | Exception) -> None:
             self._room.leave(home, size_bytes)
             self._progress.release(call)
             try:
-                if isinstance(result, LayerOutput):
+                if isinstance(result, RangeOutput):
                     return self._send_on(call, before, result)
             except Exception as error:  # out of memory: the caller must not be left waiting
                 result = error
@@ -229,7 +229,7 @@ class Server:
         step = PeerStep(home, here.begin, here.end, rows, hidden, expires_s, answered, call.id)
         return self.engine.compute_layers(step)
 
-    def _send_on(self, call: PipelineCall, before: bytes, done: LayerOutput) -> None:
+    def _send_on(self, call: PipelineCall, before: bytes, done: RangeOutput) -> None:
         """Send the output to the next node of the pipeline, or to the home node. Runs on the compute thread."""
         # The chosen experts are ordered by layer, so each node appends its own to those of the nodes before it.
         chosen = before + done.chosen.tobytes()
@@ -245,33 +245,35 @@ class Server:
                 wanted=call.wanted,
                 basis=call.basis,
                 progress=call.progress,
+                logits=call.logits,
             )
             return self._send(NodeId(further[0].node), call, onward, pack_tensor(done.hidden), chosen)
         hidden = done.hidden if len(call.wanted) == len(done.hidden) else done.hidden[torch.tensor(call.wanted).long()]
         tensor = pack_tensor(hidden) if len(hidden) else None
-        return self._send(NodeId(call.home), call, PipelineReply(id=call.id), tensor, chosen)
+        logits = [] if done.logits is None else [done.logits.numpy().tobytes()]
+        return self._send(NodeId(call.home), call, PipelineReply(id=call.id), tensor, chosen, *logits)
 
     def _send(
-        self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, chosen: bytes
+        self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *payload: bytes
     ) -> None:
         """Chunks of a sequence must arrive in their order."""
-        later = partial(self._send_step, peer, call, message, tensor, chosen)
-        self._messenger.post_in_order(peer, message, chosen, tensor=tensor, later=later)
+        later = partial(self._send_step, peer, call, message, tensor, *payload)
+        self._messenger.post_in_order(peer, message, *payload, tensor=tensor, later=later)
 
     def _send_step(
-        self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *chosen: bytes
+        self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *payload: bytes
     ) -> None:
         """Post at once if possible, because the chunks of a sequence must arrive in order."""
         try:
-            self._messenger.post(peer, Lane.DATA, message, *chosen, tensor=tensor)
+            self._messenger.post(peer, Lane.DATA, message, *payload, tensor=tensor)
         except PeerError as error:
             if self._nursery is None or (peer != call.home and not isinstance(error, QueueFullError)):
                 return self._lost_way(peer, call, error)
-            start_unless_closed(self._nursery, self._send_later, peer, call, message, tensor, *chosen)
+            start_unless_closed(self._nursery, self._send_later, peer, call, message, tensor, *payload)
         return None
 
     async def _send_later(
-        self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *chosen: bytes
+        self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *payload: bytes
     ) -> None:
         """Send once there is queue space and a connection. After a sleep, a node can call before it can be answered."""
         with trio.move_on_after(_WAY_HOME_S):
@@ -279,7 +281,7 @@ class Server:
                 await trio.sleep(0.05)
         try:
             with trio.fail_after(call.budget_ms / 1000):
-                await self._messenger.send(peer, Lane.DATA, message, *chosen, tensor=tensor)
+                await self._messenger.send(peer, Lane.DATA, message, *payload, tensor=tensor)
         except (MeshmoeError, trio.TooSlowError) as error:
             self._lost_way(peer, call, error)
 
@@ -329,7 +331,9 @@ class Server:
 
 def _rows_of(call: PipelineCall) -> PassRows:
     size = sum(sequence.rows for sequence in call.sequences)
-    return PassRows(call.sequences, call.tokens, call.decode, call.wanted, size, may_relay=True)
+    return PassRows(
+        call.sequences, call.tokens, call.decode, call.wanted, size, may_relay=True, wants_logits=call.logits
+    )
 
 
 _WAITING_BYTES_MAX = 256 << 20

@@ -221,6 +221,8 @@ class PipelineCall(CallMessage, frozen=True, tag="span", rename={"ranges": "hops
     basis: BasisDigest = b""
     progress: bool = False
     """Whether the home node wants `PipelineProgress` messages. Nodes of the first release do not understand them."""
+    logits: bool = False
+    """Whether the home node would like the logits of the wanted rows too. The last node may leave that to it."""
 
 
 class PipelineProgress(Message, frozen=True, tag="progress"):
@@ -233,6 +235,7 @@ class PipelineReply(CallMessage, frozen=True, tag="spanned"):
     """The result of a `PipelineCall`. Data lane.
 
     It has one tensor of the wanted rows, if there are any, and the same raw frame of selected experts as the call.
+    If the call asks for logits, a second raw frame can have them, as float32 ``[wanted rows, vocabulary]``.
     """
 
 

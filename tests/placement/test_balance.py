@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from meshmoe.placement.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
 from meshmoe.placement.router import Router
-from tests.placement.unequal_meshes import FRONT, WHOLE, holding, machine, mesh_with
+from tests.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
 
 SPEED = RouteSpeed(prefill_s=0.01, token_s=0.1, further_s=0.05)
 TWO = {"usual": RouteOffer(SPEED), "spare": RouteOffer(SPEED)}
@@ -44,6 +44,20 @@ def test_a_far_slower_node_is_no_route():
 
 def test_a_slow_home_node_is_a_spare_route_of_its_own_requests():
     assert routes_of([machine(1.0, 5e9), machine(1.0)], holding(WHOLE, WHOLE)) == ["b" * 8, "a" * 8]
+
+
+@pytest.mark.parametrize(
+    ("rate_bytes_per_s", "peer_bytes_per_s", "rows"), [(125e6, 10e9, 5), (5e6, 10e9, 0), (125e6, 4.5e9, 0)]
+)
+def test_a_spare_route_computes_the_output_head_if_that_costs_it_less_than_it_saves(
+    rate_bytes_per_s, peer_bytes_per_s, rows
+):
+    """The head takes the home node 26 ms, and a row's logits take 4.8 ms at 1 Gbit/s."""
+    model = replace(MODEL, head_bytes=260_000_000, vocabulary=150_000)
+    mesh = mesh_with(machine(1.0), machine(1.0, peer_bytes_per_s), rate_bytes_per_s=rate_bytes_per_s, model=model)
+    router = Router("a", WHOLE)
+    router.update(mesh, holding(WHOLE, WHOLE), [])
+    assert router.remote_head_rows == {("b",) * 8: rows}
 
 
 def test_noise_does_not_change_a_spare_route():

@@ -19,7 +19,7 @@ from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.kvcache.layout import block_name
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.engine.remote_interface import LayerOutput, PassRows, PeerStep, PipelineError
+from meshmoe.engine.remote_interface import PassRows, PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.scheduler.layer_server import _corrected
 from meshmoe.engine.scheduler.request import block_digests
@@ -121,7 +121,7 @@ class UnreliableLink:
         while not self.may_reply():
             await trio.sleep(0.001)
         found = results[0]
-        if isinstance(found, LayerOutput):
+        if isinstance(found, RangeOutput):
             found = found._replace(hidden=found.hidden[list(rows.wanted)])
         return done(found)
 

@@ -46,7 +46,15 @@ from meshmoe.engine.kvcache.remote import (
     local_layers,
     within,
 )
-from meshmoe.engine.remote_interface import LayerOutput, PassRows, Pipeline, PipelineError, RemoteExperts, RemoteLayers
+from meshmoe.engine.remote_interface import (
+    LOGITS_ROWS_MAX,
+    PassRows,
+    Pipeline,
+    PipelineError,
+    RangeOutput,
+    RemoteExperts,
+    RemoteLayers,
+)
 from meshmoe.engine.routes import RouteTable
 from meshmoe.engine.runtime.job import Job, Wakeup
 from meshmoe.engine.speculative import DraftLengths, DraftMode, DraftModel
@@ -153,15 +161,18 @@ class Batch(ABC):
                 self._put(seen, slice(0, len(rows)))
             elif seen is not None:
                 self._set_image_rows(seen)
+            remote_logits = None
             for pipeline in pipelines:
                 if at < pipeline[0].begin:
                     self._compute_next(at, pipeline[0].begin)
-                self._run_pipeline(pipeline, lengths, sequences, keeps=layers is None and pipeline is pipelines[0])
+                asked = self._pass_rows(pipelines, pipeline, lengths, sequences)
+                keeps = layers is None and pipeline is pipelines[0]
+                remote_logits = self._run_pipeline(pipeline, lengths, asked, keeps=keeps)
                 at = pipeline[-1].end
-            if at < end or end == count:
+            if remote_logits is None and (at < end or end == count):
                 self._compute_next(at, end)
             self._wait_for_previous_chunks(self._progress.END)
-            logits = self._logits()
+            logits = self._logits() if remote_logits is None else remote_logits.unbind()
         if layers is None:
             self._count(self._chosen(), self._columns.stats)
         return logits
@@ -180,7 +191,7 @@ class Batch(ABC):
         """
         choose(self._logits())
 
-    def compute_layers(self, rows: Sequence[Row], begin: int, end: int, hidden: Sequence[Tensor]) -> LayerOutput:
+    def compute_layers(self, rows: Sequence[Row], begin: int, end: int, hidden: Sequence[Tensor]) -> RangeOutput:
         """Run a layer range for other nodes. Raises the same errors as `forward`.
 
         Args:
@@ -195,7 +206,9 @@ class Batch(ABC):
             elif hidden:
                 self._set_image_rows(torch.cat(list(hidden)))
             self._compute_with_images(begin, end)
-            return LayerOutput(self._hidden(), self._chosen()[self._moe(begin, end)].astype(np.int16))
+            chosen = self._chosen()[self._moe(begin, end)].astype(np.int16)
+            has_logits = end == len(self._backend.sizes.moe) and any(self._columns.logits)
+            return RangeOutput(self._hidden(), chosen, logits=torch.stack(list(self._logits())) if has_logits else None)
 
     def outcome(self) -> Tensor:
         """Return the last pass's ``[R, H]`` final hidden states, before the output norm.
@@ -340,39 +353,55 @@ class Batch(ABC):
                 one.repeat_news(rows.first)
             raise
 
+    def _pass_rows(
+        self,
+        route: Sequence[Pipeline],
+        pipeline: Pipeline,
+        lengths: dict[KvSequence, int],
+        sequences: list[SequenceRows],
+    ) -> PassRows:
+        """Describe this pass to one pipeline of its route."""
+        backend = self._backend
+        is_last = pipeline[-1].end == len(backend.sizes.moe)
+        wants_all = self.wants_all_hidden or not is_last
+        wanted = [at for at, row in enumerate(self._rows) if row.logits or wants_all]
+        tokens = [row.token for row in self._rows] if pipeline[0].begin == 0 else []
+        rows_max = min(LOGITS_ROWS_MAX, backend.routes.remote_head_rows.get(tuple(route), 0)) if is_last else 0
+        wants_logits = backend.steady and 0 < sum(self._columns.logits) == len(wanted) <= rows_max
+        # The relay bypasses a leader's group, its messages can overtake others, and it carries no logits.
+        has_group = any(layers.node in backend.peer_groups for layers in pipeline)
+        may_relay = not has_group and not wants_logits and not any(one.in_order for one in lengths)
+        size = len(self._rows)
+        return PassRows(sequences, tokens, self._decode, wanted, size, may_relay=may_relay, wants_logits=wants_logits)
+
     def _run_pipeline(
-        self, pipeline: Pipeline, lengths: dict[KvSequence, int], sequences: list[SequenceRows], *, keeps: bool
-    ) -> None:
+        self, pipeline: Pipeline, lengths: dict[KvSequence, int], asked: PassRows, *, keeps: bool
+    ) -> Tensor | None:
         """Send the batch through a pipeline of peers, and store its output as the next layer's input.
 
-        With ``keeps``, the sequences keep the input of a prefill step, in case the pipeline fails.
+        With ``keeps``, the sequences keep the input of a prefill step, in case the pipeline fails. Returns the logits
+        if the pipeline's last node has computed them.
         """
         peers = self._backend.remote_layers
         begin = pipeline[0].begin
         end = pipeline[-1].end
         assert peers is not None
-        wants_all = self.wants_all_hidden or end < len(self._backend.sizes.moe)
-        wanted = [at for at, row in enumerate(self._rows) if row.logits or wants_all]
-        tokens = [row.token for row in self._rows] if begin == 0 else []
-        # The relay bypasses a leader's group, and its messages can overtake others.
-        has_group = any(layers.node in self._backend.peer_groups for layers in pipeline)
-        may_relay = not has_group and not any(one.in_order for one in lengths)
-        asked = PassRows(sequences, tokens, self._decode, wanted, len(self._rows), may_relay=may_relay)
         self._wait_for_previous_chunks(end)
         moe = self._moe(begin, end)
         direct = self._backend.direct
         self._away.update(range(moe.start, moe.stop))
         if direct is not None and direct.layers(self.peers, pipeline, asked):
-            return
+            return None
         hidden = self._seen() if begin == 0 else self._hidden()
         if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
-            for one, own in zip(lengths, torch.split(hidden, [one.rows for one in sequences]), strict=True):
+            for one, own in zip(lengths, torch.split(hidden, [one.rows for one in asked.sequences]), strict=True):
                 one.keep_sent(lengths[one] - len(own), own)
         call = self._job.call(peers.run_pipeline, pipeline, asked, hidden)
         self._progress.reach(end)  # Calls stay in order, so the next chunk may be sent now.
         done = self.peers.wait(call)
-        self._put(done.hidden, wanted)
+        self._put(done.hidden, list(asked.wanted))
         self._chosen()[moe] = done.chosen
+        return done.logits
 
     def _moe(self, begin: int, end: int) -> slice:
         """Convert a range of layers to the corresponding range of MoE layer indices."""

@@ -22,7 +22,7 @@ from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, KvSequence, Row
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.engine.remote_interface import LayerOutput, PeerStep, PipelineError
+from meshmoe.engine.remote_interface import LOGITS_ROWS_MAX, PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Job, JobCancelled, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.scheduler.chunking import is_large
@@ -243,11 +243,12 @@ class LayerServer:
         rows = list[Row]()
         for step, sequences in entered:
             stats = GenerationStats()
-            tokens = iter(step.rows.tokens or [0] * step.rows.size)
-            for part, sequence in zip(step.rows.sequences, sequences, strict=True):
-                rows += [
-                    Row(sequence, next(tokens), stats, decode=step.rows.decode, logits=False) for _ in range(part.rows)
-                ]
+            tokens = step.rows.tokens or [0] * step.rows.size
+            parts = zip(step.rows.sequences, sequences, strict=True)
+            owners = [sequence for part, sequence in parts for _ in range(part.rows)]
+            with_logits = set(self._rows_with_logits(step))
+            for at, (sequence, token) in enumerate(zip(owners, tokens, strict=True)):
+                rows.append(Row(sequence, token, stats, decode=step.rows.decode, logits=at in with_logits))
         try:
             hidden = [step.hidden for step, _ in entered if step.hidden is not None]
             done = batch.compute_layers(rows, first.begin, first.end, hidden)
@@ -264,11 +265,20 @@ class LayerServer:
                 else:  # Retry one by one to isolate the failure.
                     self._forward(batch, [(step, sequences)])
             return
-        at = 0
+        mine = slice(0)
+        my_logits = slice(0)
         for step, _ in entered:
-            mine = slice(at, at + step.rows.size)
-            at = mine.stop
-            step.answer(LayerOutput(done.hidden[mine], done.chosen[:, mine]))
+            mine = slice(mine.stop, mine.stop + step.rows.size)
+            my_logits = slice(my_logits.stop, my_logits.stop + sum(row.logits for row in rows[mine]))
+            logits = None if done.logits is None or my_logits.start == my_logits.stop else done.logits[my_logits]
+            step.answer(RangeOutput(done.hidden[mine], done.chosen[:, mine], logits=logits))
+
+    def _rows_with_logits(self, step: PeerStep) -> Sequence[int]:
+        """Return the rows for which this node computes the output head. On a GPU, that would displace experts."""
+        backend = self._backend
+        is_able = backend.steady and backend.gpu is None and step.end == len(backend.sizes.moe)
+        is_asked = step.rows.wants_logits and len(step.rows.wanted) <= LOGITS_ROWS_MAX
+        return step.rows.wanted if is_able and is_asked else ()
 
 
 def _keys(step: PeerStep) -> list[SequenceKey]:

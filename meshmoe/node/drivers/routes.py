@@ -128,6 +128,7 @@ class PipelineRoutes:
             prefill=None if prefill is None else PrefillRoute(self._pipelines(prefill.nodes), prefill.saved_s),
             chunk_rows={self._pipelines(nodes): choice.rows for nodes, choice in router.chunks.items()},
             compute_bound=set(map(self._pipelines, router.compute_bound)),
+            remote_head_rows={self._pipelines(nodes): rows for nodes, rows in router.remote_head_rows.items()},
             link_s=router.routes.link_s,
             peer_tokens_max={name: info.kv_tokens_max for name, info in infos.items() if info.kv_tokens_max},
             peer_kv_bytes={name: info.kv_blocks_bytes for name, info in infos.items() if info.kv_blocks_bytes},

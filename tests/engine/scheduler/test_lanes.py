@@ -31,6 +31,7 @@ from meshmoe.placement.cost.from_graph import mesh_of
 from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes
 from meshmoe.placement.router import Router
 from meshmoe.remote.kv.exchange import KvExchange
+from meshmoe.remote.server import Server
 from tests.engine.support import complete
 
 pytestmark = pytest.mark.xdist_group("engine simulation")  # They share their models.
@@ -123,6 +124,31 @@ def test_equal_nodes_serve_a_burst_nearly_as_many_times_as_fast(on_a_mesh, count
     together_s, found = on_a_mesh(burst_of(4 * count, 512, 4), [1] * count, device)
     assert found == expected
     assert alone_s / together_s >= 0.8 * count
+
+
+@pytest.mark.parametrize("peer", ["willing", "older", "wrong size", "NaN"])
+def test_a_spare_routes_last_node_computes_the_same_logits(on_a_mesh, monkeypatch, peer):
+    """Otherwise the home node computes them, or takes the request back."""
+    _, expected = on_a_mesh(burst_of(6))
+    sent = []
+    send_on = Server._send_on
+
+    def changed(server, call, before, done):
+        if done.logits is not None:
+            sent.append(len(done.logits))
+            wrong = {"older": None, "wrong size": done.logits[:, 1:], "NaN": done.logits * math.nan}
+            done = replace(done, logits=wrong.get(peer, done.logits))
+        send_on(server, call, before, done)
+
+    async def case(engine, mesh):
+        routes = engine.backend.routes
+        engine.backend.routes = replace(routes, remote_head_rows=dict.fromkeys(routes.offers, 16))
+        return await burst_of(6)(engine, mesh)
+
+    monkeypatch.setattr(Server, "_send_on", changed)
+    _, found = on_a_mesh(case, [1, 1])
+    assert found == expected
+    assert sum(sent) >= 16 if peer in ("willing", "older") else 0 < sum(sent) < 8
 
 
 def test_requests_that_share_a_cached_prefix_are_spread_too(on_a_mesh):

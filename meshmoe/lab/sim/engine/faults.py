@@ -236,12 +236,14 @@ class Faults:
         node.client.take_pipelines(route)
         hops = sum(len(pipeline) + 1 for pipeline in route)
         backend = node.engine.backend
+        offers = self._draw_offers(node, places)
         backend.routes = replace(
             backend.routes,
             link_s=hops * 1.5 * self._mesh.network.latency_s,
             chunk_rows={backend.pipelines: lambda _: GPU_ROWS_MAX} if self._rng.random() < 0.1 else {},
             compute_bound={route} if self._rng.random() < 0.5 else (),
-            offers=self._draw_offers(node, places),
+            offers=offers,
+            remote_head_rows={one: self._rng.choice((0, 2, 16)) for one in (route, *offers)},
             prefill=self._draw_prefill_route(node) if self._rng.random() < self._prefill_route_chance else None,
         )
 
