@@ -171,7 +171,7 @@ class Engine:
         self._finished_tokens = self._latest_context_tokens = 0
         self._peer_work = 0
         self._peer_work_s = -_DECODING_S
-        self._samples: deque[tuple[float, int, float]] = deque([(perf_counter(), 0, compute.hub.idle_s)])
+        self._samples: deque[tuple[float, int, float]] = deque([(perf_counter(), 0, compute.job_loop.idle_s)])
 
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
@@ -195,7 +195,7 @@ class Engine:
         self._admission.fit(len(self.backend.routes.offers))
         async with self._admission.place(is_accepted=request.is_accepted, client=request.client):
             stats = GenerationStats(queue_s=perf_counter() - arrived)
-            events = EventQueue(self.limits.events_max, self._scheduler.look)
+            events = EventQueue(self.limits.events_max, self._scheduler.wake_workers)
             running = Request(
                 self.backend, self.model, request, tokens_max, events, constraint, stats, clock=self._clock
             )
@@ -245,7 +245,7 @@ class Engine:
 
         def answer(result: Tensor | Exception) -> None:
             found.append(result)
-            self.compute.hub.post(done.set)
+            self.compute.job_loop.post(done.set)
 
         expires_s = perf_counter() + deadline - trio.current_time()
         job = self.serve_experts(layer, rows_by_expert, hidden, decode=decode, expires_s=expires_s, answer=answer)
@@ -332,7 +332,7 @@ class Engine:
         before = backend.group
         backend.group = leader
         if before is not None:  # The compute thread may be in the middle of a run, which is allowed to finish.
-            self.compute.hub.tell(Exchange.close, before.exchange)
+            self.compute.job_loop.tell(Exchange.close, before.exchange)
 
     async def follow(self, exchange: Exchange) -> None:
         """Replay the passes of a group's leader until the group ends. Raises like `Follower.follow`."""
@@ -344,7 +344,7 @@ class Engine:
     def release_layers(self, home: NodeId, sequence: int | None) -> None:
         """Close a peer's sequence that has ended or moved, or with None all of its sequences. Safe on any thread."""
         if (server := self._layer_server) is not None:
-            self.compute.hub.tell(lambda _: server.release(home, sequence), None)
+            self.compute.job_loop.tell(lambda _: server.release(home, sequence), None)
 
     @property
     def serves_sequences(self) -> bool:
@@ -412,7 +412,7 @@ class Engine:
     def stats(self) -> EngineStats:
         """Return the current load. This is cheap enough to call every second."""
         now = perf_counter()
-        idle_s = self.compute.hub.idle_s
+        idle_s = self.compute.job_loop.idle_s
         written = self._finished_tokens + sum(g.stats.completion_tokens for g in self._running)
         self._samples.append((now, written, idle_s))
         while len(self._samples) > 2 and self._samples[1][0] <= now - _WINDOW_S:
@@ -479,7 +479,7 @@ async def open_engine(
         if tunes:
             compute.threads.tune(limits.threads)
         backend.remote_layers = remote_layers
-        attach_drafters(backend, model, compute.hub.flush)
+        attach_drafters(backend, model, compute.job_loop.flush)
         can_hold_all = pool.capacity_bytes >= sum(model.expert_bytes[expert.layer] for expert in model.experts)
         if backend.gpu is not None and can_hold_all and limits.expects_requests:
             await trio.to_thread.run_sync(move_mtp_to_gpu, backend)

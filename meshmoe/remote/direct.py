@@ -18,7 +18,7 @@ import trio
 
 from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.engine.backends.native.relay import NODES_MAX, ROWS_MAX, Relay, RelayAnswer, pack_hops
+from meshmoe.engine.backends.native.relay import NODES_MAX, RELAY_ROWS_MAX, Relay, RelayAnswer, pack_hops
 from meshmoe.engine.backends.peer_calls import PeerCalls
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
 from meshmoe.engine.remote_interface import PassRows, Pipeline, PipelineError
@@ -68,7 +68,12 @@ class Chain:
 
     def takes(self, rows: PassRows) -> bool:
         """Return whether a step can be relayed, that is, whether the nodes can run it without involving Python."""
-        if self._pause_left or not rows.may_relay or not rows.decode or not len(rows.wanted) == rows.size <= ROWS_MAX:
+        if (
+            self._pause_left
+            or not rows.may_relay
+            or not rows.decode
+            or not len(rows.wanted) == rows.size <= RELAY_ROWS_MAX
+        ):
             return False
         for one in rows.sequences:
             page, at = divmod(one.length, BLOCK_TOKENS)
@@ -170,7 +175,7 @@ class DirectCalls:
         now_s = self._clock.current_time()
         trusted = {peer for peer in relay.reached if not client.times.distrusted(peer, now_s)}
         # Spot checks look at every answer.
-        if not trusted or client.checks is not None or not batch.rows[0].decode or len(batch.rows) > ROWS_MAX:
+        if not trusted or client.checks is not None or not batch.rows[0].decode or len(batch.rows) > RELAY_ROWS_MAX:
             return False
         counts = relay.lacking(batch.workspace, layer)
         holders = {e: [peer for peer in self._mesh.holders(ExpertId(layer, e)) if peer in trusted] for e in counts}

@@ -34,7 +34,7 @@ from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
 from meshmoe.placement.messages import PLAN_MESSAGES
 from meshmoe.transport.group_messages import GROUP_MESSAGES
 from meshmoe.transport.kv_messages import KV_MESSAGES
-from meshmoe.transport.messages import PROTOCOL_VERSION, ROWS_MAX, RUNTIME_MESSAGES
+from meshmoe.transport.messages import CALL_ROWS_MAX, PROTOCOL_VERSION, RUNTIME_MESSAGES
 from meshmoe.transport.tunnel_messages import TUNNEL_MESSAGES
 
 # msgpack ships no types; what crosses this name is annotated where it is used.
@@ -44,7 +44,7 @@ _TAG_KEY = "t"
 _VERSION_KEY = "v"
 _TENSOR_KEY = "x"
 
-_ITEMS_MAX = ROWS_MAX
+_ITEMS_MAX = CALL_ROWS_MAX
 """Maximum items of one list or map in a header. The rows of a call are the longest list in any message."""
 
 # bytes stay bytes (msgspec would otherwise write base64), and keys of maps are always text.

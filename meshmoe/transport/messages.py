@@ -39,7 +39,7 @@ from meshmoe.switching.records import Ledger
 PROTOCOL_VERSION = 4
 """Raise this with every change that an older node would misread. Nodes with another version are rejected."""
 
-ROWS_MAX = 8192
+CALL_ROWS_MAX = 8192
 """Maximum number of rows in one expert call. It is more than any prefill chunk has."""
 
 CHUNK_BYTES = 1 << 20
@@ -51,7 +51,7 @@ STEP_ROWS_MAX = 256
 PROGRESS_CALLS_MAX = 256
 """Maximum number of calls in one `PipelineProgress`."""
 
-Rows = Annotated[list[Annotated[int, Meta(ge=0, lt=ROWS_MAX)]], Meta(max_length=ROWS_MAX)]
+Rows = Annotated[list[Annotated[int, Meta(ge=0, lt=CALL_ROWS_MAX)]], Meta(max_length=CALL_ROWS_MAX)]
 
 BasisDigest = Annotated[bytes, Meta(max_length=8)]
 """A digest of the caller's weights and arithmetic (`meshmoe.node.cluster.compatibility`).

@@ -9,7 +9,7 @@ import numpy as np
 import zmq
 
 from meshmoe.core.ids import NodeId
-from meshmoe.engine.backends.native.relay import ROWS_MAX, Relay, pack_hops
+from meshmoe.engine.backends.native.relay import RELAY_ROWS_MAX, Relay, pack_hops
 from meshmoe.engine.runtime.job import StopFlag
 from meshmoe.native.library import WorkspaceTable, library
 from meshmoe.transport.messages import LayerRange, SequenceRows
@@ -128,7 +128,7 @@ def call_seeds():
             sequences = [SequenceRows(name, _LENGTH, rows) for name in names]
             assert node.asker.ask_layers(node.workspace(rows * len(names)), hops, sequences, call)
             calls.append(node.peer.recv())
-        for rows in (1, 3, ROWS_MAX):
+        for rows in (1, 3, RELAY_ROWS_MAX):
             assert node.asker.ask_experts(node.workspace(rows), 0, [0, 1], _HERE, 9)
             calls.append(node.peer.recv())
         seeds += [bytes([number]) + call for call in (*calls, _SEPARATOR.join(calls[:5]))]

@@ -177,7 +177,7 @@ def test_a_node_that_cannot_compute_any_more_ends_and_nobody_waits_for_it(tmp_pa
                 await mesh.settle(first, second)
                 engine = second.worker.engine
                 await written(second, (1, 2, 3), GREEDY)
-                monkeypatch.setattr(engine.compute.hub, "_read_inbox", lambda: 1 / 0)
+                monkeypatch.setattr(engine.compute.job_loop, "_read_inbox", lambda: 1 / 0)
                 with trio.fail_after(20), pytest.raises(MeshmoeError):
                     await written(second, (1, 2, 3), GREEDY)
                 with trio.fail_after(20):

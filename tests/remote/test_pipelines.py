@@ -290,7 +290,7 @@ def test_a_sequence_that_the_peer_has_forgotten_is_prefilled_again(tmp_path, any
             nursery.start_soon(written, asker, PROMPT, GREEDY)
             for _ in range(100):
                 await trio.sleep(0.002)
-                holder.worker.server.engine.compute.hub.tell(lambda _: remembered.reclaim(), None)
+                holder.worker.server.engine.compute.job_loop.tell(lambda _: remembered.reclaim(), None)
             nursery.cancel_scope.cancel()
         assert await written(asker, PROMPT, GREEDY) == expected
 
@@ -311,7 +311,7 @@ def test_drafts_of_the_mtp_layer(tmp_path, tmp_path_factory, family):
             for sampling, wanted in zip((GREEDY, SEEDED), expected, strict=True):
                 guessing = msgspec.structs.replace(sampling, drafts=parse_draft_mode("2"))
                 assert await written(asker, PROMPT, guessing) == wanted
-                holder.worker.server.engine.compute.hub.tell(lambda _: remembered.reclaim(), None)
+                holder.worker.server.engine.compute.job_loop.tell(lambda _: remembered.reclaim(), None)
         assert asker.worker.server.engine.backend.mtp.blocks.used_bytes == 0
 
     run(tmp_path, model, case)

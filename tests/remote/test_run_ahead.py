@@ -165,7 +165,7 @@ def check_run(plain, seed, right, trouble, begin, pace, *, slow_link=False):
             link = UnreliableLink(peer, [(LayerRange(PEER, begin, layers - seed % 2),)], nursery, rng, trouble)
             async with open_engine(model, pool, limits=limits, remote_layers=link) as home:
                 if slow_link:
-                    link.may_reply = lambda: home.compute.hub.idle and home.compute.hub._inbox.empty()
+                    link.may_reply = lambda: home.compute.job_loop.idle and home.compute.job_loop._inbox.empty()
                 if home.backend.mtp is None:
                     home.backend.draft_model = Guesser(text, model.vocabulary_size, right, rng)
                     home.backend.draft_model.meanwhile = link.fail_at_random

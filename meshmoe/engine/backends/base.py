@@ -74,7 +74,7 @@ class Columns(NamedTuple):
     stats: Sequence[GenerationStats] = ()
     decode: Sequence[bool] = ()
     logits: Sequence[bool] = ()
-    seen: Sequence[Tensor | None] = ()
+    embedding: Sequence[Tensor | None] = ()
     ahead: Sequence[int] = ()
 
 
@@ -142,12 +142,12 @@ class Batch(ABC):
             BatchAbandonedError: `abandon` was called.
             JobCancelled: The job was cancelled.
         """
-        found = self.read(rows, pipelines)
+        found = self.execute(rows, pipelines)
         return (
             torch.stack(list(found)) if found else torch.empty(0, self._backend.sizes.vocabulary, dtype=torch.float32)
         )
 
-    def read(
+    def execute(
         self, rows: Sequence[Row], pipelines: Sequence[Pipeline] = (), layers: range | None = None
     ) -> Sequence[Tensor]:
         """Like `forward`, but return a view of each row's logits, valid until the batch is reused or closed.
@@ -157,10 +157,10 @@ class Batch(ABC):
         count = len(self._backend.sizes.moe)
         with self._reserved_rows(rows) as lengths, self._described(lengths if pipelines else {}) as sequences:
             at, end = (0, count) if layers is None else (layers.start, layers.stop)
-            if (seen := self._seen()) is not None and at:
-                self._put(seen, slice(0, len(rows)))
-            elif seen is not None:
-                self._set_image_rows(seen)
+            if (embeddings := self._input_embeddings()) is not None and at:
+                self._put(embeddings, slice(0, len(rows)))
+            elif embeddings is not None:
+                self._set_image_rows(embeddings)
             remote_logits = None
             for pipeline in pipelines:
                 if at < pipeline[0].begin:
@@ -177,14 +177,14 @@ class Batch(ABC):
             self._count(self._chosen(), self._columns.stats)
         return logits
 
-    def decode_burst(self, choose: Callable[[Sequence[Tensor]], Sequence[int]]) -> None:
-        """Keep decoding with minimal overhead between passes, after a `read` with one row per sequence.
+    def decode_multi_step(self, choose: Callable[[Sequence[Tensor]], Sequence[int]]) -> None:
+        """Keep decoding with minimal overhead between passes, after an `execute` with one row per sequence.
 
-        No other job runs meanwhile. The burst may stop after any pass; the last sampled tokens are not in the KV cache.
+        No other job runs meanwhile. It may stop after any pass; the last sampled tokens are not in the KV cache.
 
         Args:
-            choose: Called with the logits of each pass, starting with those of the `read`. It returns the next token of
-                each sequence, or an empty list to stop.
+            choose: Called with the logits of each pass, starting with those of the `execute`. It returns the next token
+                of each sequence, or an empty list to stop.
 
         Raises:
             PipelineError: A GPU failed.
@@ -245,7 +245,7 @@ class Batch(ABC):
 
     @abstractmethod
     def _logits(self) -> Sequence[Tensor]:
-        """Return the logits for `read`."""
+        """Return the logits for `execute`."""
 
     @abstractmethod
     def _chosen(self) -> NDArray[np.int32]:
@@ -261,7 +261,7 @@ class Batch(ABC):
     def _reserved_rows(self, rows: Sequence[Row]) -> Iterator[dict[KvSequence, int]]:
         """Reserve KV blocks for the rows during a forward pass. Yields each sequence's new length."""
         self._columns = Columns._make(zip(*rows, strict=True))
-        assert len(rows) <= GPU_ROWS_MAX or not self._backend.steady or any(self._columns.ahead)
+        assert len(rows) <= GPU_ROWS_MAX or not self._backend.is_batch_invariant or any(self._columns.ahead)
         self._rows = self.peers.rows = rows
         self.peers.waited_s = 0.0
         self.computed_s = 0.0
@@ -295,10 +295,10 @@ class Batch(ABC):
             self._progress.end(lengths, failed=failed)
             self._release()
 
-    def _seen(self) -> Tensor | None:
+    def _input_embeddings(self) -> Tensor | None:
         """Return the stacked embeddings of the image rows, or None if there are none."""
-        seen = [seen for seen in self._columns.seen if seen is not None]
-        return torch.stack(seen).to(self._backend.sizes.dtype) if seen else None
+        embeddings = [one for one in self._columns.embedding if one is not None]
+        return torch.stack(embeddings).to(self._backend.sizes.dtype) if embeddings else None
 
     def _wait_for_previous_chunks(self, layer: int) -> None:
         """Wait until the previous chunks of these sequences have finished all layers below ``layer``."""
@@ -316,13 +316,13 @@ class Batch(ABC):
             if step.failed:
                 raise PipelineError("the sequence's previous step failed")
 
-    def _set_image_rows(self, seen: Tensor) -> None:
+    def _set_image_rows(self, embeddings: Tensor) -> None:
         """Set the input of the image rows, and keep the features that are added after the early layers."""
         self._places = [at for at, row in enumerate(self._rows) if row.token < 0]
         size = self._backend.sizes.hidden
-        if seen.shape[1] < size:  # With hyper-connections, every stream begins as the embedding.
-            seen = seen.repeat(1, size // seen.shape[1])
-        first, *self._added = torch.split(seen, size, 1)
+        if embeddings.shape[1] < size:  # With hyper-connections, every stream begins as the embedding.
+            embeddings = embeddings.repeat(1, size // embeddings.shape[1])
+        first, *self._added = torch.split(embeddings, size, 1)
         self._put(first, self._places)
 
     def _compute_with_images(self, begin: int, end: int) -> None:
@@ -367,7 +367,7 @@ class Batch(ABC):
         wanted = [at for at, row in enumerate(self._rows) if row.logits or wants_all]
         tokens = [row.token for row in self._rows] if pipeline[0].begin == 0 else []
         rows_max = min(LOGITS_ROWS_MAX, backend.routes.remote_head_rows.get(tuple(route), 0)) if is_last else 0
-        wants_logits = backend.steady and 0 < sum(self._columns.logits) == len(wanted) <= rows_max
+        wants_logits = backend.is_batch_invariant and 0 < sum(self._columns.logits) == len(wanted) <= rows_max
         # The relay bypasses a leader's group, its messages can overtake others, and it carries no logits.
         has_group = any(layers.node in backend.peer_groups for layers in pipeline)
         may_relay = not has_group and not wants_logits and not any(one.in_order for one in lengths)
@@ -392,7 +392,7 @@ class Batch(ABC):
         self._away.update(range(moe.start, moe.stop))
         if direct is not None and direct.layers(self.peers, pipeline, asked):
             return None
-        hidden = self._seen() if begin == 0 else self._hidden()
+        hidden = self._input_embeddings() if begin == 0 else self._hidden()
         if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
             for one, own in zip(lengths, torch.split(hidden, [one.rows for one in asked.sequences]), strict=True):
                 one.keep_sent(lengths[one] - len(own), own)
@@ -452,12 +452,12 @@ def sequence_rows(
     sequence: KvSequence, name: int, position: int, rows: int, first: int, digests: list[bytes]
 ) -> SequenceRows:
     """Describe a sequence's rows from ``position`` on to a peer, with the digests of its blocks from ``first`` on."""
-    positions = sequence.turned(position, position + rows)
+    positions = sequence.positions(position, position + rows)
     if isinstance(positions, int):
-        turned = [] if positions == position else [positions] * 3
+        rotary = [] if positions == position else [positions] * 3
     else:
-        turned = positions.ravel().tolist()
-    return SequenceRows(name, position, rows, sequence.long, first, digests, turned)
+        rotary = positions.ravel().tolist()
+    return SequenceRows(name, position, rows, sequence.long, first, digests, rotary)
 
 
 class ModelSizes(Protocol):
@@ -526,8 +526,8 @@ class Backend(ABC):
     - All others are constant once the engine is open.
 
     Attributes:
-        steady: Whether results are batch-invariant. If not, each pass holds one sequence, prompts are always split at
-            the same positions (see `chunk`), and speculative decoding is off.
+        is_batch_invariant: Whether a row's result is independent of its batch. If not, each pass holds one sequence,
+            prompts are always split at the same positions (see `chunk`), and speculative decoding is off.
         sizes: The model's dimensions.
         blocks: The KV cache's block pool.
         remote: Computes individual experts on peers. None on a node without peers.
@@ -552,7 +552,7 @@ class Backend(ABC):
         on_wait: Callbacks that run on the compute thread when a batch starts to wait, so that another can compute.
     """
 
-    steady = True
+    is_batch_invariant = True
 
     def __init__(
         self,

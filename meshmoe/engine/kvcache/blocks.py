@@ -135,7 +135,7 @@ class KvSequence:
         if self.state is not None:
             self.state.layers = layers
 
-    def turn(self, first: int, positions: NDArray[np.int32]) -> None:
+    def set_positions(self, first: int, positions: NDArray[np.int32]) -> None:
         """Set RoPE positions that differ from the rows' indices in the sequence, as they do for images (M-RoPE).
 
         The earlier rows of the first one's block keep theirs, because a sparse indexer may still need them.
@@ -153,10 +153,10 @@ class KvSequence:
 
     @property
     def has_positions(self) -> bool:
-        """Whether `turn` has set any positions."""
+        """Whether `set_positions` has set any positions."""
         return self._positions[1].size > 0
 
-    def turned(self, begin: int, end: int) -> int | NDArray[np.int32]:
+    def positions(self, begin: int, end: int) -> int | NDArray[np.int32]:
         """Return the ``[3, n]`` RoPE positions of a range of rows, or only the first if they are consecutive."""
         first, given = self._positions
         if not given.size:
@@ -503,8 +503,8 @@ class Row(NamedTuple):
         stats: The request's counters.
         decode: True in a decode step, False in prefill. The same for all rows of a step.
         logits: Whether to compute its logits.
-        seen: For an image row on the home node: its embedding, followed by the features that are added after the early
-            layers. See `meshmoe.model.vision.encoder.PreparedImage`. In a pass that skips the first layers, every
+        embedding: For an image row on the home node: its embedding, followed by the features that are added after the
+            early layers. See `meshmoe.model.vision.encoder.PreparedImage`. In a pass that skips the first layers, every
             row has its hidden state here.
         ahead: The number of later rows that it attends to in sliding-window layers. They must be in the same step.
     """
@@ -514,5 +514,5 @@ class Row(NamedTuple):
     stats: GenerationStats
     decode: bool = True
     logits: bool = True
-    seen: torch.Tensor | None = None
+    embedding: torch.Tensor | None = None
     ahead: int = 0

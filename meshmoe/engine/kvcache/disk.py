@@ -199,7 +199,7 @@ class KvFiles:
     def note(self, digests: list[bytes]) -> None:
         """Queue a sequence's published blocks for writing. ``digests`` starts at its first block."""
         if len(digests) >= LONG_BLOCKS:
-            self._compute.hub.post(self._add, digests)
+            self._compute.job_loop.post(self._add, digests)
 
     def _add(self, digests: list[bytes]) -> None:
         self._queue.append(digests)

@@ -4,7 +4,7 @@
 
 A *job* is one function call in its own greenlet. It gives up the thread by *parking* (waiting for a `Call` or a
 `Wakeup`), by *yielding* (`Job.turn`, `Job.checkpoint`), or by ending. The time between two such points is a *slice*.
-The *hub* (`JobLoop`) then picks the next job: cancelled jobs first, since they only unwind, then by `RunQueue`. Jobs
+The `JobLoop` then picks the next job: cancelled jobs first, since they only unwind, then by `RunQueue`. Jobs
 yield after every layer, so a peer's call waits for one layer of a prefill chunk, not for the whole chunk.
 
 `JobLoop` belongs to the compute thread, except for the methods marked "on any thread". Other threads reach it through
@@ -249,7 +249,7 @@ class Job:
 
     def __init__(
         self,
-        hub: JobLoop,
+        job_loop: JobLoop,
         priority: Priority,
         fn: Callable[..., Any],
         args: tuple[Any, ...],
@@ -258,10 +258,10 @@ class Job:
     ) -> None:
         self.priority = priority
         self.cancelled = False
-        self.stop = hub.stop_flag.address
+        self.stop = job_loop.stop_flag.address
         self.ended = ended
         self.outcome: outcome.Value[Any] | outcome.Error | None = None
-        self._hub = hub
+        self._job_loop = job_loop
         self._work: tuple[Callable[..., Any], tuple[Any, ...]] | None = (fn, args)
         self._nursery = nursery
         self._greenlet: greenlet.greenlet | None = None
@@ -279,8 +279,8 @@ class Job:
             JobCancelled: The job was cancelled.
         """
         self._raise_if_cancelled()
-        self._hub.preempt(self)
-        self._hub.flush()
+        self._job_loop.preempt(self)
+        self._job_loop.flush()
         self._raise_if_cancelled()
 
     def turn(self, priority: Priority) -> None:
@@ -291,7 +291,7 @@ class Job:
         """
         self.priority = priority
         self._raise_if_cancelled()
-        self._hub.requeue(self)
+        self._job_loop.requeue(self)
         self._raise_if_cancelled()
 
     def call(self, fn: Callable[..., Callable[[], bool]], *args: Any) -> Call[Any]:
@@ -312,7 +312,7 @@ class Job:
 
     def post(self, fn: Callable[..., object], *args: Any) -> None:
         """Run ``fn(*args)`` on the trio thread soon; calls keep their order, and ``fn`` must not raise."""
-        self._hub.post(fn, *args)
+        self._job_loop.post(fn, *args)
 
     def _raise_if_cancelled(self) -> None:
         if self.cancelled:
@@ -321,11 +321,11 @@ class Job:
     def _park(self, call: Call[Any] | Wakeup) -> None:
         self._raise_if_cancelled()
         self._waits_for = call
-        self._hub.park()
+        self._job_loop.park()
         self._raise_if_cancelled()
 
     def _wake(self, call: Call[Any] | Wakeup) -> None:
-        self._hub.tell(self._hub.wake, (self, call))
+        self._job_loop.tell(self._job_loop.wake, (self, call))
 
     def _body(self) -> None:
         assert self._work is not None
@@ -399,7 +399,7 @@ class Inbox(Protocol):
 
 
 class JobLoop:
-    """The hub: the compute thread's main greenlet, which runs the jobs. Create it on the trio thread.
+    """The job loop: the compute thread's main greenlet, which runs the jobs. Create it on the trio thread.
 
     Attributes:
         beside: The task to run while idle, if any.
@@ -589,7 +589,7 @@ class JobLoop:
             self._end(job)
 
     def _switch(self, job: Job) -> None:
-        """Switch to the hub. If the job resumes while more urgent ones wait, it may run for only one layer."""
+        """Switch to the job loop. If the job resumes while more urgent ones wait, it may run for only one layer."""
         self._greenlet.switch()
         if self._queue.more_urgent_than(job.priority):
             self.stop_flag.set()

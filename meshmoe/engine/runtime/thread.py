@@ -2,8 +2,8 @@
 
 A forward pass is a deep stack of synchronous calls, and a layer in the middle may need a reply from a peer. Each *job*
 (one function call on the thread, see `meshmoe.engine.runtime.job`) therefore runs in a greenlet, which can be suspended
-while the thread runs other jobs. A thread per request would instead compete for the GIL. The *hub* is the thread's main
-greenlet, which picks the next job and switches to it.
+while the thread runs other jobs. A thread per request would instead compete for the GIL. The *job loop* is the thread's
+main greenlet, which picks the next job and switches to it.
 
 When the trio task in `ComputeThread.run` is cancelled, the job raises `JobCancelled` at its current position. ``run``
 exits only after the job has unwound.
@@ -39,10 +39,10 @@ class ComputeError(MeshmoeError):
 
 
 class ComputeThread:
-    """Submits jobs to the compute thread's loop, ``hub``. Create it with `open_compute`."""
+    """Submits jobs to the compute thread's loop, ``job_loop``. Create it with `open_compute`."""
 
-    def __init__(self, threads: int, jobs_max: int, hub: JobLoop | None = None) -> None:
-        self.hub = hub or JobLoop()
+    def __init__(self, threads: int, jobs_max: int, job_loop: JobLoop | None = None) -> None:
+        self.job_loop = job_loop or JobLoop()
         self.threads = ThreadPool(threads)
         self._jobs_max = jobs_max
         self._live: set[Job] = set()
@@ -66,7 +66,7 @@ class ComputeThread:
             Exception: Whatever ``fn`` raises.
         """
         done = trio.Event()
-        job = self.submit(priority, fn, *args, nursery=nursery, ended=lambda _: self.hub.post(done.set))
+        job = self.submit(priority, fn, *args, nursery=nursery, ended=lambda _: self.job_loop.post(done.set))
         try:
             await done.wait()
         except trio.Cancelled:
@@ -112,15 +112,15 @@ class ComputeThread:
                 self._live.discard(job)
                 ended(job)
 
-        job = Job(self.hub, priority, fn, args, nursery, end)
+        job = Job(self.job_loop, priority, fn, args, nursery, end)
         self._live.add(job)
-        self.hub.tell(self.hub.submit, job)
+        self.job_loop.tell(self.job_loop.submit, job)
         return job
 
     def cancel(self, job: Job) -> None:
         """Cancel a job. Safe on any thread."""
         job.cancelled = True  # Set here, because the job may reach a checkpoint before the inbox is read.
-        self.hub.tell(self.hub.cancel, job)
+        self.job_loop.tell(self.job_loop.cancel, job)
 
     async def wait_failed(self) -> BaseException:
         """Wait until the compute thread crashes, and return its exception. Nothing can be computed after that."""
@@ -139,7 +139,7 @@ class ComputeThread:
     async def stop(self, timeout_s: float) -> None:
         """Cancel all jobs and wait for the thread to end. After ``timeout_s`` it is abandoned, with a logged error."""
         self._closing = True
-        self.hub.tell(self.hub.stop, None)
+        self.job_loop.tell(self.job_loop.stop, None)
         with trio.move_on_after(timeout_s, shield=True):
             await self._stopped.wait()
         if not self._stopped.is_set():
@@ -152,12 +152,12 @@ class ComputeThread:
         torch.set_num_threads(self.threads.size)
         try:
             with self.threads:
-                self.hub.run()
-        except BaseException as error:  # A bug in the hub, which must be reported to every job.
+                self.job_loop.run()
+        except BaseException as error:  # A bug in the job loop, which must be reported to every job.
             _log.exception("the compute thread failed")
             self._failure = error
         finally:
-            self.hub.post(self._release)
+            self.job_loop.post(self._release)
 
 
 @contextlib.asynccontextmanager

@@ -161,7 +161,7 @@ class BlockAccount:
             alike = (one for one in requests[:at] if one.pipelines == request.pipelines)
             shared = max((_common_blocks(one, request) for one in alike), default=0)
             for node, layers in request.peer_layers.items():
-                sizes[node] += layout.sequence_bytes(layers, len(request.writer.ids) + spare_tokens)
+                sizes[node] += layout.sequence_bytes(layers, len(request.emitter.ids) + spare_tokens)
                 sizes[node] -= shared * layout.cost_bytes(layers & ~layout.windows.layers)
                 sharing[node] += 1
         return all(sharing[node] < 2 or size <= budgets.get(node, size) for node, size in sizes.items())

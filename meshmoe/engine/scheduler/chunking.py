@@ -173,7 +173,7 @@ def routers_size(backend: Backend, request: Request) -> int | None:
     choose = backend.routes.chunk_rows.get(request.pipelines)
     if choose is None or request.pipeline_failures:  # A node may have refused the size.
         return None
-    rows = choose(len(request.writer.ids) - request.stats.shared_tokens)
+    rows = choose(len(request.emitter.ids) - request.stats.shared_tokens)
     if not request.pipelines and not request.followers:
         return min(rows, backend.rows_max)
     if request.has_images:  # Their rows and positions would not fit in a message.

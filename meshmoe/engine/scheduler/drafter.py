@@ -90,7 +90,7 @@ class Drafter:
 
     @property
     def wants_hidden(self) -> bool:
-        """Whether `note` is of any use now. If not, a GPU may decode in bursts."""
+        """Whether `note` is of any use now. If not, a GPU may decode in multi-steps."""
         return MTP in self.models
 
     @property

@@ -108,7 +108,7 @@ class KvTransfers:
             if not may_gain and request.has_room(wanted.pipelines):
                 return True
             state.fetch(wanted)
-            self._compute.hub.post(lambda: state.fetch_wanted.set())
+            self._compute.job_loop.post(lambda: state.fetch_wanted.set())
         return False
 
     def uncached_tokens(self, request: Request) -> int:
@@ -156,7 +156,7 @@ class KvTransfers:
             state.found(replace(wanted, pipelines=(), followers=()), len(wanted.prefix.digests))
         if request.pipelines and not forgotten:  # Returning to a route that still fails would pause the stream again.
             avoided = {request.pipelines: (perf_counter() + RETRY_S_MAX, RETRY_S_MAX)}
-            self._compute.hub.post(state.routes_tried.update, avoided)
+            self._compute.job_loop.post(state.routes_tried.update, avoided)
 
     # -- on the trio thread ------------------------------------------------------------------------------------------
 
@@ -187,7 +187,7 @@ class KvTransfers:
                         blocks = here
                     apart = await self._gather_apart(remote, request, wanted, blocks)
                     found = apart or wanted.first(blocks)
-                    self._compute.hub.tell(partial(self._gathered, request, apart=apart is not None), found)
+                    self._compute.job_loop.tell(partial(self._gathered, request, apart=apart is not None), found)
 
     async def _gather_apart(
         self, remote: RemoteCache, request: Request, wanted: RoutedPrefix, blocks: int
@@ -197,13 +197,13 @@ class KvTransfers:
         ``blocks`` is how much of the ``wanted`` prefix the usual route has cached.
         """
         route = request.prefill_route()
-        usual_tokens = len(request.writer.ids) - blocks * BLOCK_TOKENS
+        usual_tokens = len(request.emitter.ids) - blocks * BLOCK_TOKENS
         if route is None or (saved_s := route.saved_s(usual_tokens, usual_tokens)) <= 0:
             return None
         there = replace(wanted, pipelines=route.pipelines, followers=request.followers_on(route.pipelines))
         # Copying the cached prefix there must not take longer than the route saves.
         copied = await remote.gather(there, min(self.token_s, saved_s / max(1, blocks * BLOCK_TOKENS)))
-        tokens = len(request.writer.ids) - copied * BLOCK_TOKENS
+        tokens = len(request.emitter.ids) - copied * BLOCK_TOKENS
         return there.first(copied) if route.saved_s(tokens, usual_tokens) > 0 else None
 
     def _gathered(self, request: Request, found: RoutedPrefix, *, apart: bool) -> None:
@@ -231,7 +231,7 @@ class KvTransfers:
                 continue
             if await self._copy_to(remote, request, route):
                 _log.info("a request moves to another route, with its KV cache")
-                self._compute.hub.tell(TransferState.move, state)
+                self._compute.job_loop.tell(TransferState.move, state)
                 self._wake()
             state.routes_tried[route] = perf_counter() + wait_s, min(RETRY_S_MAX, 2 * wait_s)
 
@@ -288,7 +288,7 @@ def _may_prefill_apart(remote: RemoteCache, request: Request, wanted: RoutedPref
     route = request.prefill_route()
     if route is None:
         return False
-    tokens = len(request.writer.ids) - remote.cached_here(wanted.prefix) * BLOCK_TOKENS
+    tokens = len(request.emitter.ids) - remote.cached_here(wanted.prefix) * BLOCK_TOKENS
     return route.saved_s(tokens, tokens) > 0
 
 

@@ -105,7 +105,7 @@ class LayerServer:
             while True:
                 await next_beat(EXPIRY_CHECK_S)
                 if len(self.sequences):
-                    compute.hub.tell(RemoteSequences.expire, self.sequences)
+                    compute.job_loop.tell(RemoteSequences.expire, self.sequences)
 
     async def _drive(self, compute: ComputeThread, wakeup: Wakeup, nursery: trio.Nursery) -> None:
         while True:
@@ -115,7 +115,7 @@ class LayerServer:
                 return None  # The compute thread is stopping, and the node with it.
             except Exception:
                 _log.exception("a worker that computes layers for peers failed; restarting it")
-                compute.hub.tell(self._refuse_queued, None)
+                compute.job_loop.tell(self._refuse_queued, None)
 
     def _refuse_queued(self, _: None) -> None:
         """Let the home nodes retry the queued steps, because one of them might make the worker fail again."""
@@ -276,7 +276,7 @@ class LayerServer:
     def _rows_with_logits(self, step: PeerStep) -> Sequence[int]:
         """Return the rows for which this node computes the output head. On a GPU, that would displace experts."""
         backend = self._backend
-        is_able = backend.steady and backend.gpu is None and step.end == len(backend.sizes.moe)
+        is_able = backend.is_batch_invariant and backend.gpu is None and step.end == len(backend.sizes.moe)
         is_asked = step.rows.wants_logits and len(step.rows.wanted) <= LOGITS_ROWS_MAX
         return step.rows.wanted if is_able and is_asked else ()
 

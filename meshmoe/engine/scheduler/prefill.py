@@ -57,13 +57,13 @@ class PrefillPlanner:
         self._lead_tokens = 0
 
     def holds_decode_back(self, requests: Sequence[Request], remote_prefill_s: float | None) -> bool:
-        """Return whether a lane's responses should wait for its prompts. At least one response must be decoding.
+        """Return whether a queue's responses should wait for its prompts. At least one response must be decoding.
 
         They should if the wait is too short to notice, or if the requests `are_together`. The nodes of a pipeline
         compute different steps at once, so nothing waits there.
 
         Args:
-            requests: The lane's requests, oldest first.
+            requests: The queue's requests, oldest first.
             remote_prefill_s: The predicted time of its prompts if it only passes through this node; otherwise None.
         """
         oldest = next(request for request in requests if request.decoding)
@@ -81,7 +81,7 @@ class PrefillPlanner:
         decoding = [request for request in requests if request.decoding]
         if any(request.stats.completion_tokens > 1 for request in decoding):
             return False
-        if not self._backend.steady or requests[-1].arrived_s - requests[0].arrived_s > _APART_S_MAX:
+        if not self._backend.is_batch_invariant or requests[-1].arrived_s - requests[0].arrived_s > _APART_S_MAX:
             return False
         left = [self._tokens_left(request) for request in requests if not request.decoding]
         shortest = min(request.stats.prompt_tokens - request.stats.shared_tokens for request in decoding)
@@ -101,7 +101,7 @@ class PrefillPlanner:
         Args:
             budget: The most rows for which a layer is short enough.
             beside: Whether other requests decode meanwhile.
-            among: The requests of the step's lane, oldest first. The default is all.
+            among: The requests of the step's queue, oldest first. The default is all.
             overtakes: Whether the step interrupts a large chunk, which only short prompts may do.
             small_rows: A short prompt shares no step of more rows with a much longer chunk, for which it would wait.
         """
@@ -165,4 +165,4 @@ class PrefillPlanner:
         if not self._account.grant(request, count):
             return left
         chunks[request] = count
-        return size.available_rows - count if self._backend.steady and shares else 0
+        return size.available_rows - count if self._backend.is_batch_invariant and shares else 0

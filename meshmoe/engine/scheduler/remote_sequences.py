@@ -84,7 +84,7 @@ class RemoteSequences:
             sequence.close()
             raise PipelineError("this node no longer has the sequence's KV cache", forgotten=True)
         sequence.call = call
-        sequence.turn(rows.length, np.array(rows.turned, np.int32).reshape(3, -1))
+        sequence.set_positions(rows.length, np.array(rows.turned, np.int32).reshape(3, -1))
         if rows.first <= len(sequence.digests):  # After a gap, the digests would name the wrong blocks.
             sequence.digests[rows.first :] = rows.digests
         sequence.publish_new()

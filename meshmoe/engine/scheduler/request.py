@@ -41,13 +41,13 @@ class Request:
 
     Attributes:
         events: The queue of events for the client.
-        writer: Emits the generated tokens. ``writer.ids`` is the prompt followed by the output so far.
+        emitter: Emits the generated tokens. ``emitter.ids`` is the prompt followed by the output so far.
         stats: Timings and counters.
         arrived_s: The ``perf_counter()`` time of admission.
         sequence: The request's KV cache.
         pipelines: The layer ranges that peers compute. They stay fixed until the request starts again.
-        spare_route: The route of its lane, unless that is the usual one; see `meshmoe.engine.scheduler.lanes`.
-        expected_cached_tokens: How much of its prompt its lane had been given before.
+        spare_route: The route of its queue, unless that is the usual one; see `meshmoe.engine.scheduler.route_queues`.
+        expected_cached_tokens: How much of its prompt its queue had been given before.
         is_spread: Whether spare routes were in use at its arrival. A route for long prompts would share their nodes.
         followers: The followers of the groups on its route, as long as all of them have its KV cache.
         transfer: Where it stands with fetching, repairing and moving its KV cache.
@@ -81,7 +81,7 @@ class Request:
         """Set up a validated request. ``tokens_max`` is at least 1, and must fit the context with the prompt."""
         self.stats = stats or GenerationStats()
         self.events = events
-        self.writer = TokenEmitter(model, asked, tokens_max, constraint, self.stats, clock(), clock, backend.threads)
+        self.emitter = TokenEmitter(model, asked, tokens_max, constraint, self.stats, clock(), clock, backend.threads)
         self.arrived_s = perf_counter()
         self.running = False
         self.flight = StepsInFlight()
@@ -103,8 +103,8 @@ class Request:
         self._backend = backend
         self._asked = asked
         self._switch = model.cache.switch_tokens
-        self._mode = (asked.sampling.drafts if backend.steady else None) or backend.drafts
-        self.drafter = Drafter(backend, self._mode, self.writer.sampler, has_images=bool(asked.images))
+        self._mode = (asked.sampling.drafts if backend.is_batch_invariant else None) or backend.drafts
+        self.drafter = Drafter(backend, self._mode, self.emitter.sampler, has_images=bool(asked.images))
         self.mtp = self.drafter.mtp
         self._image_rows = {
             place: row
@@ -134,12 +134,12 @@ class Request:
     def pending(self) -> int:
         """The number of tokens still to be scheduled before the next one can be sampled."""
         repair = self.transfer.repair
-        return (len(self.writer.ids) if repair is None else repair.tokens.stop) - self.sequence.reading
+        return (len(self.emitter.ids) if repair is None else repair.tokens.stop) - self.sequence.reading
 
     @property
     def unprefilled(self) -> int:
         """The number of tokens that are not in its KV cache yet. Until it runs, this is an estimate."""
-        return len(self.writer.ids) - (self.sequence.length if self.running else self.expected_cached_tokens)
+        return len(self.emitter.ids) - (self.sequence.length if self.running else self.expected_cached_tokens)
 
     @property
     def nodes(self) -> object:
@@ -159,7 +159,7 @@ class Request:
     @property
     def decoding(self) -> bool:
         """Whether prefill is complete, so that only the last generated token is missing from the KV cache."""
-        return len(self.writer.ids) == self.sequence.length + 1 and self.stats.completion_tokens > 0
+        return len(self.emitter.ids) == self.sequence.length + 1 and self.stats.completion_tokens > 0
 
     @property
     def follows(self) -> bool:
@@ -187,19 +187,19 @@ class Request:
         return self.events.room >= EVENTS_A_TOKEN_MAX
 
     @property
-    def burst_max(self) -> int:
-        """The longest burst possible for this request. It is 1 if the user asked for drafts at every token."""
+    def multi_step_max(self) -> int:
+        """The longest multi-step possible for this request. It is 1 if the user asked for drafts at every token."""
         if self._mode.kind in ("fixed", "lookup"):
             return 1
-        most = min(self.writer.room, self.events.room + 1 - EVENTS_A_TOKEN_MAX)
+        most = min(self.emitter.room, self.events.room + 1 - EVENTS_A_TOKEN_MAX)
         if self._switch is not None and not self.sequence.long:
-            most = min(most, self._switch + 1 - len(self.writer.ids))
+            most = min(most, self._switch + 1 - len(self.emitter.ids))
         return most
 
     @property
     def chunk(self) -> int | None:
         """The chunk size that the backend requires, or None for any size. See `Backend.chunk`."""
-        return self._backend.chunk(self.sequence.reading, len(self._asked.prompt_ids), len(self.writer.ids))
+        return self._backend.chunk(self.sequence.reading, len(self._asked.prompt_ids), len(self.emitter.ids))
 
     @property
     def has_images(self) -> bool:
@@ -238,11 +238,11 @@ class Request:
         """Return whether the KV caches of a route, by default its own, can hold its tokens. Safe on any thread."""
         route = self.pipelines if route is None else route
         on_peers = self._backend.tokens_max_on_peers(chain(*route))
-        return len(self.writer.ids) <= min(self._tokens_max_here(route), on_peers)
+        return len(self.emitter.ids) <= min(self._tokens_max_here(route), on_peers)
 
     def no_room_error(self) -> CapacityError:
         """Return the error for a request that does not fit on any route."""
-        tokens = len(self.writer.ids)
+        tokens = len(self.emitter.ids)
         if tokens > self._backend.tokens_max:
             return CapacityError(
                 f"this request has {tokens} tokens, but the machines that are running now have a KV cache for only "
@@ -256,7 +256,7 @@ class Request:
     @property
     def _foreseen_tokens(self) -> int:
         """Its length a little later. It leaves a node before that is full, so that its KV cache can move meanwhile."""
-        return len(self.writer.ids) + min(self.writer.room, ROWS_MAX)
+        return len(self.emitter.ids) + min(self.emitter.room, ROWS_MAX)
 
     def _tokens_max_here(self, route: Route) -> int:
         repair = self.transfer.repair
@@ -265,7 +265,7 @@ class Request:
 
     def digests(self) -> list[bytes]:
         """Return the digests of the full blocks of its prompt and its output so far."""
-        return block_digests(self.writer.ids, self._digests, self._asked.cache_salt)
+        return block_digests(self.emitter.ids, self._digests, self._asked.cache_salt)
 
     def followers_on(self, route: Route) -> tuple[LayerRange, ...]:
         """Return the followers that need its KV cache on a route, if all of them can hold it. Safe on any thread."""
@@ -274,7 +274,7 @@ class Request:
 
     def wanted(self) -> RoutedPrefix:
         """Return the longest prefix that the request could start from, on the best route."""
-        ids = self.writer.ids
+        ids = self.emitter.ids
         # The last token is always computed, because its logits are needed.
         usable = 0 if self._alone else (len(ids) - 1) // BLOCK_TOKENS
         digests = self.digests()[:usable]
@@ -296,7 +296,7 @@ class Request:
         self.followers = context.followers
         self.sequence = self._backend.sequence(prefix.long, self.pipelines, self._layers)
         if self._asked.positions is not None:
-            self.sequence.turn(0, self._asked.positions)
+            self.sequence.set_positions(0, self._asked.positions)
         self.sequence.digests = self._digests
         shared = self.sequence.share(prefix.digests)
         self.resumed_tokens = shared
@@ -316,7 +316,7 @@ class Request:
         """
         if not self._fits_on(pipeline):
             return False
-        if (self._backend.chunk(0, len(self._asked.prompt_ids), len(self.writer.ids)) or 0) > ROWS_MAX:
+        if (self._backend.chunk(0, len(self._asked.prompt_ids), len(self.emitter.ids)) or 0) > ROWS_MAX:
             return False
         wide = max((row.shape[0] for row in self._image_rows.values()), default=0) // self._backend.sizes.hidden
         return not self.whole_images and not any(0 < layers.begin < wide - 1 for layers in pipeline)
@@ -326,7 +326,7 @@ class Request:
         tokens_max = self._backend.tokens_max_on_peers(ranges)
         if self._foreseen_tokens <= tokens_max:
             return True
-        return len(self.writer.ids) <= tokens_max and self._tokens_max_here(()) < tokens_max
+        return len(self.emitter.ids) <= tokens_max and self._tokens_max_here(()) < tokens_max
 
     def restart(self, *, alone: bool = False) -> None:
         """Release the KV cache so that prefill starts again. With ``alone``, it bypasses the prefix cache."""
@@ -370,7 +370,7 @@ class Request:
 
     def prefill_rows(self, count: int) -> list[Row]:
         """Return the rows for the next ``count`` prompt tokens."""
-        ids = self.writer.ids
+        ids = self.emitter.ids
         begin = self.sequence.reading
         self._sent = True
         self.stats.recomputed_tokens += max(0, min(count, self.computed - begin))
@@ -383,11 +383,11 @@ class Request:
                 if ids[at] < 0 or self.whole_images:
                     ahead = next((places.stop - 1 - at for places in self.whole_images if at in places), 0)
                     rows[at - begin] = rows[at - begin]._replace(
-                        token=max(ids[at], -1), seen=self._image_rows.get(at), ahead=ahead
+                        token=max(ids[at], -1), embedding=self._image_rows.get(at), ahead=ahead
                     )
         if (repair := self.transfer.repair) is not None and repair.inputs is not None:
             inputs = repair.inputs[begin - repair.tokens.start :][:count]
-            rows = [row._replace(token=0, seen=hidden) for row, hidden in zip(rows, inputs, strict=True)]
+            rows = [row._replace(token=0, embedding=hidden) for row, hidden in zip(rows, inputs, strict=True)]
         if end == len(ids):
             rows[-1] = rows[-1]._replace(logits=True)
         return rows
@@ -395,7 +395,7 @@ class Request:
     def decode_rows(self, lengths: DraftLengths, beside: int, most: int, pace: Pace | None = None) -> list[Row]:
         """Return the rows for the last token and the draft tokens that follow it. With ``pace``, steps may follow."""
         self._sent = True  # After a restart, all earlier tokens may have been cached.
-        ids = self.writer.ids
+        ids = self.emitter.ids
         most = min(most, self._draft_room())
         if pace is not None:
             self.sequence.in_order = True
@@ -407,7 +407,7 @@ class Request:
 
     def draft_ahead(self, lengths: DraftLengths, pace: Pace, is_late: Callable[[], bool]) -> list[int]:
         """Draft the tokens of a step that follows those in flight, until it ``is_late``. There may be none."""
-        ids = self.writer.ids
+        ids = self.emitter.ids
         before = list(chain(self.flight.drafts[0], *self.flight.ahead))
         tokens = list[int]()
         most = min(pace.rows, self._draft_room() - len(before)) if self.sequence.in_order else 0
@@ -430,16 +430,16 @@ class Request:
 
     def _draft_room(self) -> int:
         """Return how many unverified tokens may follow the last one."""
-        room = min(self.writer.room, self.events.room // EVENTS_A_TOKEN_MAX) - 1
+        room = min(self.emitter.room, self.events.room // EVENTS_A_TOKEN_MAX) - 1
         if self._switch is not None and not self.sequence.long:
-            room = min(room, self._switch - len(self.writer.ids))  # Past the switch, other RoPE frequencies apply.
+            room = min(room, self._switch - len(self.emitter.ids))  # Past the switch, other RoPE frequencies apply.
         return room
 
     def settle(self) -> Exception | None:
         """Once no step is in flight, roll back what steps ahead have left behind, and return a step's error, if any."""
         flight = self.flight
         if flight.state is Flight.STALE or flight.ahead:
-            self.sequence.truncate(min(self.sequence.length, len(self.writer.ids) - 1))
+            self.sequence.truncate(min(self.sequence.length, len(self.emitter.ids) - 1))
             self.stats.drafted_tokens += sum(len(tokens) - 1 for tokens in flight.ahead)
         return flight.settle()
 
@@ -464,11 +464,11 @@ class Request:
             self._alone = False
             self.transfer.prefills_apart = False
             self.sequence.archive()
-            return self._write([self.writer.sampler.choose(logits[0])])
+            return self._write([self.emitter.sampler.choose(logits[0])])
         if not self._asked.progress or self.stats.completion_tokens:
             return []
         read = self.sequence.length
-        total = len(self.writer.ids)
+        total = len(self.emitter.ids)
         return [PromptProgressEvent(read=read, total=total, shared=self.stats.shared_tokens)]
 
     def decoded(self, logits: Sequence[Tensor], hidden: Tensor | None, lengths: DraftLengths) -> list[GenerationEvent]:
@@ -480,22 +480,22 @@ class Request:
             lengths: Unused; the drafter records which of its tokens were right.
         """
         flight = self.flight
-        writer = self.writer
+        emitter = self.emitter
         drafts = flight.drafts[0]
         events: list[GenerationEvent] = []
         count = 0
         # Each token is emitted before the next is sampled, so a response ends exactly where it would without drafts.
         for count, row in enumerate(logits, 1):
-            choice = writer.sampler.choose(row)
-            events += writer.take(choice, last=True)
-            if writer.finished or count > len(drafts) or choice.token_id != drafts[count - 1]:
+            choice = emitter.sampler.choose(row)
+            events += emitter.take(choice, last=True)
+            if emitter.finished or count > len(drafts) or choice.token_id != drafts[count - 1]:
                 break
         length = self.sequence.length + count - len(logits)
         stats = self.stats
         if not flight.ahead:
             self.sequence.truncate(length)
             self.sequence.in_order = False  # Its reply shows that no earlier step is under way any more.
-        elif count == len(logits) and not writer.finished and flight.confirm(writer.ids[-1]):
+        elif count == len(logits) and not emitter.finished and flight.confirm(emitter.ids[-1]):
             stats.accepted_tokens += 1
         else:  # The blocks stay until the steps ahead have ended, but nothing beyond this length is published.
             self.sequence.length = length
@@ -510,8 +510,8 @@ class Request:
         self._continue()
         return events
 
-    def burst(self, chosen: list[Choice]) -> list[GenerationEvent]:
-        """Emit the tokens of a burst, each sampled from its own pass. All but the last are in the KV cache."""
+    def multi_stepped(self, chosen: list[Choice]) -> list[GenerationEvent]:
+        """Emit the tokens of a multi-step, each sampled from its own pass. All but the last are in the KV cache."""
         self.stats.decode_steps += len(chosen)
         self.stats.decode_tokens += len(chosen)
         self.pipeline_failures = 0
@@ -520,21 +520,21 @@ class Request:
     def _note_hidden(self, hidden: Tensor) -> None:
         """Pass the final hidden states of the newest rows to the multi-token prediction layer."""
         if self.mtp is not None and len(hidden):
-            self.drafter.note(self.sequence, self.sequence.length - len(hidden), hidden, self.writer.ids)
+            self.drafter.note(self.sequence, self.sequence.length - len(hidden), hidden, self.emitter.ids)
 
     def _write(self, choices: list[Choice]) -> list[GenerationEvent]:
         """Emit sampled tokens and return their events. All but the last token are already in the KV cache."""
         events: list[GenerationEvent] = []
         for at, choice in enumerate(choices, 1):
-            events += self.writer.take(choice, last=at == len(choices))
-            if self.writer.finished:
+            events += self.emitter.take(choice, last=at == len(choices))
+            if self.emitter.finished:
                 break
         self._continue()
         return events
 
     def _continue(self) -> None:
         """Publish the KV cache after new tokens, or start again if they have passed the switch of RoPE frequencies."""
-        if self._switch is not None and len(self.writer.ids) > self._switch and not self.sequence.long:
+        if self._switch is not None and len(self.emitter.ids) > self._switch and not self.sequence.long:
             self.transfer.discard_fetched()
             self.restart()
         else:

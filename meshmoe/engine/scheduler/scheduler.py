@@ -6,8 +6,8 @@ pass over a chunk of the pending prompts (`meshmoe.engine.scheduler.prefill`).
 `meshmoe.engine.scheduler.step_planner` chooses the steps, and this module runs them.
 
 A GPU idles while Python runs, and the Python overhead of a step is a large part of a GPU pass. So when no other work
-is waiting, a decode step continues as a *burst* (multi-step scheduling): passes run back to back with only sampling
-between them for up to `BURST_S`, and then their tokens are emitted together.
+is waiting, a decode step continues as a *multi-step*: passes run back to back with only sampling
+between them for up to `MULTI_STEP_S`, and then their tokens are emitted together.
 
 KV blocks are allocated on demand. `meshmoe.engine.scheduler.block_account` decides which request gets them, and
 explains why some request can always advance.
@@ -44,16 +44,16 @@ from meshmoe.engine.scheduler.block_account import BlockAccount, draft_room
 from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.in_flight import Flight
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
-from meshmoe.engine.scheduler.lanes import Lanes
 from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.route_queues import RouteQueues
 from meshmoe.engine.scheduler.stall_watch import Activity, StallWatch
 from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
 from meshmoe.engine.scheduler.step_planner import WORKERS, StepPlanner
 from meshmoe.engine.scheduler.transfer_state import Phase
 
-BURST_S = 0.03
-_BURST_TOKENS_MAX = 15
-"""Limits of a burst: the seconds that it may hold tokens back, and tokens per request (an event queue fits two)."""
+MULTI_STEP_S = 0.03
+_MULTI_STEP_TOKENS_MAX = 15
+"""Limits of a multi-step: how long it may hold tokens back, and tokens per request (an event queue fits two)."""
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class _Output(NamedTuple):
     Attributes:
         step: The step, or the part of it, that was computed.
         rows: Total number of rows.
-        logits: For each request, the logits of the rows that asked for them; see `Batch.read`.
+        logits: For each request, the logits of the rows that asked for them; see `Batch.execute`.
         hidden: For each request, ``[n, H]`` final hidden states of its last n rows. None if no MTP layer needs them.
         began_s: The ``perf_counter()`` time at which the pass began.
     """
@@ -79,7 +79,7 @@ class _Output(NamedTuple):
 class Scheduler:
     """Batches a node's requests into forward passes, as the module docstring describes.
 
-    `serve`, `_watch` and `_drive` run on the trio thread, `look` on any thread, and the rest on the compute thread.
+    `serve`, `_watch` and `_drive` run on the trio thread, `wake_workers` on any, and the rest on the compute thread.
     """
 
     def __init__(self, backend: Backend, compute: ComputeThread, nursery: trio.Nursery) -> None:
@@ -97,18 +97,20 @@ class Scheduler:
         """Returns whether peers' requests are using this node, and so probably the other nodes too."""
         self.computes_for_peers: Callable[[], bool] = lambda: False
         """Returns whether a peer's step holds KV blocks on this node right now."""
-        self._transfers = KvTransfers(backend, compute, nursery, self.look)
-        self._account = BlockAccount(backend.blocks, self._requests, self.look, lambda: backend.routes.peer_kv_bytes)
+        self._transfers = KvTransfers(backend, compute, nursery, self.wake_workers)
+        self._account = BlockAccount(
+            backend.blocks, self._requests, self.wake_workers, lambda: backend.routes.peer_kv_bytes
+        )
         self._steps = StepPlanner(
             backend,
-            compute.hub,
+            compute.job_loop,
             self._requests,
             self._account,
             self._transfers,
-            look=self.look,
+            wake_workers=self.wake_workers,
             has_other_work=lambda: bool(self._arrivals) or self.serves_peers(),
         )
-        self.stalls = StallWatch(backend.blocks, self._requests, self._activity, self.look)
+        self.stalls = StallWatch(backend.blocks, self._requests, self._activity, self.wake_workers)
         """Reports it if the scheduler makes no progress."""
         self._is_watched = False
 
@@ -130,7 +132,7 @@ class Scheduler:
         finally:
             worker.batch.close()
             worker.batch = None
-            self.look()
+            self.wake_workers()
 
     def _on_batch_wait(self) -> None:
         """Wake the workers when a batch starts to wait, unless one request decodes alone: they would only delay it."""
@@ -139,7 +141,7 @@ class Scheduler:
                 worker.batch.peers.job.priority = Priority.DECODE  # Its result must interrupt the steps behind it.
         first = self._requests[0] if self._requests else None
         if len(self._requests) > 1 or (first is not None and (not first.decoding or first.sequence.in_order)):
-            self.look()
+            self.wake_workers()
 
     def _activity(self) -> Activity:
         waits = any(one.batch is not None and one.batch.peers.awaited is not None for one in self._steps.workers)
@@ -148,20 +150,20 @@ class Scheduler:
     def _admit_and_release(self) -> None:
         while self._arrivals:
             self._requests.append(self._arrivals.popleft())
-            self._steps.lanes.assign(self._requests[-1])
+            self._steps.queues.assign(self._requests[-1])
         ended = [
-            r for r in self._requests if (r.cancelled or r.failure is not None or r.writer.finished) and not r.busy
+            r for r in self._requests if (r.cancelled or r.failure is not None or r.emitter.finished) and not r.busy
         ]
         for request in ended:
             request.close()
             self._requests.remove(request)
-            self._steps.lanes.remove(request)
+            self._steps.queues.remove(request)
             # Signalled after the last events. A client that has those may cancel, and its blocks would go uncached.
-            self._compute.hub.defer(trio.Event.set, request.done)
+            self._compute.job_loop.defer(trio.Event.set, request.done)
         if ended:
             self._account.reconsider()
-            self._compute.hub.flush()
-        self._steps.lanes.review()
+            self._compute.job_loop.flush()
+        self._steps.queues.review()
         for request in self._requests:
             if request.transfer.phase is Phase.MOVING and not request.busy:
                 request.restart()
@@ -171,14 +173,14 @@ class Scheduler:
         step = self._steps.next_step()
         if step is None:
             return False
-        if self._steps.lanes.is_spread:
-            self.look()  # Other lanes may have work too.
+        if self._steps.queues.is_spread:
+            self.wake_workers()  # Other queues may have work too.
         with self._in_flight(worker, batch, step):
-            self._steps.pace_large_steps(worker.lane)
+            self._steps.pace_large_steps(worker.queue)
             job.turn(self._steps.priority(step))  # Others may run here.
             for output in self._run(batch, step):
-                if self._may_burst(output):
-                    self._burst(batch, output)
+                if self._may_multi_step(output):
+                    self._multi_step(batch, output)
                 else:
                     self._postprocess(output)
             if step.requests[0].flight.state is Flight.STALE:
@@ -198,13 +200,13 @@ class Scheduler:
             if len(step.requests) == 1 or isinstance(error, BatchAbandonedError | PipelineError):
                 raise
         else:
-            lane = self._steps.lanes.of(step.requests[0])
+            queue = self._steps.queues.of(step.requests[0])
             if step.chunks:
-                lane.chunk_rows.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
+                queue.chunk_rows.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
                 self._transfers.prefilled(sum(step.chunks), whole.began_s)
                 self._account.reconsider()
             else:
-                lane.decode_s += (batch.computed_s - lane.decode_s) / 8
+                queue.decode_s += (batch.computed_s - queue.decode_s) / 8
             yield whole
             return
         for request, length in zip(step.requests, lengths, strict=True):
@@ -235,9 +237,9 @@ class Scheduler:
         counts = list(map(len, rows))
         pipelines = requests[0].pipelines
         if pipelines:  # Deliver events first: the step may begin by waiting for peers.
-            self._compute.hub.flush()
+            self._compute.job_loop.flush()
         batch.wants_all_hidden = any(request.drafter.reads_prompt for request in requests)
-        found = batch.read(list(chain.from_iterable(rows)), pipelines, requests[0].layers)
+        found = batch.execute(list(chain.from_iterable(rows)), pipelines, requests[0].layers)
         self.stalls.passes += 1
         logits = []
         at = 0
@@ -291,32 +293,32 @@ class Scheduler:
                 request.failure = error
                 request.flight.discard()
                 continue
-            if request.writer.finished:  # A stop string ended it before the token that could not be sampled.
+            if request.emitter.finished:  # A stop string ended it before the token that could not be sampled.
                 request.failure = None
             if found:
                 request.events.announce(len(found))
                 events.append((request.events, found))
         if events:
-            self._compute.hub.defer(_deliver, events)
+            self._compute.job_loop.defer(_deliver, events)
         step = output.step
         if output.rows == 1 and not step.chunks and not step.ahead and step.requests[0].spare_route is None:
             self._backend.steps_s.append((perf_counter() - output.began_s) / passes)
 
-    def _may_burst(self, output: _Output) -> bool:
+    def _may_multi_step(self, output: _Output) -> bool:
         """Whether a GPU has just decoded exactly one token for every request, with no drafts."""
         step = output.step
         if step.chunks or not output.rows == len(step.requests) == len(self._requests) or step.requests[0].pipelines:
             return False
         return output.hidden[0] is None and self._backend.gpu_only
 
-    def _burst(self, batch: Batch, output: _Output) -> None:
+    def _multi_step(self, batch: Batch, output: _Output) -> None:
         """Alternate sampling and forward passes without rescheduling, then emit all the tokens."""
         requests = output.step.requests
-        hub = self._compute.hub
-        samplers = [request.writer.sampler for request in requests]
+        job_loop = self._compute.job_loop
+        samplers = [request.emitter.sampler for request in requests]
         chosen = [list[Choice]() for _ in requests]
-        most = min(_BURST_TOKENS_MAX, *(request.burst_max for request in requests))
-        last_s = output.began_s + BURST_S - batch.computed_s
+        most = min(_MULTI_STEP_TOKENS_MAX, *(request.multi_step_max for request in requests))
+        last_s = output.began_s + MULTI_STEP_S - batch.computed_s
 
         def choose(logits: Sequence[Tensor]) -> list[int]:
             tokens = []
@@ -327,15 +329,15 @@ class Scheduler:
                     requests[at].failure = error
                     continue
                 chosen[at].append(choice)
-                if choice.token_id not in requests[at].writer.ends and not samplers[at].complete:
+                if choice.token_id not in requests[at].emitter.ends and not samplers[at].complete:
                     tokens.append(choice.token_id)
             ended = len(tokens) < len(requests) or len(chosen[0]) >= most
-            return [] if ended or self._arrivals or hub.wanted or perf_counter() > last_s else tokens
+            return [] if ended or self._arrivals or job_loop.wanted or perf_counter() > last_s else tokens
 
         try:
-            batch.decode_burst(choose)
+            batch.decode_multi_step(choose)
         finally:  # The samplers have advanced, even if the last pass failed.
-            self._write(output, lambda request, at: request.burst(chosen[at]), len(chosen[0]) or 1)
+            self._write(output, lambda request, at: request.multi_stepped(chosen[at]), len(chosen[0]) or 1)
 
     # -- failures ----------------------------------------------------------------------------------------------------
 
@@ -345,7 +347,7 @@ class Scheduler:
         lengths = [request.sequence.length for request in step.requests]
         batch.peers.abandoned = False
         worker.step = step
-        worker.lane = self._steps.lanes.of(step.requests[0])
+        worker.queue = self._steps.queues.of(step.requests[0])
         worker.began_s = perf_counter()
         self._turns += 1
         for request in step.requests:
@@ -370,7 +372,7 @@ class Scheduler:
                     request.sequence.truncate(min(length, request.sequence.length))
                 self._fail(request, why)
         if len(self._requests) > len(step.requests):
-            self.look()
+            self.wake_workers()
 
     def _abandon_steps(self, _: None) -> None:
         """Abandon steps whose requests are all cancelled. On another thread, this could hit a worker's next step."""
@@ -378,7 +380,7 @@ class Scheduler:
             if worker.batch is not None and worker.step is not None and worker.step.abandoned:
                 worker.batch.abandon()
                 if isinstance(worker.step, LargeStep):  # It needs a turn to end, and to release its requests.
-                    self._compute.hub.reprioritize(worker.batch.peers.job, Priority.DECODE)
+                    self._compute.job_loop.reprioritize(worker.batch.peers.job, Priority.DECODE)
 
     def _fail(self, request: Request, error: Exception) -> None:
         if isinstance(error, PipelineError):
@@ -386,7 +388,7 @@ class Scheduler:
             request.pipeline_failures += 1
             request.stats.retries += 1
             if not error.forgotten:
-                self._steps.lanes.fail(request)
+                self._steps.queues.fail(request)
             self._transfers.restart(request, forgotten=error.forgotten)
         elif not isinstance(error, NoBlocksError):  # A peer took blocks after the grant; the account sees that next.
             request.failure = error
@@ -415,14 +417,14 @@ class Scheduler:
         if not self._is_watched:
             self._is_watched = True
             self._nursery.start_soon(self._watch)
-        self.look()
+        self.wake_workers()
         transfers = self._transfers.attend(request)
         try:
             await request.done.wait()
         except trio.Cancelled:
             request.cancelled = True
-            self._compute.hub.tell(self._abandon_steps, None)
-            self.look()
+            self._compute.job_loop.tell(self._abandon_steps, None)
+            self.wake_workers()
             with trio.CancelScope(shield=True):
                 await request.done.wait()
             raise
@@ -437,7 +439,7 @@ class Scheduler:
             finally:
                 del failure, request
 
-    def look(self) -> None:
+    def wake_workers(self) -> None:
         """Wake the workers to check for new work. Safe on any thread."""
         for worker in self._steps.workers:
             worker.bell.ring()
@@ -462,9 +464,9 @@ class Scheduler:
             for request in (*self._requests, *self._arrivals):
                 request.failure = request.failure or error
             if any(other.running for other in self._steps.workers if other is not worker):
-                self.look()  # They release the requests, some of which may be in their steps.
+                self.wake_workers()  # They release the requests, some of which may be in their steps.
             else:
-                self._compute.hub.tell(_discard, [*self._requests, *self._arrivals])
+                self._compute.job_loop.tell(_discard, [*self._requests, *self._arrivals])
         finally:
             worker.running = False
             if not any(other.running for other in self._steps.workers):
@@ -472,7 +474,7 @@ class Scheduler:
                     request.failure = request.failure or ComputeError("the node is stopping; try another node")
                     request.done.set()
                 if self._requests:
-                    self._steps.lanes = Lanes(self._backend, self._requests)
+                    self._steps.queues = RouteQueues(self._backend, self._requests)
                 self._requests.clear()
                 self._arrivals.clear()
 

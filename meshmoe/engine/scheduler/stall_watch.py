@@ -118,7 +118,7 @@ class StallWatch:
 def _described(request: Request) -> str:
     sequence = request.sequence
     return (
-        f"{'running' if request.running else 'waiting'} with {sequence.length} of {len(request.writer.ids)} tokens in "
+        f"{'running' if request.running else 'waiting'} with {sequence.length} of {len(request.emitter.ids)} tokens in "
         f"{len(sequence.blocks)} blocks, {request.flight.count} steps {request.flight.state.name}, "
         f"KV transfer {request.transfer.phase.name}"
     )

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from meshmoe.engine.backends.base import Batch
 from meshmoe.engine.runtime.job import Wakeup
-from meshmoe.engine.scheduler.lanes import Lane
 from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.route_queues import RouteQueue
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class Worker:
         bell: Wakes the worker when there may be new work.
         running: Whether the worker has a job on the compute thread.
         step: Its current step, if any.
-        lane: The lane of its latest step.
+        queue: The queue of its latest step.
         began_s: The ``perf_counter()`` time at which that step was scheduled.
         batch: The batch with which it runs forward passes.
     """
@@ -58,7 +58,7 @@ class Worker:
         self.bell = Wakeup()
         self.running = False
         self.step: ScheduledStep | None = None
-        self.lane: Lane | None = None
+        self.queue: RouteQueue | None = None
         self.began_s = 0.0
         self.batch: Batch | None = None
 

@@ -4,10 +4,10 @@ Prefill and decode share the thread, and prefill yields after every layer (see `
 `meshmoe.engine.scheduler.prefill` orders the prompts, and `meshmoe.engine.scheduler.chunking` sizes their chunks. A
 large chunk waits between two layers for short prompts, and for up to `_LARGE_WAIT_S` for decode steps.
 
-Concurrent requests are spread over routes, each with a *lane* (`meshmoe.engine.scheduler.lanes`). In a lane, one decode
-step and one prefill step compute at a time. While a worker waits for peers, another takes the idle requests, or the
-next chunk of the same prompt, which keeps a pipeline of nodes full. A request that is in a step is *busy*, and only
-further chunks of its prompt may be scheduled. A request that has the pipeline to itself also sends decode steps
+Concurrent requests are spread over routes, each with a *queue* (`meshmoe.engine.scheduler.route_queues`). In a queue,
+one decode step and one prefill step compute at a time. While a worker waits for peers, another takes the idle requests,
+or the next chunk of the same prompt, which keeps a pipeline of nodes full. A request that is in a step is *busy*, and
+only further chunks of its prompt may be scheduled. A request that has the pipeline to itself also sends decode steps
 *ahead*, on draft tokens (`meshmoe.engine.scheduler.run_ahead`).
 """
 
@@ -22,16 +22,16 @@ from meshmoe.engine.runtime.job import JobLoop, Priority
 from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.chunking import is_large, step_budget
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
-from meshmoe.engine.scheduler.lanes import Lane, Lanes
 from meshmoe.engine.scheduler.prefill import PrefillPlanner
 from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.route_queues import RouteQueue, RouteQueues
 from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
 from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
 from meshmoe.engine.scheduler.transfer_state import Phase
 from meshmoe.placement.cost.inputs import CHUNKS_IN_FLIGHT
 
 WORKERS = CHUNKS_IN_FLIGHT
-"""The number of a lane's steps that can wait for peers at the same time. One more may overtake large chunks."""
+"""The number of a queue's steps that can wait for peers at the same time. One more may overtake large chunks."""
 
 _PREFILLS_BESIDE_MAX = 2
 """Maximum number of prefill steps in flight while requests decode, so that a worker stays free for decoding."""
@@ -45,50 +45,50 @@ class StepPlanner:
 
     Attributes:
         workers: The scheduler's workers. The list is replaced and never changed, so any thread may read it.
-        lanes: The requests by their routes.
+        queues: The requests by their routes.
         stage_times: The times of recent decode steps, which decide how far a request runs ahead.
     """
 
     def __init__(
         self,
         backend: Backend,
-        hub: JobLoop,
+        job_loop: JobLoop,
         requests: Sequence[Request],
         account: BlockAccount,
         transfers: KvTransfers,
         *,
-        look: Callable[[], None],
+        wake_workers: Callable[[], None],
         has_other_work: Callable[[], bool],
     ) -> None:
         """Create a planner whose workers are idle.
 
         Args:
             backend: Computes the steps.
-            hub: The loop of the compute thread.
+            job_loop: The loop of the compute thread.
             requests: The scheduler's own list, oldest first.
             account: Grants KV blocks.
             transfers: Fetches cached prefixes.
-            look: Wakes the idle workers.
+            wake_workers: Wakes the idle workers.
             has_other_work: Returns whether requests wait for admission, or peers' requests use this node.
         """
         self._backend = backend
-        self._hub = hub
+        self._job_loop = job_loop
         self._requests = requests
         self._account = account
         self._prefill = PrefillPlanner(backend, requests, account, transfers)
-        self._look = look
+        self._wake_workers = wake_workers
         self._has_other_work = has_other_work
         self.workers = [Worker() for _ in range(WORKERS)]
-        self.lanes = Lanes(backend, requests)
+        self.queues = RouteQueues(backend, requests)
         self.stage_times = StageTimes()
 
     def next_step(self) -> ScheduledStep | None:
         """Choose the next step. Returns None if there is no work, or if other workers are already doing it."""
-        return next(filter(None, map(self._next_in, self.lanes.in_use())), None)
+        return next(filter(None, map(self._next_in, self.queues.in_use())), None)
 
-    def _next_in(self, lane: Lane) -> ScheduledStep | None:
-        """Choose a lane's next step, as `next_step` does."""
-        workers = [one for one in self.workers if self._works_in(one, lane)]
+    def _next_in(self, queue: RouteQueue) -> ScheduledStep | None:
+        """Choose a queue's next step, as `next_step` does."""
+        workers = [one for one in self.workers if self._works_in(one, queue)]
         is_full = len(workers) >= WORKERS
         has_large_chunk = any(one.step is not None and is_large(sum(one.step.chunks)) for one in workers)
         if is_full and (len(workers) > WORKERS or not has_large_chunk):
@@ -97,49 +97,51 @@ class StepPlanner:
         for step in computing:
             if not step.chunks or (self._backend.gpu_only and not step.beside and not step.requests[0].pipelines):
                 return None  # Two steps at once would only delay each other.
-        decoding = [request for request in lane.requests if request.decoding]
+        decoding = [request for request in queue.requests if request.decoding]
         prefill = None
-        if all(isinstance(step, LargeStep) for step in computing) and len(decoding) < len(lane.requests):
-            prefill = self._next_prefill(lane, decoding, overtakes=is_full or bool(computing))
-        is_held = bool(decoding) and self._prompts_advance(lane, workers) and self._holds_back(lane, decoding[0])
+        if all(isinstance(step, LargeStep) for step in computing) and len(decoding) < len(queue.requests):
+            prefill = self._next_prefill(queue, decoding, overtakes=is_full or bool(computing))
+        is_held = bool(decoding) and self._prompts_advance(queue, workers) and self._holds_back(queue, decoding[0])
         if prefill is None and is_held:
             return None
-        return prefill or self._next_decode(lane, decoding) or self._next_ahead()
+        return prefill or self._next_decode(queue, decoding) or self._next_ahead()
 
-    def _works_in(self, worker: Worker, lane: Lane) -> bool:
-        """Return whether a worker's step belongs to a lane, or has a request that has moved there since it began."""
+    def _works_in(self, worker: Worker, queue: RouteQueue) -> bool:
+        """Return whether a worker's step belongs to a queue, or has a request that has moved there since it began."""
         step = worker.step
-        return step is not None and (worker.lane is lane or any(self.lanes.of(one) is lane for one in step.requests))
+        return step is not None and (
+            worker.queue is queue or any(self.queues.of(one) is queue for one in step.requests)
+        )
 
-    def _prompts_advance(self, lane: Lane, workers: Sequence[Worker]) -> bool:
-        """Return whether a lane's prompts are under way. A wait for a remote expert leaves time to decode."""
-        is_remote = self._passes_through(lane.requests[0])
+    def _prompts_advance(self, queue: RouteQueue, workers: Sequence[Worker]) -> bool:
+        """Return whether a queue's prompts are under way. A wait for a remote expert leaves time to decode."""
+        is_remote = self._passes_through(queue.requests[0])
         if any(one.prefills and (one.computing or is_remote) for one in workers):
             return True
         # Asking peers for a prefix is a short wait on a CPU, but takes a GPU as long as many decode steps.
-        return not self._backend.gpu_only and any(one.transfer.phase is Phase.FETCHING for one in lane.requests)
+        return not self._backend.gpu_only and any(one.transfer.phase is Phase.FETCHING for one in queue.requests)
 
-    def _holds_back(self, lane: Lane, oldest: Request) -> bool:
-        """Return whether a lane's decoding requests, of which this is the oldest, should wait for its prompts."""
-        remote_prefill_s = self.lanes.prefill_s(lane) if self._passes_through(oldest) else None
-        return self._prefill.holds_decode_back(lane.requests, remote_prefill_s)
+    def _holds_back(self, queue: RouteQueue, oldest: Request) -> bool:
+        """Return whether a queue's decoding requests, of which this is the oldest, should wait for its prompts."""
+        remote_prefill_s = self.queues.prefill_s(queue) if self._passes_through(oldest) else None
+        return self._prefill.holds_decode_back(queue.requests, remote_prefill_s)
 
-    def _next_prefill(self, lane: Lane, decoding: Sequence[Request], *, overtakes: bool) -> ScheduledStep | None:
+    def _next_prefill(self, queue: RouteQueue, decoding: Sequence[Request], *, overtakes: bool) -> ScheduledStep | None:
         """Fill a prefill step with prompt chunks, up to the token budget. It ``overtakes`` a large one in progress."""
-        self._hub.flush()  # Deliver events first: starting a prompt may load a cached prefix from disk.
-        beside = bool(decoding) and not self._holds_back(lane, decoding[0])
-        prefills = sum(worker.prefills for worker in self.workers if worker.lane is lane)
+        self._job_loop.flush()  # Deliver events first: starting a prompt may load a cached prefix from disk.
+        beside = bool(decoding) and not self._holds_back(queue, decoding[0])
+        prefills = sum(worker.prefills for worker in self.workers if worker.queue is queue)
         if beside and prefills >= _PREFILLS_BESIDE_MAX:
             return None
-        route = self._backend.pipelines if lane.route is None else lane.route
-        budget = step_budget(self._backend, route, lane.chunk_rows, lane.decode_s, beside=beside, overtakes=overtakes)
+        route = self._backend.pipelines if queue.route is None else queue.route
+        budget = step_budget(self._backend, route, queue.chunk_rows, queue.decode_s, beside=beside, overtakes=overtakes)
         chunks = self._prefill.chunks(
-            budget.rows, beside=beside, among=lane.requests, overtakes=overtakes, small_rows=budget.small_rows
+            budget.rows, beside=beside, among=queue.requests, overtakes=overtakes, small_rows=budget.small_rows
         )
         if not chunks:
             return None
         if beside:
-            self._look()  # Another worker decodes meanwhile.
+            self._wake_workers()  # Another worker decodes meanwhile.
         kind = LargeStep if sum(chunks.values()) > budget.small_rows else ScheduledStep
         return kind(list(chunks), list(chunks.values()), budget.rows, beside, ahead=())
 
@@ -151,34 +153,34 @@ class StepPlanner:
             return Priority.LONG_PREFILL
         return Priority.PREFILL if step.chunks or step.ahead else Priority.DECODE
 
-    def pace_large_steps(self, lane: Lane | None) -> None:
+    def pace_large_steps(self, queue: RouteQueue | None) -> None:
         """Give an overdue large chunk the priority of a small one, except while a short prompt overtakes it."""
-        prefills = [one for one in self.workers if one.lane is lane and one.prefills]
+        prefills = [one for one in self.workers if one.queue is queue and one.prefills]
         is_overtaken = any(one.computing and not isinstance(one.step, LargeStep) for one in prefills)
         for one in prefills:
             batch = one.batch
             if isinstance(one.step, LargeStep) and batch is not None and batch.peers.job.priority >= Priority.PREFILL:
                 waited_s = perf_counter() - one.began_s - batch.computed_s - batch.peers.waited_s
                 is_due = waited_s > _LARGE_WAIT_S and not is_overtaken
-                self._hub.reprioritize(batch.peers.job, Priority.PREFILL if is_due else Priority.LONG_PREFILL)
+                self._job_loop.reprioritize(batch.peers.job, Priority.PREFILL if is_due else Priority.LONG_PREFILL)
 
     def _passes_through(self, request: Request) -> bool:
-        """Return whether peers compute all of a request's layers, while other lanes may keep this node busy."""
-        return self.lanes.is_spread and self._backend.is_remote(request.pipelines)
+        """Return whether peers compute all of a request's layers, while other queues may keep this node busy."""
+        return self.queues.is_spread and self._backend.is_remote(request.pipelines)
 
-    def _next_decode(self, lane: Lane, decoding: Sequence[Request]) -> ScheduledStep | None:
+    def _next_decode(self, queue: RouteQueue, decoding: Sequence[Request]) -> ScheduledStep | None:
         """Batch the decoding requests that are not busy, and that get a KV block if they need one."""
         idle = [request for request in decoding if not request.busy and request.has_event_capacity]
         ready = [request for request in idle if request.running and self._account.grant(request, 1)]
         nodes_next = min(ready, key=lambda request: request.turn).nodes if ready else None
         ready = [request for request in ready if request.nodes == nodes_next][:ROWS_MAX]
-        if not self._backend.steady:  # Without batch invariance, requests take turns.
+        if not self._backend.is_batch_invariant:  # Without batch invariance, requests take turns.
             ready = sorted(ready, key=lambda request: request.turn)[:1]
         if ready and ready[0].pipelines:  # One micro-batch per node keeps all of them busy.
             nodes = len({layers.node for pipeline in ready[0].pipelines for layers in pipeline})
             if not self._passes_through(ready[0]):
                 nodes += 1
-            elif sum(one.decodes and one.lane is lane for one in self.workers) >= nodes:
+            elif sum(one.decodes and one.queue is queue for one in self.workers) >= nodes:
                 return None  # A further step would only queue there, and read the same weights again.
             ready = ready[: -(-len(decoding) // min(nodes, WORKERS))]
         return ScheduledStep(ready, ahead=()) if ready else None
@@ -204,7 +206,7 @@ class StepPlanner:
         lengths = self._backend.draft_lengths
         if len(self._requests) > 1 or not request.may_run_ahead or self._has_other_work():
             return None
-        source = request.drafter.best_source(request.writer.ids, lengths)
+        source = request.drafter.best_source(request.emitter.ids, lengths)
         if source is None:
             return None
         return self.stage_times.pace(request.pipelines, self._backend.routes.link_s, lengths, source)

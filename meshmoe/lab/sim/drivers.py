@@ -155,7 +155,7 @@ class _Engine:
         self.backend = self
         self.pool = host
         self.model = SimpleNamespace(native=SimpleNamespace(tied=model.loop[1:]))
-        self.compute = SimpleNamespace(hub=SimpleNamespace(post=lambda _: None))
+        self.compute = SimpleNamespace(job_loop=SimpleNamespace(post=lambda _: None))
         self.sizes = SimpleNamespace(moe=range(len(model.expert_bytes)))
         self.blocks = SimpleNamespace(capacity=1, block_bytes=1 << 30)
         self.tokens_max = 0

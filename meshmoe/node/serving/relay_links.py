@@ -57,7 +57,7 @@ class RelayLinks:
                 if self._banned:
                     self._admit()
                 complete = self._follow()
-                self._compute.hub.tell(lambda _: self._backend.refresh(), None)
+                self._compute.job_loop.tell(lambda _: self._backend.refresh(), None)
                 with trio.move_on_after(math.inf if complete else LOOK_S):
                     await self._network.peers.wait_changed()
                 await trio.sleep(PAUSE_S)
@@ -104,11 +104,11 @@ def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks |
         return None
     if os.environ.get("MESHMOE_RELAY") == "off":  # to measure what the relay gains
         return None
-    hub = engine.compute.hub
+    job_loop = engine.compute.job_loop
     calls = network.calls
     messenger = network.messenger
     try:
-        relay = Relay(network.peers.node, network.basis.digest, hub)
+        relay = Relay(network.peers.node, network.basis.digest, job_loop)
     except OSError as error:
         logger.info("the C relay is unavailable, so decode steps go through Python: %s", error)
         return None
@@ -124,5 +124,5 @@ def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks |
     relay.attach(backend)
     backend.relay = relay
     backend.direct = DirectCalls(relay, client, messenger, calls, network.peers)
-    hub.tell(partial(setattr, hub, "beside"), relay)
+    job_loop.tell(partial(setattr, job_loop, "beside"), relay)
     return RelayLinks(network, transport, relay, engine)

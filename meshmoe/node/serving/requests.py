@@ -266,7 +266,11 @@ class Serving:
     def _draft_sources(self) -> list[DraftSourceStatus]:
         backend = self._engine.backend
         found = list[DraftSourceStatus]()
-        for source, present in {"lookup": backend.steady, "mtp": backend.mtp, "model": backend.draft_model}.items():
+        for source, present in {
+            "lookup": backend.is_batch_invariant,
+            "mtp": backend.mtp,
+            "model": backend.draft_model,
+        }.items():
             proposed = backend.draft_lengths.proposed[source]
             accepted = backend.draft_lengths.accepted[source]
             if present:

@@ -158,8 +158,8 @@ def test_a_fault_of_the_thread_itself_reaches_everyone(monkeypatch, caplog):
 
             async with trio.open_nursery() as asking:
                 asking.start_soon(ask)
-                await until(lambda: compute.hub.jobs)
-                monkeypatch.setattr(compute.hub, "_read_inbox", lambda: 1 / 0)
+                await until(lambda: compute.job_loop.jobs)
+                monkeypatch.setattr(compute.job_loop, "_read_inbox", lambda: 1 / 0)
                 asking.start_soon(ask)
             with pytest.raises(ComputeError):
                 await compute.run(Priority.DECODE, lambda job: 1)

@@ -81,7 +81,7 @@ def test_cancellation_leaves_nothing(where):
                         scope.cancel()
             assert scope.cancelled_caught or where == "queued"
             assert compute.live == 0
-            assert not compute.hub.jobs
+            assert not compute.job_loop.jobs
             gc.collect()
             await until(lambda: alive() is None)  # the compute thread may still be leaving its frames
             assert state["remote"] == ("ended" if where == "parked" else None)

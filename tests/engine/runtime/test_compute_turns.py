@@ -134,7 +134,7 @@ def test_a_computation_is_interrupted_when_another_job_needs_the_thread():
                 await until(lambda: compute.live)
                 submitted.set()
                 await until(began.is_set)
-                compute.hub.tell(told.append, "something")
+                compute.job_loop.tell(told.append, "something")
 
             nursery.start_soon(tell)
             with trio.fail_after(20):

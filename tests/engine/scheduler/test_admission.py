@@ -138,7 +138,7 @@ def test_cancellation_at_random_points_leaves_nothing_behind(decode, monkeypatch
                 assert engine.stats().active == engine.stats().queued == 0
                 await until(lambda: engine.compute.live == 0)
                 assert engine.backend.blocks.used_bytes == 0
-                assert not engine.compute.hub.jobs
+                assert not engine.compute.job_loop.jobs
                 await until(lambda: remote.running == 0)  # an abandoned call ends a moment later
                 await until(lambda: peer.compute.live == 0)
                 await complete(engine, "still", max_tokens=2)

@@ -52,7 +52,7 @@ class Steps:
         def counted(which, batch, step):
             if not self.most:
                 wait_for_requests(which, len(WRITERS))
-            if not self.wants_long_prompts and all(len(one.writer.ids) > 12 for one in which._requests):
+            if not self.wants_long_prompts and all(len(one.emitter.ids) > 12 for one in which._requests):
                 self.wants_long_prompts = True
                 wait_for_requests(which, len(TOKENS))
             self.under_way += 1

@@ -189,7 +189,7 @@ def test_a_worker_that_keeps_waking_itself_lets_other_jobs_run(monkeypatch):
         if not tries:
             threads[0].submit(Priority.PEER_DECODE, has_run.append, ended=lambda _: None)
         tries.append(None)
-        planner._look()
+        planner._wake_workers()
         return None
 
     async def case(engine, _nursery):

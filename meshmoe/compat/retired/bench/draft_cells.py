@@ -105,7 +105,7 @@ class _Reckoned:
         wire_s = (sent + sum(map(len, call.rows.values()))) * row_bytes / self._link.rate_bytes_per_s
         took_s = self._link.rtt_s + jitter_s + CALL_S + wire_s
         # The node must already be waiting, or it would attribute the link's time to its own experts.
-        while self.node is not None and not self.node.compute.hub.idle:  # noqa: ASYNC110  # the thread tells nobody
+        while self.node is not None and not self.node.compute.job_loop.idle:  # noqa: ASYNC110  # the thread tells nobody
             await trio.sleep(_IDLE_LOOK_S)
         self.link_s += took_s
         self.decode_s += took_s if call.decode else 0.0

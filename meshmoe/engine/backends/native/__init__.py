@@ -20,7 +20,7 @@ can pin RAM, which it may refuse on WSL2.
 
 Limits of GPUs:
 
-- A node that computes all layers on GPUs decodes in bursts of up to 30 ms, whose tokens reach the client together.
+- A node that computes all layers on GPUs decodes in multi-steps of up to 30 ms, whose tokens reach the client together.
 - Unquantized weights and a float32 KV cache do not use tensor cores, and are slower.
 - A model that needs more shared memory than the GPU has is refused at start. On the RTX 30 to 50 series, that takes a
   hidden size above about 12,600.

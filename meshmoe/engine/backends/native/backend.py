@@ -231,11 +231,11 @@ class NativeBackend(Backend):
         rows["state"] = sequence.state_at
         rate = self.model.pooled_tokens if sequence.has_positions else 1
         first = begin - begin % rate
-        turned = sequence.turned(first, end)
-        if isinstance(turned, int):
-            tables = positions.rotated(turned, turned + end - first, long=sequence.long, user=sequence, index=first)
+        rotary = sequence.positions(first, end)
+        if isinstance(rotary, int):
+            tables = positions.rotated(rotary, rotary + end - first, long=sequence.long, user=sequence, index=first)
         else:
-            tables, kept = positions.turned(turned)
+            tables, kept = positions.rotated_to(rotary)
             sequence.keep(kept)
         if rate > 1:  # see block_rotation() in sparse_qsa.h
             tables[2:] = tables[:2, np.arange(end - first) // rate * rate]
@@ -310,8 +310,8 @@ class NativeBatch(Batch):
         self._fitted = (0, 0)
         self._logit_rows = (0, ())
 
-    def decode_burst(self, choose: Callable[[Sequence[Tensor]], Sequence[int]]) -> None:
-        """See `Batch.decode_burst`."""
+    def decode_multi_step(self, choose: Callable[[Sequence[Tensor]], Sequence[int]]) -> None:
+        """See `Batch.decode_multi_step`."""
         residents = self._engine.residents
         workspace = self.workspace
         layers = len(self._model.layers)
@@ -351,9 +351,9 @@ class NativeBatch(Batch):
     ) -> None:
         """Fill in one ``ROW`` entry for a token with an ordinary (not M-RoPE) position."""
         positions = self._model.positions
-        turned = sequence.turned(place, place + 1)
-        assert isinstance(turned, int)
-        rotations = positions.rotations(turned, long=sequence.long, user=sequence, index=place)
+        rotary = sequence.positions(place, place + 1)
+        assert isinstance(rotary, int)
+        rotations = positions.rotations(rotary, long=sequence.long, user=sequence, index=place)
         addresses = sequence.table_at, sequence.state_at, snapshot, *rotations
         scale = positions.query_scale(place)
         numbers = place, token, logits, scale, ahead, sequence.table_stride
@@ -369,7 +369,7 @@ class NativeBatch(Batch):
         self._lacked = False
         for one, first, last, begin in runs:
             end = begin + last - first
-            if last - first <= _FEW_ROWS and isinstance(one.turned(begin, end), int):
+            if last - first <= _FEW_ROWS and isinstance(one.positions(begin, end), int):
                 for at, row in enumerate(rows[first:last]):
                     self._write_row(first + at, one, begin + at, row.token, row.logits, row.ahead)
             else:

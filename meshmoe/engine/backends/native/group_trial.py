@@ -13,7 +13,7 @@ _MARGIN_STEPS = 4
 """After n steps, a group fails if it takes ``1 + MARGIN_STEPS / n`` times as long. So a much slower group ends at once,
 but neither cold weights nor noise end one that is as fast."""
 
-ROWS_MAX = 32
+_TRIAL_ROWS_MAX = 32
 """Larger batches are not recorded."""
 
 
@@ -25,7 +25,7 @@ class StepTimes:
 
     def add(self, rows: int, work_s: float) -> None:
         """Record a step that took ``work_s`` seconds per unit of work, which allows for the context's length."""
-        if rows <= ROWS_MAX:
+        if rows <= _TRIAL_ROWS_MAX:
             self._times_s.setdefault(rows, deque(maxlen=STEPS_MAX)).append(work_s)
 
     def usual_s(self, rows: int) -> float | None:

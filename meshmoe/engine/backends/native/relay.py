@@ -37,7 +37,7 @@ from meshmoe.engine.runtime.job import Job, JobLoop, Wakeup
 from meshmoe.native.library import ROW, library, locked_library
 from meshmoe.transport.messages import SequenceRows
 
-ROWS_MAX = 64
+RELAY_ROWS_MAX = 64
 NODES_MAX = 64
 """The most rows in a relayed step, and the most nodes in its pipeline."""
 
@@ -116,7 +116,7 @@ class Relay:
         blame: Called with the sender of each malformed message.
     """
 
-    def __init__(self, node: NodeId, basis: bytes, hub: JobLoop) -> None:
+    def __init__(self, node: NodeId, basis: bytes, job_loop: JobLoop) -> None:
         """Create the relay.
 
         ``basis`` is a digest of the weights and arithmetic, which must match between nodes that compute for each other.
@@ -126,7 +126,7 @@ class Relay:
         """
         self._lib = library()
         self._brief = locked_library()
-        self._stop_flag = hub.stop_flag  # Kept alive, because the library writes to it whenever a message arrives.
+        self._stop_flag = job_loop.stop_flag  # Kept alive, because the library writes to it whenever a message arrives.
         digest = hashlib.blake2b(bytes([VERSION]) + basis, digest_size=8)
         version = int.from_bytes(digest.digest(), "little")
         functions = (c_void_p * len(_ZMQ))(*_zmq_functions())
@@ -185,7 +185,7 @@ class Relay:
         if not self._lib.meshmoe_relay_members(self._address, b"".join(packed), len(packed)):
             raise MemoryError
 
-    # -- for the hub -----------------------------------------------------------------------------------------------
+    # -- for the job loop ----------------------------------------------------------------------------------------------
 
     @property
     def waiting(self) -> bool:
@@ -243,8 +243,8 @@ class Relay:
         self._engine = engine
         model = engine.model
         self.row_bytes = 2 * model.expert_hidden * model.dtype.itemsize
-        self._numbers = (c_int32 * max(NODES_MAX, ROWS_MAX * model.top_k))()
-        self._chosen = np.full((len(engine.residents.addresses), ROWS_MAX, model.top_k), -1, np.int32)
+        self._numbers = (c_int32 * max(NODES_MAX, RELAY_ROWS_MAX * model.top_k))()
+        self._chosen = np.full((len(engine.residents.addresses), RELAY_ROWS_MAX, model.top_k), -1, np.int32)
         self._table.chosen = self._chosen.ctypes.data
         self.reset_sequences()
 
@@ -336,7 +336,7 @@ class Relay:
         return self._numbers[:nodes] if fits else None
 
     def lacking(self, workspace: int, layer: int) -> dict[int, int]:
-        """Return the row count of each missing expert of an MoE layer, for a batch of at most `ROWS_MAX` rows."""
+        """Return the row count of each missing expert of an MoE layer, for a batch of at most `RELAY_ROWS_MAX` rows."""
         counts: dict[int, int] = {}
         for expert in self._numbers[
             : self._brief.meshmoe_relay_lacking(self._address, workspace, layer, self._numbers)

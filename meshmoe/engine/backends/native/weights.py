@@ -405,7 +405,7 @@ class RopeTables:
                 found[at, first - begin : last - begin] = address + rows * size_bytes
         return found
 
-    def turned(self, positions: NDArray[np.int32]) -> tuple[NDArray[np.int64], object]:
+    def rotated_to(self, positions: NDArray[np.int32]) -> tuple[NDArray[np.int64], object]:
         """Like `rotated`, for M-RoPE positions ``[3, n]``. Also returns the tensors that must outlive the addresses.
 
         The values are taken from the tables for text tokens, so a row's bits do not depend on its batch.

@@ -39,7 +39,7 @@ _BLOCK_BYTES_MIN = 1024
 class TransformersBackend(Backend):
     """The backend for model families that the C library does not implement."""
 
-    steady = False
+    is_batch_invariant = False
 
     def __init__(
         self,

@@ -159,7 +159,7 @@ def wake_needlessly(engine: Engine) -> Callable[[], str]:
     arrivals = len(scheduler._arrivals)
     busy = set(layers._busy)
     scheduler._account._refused.clear()
-    scheduler.look()
+    scheduler.wake_workers()
     layers._ring()
 
     def found() -> str:

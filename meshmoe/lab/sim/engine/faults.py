@@ -213,7 +213,7 @@ class Faults:
             case "cut":
                 mesh.network.cut(one.node, other.node, seconds / 4)
             case "rewrite":
-                one.engine.compute.hub.tell(Node.rewrite_shared_blocks, one)
+                one.engine.compute.job_loop.tell(Node.rewrite_shared_blocks, one)
             case "crash" if self._is_whole:
                 self._is_whole = False
                 self._nursery.start_soon(self._crash, one, seconds / 3)

@@ -362,7 +362,7 @@ class _TimedExperts(ResidentExperts):
             self._thread.spend(self._layer_s * (1 + _ROW_SHARE * workspace.count))
             self.pages.add_pass(range(at, at + 1))
             at = super().run(workspace, at, at + 1)
-            if at < 0 or at == end or self._node.engine.compute.hub.stop_flag.is_set:
+            if at < 0 or at == end or self._node.engine.compute.job_loop.stop_flag.is_set:
                 return at
         self.pages.add_pass(range(begin, end))
         return super().run(workspace, begin, end)

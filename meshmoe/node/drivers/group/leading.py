@@ -192,7 +192,7 @@ class Leading:
         grid = np.ix_(some, some)
         link = float(mesh.wires.exchange_s[grid].max()), float(mesh.wires.byte_s[grid].max())
         speeds = (mesh.model.layer_bytes / (mesh.trunk_s + mesh.model.mean_reads * mesh.expert_s))[some].tolist()
-        wake = partial(self._engine.compute.hub.post, self._wake)
+        wake = partial(self._engine.compute.job_loop.post, self._wake)
         self._timer.shape(exchange, members)
         self.leader = Leader(exchange, members, layers, speeds, link, wake)
         self.leader.speedup_min = group.speedup_min

@@ -22,8 +22,8 @@ from tests.lab.planting import forked, plant
 FAULTS = {
     "cancel-wakes-nobody": (
         "engine/scheduler/scheduler.py",
-        "self._compute.hub.tell(self._abandon_steps, None)\n            self.look()",
-        "self._compute.hub.tell(self._abandon_steps, None)",
+        "self._compute.job_loop.tell(self._abandon_steps, None)\n            self.wake_workers()",
+        "self._compute.job_loop.tell(self._abandon_steps, None)",
     ),
     "decode-into-full-queue": (
         "engine/scheduler/step_planner.py",

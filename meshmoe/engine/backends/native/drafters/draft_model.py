@@ -103,7 +103,7 @@ class ModelDrafts:
         """
         rows = [Row(sequence, token, self._stats, logits=False) for token in tokens]
         rows[-1] = rows[-1]._replace(logits=logits)
-        for found in self._batch.read(rows):
+        for found in self._batch.execute(rows):
             if len(found) >= len(self._padded):
                 return found[: len(self._padded)]
             self._padded[: len(found)] = found.numpy()

@@ -33,11 +33,13 @@ WAYS = [
 
 def as_on_a_card(monkeypatch):
     """Without any limit of time; returns what gets the rows of each ordinary step."""
-    steps, read = [], NativeBatch.read
+    steps, execute = [], NativeBatch.execute
     monkeypatch.setattr(Backend, "gpu_only", True)
-    monkeypatch.setattr(scheduler, "BURST_S", math.inf)
+    monkeypatch.setattr(scheduler, "MULTI_STEP_S", math.inf)
     monkeypatch.setattr(prefill, "TOGETHER_S", math.inf)
-    monkeypatch.setattr(NativeBatch, "read", lambda batch, rows, *more: steps.append(rows) or read(batch, rows, *more))
+    monkeypatch.setattr(
+        NativeBatch, "execute", lambda batch, rows, *more: steps.append(rows) or execute(batch, rows, *more)
+    )
     return steps
 
 
@@ -72,7 +74,7 @@ def qwen(tmp_path_factory):
 @pytest.mark.parametrize(
     "family", slow_except(["qwen3_moe", "qwen3_next", "gpt_oss", "glm_moe_dsa", "phimoe"], "qwen3_moe", "qwen3_next")
 )
-def test_bursts_write_and_count_what_single_steps_do(family, tmp_path, monkeypatch):
+def test_multi_steps_generate_and_count_what_single_steps_do(family, tmp_path, monkeypatch):
     model, pool = loaded(family, tmp_path, dtype=torch.float32)
     expected, counted, routed = written(model, pool, WAYS)
     steps = as_on_a_card(monkeypatch)
@@ -85,7 +87,7 @@ def test_bursts_write_and_count_what_single_steps_do(family, tmp_path, monkeypat
 
 @pytest.mark.parametrize("limits", [{}, {"drafts": AUTO}, {"events_max": 4}], ids=str)
 @pytest.mark.slow_after(1)
-def test_texts_end_within_a_burst(limits, monkeypatch):
+def test_texts_end_within_a_multi_step(limits, monkeypatch):
     model, pool = edge()[1], edge_pool()
     ids, text, *_ = written(model, pool, WAYS[1:2])[0][0]
     ends = [{"stop": (text[12:16],)}, {"stop_token_ids": (ids[6],)}, {"json_schema": '{"enum": ["one of a few"]}'}]
@@ -101,7 +103,7 @@ def test_a_burst_ends_where_blocks_do(qwen, monkeypatch):
     assert written(*qwen, WAYS, kv_cache_bytes=4 * qwen[0].native.block_bytes)[0] == expected
 
 
-def test_a_snapshot_of_a_state_is_taken_within_a_burst(tmp_path, monkeypatch):
+def test_a_snapshot_of_a_state_is_taken_within_a_multi_step(tmp_path, monkeypatch):
     model, pool = loaded("qwen3_next", tmp_path)
     as_on_a_card(monkeypatch)
 
