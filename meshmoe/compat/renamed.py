@@ -277,7 +277,6 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "meshmoe.membership.messages",
         "meshmoe.membership.table",
     ),
-    "meshmoe.compat.retired.constants": ("meshmoe.compat.retired.routes",),
     "meshmoe.cli.model_fit": ("meshmoe.node.models.mesh_fit",),
     "meshmoe.cli.views.status_summary": ("meshmoe.node.status.slowdowns",),
     "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter",),
@@ -311,7 +310,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "meshmoe.custody.budget",
         "meshmoe.compat.retired.call_pacer",
     ),
-    "meshmoe.node.drivers.routes": ("meshmoe.placement.cost.routing", "meshmoe.compat.retired.routes"),
+    "meshmoe.node.drivers.routes": ("meshmoe.placement.cost.routing", "meshmoe.compat.retired.node.routes"),
     "meshmoe.placement.cost.contention": ("meshmoe.placement.cost.token_time", "meshmoe.compat.retired.saturation"),
     "meshmoe.placement.cost.inputs": (
         "meshmoe.placement.cost.from_graph",
@@ -717,9 +716,9 @@ DROPPED: dict[str, dict[str, dict[str, int | None]]] = {
 """By module and function: the released parameters that have no effect, with their positions. ``self`` is at 0."""
 
 EXTENDED: dict[str, dict[str, str]] = {
-    "meshmoe.engine.backends.base": {"Backend": "meshmoe.compat.retired.routes.ReleasedBackend"},
+    "meshmoe.engine.backends.base": {"Backend": "meshmoe.compat.retired.node.routes.ReleasedRoutes"},
     "meshmoe.engine.loaded_model": {"LoadedModel": "meshmoe.compat.retired.expert_members.ReleasedModel"},
-    "meshmoe.engine.scheduler.prefill": {"PrefillPlanner": "meshmoe.compat.retired.routes.ReleasedPrefillPlanner"},
+    "meshmoe.engine.scheduler.prefill": {"PrefillPlanner": "meshmoe.compat.retired.node.routes.ReleasedPrefillPlanner"},
     "meshmoe.engine.scheduler.request": {"Request": "meshmoe.compat.retired.request.ReleasedRequest"},
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver": "meshmoe.compat.retired.constants.ReleasedCustodyDriver"},
     "meshmoe.node.weights.reloader": {"Reloader": "meshmoe.compat.retired.expert_members.ReleasedReloader"},
@@ -735,7 +734,7 @@ EXTENDED: dict[str, dict[str, str]] = {
 TUPLES: dict[str, dict[str, tuple[str, dict[str, object]]]] = {
     "meshmoe.engine.kvcache.remote": {"Context": ("RoutedPrefix", {"followers": ()})},
     "meshmoe.engine.remote_interface": {
-        "StepRows": ("PassRows", {"may_relay": True}),
+        "StepRows": ("PassRows", {"may_relay": True, "wants_logits": False}),
         "LayerOutput": ("RangeOutput", {"logits": None}),
     },
     "meshmoe.engine.scheduler.scheduler": {"Step": ("ScheduledStep", {"ahead": ()})},

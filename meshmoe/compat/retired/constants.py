@@ -37,6 +37,12 @@ CONSTANTS: dict[str, dict[str, float]] = {
 """By module: each name with its released value."""
 
 
+class ReleasedBackend:
+    """The released attribute of `meshmoe.engine.backends.base.Backend` that ``routes`` has replaced."""
+
+    long_chunks = False
+
+
 class ReleasedMeshCosts:
     """The released field of `meshmoe.placement.cost.inputs.MeshCosts` that has no effect."""
 

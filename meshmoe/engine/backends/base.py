@@ -398,7 +398,7 @@ class Batch(ABC):
                 one.keep_sent(lengths[one] - len(own), own)
         call = self._job.call(peers.run_pipeline, pipeline, asked, hidden)
         self._progress.reach(end)  # Calls stay in order, so the next chunk may be sent now.
-        done = self.peers.wait(call)
+        done: RangeOutput = self.peers.wait(call)
         self._put(done.hidden, list(asked.wanted))
         self._chosen()[moe] = done.chosen
         return done.logits

@@ -302,7 +302,7 @@ class Faults:
         self._is_whole = True
 
 
-def _route(home: NodeId, places: list[NodeId]) -> Route:
+def _route(home: NodeId, places: Sequence[NodeId]) -> Route:
     """Return the pipelines for a list of the node that computes each layer."""
     ranges = []
     for name, run in groupby(enumerate(places), key=lambda place: place[1]):

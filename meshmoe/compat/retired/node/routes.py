@@ -8,6 +8,8 @@ from importlib import import_module
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
+from meshmoe.compat.retired.constants import ReleasedBackend
+
 if TYPE_CHECKING:
     from meshmoe.core.ids import NodeId
     from meshmoe.engine.kvcache.remote import Route
@@ -34,14 +36,14 @@ def _released_offers(offers: Mapping[Route, RouteOffer]) -> dict[Route | None, R
 def offers_of(
     home: NodeId, speeds: Mapping[tuple[NodeId, ...], RouteSpeed], others: Iterable[RoutedWork]
 ) -> dict[Route | None, RouteOffer]:
-    """Return `ReleasedBackend.route_offers`, given a router's speeds and the work that other nodes have published."""
+    """Return `ReleasedRoutes.route_offers`, given a router's speeds and the work that other nodes have published."""
     return _released_offers(import_module("meshmoe.node.drivers.routes").route_offers(home, speeds, others))
 
 
-class ReleasedBackend:
+class ReleasedRoutes:
     """The released attributes of `meshmoe.engine.backends.base.Backend` that ``routes`` has replaced."""
 
-    long_chunks = False
+    long_chunks = ReleasedBackend.long_chunks
     prefill_route = _of_table("prefill")
     chunk_rows = _of_table("chunk_rows")
     compute_bound = _of_table("compute_bound")
