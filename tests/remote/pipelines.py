@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 
@@ -12,12 +14,26 @@ def slow(*families):
 def run_pipelines(node, pipelines):
     """From now on the test says which layers peers compute for a node, and not the plan."""
     _fix(node.worker.client, "_pipelines", pipelines)
-    _fix(node.worker.engine.backend, "route_offers", {})
+    fix_routes(node, offers={})
 
 
 def run_prefill_route(node, route):
     """From now on the test says which route a node's long prompts take."""
-    _fix(node.worker.engine.backend, "prefill_route", route)
+    fix_routes(node, prefill=route)
+
+
+def fix_routes(node, **fields):
+    """Give some fields of a node's route table values that its router does not change."""
+    backend = node.worker.engine.backend
+    fixed = vars(backend).setdefault("fixed_routes", {})
+    fixed.update(fields)
+
+    def store(_, table):
+        vars(backend)["routes"] = replace(table, **fixed)
+
+    routes = property(lambda _: vars(backend)["routes"], store)
+    backend.__class__ = type("Told", (type(backend),), {"routes": routes})
+    backend.routes = backend.routes
 
 
 def _fix(owner, attribute, value):
