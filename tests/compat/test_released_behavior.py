@@ -19,7 +19,7 @@ from meshmoe.core.errors import NotReadyError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.kvcache.remote import Context
-from meshmoe.engine.remote_interface import PassRows, StepRows
+from meshmoe.engine.remote_interface import LayerOutput, PassRows, StepRows
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.scheduler.drafter import Drafter
 from meshmoe.engine.scheduler.request import Request
@@ -110,7 +110,13 @@ async def test_a_program_may_extend_and_implement_the_protocols_of_a_model_and_i
 
 @pytest.mark.parametrize(
     ("cls", "count", "added"),
-    [(Context, 3, "followers"), (StepRows, 5, "may_relay"), (Step, 4, "ahead"), (Times, 3, "groups")],
+    [
+        (Context, 3, "followers"),
+        (StepRows, 5, "may_relay"),
+        (LayerOutput, 2, "logits"),
+        (Step, 4, "ahead"),
+        (Times, 3, "groups"),
+    ],
 )
 def test_a_named_tuple_that_gained_a_field_has_its_released_length(cls, count, added):
     released = list(range(count))

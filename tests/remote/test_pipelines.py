@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -20,7 +21,7 @@ from meshmoe.remote.calls import CallTable, pack_tensor
 from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineFailed, PipelineReply, SequenceRows
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
-from tests.remote.pipelines import run_pipelines, slow
+from tests.remote.pipelines import fix_routes, run_pipelines, slow
 
 PROMPT = tuple(random.Random(4).choices(range(3, 200), k=300))
 
@@ -315,6 +316,22 @@ def test_drafts_of_the_mtp_layer(tmp_path, tmp_path_factory, family):
         assert asker.worker.server.engine.backend.mtp.blocks.used_bytes == 0
 
     run(tmp_path, model, case)
+
+
+def test_a_peer_computes_the_head_of_a_padded_vocabulary(tmp_path, monkeypatch):
+    model = make_tiny_checkpoint("inkling2_text", tmp_path / "model", dtype=torch.bfloat16)
+    prompt = PROMPT[:40]
+
+    async def case(asker, _holder, layers):
+        client = asker.worker.client
+        read_logits = Mock(wraps=client._read_logits)
+        monkeypatch.setattr(client, "_read_logits", read_logits)
+        route = ((LayerRange("holder", 0, layers),),)
+        fix_routes(asker, remote_head_rows={route: 16})
+        assert [await written(asker, prompt, SEEDED)] == await written_alone(model, [prompt], [SEEDED])
+        assert read_logits.call_count == SEEDED.max_tokens
+
+    run(tmp_path, model, case, drafts=parse_draft_mode("off"))
 
 
 def reply_to(decoded, rows=None, columns=64, dtype=torch.float32, value=0.0, chosen=None):
