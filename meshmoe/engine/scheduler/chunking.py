@@ -4,11 +4,21 @@ Large chunks are faster, because each reads nearly all experts. But prefill yiel
 layer, so they make other requests wait. A chunk's size therefore comes about in three stages:
 
 1. `step_budget` gives the rows that a step can compute in the time that others may wait, by measured times.
-2. `chunk_size` gives a prompt its part of that. The router's size for the route (`meshmoe.placement.cost.chunks`) can
-   replace the budget, unless other requests decode or the route waits only for CPUs.
+2. `chunk_size` gives a prompt its part of that. Unless other requests decode, it applies the router's size for the
+   route (`meshmoe.placement.cost.chunks`). That is a further limit if the route waits only for CPUs, and may exceed the
+   budget if it waits for a GPU, a disk or remote experts.
 3. `fitted_size` adjusts the result to the backend, to the KV cache and to the prompt's images.
 
-`is_large` says which chunks must let short prompts and decode steps go first.
+For a long prompt, this gives:
+
+- On a CPU alone: 64 rows until a chunk has been timed. Then as many as take 0.5 s per layer and at most 30 s in all,
+  up to 2,048. If the router has chosen a size, the limit is that size or 256, whichever is larger.
+- While other requests decode: as many as take one decode step's time per layer, and at least 8. In a pipeline, no more
+  than 128.
+- In a pipeline with a GPU: the router's size, a power of two from 128 to 4,096 that all of its nodes accept.
+
+A *large* chunk must let short prompts and decode steps go first. The home node goes by `StepBudget.small_rows`, and
+its peers by `is_large`.
 """
 
 from __future__ import annotations
@@ -61,9 +71,9 @@ class ChunkRows:
         """The backend's limit on rows per step."""
 
     def within(self, seconds: float, beside: bool) -> int:
-        """Return the largest chunk size that fits a time budget, between `_ROWS_MIN` and `rows_max`.
+        """Return the largest chunk size that fits a time budget, up to `rows_max`; the minimum before any measurement.
 
-        ``beside`` is whether other requests decode during the chunk.
+        ``seconds`` is for all of this node's layers, and ``beside`` is whether other requests decode during the chunk.
         """
         row_s = self._row_s.get(beside)
         least = _ROWS_MIN if beside else _ROWS_MIN_ALONE
@@ -85,7 +95,7 @@ class StepBudget(NamedTuple):
 
     Attributes:
         rows: The most rows for which a layer is short enough.
-        small_rows: With more rows than this, the step is large; see `is_large`.
+        small_rows: With more rows than this, the step is large: all its layers together take over `CHUNK_LAYER_S`.
     """
 
     rows: int
@@ -112,7 +122,8 @@ def step_budget(
     """Return the limits of a route's next prefill step.
 
     Args:
-        backend: Computes this node's part of the step.
+        backend: Computes this node's part of the step. Its ``pauses`` are the model's layers on the native backend, and
+            1 on the transformers backend, which cannot yield during a pass.
         route: The route.
         times: The measured times of its chunks.
         decode_s: The time that this node computes in one of its decode steps.
