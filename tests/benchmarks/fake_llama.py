@@ -1,10 +1,14 @@
-"""Stands in for llama.cpp's server and RPC server, so that ``meshmoe bench rivals`` can run without them."""
+"""Stands in for llama.cpp's server and RPC server, so that ``meshmoe bench rivals`` can run without them.
+
+In a directory named ``ik``, it stands in for those of ik_llama.cpp, whose server listens only on TCP.
+"""
 
 import json
 import socket
 import sys
 from http.server import BaseHTTPRequestHandler
-from socketserver import BaseRequestHandler, TCPServer, ThreadingUnixStreamServer
+from pathlib import Path
+from socketserver import BaseRequestHandler, TCPServer, ThreadingTCPServer, ThreadingUnixStreamServer
 
 
 class Completions(BaseHTTPRequestHandler):
@@ -21,14 +25,19 @@ class Completions(BaseHTTPRequestHandler):
 
 def main():
     values = dict(zip(sys.argv, sys.argv[1:], strict=False))
-    if "-lv" in values:
+    is_ik = Path(sys.argv[0]).parent.name == "ik"
+    TCPServer.allow_reuse_address = True
+    if "--help" in sys.argv:
+        sys.exit("--run-time-repack" if is_ik else "--no-repack")
+    if values.get("--port") == "0":
         sys.exit("system_info: n_threads = 1 / 2 | CPU : SSE3 = 1 | AVX2 = 1 |")
-    if "--port" in values:
-        TCPServer.allow_reuse_address = True
+    if "-m" not in values:
         TCPServer((values["--host"], int(values["--port"])), BaseRequestHandler).serve_forever()
     for address in filter(None, values.get("--rpc", "").split(",")):
         host, port = address.split(":")
         socket.create_connection((host, int(port)), 10).close()
+    if is_ik:
+        ThreadingTCPServer((values["--host"], int(values["--port"])), Completions).serve_forever()
     ThreadingUnixStreamServer(values["--host"], Completions).serve_forever()
 
 

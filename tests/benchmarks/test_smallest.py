@@ -69,10 +69,11 @@ UNEQUAL = {
     "meshmoe.lab.bench.lifecycle.unequal._QUIET_S": 0.5,
     "meshmoe.lab.bench.lifecycle.unequal._FOLLOWED_S": 0.5,
 }
+BOTH_PROGRAMS = "--program {llama_bench} --program {ik_llama}"
 PLACEMENT = "meshmoe.lab.bench.placement."
 
 CASES = {
-    "bench rivals": (f"{{gguf}} --program {{llama_bench}} --link gbe --tokens 16 {ONE_TURN} {BRIEFLY}", {}),
+    "bench rivals": (f"{{gguf}} {BOTH_PROGRAMS} --link gbe --tokens 16 {ONE_TURN} {BRIEFLY}", {}),
     "bench lifecycle change": (LIFECYCLE, SHORT_LIFE),
     "bench lifecycle refetch": (LIFECYCLE, SHORT_LIFE),
     "bench lifecycle paged": (LIFECYCLE, SHORT_LIFE),
@@ -155,6 +156,7 @@ def test_a_benchmark_runs(name, tmp_path_factory, files, monkeypatch, capfd):
     assert name in PRINT_NOTHING or re.search(r"\d", printed.out)
     assert name != "bench rivals" or "is left out" not in printed.err
     assert name != "bench rivals" or "built with: SSE3, AVX2" in printed.out + printed.err
+    assert name != "bench rivals" or "| meshmoe / ik_llama.cpp |" in printed.out
 
 
 def skip_without_limits(directory):
@@ -189,7 +191,8 @@ def files(tmp_path_factory, tiny):
     (directory / "text.txt").write_text("A mesh is a network in which every node relays data. " * 20)
     (directory / "llama-bench").write_text("""#!/bin/sh\necho '[{"avg_ts": 10}]'\n""")
     (directory / "llama-bench").chmod(0o755)
-    for name in ("llama-server", "ggml-rpc-server"):
+    (directory / "ik").mkdir()
+    for name in ("llama-server", "ggml-rpc-server", "ik/llama-server", "ik/rpc-server"):
         (directory / name).write_text(f"#!{sys.executable}\n{Path(__file__).with_name('fake_llama.py').read_text()}")
         (directory / name).chmod(0o755)
     return {
@@ -199,6 +202,7 @@ def files(tmp_path_factory, tiny):
         "pair": directory / "pair.toml",
         "texts": directory,
         "llama_bench": directory / "llama-bench",
+        "ik_llama": directory / "ik",
     }
 
 

@@ -120,7 +120,7 @@ def test_files_are_made_of_a_checkpoint_for_llama_cpp(tmp_path, monkeypatch):
     fixture = Path(__file__).parents[2] / "model" / "gguf_fixtures" / "qwen3moe-Q4_K_M.gguf"
     (tmp_path / "convert.py").write_text(f"import shutil, sys\nshutil.copy({str(fixture)!r}, sys.argv[5])\n")
     rows = [{"n_threads": count, "samples_ts": [rate]} for count, rate in ((2, 20), (1, 10), (2, 30))]
-    answer = f"""echo "$@" >> asked; echo '{json.dumps(rows)}'"""
+    answer = f"""[ "$1" = --help ] || echo "$@" >> asked; echo '{json.dumps(rows)}'"""
     for name, does in (("llama-quantize", 'cp "$1" "$2"'), ("llama-bench", answer)):
         (tmp_path / name).write_text(f"#!/bin/sh\n{does}\n")
         (tmp_path / name).chmod(0o755)

@@ -82,7 +82,13 @@ class _Program(click.ParamType[Path]):
 
 @click.command()
 @click.argument("models", nargs=-1, required=True, type=MODEL_OR_NAME, metavar="FILE.gguf|NAME...")
-@option("--program", type=_Program(), default="llama-bench", help="The path of llama.cpp's llama-bench.")
+@option(
+    "--program",
+    type=_Program(),
+    multiple=True,
+    default=("llama-bench",),
+    help="The llama-bench of llama.cpp or of ik_llama.cpp.",
+)
 @option(
     "--type",
     "kinds",
@@ -95,7 +101,7 @@ class _Program(click.ParamType[Path]):
     "--converter",
     type=PATH,
     default=Path("convert_hf_to_gguf.py"),
-    help="llama.cpp's conversion script. Its output is quantized with the llama-quantize next to --program.",
+    help="llama.cpp's conversion script. Its output is quantized with the llama-quantize next to the first --program.",
 )
 @option("--threads", multiple=True, type=click.IntRange(1, 256), default=(1,), help="Threads for each program.")
 @option(
@@ -106,20 +112,21 @@ class _Program(click.ParamType[Path]):
     "contexts",
     multiple=True,
     type=click.IntRange(1),
-    help="Also measure decode after a prompt of this length, which is prefilled only once. Can be repeated.",
+    help="Also measure decode after a prompt of this length. Can be repeated.",
 )
 @click.option(
     "--program-options",
-    default="",
+    multiple=True,
     metavar="TEXT",
-    help='More options for llama-bench. With several values, as in "-fa 0,1", its fastest counts.',
+    help="More options for llama-bench: once for all programs, or once for each. "
+    'With several values, as in "-fa 0,1", its fastest counts.',
 )
 @_device
 @turns_option()
 @_json
 def llama(
     models: tuple[Path | str, ...],
-    program: Path,
+    program: Path | tuple[Path, ...],
     kinds: tuple[str, ...],
     converter: Path,
     threads: int | tuple[int, ...],
@@ -128,9 +135,11 @@ def llama(
     turns: int,
     as_json: bool,
     contexts: tuple[int, ...] = (),
-    program_options: str = "",
+    program_options: str | tuple[str, ...] = (),
 ) -> None:
-    """Compare prefill and decode speed with llama.cpp, on one machine and the same files.
+    """Compare prefill and decode speed with llama.cpp and ik_llama.cpp, on one machine and the same files.
+
+    On a CPU, both get "-ub 1024", and ik_llama.cpp also "-rtr 0,1", unless --program-options has other values.
 
     A Hugging Face model or a checkpoint directory is converted to GGUF first:
 
@@ -139,25 +148,37 @@ def llama(
         --program llama.cpp/build/bin/llama-bench \\
         --converter llama.cpp/convert_hf_to_gguf.py
     """
+    commands = _commands(program, program_options)
+    first = Path(commands[0][0])
     import torch
 
     from meshmoe.cli.model_fetch import fetched
     from meshmoe.lab.bench.cpu.decode import llama_table, measure_llama, quantised
 
     torch.set_num_threads(1)
-    options = program_options.split()
     figures = []
     for model in models:
         path = fetched(model, Console(stderr=True, highlight=False))
         assert path is not None
         with tempfile.TemporaryDirectory(prefix="meshmoe-") as made:
             files = [path] if path.is_file() else gguf_files(path)[:1]
-            for file in files or (quantised(path, kind, program, converter, Path(made)) for kind in kinds):
+            for file in files or (quantised(path, kind, first, converter, Path(made)) for kind in kinds):
                 show_progress(file.stem)
                 figures += measure_llama(
-                    file, program, threads, lengths, turns, show_progress, device, contexts=contexts, options=options
+                    file, commands, threads, lengths, turns, show_progress, device, contexts=contexts
                 )
     show_figures(figures, llama_table(figures), as_json)
+
+
+def _commands(programs: Path | tuple[Path, ...], options: str | tuple[str, ...]) -> list[list[str]]:
+    """Pair each --program with its --program-options. Raises `ConfigError` if their numbers do not match."""
+    programs = (programs,) if isinstance(programs, Path) else programs
+    options = (options,) if isinstance(options, str) else options or ("",)
+    if len(options) == 1:
+        options *= len(programs)
+    if len(options) != len(programs):
+        raise ConfigError(f"--program-options is given {len(options)} times: give it once, or once for each --program")
+    return [[str(program), *text.split()] for program, text in zip(programs, options, strict=True)]
 
 
 @click.command()

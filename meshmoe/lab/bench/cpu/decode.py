@@ -1,6 +1,6 @@
 """Decode speed through meshmoe's own generation loop: the native backend, the transformers backend and the roofline.
 
-It also compares one node with llama.cpp on the same GGUF file, at several thread counts and context lengths.
+It also compares one node with llama.cpp and ik_llama.cpp on a GGUF file, at several thread counts and context lengths.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -27,6 +26,8 @@ from meshmoe.engine.generation import FinishEvent, GenerationRequest, Generation
 from meshmoe.engine.loaded_model import Decode, LoadedModel, load_model
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.bench.cpu.bandwidth import read_bandwidth, readers
+from meshmoe.lab.bench.cpu.llama_bench import BestSpeed, LlamaRunner
+from meshmoe.lab.bench.llama_builds import LLAMA
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.model.checkpoint import Checkpoint
 
@@ -215,7 +216,7 @@ _WARMING = 64
 
 
 class LlamaFigure(msgspec.Struct, frozen=True):
-    """One comparison with llama.cpp, as medians over the turns.
+    """One comparison with another program, as medians over the turns.
 
     Attributes:
         file: The model's file name without its extension.
@@ -223,9 +224,11 @@ class LlamaFigure(msgspec.Struct, frozen=True):
         what: ``read`` for prefill, ``write`` for decode.
         tokens: The prompt length.
         ours: meshmoe's tokens/s.
-        theirs: llama.cpp's tokens/s.
+        theirs: The other program's tokens/s.
         bandwidth_share: The bytes of weights and KV cache that meshmoe decodes per second, as a fraction of what that
             many threads can read from memory. None for prefill, and on a GPU.
+        program: llama.cpp or ik_llama.cpp.
+        setting: The main options of that program's fastest run.
     """
 
     file: str
@@ -235,6 +238,8 @@ class LlamaFigure(msgspec.Struct, frozen=True):
     ours: float
     theirs: float
     bandwidth_share: float | None = None
+    program: str = LLAMA
+    setting: str = ""
 
 
 def quantised(directory: Path, kind: str, program: Path, converter: Path, into: Path) -> Path:
@@ -267,7 +272,7 @@ def quantised(directory: Path, kind: str, program: Path, converter: Path, into: 
 
 def measure_llama(
     model_path: Path,
-    program: Path,
+    program: Path | Sequence[Sequence[str]],
     threads: int | Sequence[int],
     lengths: tuple[int, ...],
     turns: int,
@@ -281,17 +286,17 @@ def measure_llama(
 
     Args:
         model_path: A GGUF file.
-        program: llama.cpp's ``llama-bench``.
+        program: The ``llama-bench`` of llama.cpp or ik_llama.cpp, or several as commands with their own options.
         threads: The numbers of threads for each program.
         lengths: The prompt lengths at which prefill and decode are measured.
         turns: The number of turns to take the median over, after one warm-up prompt.
         progress: Receives progress messages.
-        device: See `load_model`. With a GPU, llama.cpp also runs all layers on it.
-        contexts: The prompt lengths at which only decode is measured. Each is prefilled once, with the most threads.
-        options: More arguments for the program. If they multiply its cases, the fastest counts.
+        device: See `load_model`. With a GPU, the other programs also run all layers on it.
+        contexts: The prompt lengths at which only decode is measured. See `LlamaRunner.decode`.
+        options: More arguments for every program. If they multiply its cases, the fastest counts.
 
     Raises:
-        ConfigError: The program failed.
+        ConfigError: A program failed.
         CheckpointError: The file cannot be loaded.
     """
     counts = sorted({threads} if isinstance(threads, int) else set(threads), reverse=True)
@@ -300,8 +305,8 @@ def measure_llama(
     progress("loading")
     model = load_model(checkpoint, device=device)
     pool = resident_pool(model, checkpoint)
-    command = [str(program), "-m", str(model_path), *(["-ngl", "99"] if model.gpus else []), *options]
-    theirs = _Theirs(command, counts, turns)
+    commands = [[str(program)]] if isinstance(program, os.PathLike) else program
+    runners = [LlamaRunner([*one, *options], model_path, progress, on_gpu=bool(model.gpus)) for one in commands]
     bandwidths = {} if model.gpus else {count: read_bandwidth(count) for count in counts}
 
     async def main() -> list[LlamaFigure]:
@@ -314,11 +319,14 @@ def measure_llama(
             for what, tokens in cases:
                 progress(_case_name(what, tokens))
                 ours = await _ours(engine, what, tokens, counts, turns)
-                their = await trio.to_thread.run_sync(theirs.rates, what, tokens)
+                theirs = [await trio.to_thread.run_sync(_theirs, one, what, tokens, counts, turns) for one in runners]
                 read_bytes = token_bytes(model) + model.cache.bytes_for(tokens)
                 for count in reversed(counts):
+                    case = model_path.stem, count, what, tokens
                     share = ours[count] * read_bytes / bandwidths[count] if bandwidths and what == "write" else None
-                    figures.append(LlamaFigure(model_path.stem, count, what, tokens, ours[count], their[count], share))
+                    for runner, speeds in zip(runners, theirs, strict=True):
+                        rate, setting = speeds[count]
+                        figures.append(LlamaFigure(*case, ours[count], rate, share, runner.project, setting))
         return figures
 
     return trio.run(main)
@@ -344,28 +352,10 @@ async def _ours(engine: Engine, what: str, tokens: int, counts: Sequence[int], t
     return {count: median(figures) for count, figures in rates.items()}
 
 
-@dataclass(frozen=True)
-class _Theirs:
-    """Runs ``llama-bench`` once per case. It fills a context with its first thread count, and keeps it for the rest."""
-
-    command: Sequence[str]
-    counts: Sequence[int]
-    turns: int
-
-    def rates(self, what: str, tokens: int) -> dict[int, float]:
-        """Return the median tokens/s by thread count. Raises `ConfigError`."""
-        case = ("-p", tokens, "-n", 0) if what == "read" else ("-p", 0, "-n", WRITTEN, "-d", tokens)
-        asked = ("-t", ",".join(map(str, self.counts)), "-r", self.turns, "-o", "json", *case)
-        try:
-            done = subprocess.run([*self.command, *map(str, asked)], capture_output=True, text=True, check=True)
-            rows = msgspec.json.decode(done.stdout)
-            return {
-                count: max(float(median(row["samples_ts"])) for row in rows if row["n_threads"] == count)
-                for count in self.counts
-            }
-        except (OSError, subprocess.CalledProcessError, ValueError, TypeError, LookupError) as error:
-            lines = (getattr(error, "stderr", None) or "").strip().splitlines() or str(error).splitlines()
-            raise ConfigError(f"{self.command[0]} does not work as llama-bench: {lines[-1]}") from None
+def _theirs(runner: LlamaRunner, what: str, tokens: int, counts: Sequence[int], turns: int) -> dict[int, BestSpeed]:
+    if what == "read":
+        return runner.prefill(tokens, counts, turns)
+    return runner.decode(tokens, WRITTEN, counts, turns)
 
 
 def _case_name(what: str, tokens: int) -> str:
@@ -375,11 +365,12 @@ def _case_name(what: str, tokens: int) -> str:
 def llama_table(figures: list[LlamaFigure]) -> str:
     """Format the results as a Markdown table."""
     lines = [
-        "| model | threads | | meshmoe, tok/s | llama.cpp, tok/s | ratio | meshmoe / memory bandwidth |",
-        "|---" * 7 + "|",
+        "| model | threads | | meshmoe, tok/s | other, tok/s | ratio | meshmoe / memory bandwidth | other program |",
+        "|---" * 8 + "|",
     ]
     for f in figures:
         speeds = f"{f.ours:,.1f} | {f.theirs:,.1f} | {f.ours / f.theirs:.2f}"
         share = "" if f.bandwidth_share is None else f"{f.bandwidth_share:.0%}"
-        lines.append(f"| {f.file} | {f.threads} | {_case_name(f.what, f.tokens)} | {speeds} | {share} |")
+        other = f"{f.program} {f.setting}".strip()
+        lines.append(f"| {f.file} | {f.threads} | {_case_name(f.what, f.tokens)} | {speeds} | {share} | {other} |")
     return "\n".join(lines)

@@ -86,7 +86,13 @@ def lifecycle(
 
 @click.command()
 @click.argument("model", type=EXISTING)
-@click.option("--program", type=EXISTING, metavar="DIR", help="llama.cpp's build/bin. Without it, only meshmoe runs.")
+@click.option(
+    "--program",
+    type=EXISTING,
+    multiple=True,
+    metavar="DIR",
+    help="The build/bin of llama.cpp or of ik_llama.cpp. Repeat it for both. Without it, only meshmoe runs.",
+)
 @click.option(
     "--row", "rows", type=click.Choice(_RIVALS_ROWS), multiple=True, help="Measure only this row. Can be repeated."
 )
@@ -113,7 +119,7 @@ def lifecycle(
 )
 @click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
 def rivals(
-    program: Path | None,
+    program: Path | tuple[Path, ...] | None,
     links: tuple[str, ...],
     join: str,
     directory: Path | None,
@@ -122,11 +128,11 @@ def rivals(
     other: Path | None = None,
     **options: Any,
 ) -> None:
-    """Compare start-up, disk space and speed with llama.cpp, on the CPUs of one machine and of two.
+    """Compare start-up, memory and speed with llama.cpp and ik_llama.cpp, on the CPUs of one machine and of two.
 
     MODEL is a GGUF file, which meshmoe treats as a download. Each of two machines has memory for two thirds of it,
-    which needs root on Linux. llama.cpp runs in several ways, and its best result counts for each figure. For two
-    machines it must be built with -DGGML_RPC=ON. Build it on this machine, because generic builds are far slower.
+    which needs root on Linux. The other programs run in several ways, and each one's best result counts for each
+    figure. For two machines they need -DGGML_RPC=ON. Build them on this machine, because generic builds are far slower.
 
     \b
     Rows:
@@ -143,14 +149,15 @@ def rivals(
       memory      the context of 512 MiB of KV cache per node, alone and in a pipeline, and each machine's RAM
     """
     _require_linux()
-    from meshmoe.lab.bench.lifecycle.llama import cpu_features, find_llama
+    from meshmoe.lab.bench.lifecycle.llama import cpu_features, find_builds
+    from meshmoe.lab.bench.llama_builds import IK_LLAMA, LLAMA
 
     links = tuple(link for link in dict.fromkeys(links) if link != "none")
     if "pipeline" in rows and not links:
         raise ConfigError("--row pipeline needs two machines: choose another --link than none")
     if "threads" in rows and not {"prefill", "decode", "concurrent"} & set(rows):
         raise ConfigError("--row threads repeats other rows: add --row prefill, --row decode or --row concurrent")
-    llama = None if program is None else find_llama(program)
+    builds = find_builds([program] if isinstance(program, Path) else program or ())
     try:
         flags = shlex.split(join)
     except ValueError as error:
@@ -162,7 +169,8 @@ def rivals(
     from meshmoe.lab.bench.lifecycle.rivals import Contest, Rivals
 
     contest = Contest(
-        llama=llama,
+        llama=builds.get(LLAMA),
+        ik_llama=builds.get(IK_LLAMA),
         command=[sys.executable, "-m", "meshmoe"] if other is None else [str(other.absolute())],
         join_flags=flags,
         directory=directory,
@@ -171,12 +179,11 @@ def rivals(
         **options,
     )
     figures = Rivals(contest).run()
-    features = ""
-    note = f"the logs are in {directory}\n"
-    if llama is not None:
-        features = cpu_features(llama.server)
-        note = f"llama.cpp was built with: {features or 'unknown'}\n{note}"
-    show_figures(figures, rivals_table(figures), as_json, note, llama_features=features)
+    features = {project: cpu_features(programs.server) for project, programs in builds.items()}
+    lines = [f"{project} was built with: {found or 'unknown'}\n" for project, found in features.items()]
+    note = f"{''.join(lines)}the logs are in {directory}\n"
+    totals = {"llama_features": features.get(LLAMA, ""), "ik_llama_features": features.get(IK_LLAMA, "")}
+    show_figures(figures, rivals_table(figures), as_json, note, **totals)
 
 
 def _require_linux() -> None:

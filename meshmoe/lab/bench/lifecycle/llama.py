@@ -1,21 +1,22 @@
-"""llama.cpp on the machines of ``meshmoe bench rivals``: its server, and the RPC servers that compute for it."""
+"""llama.cpp or ik_llama.cpp on the machines of ``meshmoe bench rivals``: its server, and its RPC servers."""
 
 from __future__ import annotations
 
 import os
 import re
 import socket
-import subprocess
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import httpx
+
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.lifecycle.machine import Host
+from meshmoe.lab.bench.llama_builds import IK_LLAMA, LARGE_BATCHES, LLAMA, output_of, project_of
 
 _LISTEN_POLL_S = 0.05
-_FEATURES_S = 30.0
 
 _SERVER = "llama-server"
 _RPC_SERVERS = ("ggml-rpc-server", "rpc-server")
@@ -38,16 +39,25 @@ def find_llama(path: Path) -> LlamaPrograms:
     return LlamaPrograms(directory / _SERVER, next((one for one in rpc_servers if os.access(one, os.X_OK)), None))
 
 
+def find_builds(paths: Sequence[Path]) -> dict[str, LlamaPrograms]:
+    """Like `find_llama` for each path, by the project's name. Raises `ConfigError` for two builds of one project."""
+    builds = {}
+    for path in paths:
+        programs = find_llama(path)
+        project = project_of(programs.server)
+        if project in builds:
+            raise ConfigError(f"--program: {path} is a second build of {project}: give one build of each program")
+        builds[project] = programs
+    return builds
+
+
 def cpu_features(server: Path) -> str:
     """Return the instruction sets that a build uses, if it names them. One for any CPU is several times slower."""
-    # The server logs them at this level, before it fails to load the model.
-    command = [str(server), "-lv", "4", "-m", os.devnull, "--host", "127.0.0.1", "--port", "0"]
-    try:
-        printed = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=_FEATURES_S).stderr
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    report = re.search(r"system_info: .*?\| (CPU.*)", printed)
-    return ", ".join(re.findall(r"(\w+) = 1\b", report[1])) if report else ""
+    # The server logs them before it fails to load the model. llama.cpp does so only at this level.
+    level = ["-lv", "4"] if project_of(server) == LLAMA else []
+    printed = output_of(server, *level, "-m", os.devnull, "--host", "127.0.0.1", "--port", "0")
+    report = re.search(r"system_info.*", printed)
+    return ", ".join(re.findall(r"(\w+) = 1 \|", report[0])) if report else ""
 
 
 class LlamaWay(NamedTuple):
@@ -58,19 +68,48 @@ class LlamaWay(NamedTuple):
     rpc_machines: tuple[int, ...] = ()
 
 
-def llama_ways(machines: int, layers: int) -> list[LlamaWay]:
-    """List the ways to run a model with so many layers on one machine or on two."""
-    if machines == 1:
-        return [
-            LlamaWay("defaults", ("-ngl", "0")),
-            LlamaWay("without flash attention", ("-ngl", "0", "-fa", "off")),
-            LlamaWay("without repacking", ("-ngl", "0", "--no-repack")),
-        ]
+def llama_ways(machines: int, layers: int, project: str = LLAMA, *, for_memory: bool = False) -> list[LlamaWay]:
+    """List the ways to run a model with so many layers on one machine or on two.
+
+    With ``for_memory``, ways that can only be faster are left out, and one that only saves memory may be added.
+    """
+    if machines > 1:
+        return _rpc_ways(layers, project, for_memory=for_memory)
+    if project == LLAMA:
+        smaller = {"without repacking": ("--no-repack",)}
+        faster = {"without flash attention": ("-fa", "off"), "with large batches": LARGE_BATCHES}
+    else:
+        smaller = {"with a small cache for windows": ("--swa-compress",)} if for_memory else {}
+        faster = {"with large batches": LARGE_BATCHES, "repacked, with large batches": ("-rtr", *LARGE_BATCHES)}
+    ways: dict[str, tuple[str, ...]] = {"defaults": (), **smaller, **({} if for_memory else faster)}
+    return [LlamaWay(name, ("-ngl", "0", *flags)) for name, flags in ways.items()]
+
+
+def _rpc_ways(layers: int, project: str, *, for_memory: bool) -> list[LlamaWay]:
+    half = ("-ngl", str(layers // 2 + 1))
+    # The stages of a prefill overlap only if all layers are on RPC servers.
+    whole = ("-ngl", "999", "-ts", "1,1", "-ub", "256")
+    if project == LLAMA:
+        half_flags = whole_flags = ["-fit", "off"]
+    else:  # It can repack only the layers that the server computes itself.
+        half_flags = [] if for_memory else ["-rtr", *LARGE_BATCHES]
+        whole_flags = []
     return [
-        LlamaWay("half of the layers by RPC", ("-ngl", str(layers // 2 + 1), "-fit", "off"), (1,)),
-        # It overlaps the stages of a prefill only if all layers are on RPC servers.
-        LlamaWay("all layers by RPC", ("-ngl", "999", "-ts", "1,1", "-ub", "256", "-fit", "off"), (0, 1)),
+        LlamaWay("half of the layers by RPC", (*half, *half_flags), (1,)),
+        LlamaWay("all layers by RPC", (*whole, *whole_flags), (0, 1)),
     ]
+
+
+class _NetworkTransport(httpx.HTTPTransport):
+    """Sends each request from a machine's network namespace, on a new connection."""
+
+    def __init__(self, in_network: Callable[[], AbstractContextManager[None]]) -> None:
+        super().__init__(limits=httpx.Limits(max_keepalive_connections=0))
+        self._in_network = in_network
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        with self._in_network():
+            return super().handle_request(request)
 
 
 class LlamaMachine(Host):
@@ -85,7 +124,18 @@ class LlamaMachine(Host):
                 break
         return f"{self.address}:{self._port}"
 
-    def start_server(self, program: Path, flags: Sequence[str]) -> None:
-        """Start the server on this machine's socket, without waiting for it."""
-        self._socket.unlink(missing_ok=True)
-        self._launch([str(program), "--host", str(self._socket), *flags])
+    def start_server(self, program: Path, flags: Sequence[str], project: str = LLAMA) -> None:
+        """Start the server on this machine, without waiting for it."""
+        if project == IK_LLAMA:  # It cannot listen on a Unix socket.
+            port = self._port + 1
+            self._client.close()
+            self._client = httpx.Client(
+                transport=_NetworkTransport(self._in_network),
+                base_url=f"http://{self.address}:{port}",
+                timeout=self._client.timeout,
+            )
+            address = ["--host", self.address, "--port", str(port)]
+        else:
+            self._socket.unlink(missing_ok=True)
+            address = ["--host", str(self._socket)]
+        self._launch([str(program), *address, *flags])

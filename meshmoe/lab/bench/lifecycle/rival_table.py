@@ -6,10 +6,12 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from meshmoe.lab.bench.llama_builds import IK_LLAMA, LLAMA
 from meshmoe.lab.bench.placement.tables import table
 
 MESHMOE = "meshmoe"
-LLAMA_DEFAULTS = "llama.cpp (defaults)"
+_DEFAULTS = "(defaults)"
+LLAMA_DEFAULTS = f"{LLAMA} {_DEFAULTS}"
 
 ALONE = "one machine"
 LIMIT = "one machine with twice the threads"
@@ -25,7 +27,7 @@ class RivalFigures(msgspec.Struct):
 
     Attributes:
         setting: `ALONE`, `LIMIT`, `PACKING`, `APART`, or the link between two machines.
-        program: `MESHMOE`, or one way to run llama.cpp.
+        program: `MESHMOE`, or another program's name and one way to run it.
         first_start_s: The time from the first start until all machines serve and one token has been generated.
         first_response_s: The same, until a whole response has followed.
         restart_s: Like ``first_start_s``, after a power cut.
@@ -42,7 +44,7 @@ class RivalFigures(msgspec.Struct):
         grouped: Whether two nodes were a group during all timed prefills.
         early_tokens_per_s: The speed of consecutive responses right after the first token of a first start.
         later_tokens_per_s: The same, once the node has settled.
-        context_tokens: The context of a fixed KV cache on each node. llama.cpp is given the same context.
+        context_tokens: The context of a fixed KV cache on each node. The others are given the same context.
         ram_gib: The RAM that the fullest machine then uses, after one request.
     """
 
@@ -86,29 +88,31 @@ _SPEEDS = {
 
 
 def rivals_table(figures: Sequence[RivalFigures]) -> str:
-    """Compare meshmoe with llama.cpp, two nodes with one, and a group with a pipeline, as far as they were measured."""
+    """Compare meshmoe with the others, two nodes with one, and a group with a pipeline, as far as measured."""
     ours = {one.setting: one for one in figures if one.program == MESHMOE}
-    theirs = [one for one in figures if one.program != MESHMOE]
     packing = _against_later(ours.pop(PACKING, None))
-    tables = _against_llama(ours, theirs), _against_one_node(ours), _against_pipeline(ours), _contexts(ours), packing
+    theirs = {name: [one for one in figures if one.program.startswith(name)] for name in (LLAMA, IK_LLAMA)}
+    projects = [name for name, found in theirs.items() if found] or [LLAMA]
+    others = [_against_project(name, ours, theirs[name]) for name in projects]
+    tables = *others, _against_one_node(ours), _against_pipeline(ours), _contexts(ours), packing
     return "\n\n".join(filter(None, tables))
 
 
-def _against_llama(ours: Mapping[str, RivalFigures], theirs: Sequence[RivalFigures]) -> str:
-    """Return the table with llama.cpp's best way for each figure, and with its defaults."""
+def _against_project(project: str, ours: Mapping[str, RivalFigures], theirs: Sequence[RivalFigures]) -> str:
+    """Return the table with another program's best way for each figure, and with its defaults."""
     columns: dict[str, tuple[RivalFigures, list[RivalFigures]]] = {}
     for setting, own in ours.items():
         ways = [one for one in theirs if one.setting == setting]
         if setting not in (LIMIT, APART):
             columns[_title(setting)] = own, ways
-        if defaults := [one for one in ways if one.program == LLAMA_DEFAULTS]:
-            columns[f"{_title(setting)}, llama.cpp's defaults"] = own, defaults
+        if defaults := [one for one in ways if one.program.endswith(_DEFAULTS)]:
+            columns[f"{_title(setting)}, {project}'s defaults"] = own, defaults
     rows = [
         [label, *(_cell(name, own, ways) for own, ways in columns.values())]
         for name, label in (_COSTS | _SPEEDS).items()
         if any(getattr(own, name) for own in ours.values())
     ]
-    return table(["meshmoe / llama.cpp", *columns], rows) if rows else ""
+    return table([f"meshmoe / {project}", *columns], rows) if rows else ""
 
 
 def _against_one_node(ours: Mapping[str, RivalFigures]) -> str:

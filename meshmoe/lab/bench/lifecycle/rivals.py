@@ -1,4 +1,4 @@
-"""Runs meshmoe and llama.cpp on the same GGUF file and the same machines, as their users would."""
+"""Runs meshmoe, llama.cpp and ik_llama.cpp on the same GGUF file and the same machines, as their users would."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from meshmoe.lab.bench.console import show_progress
 from meshmoe.lab.bench.lifecycle.llama import LlamaMachine, LlamaPrograms, LlamaWay, llama_ways
 from meshmoe.lab.bench.lifecycle.machine import POLL_S, Host, Machine, drop_from_page_cache, free_port
 from meshmoe.lab.bench.lifecycle.rival_table import ALONE, APART, LIMIT, MESHMOE, PACKING, RivalFigures
+from meshmoe.lab.bench.llama_builds import IK_LLAMA, LLAMA
 from meshmoe.lab.emulation.wires.wires import Wires, open_wires
 from meshmoe.lab.topology import parse_topology
 from meshmoe.model.gguf.files import GgufFiles, find_gguf
@@ -73,10 +74,11 @@ class Contest:
     Attributes:
         command: Runs meshmoe.
         join_flags: Further flags for its nodes.
-        llama: None to measure only meshmoe.
+        llama: llama.cpp's programs, or None to leave it out.
         directory: Receives the logs, which are kept, and the machines' files.
         settle_s: The longest wait for nodes to settle.
         rows: What to measure. ``threads`` repeats the chosen speeds on one machine with twice the threads.
+        ik_llama: ik_llama.cpp's programs, or None to leave it out.
     """
 
     model: Path
@@ -91,6 +93,7 @@ class Contest:
     turns: int
     settle_s: float
     rows: Collection[str] = (*sorted(_COMPARED_ROWS), "threads", "burst", "apart", "pipeline")
+    ik_llama: LlamaPrograms | None = None
 
 
 class Rivals:
@@ -135,7 +138,7 @@ class Rivals:
         return found
 
     def _memory(self, setting: str, wires: Wires | None) -> list[RivalFigures]:
-        """Measure meshmoe's context and RAM, and llama.cpp's RAM with the same context."""
+        """Measure meshmoe's context and RAM, and the other programs' RAM with the same context."""
         halves = ["--groups", "off", "--capacity", "52%"] if _machine_count(setting) > 1 else []
         ours = self._meshmoe(setting, wires, {"memory"}, "--kv-cache", _MEMORY_KV_CACHE, *halves)
         return [ours, *self._llamas(setting, wires, ours.context_tokens)]
@@ -198,27 +201,34 @@ class Rivals:
         return directory / self._files[0].name
 
     def _llamas(self, setting: str, wires: Wires | None, context_tokens: int = 0) -> Iterator[RivalFigures]:
-        """Measure llama.cpp in each way that works with this build and this model; with a context, only its RAM."""
-        programs = self._contest.llama
-        if programs is None or not (context_tokens or self._rows & _COMPARED_ROWS):
+        """Measure the other programs in each way that works with this model; with a context, only their RAM."""
+        if not (context_tokens or self._rows & _COMPARED_ROWS):
             return
-        for way in llama_ways(_machine_count(setting), self._layers):
-            try:
-                yield self._llama(programs, setting, wires, way, context_tokens)
-            except MeshmoeError as error:
-                show_progress(f"llama.cpp ({way.name}) is left out: {error}")
+        for project, programs in ((LLAMA, self._contest.llama), (IK_LLAMA, self._contest.ik_llama)):
+            if programs is None:
+                continue
+            for way in llama_ways(_machine_count(setting), self._layers, project, for_memory=bool(context_tokens)):
+                try:
+                    yield self._llama(project, programs, setting, wires, way, context_tokens)
+                except MeshmoeError as error:
+                    show_progress(f"{project} ({way.name}) is left out: {error}")
 
     def _llama(
-        self, programs: LlamaPrograms, setting: str, wires: Wires | None, way: LlamaWay, context_tokens: int
+        self,
+        project: str,
+        programs: LlamaPrograms,
+        setting: str,
+        wires: Wires | None,
+        way: LlamaWay,
+        context_tokens: int,
     ) -> RivalFigures:
         contest = self._contest
         server, rpc_server = programs
         if way.rpc_machines and rpc_server is None:
             raise MeshmoeError(f"{server.parent} has no RPC server: build it with -DGGML_RPC=ON")
         rows = {"memory"} if context_tokens else self._rows & _COMPARED_ROWS
-        slots = ["-np", "1"] if context_tokens else []
-        context_tokens = context_tokens or max(_CONTEXT_TOKENS_MIN, _CONCURRENT_REQUESTS * (contest.prompt_tokens + 1))
-        flags = ["-m", str(self._files[0]), "-t", str(contest.threads), "-c", str(context_tokens), *slots, *way.flags]
+        sizes = ["-c", str(context_tokens), "-np", "1"] if context_tokens else self._slots(project)
+        flags = ["-m", str(self._files[0]), "-t", str(contest.threads), *sizes, *way.flags]
 
         def make(name: str, home: Path, memory_bytes: int) -> LlamaMachine:
             return LlamaMachine(f"llama-{name}", home, free_port(), memory_bytes)
@@ -230,13 +240,22 @@ class Rivals:
                 if rpc_server is not None and way.rpc_machines:
                     addresses = [machines[at].start_rpc_server(rpc_server, contest.threads) for at in way.rpc_machines]
                     remote = ["--rpc", ",".join(addresses)]
-                machines[0].start_server(server, [*remote, *flags])
+                machines[0].start_server(server, [*remote, *flags], project)
                 machines[0].wait_until_serving()
 
-            figures = RivalFigures(setting, f"llama.cpp ({way.name})")
+            figures = RivalFigures(setting, f"{project} ({way.name})")
             show_progress(f"{setting}: {figures.program}")
             timer = _Timer(contest, self._files, self._vocabulary, machines, start)
             return timer.measure(figures, rows, lambda: None, lambda: False)
+
+    def _slots(self, project: str) -> list[str]:
+        """Return a server's flags for concurrent requests.
+
+        llama.cpp has four slots by default, which share its context. ik_llama.cpp has one, and divides its context.
+        """
+        request_tokens = self._contest.prompt_tokens + self._contest.response_tokens + _SHORT_PROMPT_TOKENS
+        context = ["-c", str(max(_CONTEXT_TOKENS_MIN, _CONCURRENT_REQUESTS * request_tokens))]
+        return [*context, "-np", str(_CONCURRENT_REQUESTS)] if project == IK_LLAMA else context
 
     @contextmanager
     def _machines(
