@@ -318,31 +318,48 @@ typedef struct {
 } ChunkWeights;
 INLINE_FN ChunkShares add_weights(Softmax *s, ChunkWeights w) { return add_chunk(s, w.top, w.weights, w.sizes); }
 
-/* Turn query i's scores into the codes of its weights. */
-static ChunkWeights round_weights(const Model *m, const Layer *l, IntegerTile *t, int i) {
+/* Turn a query's scores into its sizes, given their `top`. `length` is a multiple of 16. */
+static ChunkWeights weigh_scores(float *restrict s, const float *restrict value_steps, int length, float top) {
+    float weights[PANEL];
+    float sizes[PANEL];
+    for (int first = 0; first < PANEL; first += LANES) { /* one vector of lanes at a time stays in registers */
+        float own_weights[LANES] = {0};
+        float own_sizes[LANES] = {0};
+        for (int j = first; j < length; j += PANEL) {
+#pragma GCC unroll 1 /* gcc vectorizes a choice only in a loop */
+            for (int lane = 0; lane < LANES; lane++) {
+                const float weight = s[j + lane] == -INFINITY ? 0 : weight_of(s[j + lane], top);
+                s[j + lane] = weight * value_steps[j + lane];
+                own_weights[lane] += weight;
+                own_sizes[lane] += s[j + lane];
+            }
+        }
+        memcpy(weights + first, own_weights, sizeof own_weights);
+        memcpy(sizes + first, own_sizes, sizeof own_sizes);
+    }
+    return (ChunkWeights){top, chunk_sum(weights), chunk_sum(sizes)};
+}
+/* Turn the scores of all queries into the codes of their weights. Each stage ends with a slow reduction, so it is done
+ * for all queries in turn, which the CPU can overlap. */
+static void round_weights(const Model *m, const Layer *l, IntegerTile *t, ChunkWeights *to) {
     const int length = (t->till - t->from + PANEL - 1) / PANEL * PANEL;
-    const float *value_steps = t->steps[1] + t->from;
-    float *restrict s = t->scores[i] + t->from;
-    Code *restrict codes = t->weights[i] + t->from;
-    float weights[PANEL] = {0};
-    float sizes[PANEL] = {0};
-    mask_scores(l, t->rows + i / t->of.heads, t->begin + t->from, m->soft_cap * LOG2_E, s, length);
-    const float highest = max_of(s, length);
-    const float top = ceilf(highest > NOTHING_SEEN ? highest : NOTHING_SEEN);
-    for (int j = 0; j < length; j += PANEL) {
-        for (int lane = 0; lane < PANEL; lane++) {
-            const float weight = s[j + lane] == -INFINITY ? 0 : weight_of(s[j + lane], top);
-            s[j + lane] = weight * value_steps[j + lane];
-            weights[lane] += weight;
-            sizes[lane] += s[j + lane];
+    for (int i = 0; i < t->count; i++) {
+        float *s = t->scores[i] + t->from;
+        mask_scores(l, t->rows + i / t->of.heads, t->begin + t->from, m->soft_cap * LOG2_E, s, length);
+        const float highest = max_of(s, length);
+        to[i].top = ceilf(highest > NOTHING_SEEN ? highest : NOTHING_SEEN);
+    }
+    for (int i = 0; i < t->count; i++) {
+        to[i] = weigh_scores(t->scores[i] + t->from, t->steps[1] + t->from, length, to[i].top);
+    }
+    for (int i = 0; i < t->count; i++) {
+        const float *restrict s = t->scores[i] + t->from;
+        Code *restrict codes = t->weights[i] + t->from;
+        const float factor = codes_per_size(to[i].sizes);
+        for (int j = 0; j < length; j++) {
+            codes[j] = (Code)weight_code(s[j] * factor);
         }
     }
-    const float size = chunk_sum(sizes);
-    const float factor = codes_per_size(size);
-    for (int j = 0; j < length; j++) {
-        codes[j] = (Code)weight_code(s[j] * factor);
-    }
-    return (ChunkWeights){top, chunk_sum(weights), size};
 }
 /* Move on to the chunk at `begin`, and compute the weights of all queries. */
 static void weigh_chunk(const Model *m, const Layer *l, const Workspace *b, IntegerTile *t, int begin,
@@ -358,9 +375,7 @@ static void weigh_chunk(const Model *m, const Layer *l, const Workspace *b, Inte
         add_position_bias(l, b, t->of, i, begin + t->from, LOG2_E, t->scores[i] + t->from,
                           (int)padded(t->till - t->from));
     }
-    for (int i = 0; i < t->count; i++) {
-        to[i] = round_weights(m, l, t, i);
-    }
+    round_weights(m, l, t, to);
 }
 /* Set `sums` to the chunk's weighted values, for the 32 dimensions from `column` on. */
 static void sum_values(IntegerTile *t, int column) {
