@@ -92,7 +92,7 @@ fuzz: .venv/dev  ## Fuzz one target with atheris, or all (TARGET=wire SECONDS=60
 	@$(BIN)/pip install -q -c constraints.txt atheris && $(BIN)/python -m tests.fuzz $(or $(TARGET),wire) --seconds $(or $(SECONDS),60)
 
 SANITIZED_TESTS := tests/fuzz/test_native_targets.py tests/native/test_matrices.py tests/native/test_formats.py \
-	tests/native/test_packed_files.py tests/native/test_integer_attention.py \
+	tests/native/test_packed_files.py tests/native/test_integer_attention.py tests/native/test_many_rows.py \
 	tests/engine/backends/native/test_relay.py tests/engine/backends/native/test_groups.py
 sanitize-cpu: .venv/dev  ## Test and fuzz the C library under AddressSanitizer and UBSan (SEED=1 MUTATIONS=2000)
 	@$(BIN)/python -m tests.ci.sanitized -m "$(or $(MARKERS),not slow)" -n 2 --dist loadgroup $(DEADLINE) $(SKIPS) \

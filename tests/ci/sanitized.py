@@ -15,7 +15,6 @@ from pathlib import Path
 from meshmoe.native import build
 
 _DIRECTORY = Path(__file__).parents[2] / "build" / "sanitized"
-_SUPPRESSIONS = Path(__file__).with_name("ubsan_suppressions.txt")
 
 _FLAGS = (
     "-fsanitize=address,undefined",
@@ -44,7 +43,7 @@ def _environment():
     return {
         "LD_PRELOAD": " ".join(path.strip() for path in runtimes),
         "ASAN_OPTIONS": "detect_leaks=0:allocator_may_return_null=1:malloc_context_size=5",
-        "UBSAN_OPTIONS": f"halt_on_error=1:print_stacktrace=1:suppressions='{_SUPPRESSIONS}'",
+        "UBSAN_OPTIONS": "halt_on_error=1:print_stacktrace=1",
     }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import gguf
 import numpy as np
@@ -56,6 +57,24 @@ def gguf_quantized(name: str) -> StoredMatrix:
 
 def quantized(scheme: Scheme, codes: Tensor, **parts: object) -> StoredMatrix:
     return StoredMatrix(scheme, OUTPUTS, INPUTS, codes, **parts)
+
+
+def enlarged(matrix: StoredMatrix, outputs: int) -> StoredMatrix:
+    """Return a matrix of 1,280 inputs, which the kernel for many rows takes in five stretches.
+
+    Each part of a row comes from a random row of `matrix`.
+    """
+    sources = RNG.integers(0, OUTPUTS, (3, outputs))
+
+    def widened(part):
+        if part is None:
+            return None
+        return torch.cat([part[rows] for rows in sources], 1)[:, : part.shape[1] * 5 // 2].contiguous()
+
+    parts = {name: widened(getattr(matrix, name)) for name in ("codes", "scales", "zeros")}
+    inputs = INPUTS * 5 // 2
+    perm = None if matrix.perm is None else torch.from_numpy(RNG.permutation(inputs)).int()
+    return replace(matrix, outputs=outputs, inputs=inputs, perm=perm, **parts)
 
 
 CODEBOOKS = ("IQ1_S", "IQ1_M", "IQ2_XXS", "IQ2_XS", "IQ2_S", "IQ3_XXS", "IQ3_S")

@@ -1,4 +1,5 @@
-/* The CPU's matrix multiplication kernels. Each call handles a tile of a few rows and a few panels of weights. */
+/* The CPU's matrix multiplication kernels that read packed weights directly. Each call handles a few rows and a few
+ * panels of weights. many_rows.h has the kernel for prefill. */
 #pragma once
 #include "quant/expand.h"
 #include "quant/weights.h"
@@ -173,35 +174,41 @@ INLINE_FN float largest_of_block(const float *x) {
     }
     return float_of((uint32_t)most);
 }
-/* Quantize 32 floats to 8 bits, like ggml's quantize_row_q8_0: the scale is max(abs(x)) / 127. */
-static void quantize_block(const float *restrict x, Q8Block *restrict to) {
-    const float most = largest_of_block(x);
+/* Return a value's 8-bit code plus 128. The mask matters for a NaN or an infinity, whose q8_of() is any integer. */
+INLINE_FN uint32_t unsigned_q8_of(float v, float back) { return ((uint32_t)q8_of(v, back) + 128) & 255; }
+/* Quantize 32 floats to 8 bits, like ggml's quantize_row_q8_0: the scale is their largest magnitude / 127. */
+static void quantize_block(const float *restrict x, float most, Q8Block *restrict to) {
     const float back = back_of(most);
-    int low = 0;
-    int high = 0;
+    uint32_t both = 0; /* the sum of each half, in 16 bits each */
 #pragma GCC unroll 1
     for (int i = 0; i < BLOCK / 2; i++) {
-        const int first = q8_of(x[i], back);
-        const int second = q8_of(x[i + BLOCK / 2], back);
-        to->q[i] = (int8_t)first;
-        to->q[i + BLOCK / 2] = (int8_t)second;
-        low += first;
-        high += second;
+        const uint32_t first = unsigned_q8_of(x[i], back);
+        const uint32_t second = unsigned_q8_of(x[i + BLOCK / 2], back);
+        to->q[i] = (int8_t)(first ^ 128);
+        to->q[i + BLOCK / 2] = (int8_t)(second ^ 128);
+        both += first | second << 16;
     }
-    sum_q8(to, most, low, high);
+    sum_q8(to, most, (int)(both & 0xffff) - 128 * BLOCK / 2, (int)(both >> 16) - 128 * BLOCK / 2);
 }
 /* Quantize a row of n floats, whose last block is padded with zeros. If `perm` is set, they are permuted first. */
 static void quantize_row(const float *x, int n, const int32_t *perm, Q8Block *to) {
     int at = 0;
-    for (; !perm && at + BLOCK <= n; at += BLOCK) {
-        quantize_block(x + at, to++);
+    while (!perm && at + BLOCK <= n) {
+        float most[8]; /* found first, so that the CPU overlaps the latencies of several blocks */
+        const int count = (n - at) / BLOCK < 8 ? (n - at) / BLOCK : 8;
+        for (int b = 0; b < count; b++) {
+            most[b] = largest_of_block(x + at + b * BLOCK);
+        }
+        for (int b = 0; b < count; b++, at += BLOCK) {
+            quantize_block(x + at, most[b], to++);
+        }
     }
     for (; at < n; at += BLOCK) {
         float gathered[BLOCK] = {0};
         for (int i = 0; i < BLOCK && at + i < n; i++) {
             gathered[i] = x[perm ? perm[at + i] : at + i];
         }
-        quantize_block(gathered, to++);
+        quantize_block(gathered, largest_of_block(gathered), to++);
     }
 }
 
@@ -255,7 +262,7 @@ typedef struct {
         }                                                                                                              \
         return 1;
 
-/* Like multiply, given the weights `w` of panel `at`. */
+/* Like multiply_directly, given the weights `w` of panel `at`. */
 static int multiply_packed(const Product *p, const uint8_t *w, int at, int panels) {
     const Matrix *m = p->m;
     int r = 0;
@@ -298,7 +305,7 @@ static int multiply_packed(const Product *p, const uint8_t *w, int at, int panel
     return panels;
 }
 /* Multiply all rows by up to `panels` panels, starting at panel `at`. Returns the number of panels computed. */
-static int multiply(const Product *p, int at, int panels) {
+static int multiply_directly(const Product *p, int at, int panels) {
     const Matrix *m = p->m;
     const uint8_t *w = m->panels + at * m->panel_bytes;
     if (!is_compact(m)) {
@@ -306,7 +313,7 @@ static int multiply(const Product *p, int at, int panels) {
     }
     uint8_t room[m->inputs / SUPER_BLOCK * (head_bytes(m->kind) + 8 * block_bytes(m->kind)) + 64];
     uint8_t *panel = room + -(uintptr_t)room % 64;
-    expand_panel(m->kind, w, PANEL, m->inputs, panel);
+    expand_panel(m->kind, w, PANEL, m->inputs, 0, m->inputs, panel);
     return multiply_packed(p, panel, at, 1);
 }
 /* y = factor y + bias, for the panels that multiply() has computed. */

@@ -221,17 +221,19 @@ INLINE_FN void put_codes(const int kind, const LookedUp *found, uint8_t *to) {
 
 /* -- both ---------------------------------------------------------------------------------------------------------- */
 
-INLINE_FN void expand_rows(const int kind, const uint8_t *restrict rows, int lanes, int inputs, uint8_t *restrict to) {
+INLINE_FN void expand_rows(const int kind, const uint8_t *restrict rows, int lanes, int inputs, int first, int n,
+                           uint8_t *restrict to) {
     const uint16_t *book = codebook_of(kind).entries;
     const int size = super_block_bytes(kind);
     const int count = inputs / SUPER_BLOCK;
-    const uint8_t *next = rows + (int64_t)PANEL * count * size;
+    const uint8_t *next = rows + (int64_t)PANEL * (count + first / SUPER_BLOCK) * size;
     LookedUp found[8];
     if (lanes < PANEL) {
         memset(found, 0, sizeof found);
-        memset(to, 0, (size_t)count * (head_bytes(kind) + 8 * block_bytes(kind)));
+        memset(to, 0, (size_t)(n / SUPER_BLOCK) * (head_bytes(kind) + 8 * block_bytes(kind)));
     }
-    for (int s = 0; s < count; s++, to += head_bytes(kind) + 8 * block_bytes(kind)) {
+    for (int s = first / SUPER_BLOCK; s < (first + n) / SUPER_BLOCK;
+         s++, to += head_bytes(kind) + 8 * block_bytes(kind)) {
         uint8_t *blocks = to + head_bytes(kind);
         for (int lane = 0; lane < lanes; lane++, next += size) {
             const uint8_t *in = rows + ((int64_t)lane * count + s) * size;
@@ -255,22 +257,23 @@ INLINE_FN void expand_rows(const int kind, const uint8_t *restrict rows, int lan
     }
 }
 
-/* Fill a panel from up to 16 consecutive rows of a file. Missing rows become zeros. */
-static void expand_panel(int kind, const uint8_t *rows, int lanes, int inputs, uint8_t *to) {
+/* Fill a panel from up to 16 consecutive rows of a file, with their n inputs from `first` on. Both numbers are whole
+ * super-blocks. Missing rows become zeros. */
+static void expand_panel(int kind, const uint8_t *rows, int lanes, int inputs, int first, int n, uint8_t *to) {
     switch (kind) {
     case IQ3_XXS:
-        return expand_rows(IQ3_XXS, rows, lanes, inputs, to);
+        return expand_rows(IQ3_XXS, rows, lanes, inputs, first, n, to);
     case IQ3_S:
-        return expand_rows(IQ3_S, rows, lanes, inputs, to);
+        return expand_rows(IQ3_S, rows, lanes, inputs, first, n, to);
     case IQ2_XXS:
-        return expand_rows(IQ2_XXS, rows, lanes, inputs, to);
+        return expand_rows(IQ2_XXS, rows, lanes, inputs, first, n, to);
     case IQ2_XS:
-        return expand_rows(IQ2_XS, rows, lanes, inputs, to);
+        return expand_rows(IQ2_XS, rows, lanes, inputs, first, n, to);
     case IQ2_S:
-        return expand_rows(IQ2_S, rows, lanes, inputs, to);
+        return expand_rows(IQ2_S, rows, lanes, inputs, first, n, to);
     case IQ1_S:
-        return expand_rows(IQ1_S, rows, lanes, inputs, to);
+        return expand_rows(IQ1_S, rows, lanes, inputs, first, n, to);
     default:
-        return expand_rows(IQ1_M, rows, lanes, inputs, to);
+        return expand_rows(IQ1_M, rows, lanes, inputs, first, n, to);
     }
 }

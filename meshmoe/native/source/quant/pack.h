@@ -579,7 +579,7 @@ static void pack(const Published *p, const Matrix *m, uint8_t *to) {
             continue;
         }
         if (has_codebook(m->kind)) {
-            expand_panel(m->kind, p->codes + first * p->row_bytes, lanes, inputs, to);
+            expand_panel(m->kind, p->codes + first * p->row_bytes, lanes, inputs, 0, inputs, to);
             continue;
         }
         if (size) {
