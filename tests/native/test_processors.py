@@ -16,6 +16,7 @@ import torch
 from meshmoe.engine.backends.native import backend as backend_module
 from meshmoe.engine.backends.native import residents
 from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.kvcache import memory as kv_memory
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models import tiny as tiny_models
@@ -28,13 +29,22 @@ from meshmoe.native.matrix import plain_matrix
 from tests.engine.batches import IDS, Bench
 from tests.engine.support import pool_of
 from tests.native.recording import IMAGE, Recording
-from tests.native.schemes import CODEBOOKS, SCHEMES
+from tests.native.schemes import CODEBOOKS, SCHEMES, enlarged
 
 HERE = Path(__file__).parent
 PROGRAM = 0x10000000
 """Where `bare.ld` puts it."""
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float16]
+
+
+def _buffer_with_margin(size_bytes):
+    """Return memory for a KV cache that is preceded by unused bytes.
+
+    A block table has a page's address less its layer's offset. A recording moves only addresses within an allocation.
+    """
+    margin_bytes = min(size_bytes, 256 << 10)
+    return torch.zeros(margin_bytes + size_bytes, dtype=torch.uint8)[margin_bytes:]
 
 
 @pytest.fixture(scope="module")
@@ -47,16 +57,19 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Recording:
             packed = matrix.pack(make())
             for rows in (1, 11):
                 packed(torch.randn(rows, packed.inputs, generator=random))
+            # 23 rows need tiles of every size on every instruction set.
+            matrix.pack(enlarged(make(), 72))(torch.randn(23, 1280, generator=random))
         for name in CODEBOOKS:
             found.name = f"compact {name}"
-            packed = matrix.pack(SCHEMES[name](), compact=True)
-            packed(torch.randn(3, packed.inputs, generator=random))
-        for outputs, inputs in ((1, 1), (15, 33), (81, 100)):
+            packed = matrix.pack(enlarged(SCHEMES[name](), 72), compact=True)
+            for rows in (3, 23):
+                packed(torch.randn(rows, packed.inputs, generator=random))
+        for outputs, inputs, rows in ((1, 1, 3), (15, 33, 3), (81, 100, 3), (81, 300, 135)):
             plain = plain_matrix(torch.randn(outputs, inputs, generator=random))
             for kind in (None, Kind.Q4_0, Kind.Q8_0):
                 found.name = f"{outputs} x {inputs} in {kind}"
                 matrix.pack(plain, torch.randn(outputs, generator=random), kind)(
-                    torch.randn(3, inputs, generator=random)
+                    torch.randn(rows, inputs, generator=random)
                 )
     wide = tiny_config("qwen3_moe")
     wide.head_dim = 80
@@ -67,6 +80,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Recording:
     for number, (name, config, tokens) in enumerate([*families, *more]):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(tiny_models, "tiny_config", lambda _family, config=config: config)
+            patch.setattr(kv_memory, "lazy_buffer", _buffer_with_margin)
             checkpoint = Checkpoint.open(
                 tiny_models.make_tiny_checkpoint(name, tmp_path_factory.mktemp("model"), seed=5)
             )
