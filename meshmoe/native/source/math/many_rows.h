@@ -34,7 +34,7 @@ typedef struct {
 typedef struct {
     float scale;
     float scaled_sum[2];                       /* what the minima are multiplied by */
-    int32_t offset[2];                         /* the sum of the inputs times offset_of() */
+    uint32_t offset[2];                        /* the sum of the inputs times offset_of() */
     _Alignas(WORDS_ALIGNMENT) int32_t words[]; /* for each step */
 } InputBlock;
 
@@ -106,7 +106,7 @@ INLINE_FN void copy_inputs(const int kind, int offset, const Q8Block *from, int 
         UNROLL
         for (int h = 0; h < halves; h++) {
             if (offset_of(kind)) {
-                x->offset[h] = offset * a->sum[halves == 2 ? h : 2];
+                x->offset[h] = (uint32_t)offset * (uint32_t)a->sum[halves == 2 ? h : 2];
             }
             if (has_min(kind)) {
                 x->scaled_sum[h] = halves == 2 ? a->scale * (float)a->sum[h] : a->scaled_sum;

@@ -294,8 +294,8 @@ INLINE_FN Floats f_bf16(const uint16_t *p) { return (Floats)vshll_n_u16(vld1_u16
 INLINE_FN Floats f_half(const uint16_t *p) { return (Floats)vcvt_f32_f16(vreinterpret_f16_u16(vld1_u16(p))); }
 INLINE_FN Bytes b_look(const uint8_t *table, Bytes a) { return (Bytes)vqtbl1q_u8(vld1q_u8(table), (uint8x16_t)a); }
 INLINE_FN Ints dot(const int most, const int zero, const Bytes *w, const int n, const int8_t *a, const int32_t *sum) {
-    const int wide = most > 127; /* these become signed */
-    int32x4_t all = vdupq_n_s32(((wide ? 128 : 0) - zero) * *sum);
+    const int wide = most > 127;                                                        /* these become signed */
+    int32x4_t all = vdupq_n_s32((int32_t)(((wide ? 128 : 0) - zero) * (uint32_t)*sum)); /* wraps, as on x86 */
 #define SIGNED(g) (int8x16_t)(wide ? w[g] ^ 0x80 : w[g])
 #if defined(__ARM_FEATURE_DOTPROD)
     UNROLL

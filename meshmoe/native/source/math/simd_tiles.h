@@ -22,7 +22,8 @@
 #define HAS_TILES
 
 enum { STEPS_MAX = 16 }; /* for a block of 32 inputs */
-typedef int32_t TileSums __attribute__((vector_size(4 * LANES)));
+/* Unsigned, because a row's sums can come from another member of a group, and a wrong one may overflow. */
+typedef uint32_t TileSums __attribute__((vector_size(4 * LANES)));
 typedef int16_t TileShorts __attribute__((vector_size(4 * LANES)));
 typedef uint8_t TileBytes __attribute__((vector_size(4 * LANES)));
 
