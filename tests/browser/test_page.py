@@ -77,7 +77,7 @@ def test_a_chat_streams(url: str, opened: Opened, service: ThreeNodes, mode: str
     assert page.locator(".after").text_content() == ""  # it comes while it is written
     service.stays_at = None
     expect(page.locator(".after")).to_contain_text("40 tokens")
-    expect(page.locator(".after")).to_contain_text("2.00 round trips per token")
+    expect(page.locator(".after")).to_have_text(re.compile(r"\d+ tokens · [\d.]+ tokens/s(?! ·)"))
     expect(page.locator("#messages")).to_contain_text(given)
 
 

@@ -137,9 +137,5 @@ function sentMessage({ text, images = [], files = [] }) {
 }
 
 function reportLine(report) {
-  return [
-    `${report.completion_tokens} tokens`, `${report.tokens_per_s.toFixed(1)} tokens/s`,
-    ...(report.rounds_per_token ? [`${report.rounds_per_token.toFixed(2)} round trips per token`] : []),
-    ...(report.acceptance === null ? [] : [`${report.tokens_per_pass.toFixed(2)} tokens per step`]),
-  ].join(" · ");
+  return `${report.completion_tokens} tokens · ${report.tokens_per_s.toFixed(1)} tokens/s`;
 }
