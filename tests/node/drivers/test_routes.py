@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+from meshmoe.engine.routes import RouteTable
 from meshmoe.node.drivers import routes
 from meshmoe.node.drivers.routes import PipelineRoutes
 from meshmoe.transport.messages import LayerRange
@@ -16,7 +17,7 @@ def test_a_route_is_logged_once_and_only_after_the_weights_have_stopped_moving(c
     driver = PipelineRoutes(placement, engine, SimpleNamespace(take_pipelines=taken.append))
 
     def change(before, after):
-        driver._apply(SimpleNamespace(decode=before), SimpleNamespace(decode=after, prefill=None, link_s=0.0))
+        driver._apply(SimpleNamespace(decode=before), SimpleNamespace(decode=after), RouteTable())
 
     change("aaa", "aab")
     change("aab", "abb")
