@@ -75,6 +75,7 @@ def llama_ways(machines: int, layers: int, project: str = LLAMA, *, for_memory: 
     """
     if machines > 1:
         return _rpc_ways(layers, project, for_memory=for_memory)
+    faster: dict[str, tuple[str, ...]]
     if project == LLAMA:
         smaller = {"without repacking": ("--no-repack",)}
         faster = {"without flash attention": ("-fa", "off"), "with large batches": LARGE_BATCHES}
