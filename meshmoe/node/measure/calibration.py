@@ -52,6 +52,9 @@ AGAIN_S = (0.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0)
 _POLL_S = 0.25
 """The interval at which a waiting measurement checks whether the node is idle."""
 
+_LOADED_S = 1.0
+"""A node has loaded its experts when none has arrived for this long."""
+
 _DECODING_S = 0.5
 """A repeated measurement would hold up requests for a second, so it waits until none has run for this long."""
 
@@ -99,7 +102,9 @@ async def measurements(
 ) -> AsyncIterator[ExpertTimes]:
     """Yield improving measurements over the first few minutes, and time calls to peers after each one.
 
-    All but the first wait until weights have stopped moving.
+    Weights that move make a measurement several times too slow, and routes would then avoid this node. So one that was
+    disturbed is repeated as soon as this node's experts have arrived, and again when the peers' have, even if requests
+    are running. All later ones wait until the node is idle.
     """
     while not engine.pool.used_bytes:
         await peers.wait_changed()
@@ -108,6 +113,8 @@ async def measurements(
             await peers.wait_changed()
     best = None
     gpu = engine.backend.gpu is not None
+    was_loading = True
+    was_moving = True
     pauses_s = deque(AGAIN_S)
     while (due := bool(pauses_s)) or gpu:
         await trio.sleep(pauses_s.popleft() if due else AGAIN_S[-1])
@@ -117,25 +124,38 @@ async def measurements(
             due = True
             pauses_s = deque(AGAIN_S[1:])
         if due and best is not None:
-            await _wait_until_idle(engine, is_moving)
+            if was_loading:
+                await _wait_until_loaded(engine)
+            else:
+                await _wait_until_idle(engine, is_moving, 0.0 if was_moving else _DECODING_S_MAX)
         if not due or not engine.pool.used_bytes:
             continue
+        held_bytes = engine.pool.used_bytes
         try:
             times = await measure_experts(engine)
         except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
             # An expert was dropped meanwhile, the node is busy, or its GPU has failed.
             logger.info("expert speed was not measured: %s", error)
             continue
+        was_loading = was_loading and engine.pool.used_bytes != held_bytes
+        was_moving = was_moving and is_moving()
         best = times if best is None else times.least(best)
         logger.debug("here a layer takes %.3g ms, an expert %.3g ms", 1e3 * best.layer_s, 1e3 * best.call_s)
         yield best
         await _time_calls(engine, peers, client)
 
 
-async def _wait_until_idle(engine: Engine, is_moving: Callable[[], bool]) -> None:
+async def _wait_until_loaded(engine: Engine) -> None:
+    held_bytes = None
+    while held_bytes != engine.pool.used_bytes:
+        held_bytes = engine.pool.used_bytes
+        await trio.sleep(_LOADED_S)
+
+
+async def _wait_until_idle(engine: Engine, is_moving: Callable[[], bool], requests_s_max: float) -> None:
     while is_moving():  # noqa: ASYNC110 - no event marks the end
         await trio.sleep(_POLL_S)
-    with trio.move_on_after(_DECODING_S_MAX):
+    with trio.move_on_after(requests_s_max):
         while engine.is_computing(within_s=_DECODING_S):  # noqa: ASYNC110 - no event marks a pause
             await trio.sleep(_POLL_S)
 

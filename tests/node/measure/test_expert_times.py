@@ -1,12 +1,17 @@
 import math
+from types import SimpleNamespace
 
 import pytest
 import trio
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from trio.testing import MockClock
 
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.runtime.job import Priority
+from meshmoe.node.measure import calibration
 from meshmoe.node.measure.calibration import ExpertTimes, _compute_run, measure_experts, whole_run
 from tests.engine.support import edge, edge_pool, subset
 
@@ -22,6 +27,44 @@ def test_calls_experts_and_whole_layers_are_timed():
 
 def test_of_two_measurements_the_shorter_times_count():
     assert ExpertTimes(3.0, 0.3).least(ExpertTimes(2.0, 0.4, 4.0)) == ExpertTimes(2.0, 0.3, 4.0)
+
+
+class Loading:
+    """A pool whose experts arrive until a time."""
+
+    def __init__(self, until_s):
+        self._until_s = until_s
+
+    @property
+    def used_bytes(self):
+        return int((1 + min(trio.current_time(), self._until_s)) * (1 << 30))
+
+
+@settings(derandomize=True, deadline=None, max_examples=20)
+@given(loaded_s=st.integers(0, 300), peers_s=st.integers(0, 3000))
+@example(loaded_s=40, peers_s=50)
+def test_a_disturbed_measurement_is_corrected_when_its_cause_ends_even_during_requests(loaded_s, peers_s):
+    engine = SimpleNamespace(pool=Loading(loaded_s), backend=SimpleNamespace(gpu=None), is_computing=lambda **_: True)
+    peers = SimpleNamespace(view=SimpleNamespace(holder_map=dict), nearest_first=list, node="alone")
+    engine.model = edge()[1]
+
+    def is_moving():
+        return trio.current_time() < loaded_s + peers_s
+
+    async def measure(_):
+        slower = 7 if trio.current_time() < loaded_s else 2 if is_moving() else 1
+        await trio.sleep(0.7)
+        return ExpertTimes(slower, slower)
+
+    async def main():
+        found = calibration.measurements(engine, peers, None, is_moving)
+        return [(trio.current_time(), times.byte_s) async for times in found]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(calibration, "measure_experts", measure)
+        published = trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert min(at_s for at_s, slower in published if slower <= 2) < loaded_s + 8
+    assert min(at_s for at_s, slower in published if slower == 1) < loaded_s + peers_s + 16
 
 
 def test_a_single_expert_is_enough():
