@@ -448,7 +448,8 @@ def _settle(machines: Sequence[Machine], longest_s: float) -> None:
     while time.monotonic() < min(deadline_s, changed_s + _QUIET_S):
         statuses = [machine.status() for machine in machines]
         plans = [status and status.placement and status.placement.plan_version for status in statuses]
-        state = plans, _groups(statuses[0])
+        contexts = [status and status.model and status.model.context_tokens for status in statuses]
+        state = plans, contexts, _groups(statuses[0])
         if state != before or any(map(_is_moving, statuses)):
             changed_s = time.monotonic()
         before = state
