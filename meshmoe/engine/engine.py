@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, pairwise
+from itertools import chain
 from time import perf_counter
 from typing import Any
 from weakref import WeakValueDictionary
@@ -621,9 +621,7 @@ def _gpu_needs(model: LoadedModel, limits: EngineLimits) -> ModelNeeds:
     count = len(native.moe)
     head_bytes = Matrix(native.table.head).size_bytes
     experts = [0 if at < 0 else model.expert_bytes[at] * model.layers[at].n_experts for at in native.moe]
-    ends = [int(layer.cache_at + layer.state_at) for layer in native.layers] + [native.block_bytes + native.state_bytes]
-    kept = [end - begin for begin, end in pairwise(ends)]
     trunk = [(native.token_trunk_bytes - head_bytes) // count] * count
-    sizes = LayerBytes(trunk, kept, experts, head_bytes)
+    sizes = LayerBytes(trunk, native.kv_layer_bytes, experts, head_bytes, native.block_layout.windows.layers)
     sizing = partial(lone_memory, sizes, loaded_context_needs(model), limits.context_tokens)
     return ModelNeeds(sizes, most, sizing if limits.kv_cache_bytes is None else limits.kv_cache_bytes)

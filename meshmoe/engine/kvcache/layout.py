@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from fractions import Fraction
 from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
@@ -55,6 +56,19 @@ def layer_mask(begin: int, end: int) -> int:
 def layers_in(mask: int) -> Iterator[int]:
     """Yield the layers of a finite mask in ascending order."""
     return (layer for layer in range(mask.bit_length()) if mask >> layer & 1)
+
+
+def budget_share(sizes: Sequence[int], windowed: int, layers: int) -> Fraction:
+    """Return the share of a KV cache's budget for which a device with some of the layers needs memory.
+
+    ``sizes`` has the size of each layer's page, and ``windowed`` is the mask of the layers with a sliding window. A
+    block may have all layers or only the others, so the shares of all devices can add up to a little more than 1.
+    """
+
+    def size_bytes(some: int) -> int:
+        return sum(size for layer, size in enumerate(sizes) if some >> layer & 1)
+
+    return max(Fraction(size_bytes(layers & block), size_bytes(block) or 1) for block in (ALL_LAYERS, ~windowed))
 
 
 @lru_cache(maxsize=1 << 14)

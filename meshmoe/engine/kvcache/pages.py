@@ -9,6 +9,7 @@ all. That is safe even in the middle of a forward pass, because it happens on th
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import groupby
@@ -18,7 +19,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, BlockLayout, layer_mask, layers_in
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BlockLayout, budget_share, layer_mask, layers_in
 from meshmoe.engine.kvcache.memory import Memory
 
 Table = NDArray[np.int64]
@@ -170,11 +171,14 @@ class PageStore:
         self._layout = layout
         self.tables = 0 if layout is None else len(layout.pages)
         self._parts = {0: _Part(ALL_LAYERS, 0, block_bytes, 0)} if layout is None else _parts_of(layout, regions)
-        self._region_bytes = Counter[int]()
-        for part in self._parts.values():
-            self._region_bytes[part.region] += part.size_bytes
+        page_sizes = [block_bytes] if layout is None else [end - begin for begin, end in layout.pages]
+        windowed = 0 if layout is None else layout.windows.layers
+        self._shares = {
+            at: budget_share(page_sizes, windowed, regions[at].layers)
+            for at in sorted({part.region for part in self._parts.values()})
+        }
         self._slabs = dict[int, _Slabs]()
-        for at in self._region_bytes:
+        for at in self._shares:
             sizes = {part.size_bytes for part in self._parts.values() if part.region == at}
             self._slabs[at] = _Slabs(regions[at], sizes, self._share_of(budget_bytes, at), self._move)
         self.memory = next(iter(self._slabs.values())).memory
@@ -197,7 +201,7 @@ class PageStore:
     def cost_bytes(self, layers: int) -> int:
         """Return how much of the budget a block with these layers takes.
 
-        Several GPUs divide the budget as they divide a whole block, so the one whose share fills first counts.
+        Each of several GPUs has memory for its `budget_share`, so the one that fills first counts.
         """
         if self._layout is None:
             return self._block_bytes
@@ -206,7 +210,7 @@ class PageStore:
             sizes = Counter[int]()
             for part in self._parts.values():
                 sizes[part.region] += part.size_bytes if part.layers & layers else 0
-            found = max(-(-size * self._block_bytes // self._region_bytes[at]) for at, size in sizes.items())
+            found = max(math.ceil(size / self._shares[at]) for at, size in sizes.items())
             found = found or self._layout.cost_bytes(0)
             if len(self._costs) < _MASKS_KEPT:
                 self._costs[layers] = found
@@ -261,7 +265,7 @@ class PageStore:
         return np.zeros(max(1, self.tables), np.int64)
 
     def _share_of(self, budget_bytes: int, region: int) -> int:
-        return budget_bytes * self._region_bytes[region] // self._block_bytes
+        return int(budget_bytes * self._shares[region])
 
     def _addresses(self, memory: Memory, places: Sequence[int]) -> Table:
         if not self.tables:  # GPUs translate the addresses of whole blocks themselves.

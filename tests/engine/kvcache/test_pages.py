@@ -1,15 +1,16 @@
 """A pool of pages keeps every byte and stays within its budget, whatever layers its sequences have."""
 
 import hashlib
+from itertools import accumulate, pairwise
 
 import numpy as np
 import pytest
-from hypothesis import settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, BlockPool, HostMemory, KvSequence, NoBlocksError
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, ROWS_MAX, BlockLayout, Windows, layers_in
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, ROWS_MAX, BlockLayout, Windows, layer_mask, layers_in
 from meshmoe.engine.kvcache.pages import Region
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.lab.sim.engine.audit import pool_damage
@@ -143,6 +144,20 @@ def test_half_of_the_layers_have_twice_the_context():
     layout = BlockLayout(range(0, 401, 100))
     pool = BlockPool(400, 40_000, layout=layout)
     assert (pool.tokens_max(), pool.tokens_max(0b0011)) == (99 * BLOCK_TOKENS, 199 * BLOCK_TOKENS)
+
+
+@settings(max_examples=30, derandomize=True, deadline=None)
+@given(cuts=st.sets(st.integers(1, 29), max_size=7), budget_bytes=st.integers(10_000, 300_000))
+@example(cuts={15}, budget_bytes=150_000)
+def test_several_gpus_give_the_context_of_one_however_they_divide_gemmas_layers(cuts, budget_bytes):
+    windows = {layer: 1024 for layer in range(30) if layer % 6 < 5}
+    offsets = [0, *accumulate(32 if layer in windows else 16 for layer in range(30))]
+    layout = BlockLayout(offsets, windows=Windows(windows))
+    regions = [Region(layer_mask(*ends), HostMemory) for ends in pairwise([0, *sorted(cuts), 30])]
+    pool = BlockPool(offsets[-1], budget_bytes, regions, layout)
+    assert pool.tokens_max() == BlockPool(offsets[-1], budget_bytes, layout=layout).tokens_max()
+    converse(pool, [1] * pool.tokens_max())
+    assert not pool_damage(pool)
 
 
 def turn(pool, ids, response=64):

@@ -47,7 +47,7 @@ from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.native.trunk.gpu_trunk import GpuTrunk
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, Memory
-from meshmoe.engine.kvcache.layout import layer_mask
+from meshmoe.engine.kvcache.layout import budget_share, layer_mask
 from meshmoe.engine.kvcache.pages import Region
 from meshmoe.native.gpu import Device, GpuError, GpuModel, GpuUse
 from meshmoe.native.library import ModelTable, WorkspaceTable, library, locked_library
@@ -336,13 +336,13 @@ class GpuResidentExperts(ResidentExperts):
         return sum(one.trunk.used_bytes + one.used_bytes for one in self.gpus)
 
     def give_to_kv_cache(self, size_bytes: int) -> None:
-        """See `ResidentExperts.give_to_kv_cache`. Each GPU gives as much as its layers have of a sequence."""
+        """See `ResidentExperts.give_to_kv_cache`. Each GPU gives its `budget_share`."""
         native = self.native
-        ends = [int(layer.cache_at + layer.state_at) for layer in native.layers]
-        ends.append(native.block_bytes + native.state_bytes)
         for one in self.gpus:
+            layers = layer_mask(one.layers.start, one.layers.stop)
+            share = budget_share(native.kv_layer_bytes, native.block_layout.windows.layers, layers)
             with blame(one.device):
-                one.give_to_kv_cache(round(size_bytes * (ends[one.layers.stop] - ends[one.layers.start]) / ends[-1]))
+                one.give_to_kv_cache(round(share * size_bytes))
         self._looked_s = -LOOK_S
 
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
+from meshmoe.engine.kvcache.layout import budget_share, layer_mask
 from meshmoe.native.gpu import Device, GpuError
 from meshmoe.switching import fit
 
@@ -32,12 +33,21 @@ KvSizing = Callable[[Sequence[Device]], fit.NodeMemory]
 
 
 class LayerBytes(NamedTuple):
-    """Bytes by layer of the trunk, of one KV block or recurrent state, and of all experts; and bytes of the head."""
+    """A model's sizes.
+
+    Attributes:
+        trunk: The bytes of each layer's trunk.
+        kept: Those of each layer in one KV block or recurrent state.
+        experts: Those of each layer's experts.
+        head: Those of the output head.
+        windowed: The mask of the layers with a sliding window.
+    """
 
     trunk: Sequence[int]
     kept: Sequence[int]
     experts: Sequence[int]
     head: int
+    windowed: int = 0
 
 
 class ModelNeeds(NamedTuple):
@@ -154,10 +164,15 @@ def _shares_of(devices: Sequence[Device], rooms: Sequence[int], sizes: LayerByte
             f"this model's output head ({format_size(sizes.head)}): use a quantized model, or --weights 8bit"
         )
     kept = [kv_bytes * own // max(1, sum(sizes.kept)) for own in sizes.kept]
-    fixed = [trunk + own for trunk, own in zip(sizes.trunk, kept, strict=True)]
+    fixed = list(sizes.trunk)
     fixed[-1] += sizes.head
-    parts = _cut([own + experts for own, experts in zip(fixed, sizes.experts, strict=True)], rooms)
-    left = [room - sum(fixed[part.start : part.stop]) for room, part in zip(rooms, parts, strict=True)]
+    parts = _cut([sum(layer) for layer in zip(fixed, kept, sizes.experts, strict=True)], rooms)
+
+    def taken_bytes(part: range) -> int:
+        kv_share = budget_share(sizes.kept, sizes.windowed, layer_mask(part.start, part.stop))
+        return sum(fixed[part.start : part.stop]) + int(kv_share * kv_bytes)
+
+    left = [room - taken_bytes(part) for room, part in zip(rooms, parts, strict=True)]
     optional = [int((1 - _TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
     if min(map(add, left, optional)) < 0:
         trunk_bytes = sum(sizes.trunk) + sizes.head

@@ -77,6 +77,7 @@ class NativeModel:
         token_bytes: KV cache size of one token.
         block_layout, state_layout: The layers' pages in a block, and in a recurrent state.
         state_bytes: Size of one sequence's recurrent state, which does not depend on its length.
+        kv_layer_bytes: Each layer's size in a block and a recurrent state together.
         token_trunk_bytes: Trunk weights that are read for each token. Embeddings count only if tied to the head.
         layer_bytes: The size of each layer's trunk.
         ram_bytes: The size of the matrices that are not mapped from files, and so always take RAM.
@@ -180,6 +181,9 @@ class NativeModel:
         self.block_layout = block_layout(self.layers, self.block_bytes)
         # A snapshot leaves the buffers for rolling back unwritten.
         self.state_layout = BlockLayout([*(layer.state_at for layer in self.layers), self.state_bytes], gaps=True)
+        self.kv_layer_bytes = [
+            self.block_layout.page_bytes(at) + self.state_layout.page_bytes(at) for at in range(len(self.layers))
+        ]
         for layer, source in zip(self.layers, self.block_layout.sources, strict=True):
             layer.cache_table = source
         self.moe = [int(layer.moe) for layer in self.layers]

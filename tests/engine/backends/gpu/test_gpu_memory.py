@@ -24,7 +24,7 @@ from meshmoe.engine import loaded_model
 from meshmoe.engine.backends.native import self_test
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
-from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, lone_memory
+from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, free_bytes, lone_memory
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, equal_shares, outputs
@@ -208,6 +208,13 @@ def test_a_busy_or_small_gpu_does_not_hold_back_another(free_gib, other_gib, is_
     both = divide([other, gpu] if is_first else [gpu, other], sizes, 1 << 50, GIB)
     assert both.expert_bytes >= alone.expert_bytes
     assert all(share.expert_bytes >= 0 for share in both.gpus), "no GPU has to copy its trunk for every token"
+
+
+def test_each_gpu_keeps_memory_for_its_windows_and_for_its_layers_with_full_attention():
+    sizes = LayerBytes([GIB] * 8, [1] * 8, [GIB] * 8, 0, windowed=0b01101110)
+    gpus = [fake_gpu(16, integrated=False)] * 2
+    first, second = divide(gpus, sizes, 1 << 50, 6 * GIB).gpus
+    assert [free_bytes(one.device) - one.expert_bytes for one in (first, second)] == [(4 + 3) * GIB, (4 + 4) * GIB]
 
 
 def test_experts_without_files_need_ram_and_a_warning(monkeypatch, caplog):
