@@ -35,6 +35,9 @@ _PART_MEMORY = 2 / 3
 """A machine's memory besides `_PROCESS_BYTES`, relative to the model. One that holds the whole model also has memory
 for a repacked copy and the page cache."""
 
+_PIPELINE_MEMORY = 0.6
+"""The same in the row ``memory``, whose nodes must lack memory for the whole trunk."""
+
 _GIGABIT = """
 [default_link]
 rtt = "0.1ms"
@@ -110,6 +113,7 @@ class Rivals:
         self._vocabulary = len(metadata.get("tokenizer.ggml.tokens", ()))
         if not self._layers or not self._vocabulary:
             raise CheckpointError(f"{contest.model} has no layers or no vocabulary: give a model that generates text")
+        self._is_dense = not metadata.get(f"{metadata.get('general.architecture')}.expert_count")
         self._model_bytes = sum(file.stat().st_size for file in self._files)
         self._rows = frozenset(contest.rows)
 
@@ -139,7 +143,9 @@ class Rivals:
 
     def _memory(self, setting: str, wires: Wires | None) -> list[RivalFigures]:
         """Measure meshmoe's context and RAM, and the other programs' RAM with the same context."""
-        halves = ["--groups", "off", "--capacity", "52%"] if _machine_count(setting) > 1 else []
+        # With --capacity, a node pays for all layers, and two would then divide each layer of a dense model instead.
+        capacity = [] if self._is_dense else ["--capacity", "52%"]
+        halves = ["--groups", "off", *capacity] if _machine_count(setting) > 1 else []
         ours = self._meshmoe(setting, wires, {"memory"}, "--kv-cache", _MEMORY_KV_CACHE, *halves)
         return [ours, *self._llamas(setting, wires, ours.context_tokens)]
 
@@ -166,7 +172,8 @@ class Rivals:
         def make(name: str, home: Path, memory_bytes: int) -> Machine:
             return Machine(name, contest.command, home, free_port(), memory_bytes)
 
-        with self._machines(setting, wires, make, replicated="burst" in rows) as machines:
+        share = _WHOLE_MEMORY if "burst" in rows else _PIPELINE_MEMORY if "memory" in rows else _PART_MEMORY
+        with self._machines(setting, wires, make, share) as machines:
             first = machines[0]
             owners = machines if "burst" in rows else [first]
             models = {one.name: ["--model", str(self._as_download(one.home / "download"))] for one in owners}
@@ -259,11 +266,14 @@ class Rivals:
 
     @contextmanager
     def _machines(
-        self, setting: str, wires: Wires | None, make: Callable[[str, Path, int], _AnyHost], *, replicated: bool = False
+        self, setting: str, wires: Wires | None, make: Callable[[str, Path, int], _AnyHost], share: float = _PART_MEMORY
     ) -> Iterator[list[_AnyHost]]:
-        """Create the empty machines of a setting. ``make`` takes a machine's name, its directory and its memory."""
+        """Create the empty machines of a setting. ``make`` takes a machine's name, its directory and its memory.
+
+        ``share`` is the memory of each of two machines, as `_PART_MEMORY` is.
+        """
         count = _machine_count(setting)
-        share = _WHOLE_MEMORY if replicated or count == 1 else _PART_MEMORY
+        share = _WHOLE_MEMORY if count == 1 else share
         memory_bytes = _PROCESS_BYTES + round(share * self._model_bytes)
         machines = []
         with ExitStack() as cleanup:
