@@ -263,7 +263,10 @@ def _byte_times(engine: Engine, some: Collection[ExpertId], sizes: Mapping[Exper
 
 
 def _compute_run(job: Job, engine: Engine, run: range) -> float:
-    """Return the median seconds per layer for one token. Runs on the compute thread."""
+    """Return the median seconds per layer for one token. Runs on the compute thread.
+
+    It is infinite if the layers are not whole. Their trunk may have been released, and must not be loaded again.
+    """
     parts = engine.backend
     sizes = engine.backend.sizes
     batch = parts.batch(job)
@@ -272,6 +275,8 @@ def _compute_run(job: Job, engine: Engine, run: range) -> float:
     batch.alone = True
     try:
         for token in range(TOKENS):
+            if not set(run) <= set(whole_run(engine)):
+                return math.inf
             hidden = torch.randn(1, sizes.hidden).to(sizes.dtype)  # random, so that each token uses other experts
             row = Row(sequence, token % sizes.vocabulary, GenerationStats(), logits=False)
             batch.compute_layers([row], run.start, run.stop, [hidden])

@@ -7,12 +7,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
+from meshmoe.engine.backends.base import Batch
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.runtime.job import Priority
 from meshmoe.node.measure import calibration
-from meshmoe.node.measure.calibration import ExpertTimes, _compute_run, measure_experts, whole_run
+from meshmoe.node.measure.calibration import ExpertTimes, _compute_run, measure_experts
 from tests.engine.support import edge, edge_pool, subset
 
 
@@ -77,14 +77,25 @@ def test_a_single_expert_is_enough():
     trio.run(main)
 
 
-def test_an_expert_that_goes_while_layers_are_timed_costs_that_measurement_alone():
-    async def main():
-        everything = edge_pool().experts()
-        pool = subset(edge_pool(), [expert for expert in everything if expert != ExpertId(3, 7)])
-        async with open_engine(edge()[1], pool, remote=object()) as engine:
-            assert whole_run(engine) == range(4, 8)
-            for _ in range(20):  # most tokens do without it
-                await engine.compute.run(Priority.PREFILL, _compute_run, engine, range(8))
+@pytest.mark.parametrize("passes", [1, calibration.TOKENS, 2 * calibration.TOKENS + 1])
+def test_layers_that_leave_during_a_measurement_are_not_computed_again(passes, monkeypatch):
+    pool = subset(edge_pool(), edge_pool().experts())
+    computed = []
+    compute_layers = Batch.compute_layers
 
-    with pytest.raises(ExpertUnavailableError, match="3/7"):
-        trio.run(main)
+    def compute_and_drop(batch, rows, begin, end, hidden):
+        computed.append(range(begin, end))
+        found = compute_layers(batch, rows, begin, end, hidden)
+        if len(computed) == passes:
+            for expert in [expert for expert in pool.experts() if expert.layer < 4]:
+                pool.evict(expert)
+        return found
+
+    async def main():
+        async with open_engine(edge()[1], pool) as engine:
+            return [await engine.compute.run(Priority.PREFILL, _compute_run, engine, range(8)) for _ in range(3)]
+
+    monkeypatch.setattr(Batch, "compute_layers", compute_and_drop)
+    layers_s = trio.run(main)
+    assert computed == [range(8)] * passes
+    assert sum(map(math.isfinite, layers_s)) == passes // calibration.TOKENS
