@@ -38,7 +38,7 @@ from meshmoe.node.drivers.custody.driver import CustodyDriver
 from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.drivers.custody.spare_experts import SpareExperts
 from meshmoe.node.drivers.group.driver import GroupDriver
-from meshmoe.node.drivers.memory import MemoryDriver
+from meshmoe.node.drivers.memory import MemoryDriver, release_buffers
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.node.drivers.plan_file import PlanFile
 from meshmoe.node.drivers.routes import PipelineRoutes
@@ -160,6 +160,7 @@ class Worker:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self.serving.keep_history)
             nursery.start_soon(self._warm_up)
+            nursery.start_soon(release_buffers, self.placement.peers)
             if self.placement.model.layer_bytes >= _WATCHED_LAYER_BYTES:
                 nursery.start_soon(self.speeds.watch_slowdown, self.engine, self.slowdown, self._may_probe)
                 nursery.start_soon(self._calibrate_later)

@@ -11,6 +11,7 @@ from contextlib import suppress
 import trio
 
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.system import system
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.remote import local_layers
@@ -22,6 +23,24 @@ _INTERVAL_S = 0.5
 
 _RETRY_S = 60.0
 """How often a GPU's KV cache tries to grow to its part, which another program may have occupied."""
+
+_SETTLED_S = 2.0
+"""Weights have stopped moving when no node's experts have changed for this long."""
+
+
+async def release_buffers(peers: Peers) -> None:
+    """Return freed memory to the system whenever weights have stopped moving. Works until cancelled.
+
+    The allocator would otherwise keep the buffers in which they were packed or sent.
+    """
+    version = None
+    while True:
+        while version == peers.view.holders_version:
+            await peers.wait_changed()
+        while version != peers.view.holders_version:
+            version = peers.view.holders_version
+            await trio.sleep(_SETTLED_S)
+        await trio.to_thread.run_sync(system.release_free_memory)
 
 
 class MemoryDriver:

@@ -1,6 +1,7 @@
 """A node's KV cache follows the division of the mesh's memory."""
 
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import msgspec
@@ -9,9 +10,10 @@ import trio
 from trio.testing import MockClock
 
 from meshmoe.core.errors import CapacityError
+from meshmoe.core.system import system
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.routes import RouteTable
-from meshmoe.node.drivers.memory import MemoryDriver
+from meshmoe.node.drivers.memory import MemoryDriver, release_buffers
 from meshmoe.switching.fit import ContextNeeds, MemoryOffer, ModelNeeds
 from meshmoe.transport.messages import LayerRange
 from tests.node.support import open_test_mesh
@@ -60,6 +62,26 @@ def test_the_cache_grows_with_a_second_machine_and_shrinks_only_for_experts():
     assert size_bytes() == together
     pinned[0] = 10 * GIB
     assert size_bytes() == alone
+
+
+def test_buffers_are_released_once_after_each_move(monkeypatch):
+    view = SimpleNamespace(holders_version=0)
+    released = []
+    monkeypatch.setattr(system, "release_free_memory", lambda: released.append(view.holders_version))
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(release_buffers, SimpleNamespace(view=view, wait_changed=partial(trio.sleep, 1)))
+            for moves in (1, 2):
+                for _ in range(10):
+                    await trio.sleep(0.7)
+                    view.holders_version += 1
+                while len(released) < moves:
+                    await trio.sleep(30)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert released == [10, 20]
 
 
 class GpuNode:
