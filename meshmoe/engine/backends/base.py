@@ -605,6 +605,11 @@ class Backend(ABC):
         """
         self.blocks.resize(kv_bytes)
 
+    @contextmanager
+    def measuring(self) -> Iterator[None]:
+        """Mark passes that serve no request, so that the layers that they load do not stay in RAM."""
+        yield
+
     def tokens_max_on_peers(self, ranges: Iterable[LayerRange], rows: int = ROWS_MAX) -> float:
         """Return the longest sequence that peers can hold for these layers, in steps of ``rows``. Safe on any thread.
 

@@ -274,13 +274,14 @@ def _compute_run(job: Job, engine: Engine, run: range) -> float:
     took_s = list[float]()
     batch.alone = True
     try:
-        for token in range(TOKENS):
-            if not set(run) <= set(whole_run(engine)):
-                return math.inf
-            hidden = torch.randn(1, sizes.hidden).to(sizes.dtype)  # random, so that each token uses other experts
-            row = Row(sequence, token % sizes.vocabulary, GenerationStats(), logits=False)
-            batch.compute_layers([row], run.start, run.stop, [hidden])
-            took_s.append(batch.computed_s / len(run))
+        with parts.measuring():
+            for token in range(TOKENS):
+                if not set(run) <= set(whole_run(engine)):
+                    return math.inf
+                hidden = torch.randn(1, sizes.hidden).to(sizes.dtype)  # random, so that each token uses other experts
+                row = Row(sequence, token % sizes.vocabulary, GenerationStats(), logits=False)
+                batch.compute_layers([row], run.start, run.stop, [hidden])
+                took_s.append(batch.computed_s / len(run))
     finally:
         batch.close()
         sequence.close()

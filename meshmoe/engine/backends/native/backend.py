@@ -166,6 +166,10 @@ class NativeBackend(Backend):
                 pool.resize(pool.budget_bytes)  # frees what a failed attempt has allocated
             self._leave_to_kv_cache(self.kv_cache_bytes)
 
+    def measuring(self) -> AbstractContextManager[None]:
+        """See `Backend.measuring`. A GPU keeps those layers, because uploading them again would delay a request."""
+        return self.residents.releasing_new_layers() if self.gpu is None else super().measuring()
+
     def _leave_to_kv_cache(self, kv_bytes: int) -> None:
         """Make the weights on the GPUs leave so much memory to the KV cache. Raises `GpuError`."""
         before_bytes = self._added_kv_bytes

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from ctypes import addressof, byref, c_void_p, cast
 
 import numpy as np
@@ -98,6 +99,16 @@ class ResidentExperts:
         for moe in {expert.layer for expert in dropped}:
             if not self.addresses[moe].any():
                 self._release(self.native.moe.index(moe))
+
+    @contextmanager
+    def releasing_new_layers(self) -> Iterator[None]:
+        """Afterwards, release the trunk of the layers that were not in use before."""
+        before = set(self._use.layers)
+        try:
+            yield
+        finally:
+            for layer in set(self._use.layers) - before:
+                self._release(layer)
 
     def _release(self, layer: int) -> None:
         """Free the memory of a layer's trunk. The next pass that needs it loads it again."""

@@ -117,6 +117,10 @@ def test_only_the_layers_that_are_computed_stay_in_memory(tmp_path, load_mapped,
 
     compute(2, 4, 1)
     assert resident_parts(native) == [2, 3], "neither the head nor the embeddings"
+    with bench.engine.measuring():
+        compute(1, 3, 1)
+        assert resident_parts(native) == [1, 2, 3]
+    assert resident_parts(native) == [2, 3]
     expected = bench.read(bench.engine.sequence(), IDS[:3]).clone()
     compute(1, 3, 30)
     assert resident_parts(native) == [0, 1, 2, 3, 4]
