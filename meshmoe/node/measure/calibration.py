@@ -137,7 +137,8 @@ async def measurements(
             # An expert was dropped meanwhile, the node is busy, or its GPU has failed.
             logger.info("expert speed was not measured: %s", error)
             continue
-        was_loading = was_loading and engine.pool.used_bytes != held_bytes
+        # Only one repetition follows the loading, because the gaps of a slow download would otherwise use up all.
+        was_loading = was_loading and best is None and engine.pool.used_bytes != held_bytes
         was_moving = was_moving and is_moving()
         best = times if best is None else times.least(best)
         logger.debug("here a layer takes %.3g ms, an expert %.3g ms", 1e3 * best.layer_s, 1e3 * best.call_s)

@@ -30,14 +30,15 @@ def test_of_two_measurements_the_shorter_times_count():
 
 
 class Loading:
-    """A pool whose experts arrive until a time."""
+    """A pool whose experts arrive until a time, at once or with gaps."""
 
-    def __init__(self, until_s):
+    def __init__(self, until_s, gap_s=0.01):
         self._until_s = until_s
+        self._gap_s = gap_s
 
     @property
     def used_bytes(self):
-        return int((1 + min(trio.current_time(), self._until_s)) * (1 << 30))
+        return int(1 + min(trio.current_time(), self._until_s) // self._gap_s) << 30
 
 
 @settings(derandomize=True, deadline=None, max_examples=20)
@@ -65,6 +66,27 @@ def test_a_disturbed_measurement_is_corrected_when_its_cause_ends_even_during_re
         published = trio.run(main, clock=MockClock(autojump_threshold=0))
     assert min(at_s for at_s, slower in published if slower <= 2) < loaded_s + 8
     assert min(at_s for at_s, slower in published if slower == 1) < loaded_s + peers_s + 16
+
+
+@pytest.mark.parametrize("gap_s", [1.5, 2.5, 10])
+def test_a_slow_download_does_not_use_up_the_measurements(gap_s, monkeypatch):
+    engine = SimpleNamespace(pool=Loading(500, gap_s), backend=SimpleNamespace(gpu=None), model=edge()[1])
+    engine.is_computing = lambda **_: False
+    peers = SimpleNamespace(view=SimpleNamespace(holder_map=dict), nearest_first=list, node="alone")
+
+    def is_moving():
+        return trio.current_time() < 500
+
+    async def measure(_):
+        slower = 7 if is_moving() else 1
+        await trio.sleep(3)
+        return ExpertTimes(slower, slower)
+
+    async def main():
+        return [times.byte_s async for times in calibration.measurements(engine, peers, None, is_moving)]
+
+    monkeypatch.setattr(calibration, "measure_experts", measure)
+    assert trio.run(main, clock=MockClock(autojump_threshold=0))[-1] == 1
 
 
 def test_a_single_expert_is_enough():
