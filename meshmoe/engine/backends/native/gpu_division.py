@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
-from operator import add
+from operator import add, sub
 from typing import NamedTuple
 
 from meshmoe.core.resources import memory
@@ -27,6 +27,9 @@ RESERVE_BYTES_MIN = 512 << 20
 _TRUNK_SHARE_MIN = 0.5
 """A GPU is used only if this share of its layers' trunk fits. A node may have to compute all layers, and would then
 copy the rest to the GPU for every token."""
+
+_KV_SHARE_MIN = 0.5
+"""The least that remains of an automatic KV cache for the sake of a GPU with many of the layers with full attention."""
 
 KvSizing = Callable[[Sequence[Device]], fit.NodeMemory]
 """Returns how a node would divide its memory if it used these GPUs."""
@@ -142,7 +145,9 @@ def divide(
             room_bytes = kv_bytes
             has_context = True
         try:
-            found.append(_shares_of(some, [rooms[at] for at in chosen], sizes, room_bytes))
+            found.append(
+                _shares_of(some, [rooms[at] for at in chosen], sizes, room_bytes, may_shrink=callable(kv_bytes))
+            )
         except GpuError as error:
             errors.append(error)
             continue
@@ -155,8 +160,13 @@ def divide(
     return (whole or found)[-1]
 
 
-def _shares_of(devices: Sequence[Device], rooms: Sequence[int], sizes: LayerBytes, kv_bytes: int) -> GpuShares:
-    """Divide a model and its KV cache among GPUs that have so much memory. Raises `GpuError` if one has too little."""
+def _shares_of(
+    devices: Sequence[Device], rooms: Sequence[int], sizes: LayerBytes, kv_bytes: int, *, may_shrink: bool
+) -> GpuShares:
+    """Divide a model and its KV cache among GPUs that have so much memory. Raises `GpuError` if one has too little.
+
+    With ``may_shrink``, the KV cache can become smaller than ``kv_bytes``; see `_fitting_kv_bytes`.
+    """
     last = devices[-1]
     if sizes.head > (allocation_bytes := allocation_bytes_max(last)):  # no other matrix comes close
         raise GpuError(
@@ -167,12 +177,13 @@ def _shares_of(devices: Sequence[Device], rooms: Sequence[int], sizes: LayerByte
     fixed = list(sizes.trunk)
     fixed[-1] += sizes.head
     parts = _cut([sum(layer) for layer in zip(fixed, kept, sizes.experts, strict=True)], rooms)
-
-    def taken_bytes(part: range) -> int:
-        kv_share = budget_share(sizes.kept, sizes.windowed, layer_mask(part.start, part.stop))
-        return sum(fixed[part.start : part.stop]) + int(kv_share * kv_bytes)
-
-    left = [room - taken_bytes(part) for room, part in zip(rooms, parts, strict=True)]
+    spare = [room - sum(fixed[part.start : part.stop]) for room, part in zip(rooms, parts, strict=True)]
+    masks = [layer_mask(part.start, part.stop) for part in parts]
+    if may_shrink:
+        fitting_bytes = min(map(partial(_fitting_kv_bytes, sizes, kv_bytes), masks, spare))
+        kv_bytes = fitting_bytes if fitting_bytes >= _KV_SHARE_MIN * kv_bytes else kv_bytes
+    taken = [int(budget_share(sizes.kept, sizes.windowed, layers) * kv_bytes) for layers in masks]
+    left = list(map(sub, spare, taken))
     optional = [int((1 - _TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
     if min(map(add, left, optional)) < 0:
         trunk_bytes = sum(sizes.trunk) + sizes.head
@@ -185,6 +196,17 @@ def _shares_of(devices: Sequence[Device], rooms: Sequence[int], sizes: LayerByte
         )
     gpus = tuple(GpuShare(*one) for one in zip(devices, parts, left, strict=True))
     return GpuShares(kv_bytes, sum(left), gpus)
+
+
+def _fitting_kv_bytes(sizes: LayerBytes, kv_bytes: int, layers: int, spare_bytes: int) -> int:
+    """Return how much of a KV cache remains if a GPU with these layers has ``spare_bytes`` beside their trunk.
+
+    The cache was sized as if the GPUs divided it like a whole block. One that needs more for its layers with full
+    attention may lack that memory, and leaving it idle would cost far more context.
+    """
+    share = budget_share(sizes.kept, sizes.windowed, layers)
+    room_bytes = max(spare_bytes, budget_share(sizes.kept, 0, layers) * kv_bytes)
+    return kv_bytes if share * kv_bytes <= room_bytes else int(room_bytes / share)
 
 
 def expert_room_bytes(share: GpuShare, sizes: LayerBytes) -> int:

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from meshmoe.core import resources
 from meshmoe.core.system import Memory, system
 from meshmoe.engine import loaded_model
-from meshmoe.engine.backends.native import self_test
+from meshmoe.engine.backends.native import gpu_division, self_test
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, free_bytes, lone_memory
@@ -215,6 +215,20 @@ def test_each_gpu_keeps_memory_for_its_windows_and_for_its_layers_with_full_atte
     gpus = [fake_gpu(16, integrated=False)] * 2
     first, second = divide(gpus, sizes, 1 << 50, 6 * GIB).gpus
     assert [free_bytes(one.device) - one.expert_bytes for one in (first, second)] == [(4 + 3) * GIB, (4 + 4) * GIB]
+
+
+@pytest.mark.parametrize("gpus_gib", [(24, 8), (12, 12, 12), (8, 8, 8, 8)], ids=str)
+def test_unequal_shares_of_full_attention_leave_no_gpu_idle(gpus_gib, monkeypatch):
+    monkeypatch.setattr(gpu_division, "memory", lambda: SimpleNamespace(available_bytes=64 * GIB))
+    kept = [2 if layer % 6 < 5 else 1 for layer in range(60)]
+    windowed = sum(1 << layer for layer in range(60) if layer % 6 < 5)
+    sizes = LayerBytes([GIB // 17] * 60, kept, [GIB // 4] * 60, GIB, windowed)
+    context = ContextNeeds(1 << 18, 10 * 8192, 50 * 16384, 1600, layer_share=0.1)
+    gpus = [fake_gpu(size_gib, integrated=False) for size_gib in gpus_gib]
+    shares = divide(gpus, sizes, 1 << 50, partial(lone_memory, sizes, context, context.tokens_max))
+    assert len(shares.gpus) == len(gpus)
+    assert all(share.expert_bytes >= 0 for share in shares.gpus)
+    assert shares.kv_bytes > 0.8 * context.size_bytes(context.tokens_max)
 
 
 def test_experts_without_files_need_ram_and_a_warning(monkeypatch, caplog):
