@@ -611,7 +611,8 @@ def gpu_shares(model: LoadedModel, limits: EngineLimits) -> GpuShares:
     Raises:
         GpuError: There is not enough GPU memory.
     """
-    return divide(model.gpus, *_gpu_needs(model, limits))
+    assert model.native is not None
+    return divide(model.gpus, *_gpu_needs(model, limits), model.native.kv_share)
 
 
 def _gpu_needs(model: LoadedModel, limits: EngineLimits) -> ModelNeeds:
@@ -622,6 +623,6 @@ def _gpu_needs(model: LoadedModel, limits: EngineLimits) -> ModelNeeds:
     head_bytes = Matrix(native.table.head).size_bytes
     experts = [0 if at < 0 else model.expert_bytes[at] * model.layers[at].n_experts for at in native.moe]
     trunk = [(native.token_trunk_bytes - head_bytes) // count] * count
-    sizes = LayerBytes(trunk, native.kv_layer_bytes, experts, head_bytes, native.block_layout.windows.layers)
+    sizes = LayerBytes(trunk, native.kv_layer_bytes, experts, head_bytes)
     sizing = partial(lone_memory, sizes, loaded_context_needs(model), limits.context_tokens)
     return ModelNeeds(sizes, most, sizing if limits.kv_cache_bytes is None else limits.kv_cache_bytes)

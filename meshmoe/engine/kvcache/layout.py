@@ -58,19 +58,6 @@ def layers_in(mask: int) -> Iterator[int]:
     return (layer for layer in range(mask.bit_length()) if mask >> layer & 1)
 
 
-def budget_share(sizes: Sequence[int], windowed: int, layers: int) -> Fraction:
-    """Return the share of a KV cache's budget for which a device with some of the layers needs memory.
-
-    ``sizes`` has the size of each layer's page, and ``windowed`` is the mask of the layers with a sliding window. A
-    block may have all layers or only the others, so the shares of all devices can add up to a little more than 1.
-    """
-
-    def size_bytes(some: int) -> int:
-        return sum(size for layer, size in enumerate(sizes) if some >> layer & 1)
-
-    return max(Fraction(size_bytes(layers & block), size_bytes(block) or 1) for block in (ALL_LAYERS, ~windowed))
-
-
 @lru_cache(maxsize=1 << 14)
 def block_name(long: bool, digest: bytes) -> bytes:
     """Return the name under which a block is cached and looked up. The digest cannot be recovered from it."""
@@ -184,6 +171,14 @@ class BlockLayout:
     def cost_bytes(self, layers: int) -> int:
         """Return how much of a cache's budget a block with these layers takes."""
         return self.size_bytes(layers) or self._empty_bytes
+
+    def budget_share(self, layers: int) -> Fraction:
+        """Return the share of a cache's budget for which a device with some of the layers needs memory.
+
+        A block may have all layers or only those without a window, so the devices' shares can add up to more than 1.
+        """
+        blocks = ALL_LAYERS, ~self.windows.layers
+        return max(Fraction(self.size_bytes(layers & block), self.size_bytes(block) or 1) for block in blocks)
 
     def sequence_bytes(self, layers: int, tokens: int) -> int:
         """Return the budget with which a sequence reaches a length. It is the inverse of `tokens_max`."""

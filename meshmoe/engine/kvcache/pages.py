@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
+from fractions import Fraction
 from itertools import groupby
 from typing import NamedTuple
 from weakref import WeakValueDictionary
@@ -19,7 +20,7 @@ from weakref import WeakValueDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, BlockLayout, budget_share, layer_mask, layers_in
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BlockLayout, layer_mask, layers_in
 from meshmoe.engine.kvcache.memory import Memory
 
 Table = NDArray[np.int64]
@@ -171,10 +172,8 @@ class PageStore:
         self._layout = layout
         self.tables = 0 if layout is None else len(layout.pages)
         self._parts = {0: _Part(ALL_LAYERS, 0, block_bytes, 0)} if layout is None else _parts_of(layout, regions)
-        page_sizes = [block_bytes] if layout is None else [end - begin for begin, end in layout.pages]
-        windowed = 0 if layout is None else layout.windows.layers
         self._shares = {
-            at: budget_share(page_sizes, windowed, regions[at].layers)
+            at: Fraction(1) if layout is None else layout.budget_share(regions[at].layers)
             for at in sorted({part.region for part in self._parts.values()})
         }
         self._slabs = dict[int, _Slabs]()
@@ -201,7 +200,7 @@ class PageStore:
     def cost_bytes(self, layers: int) -> int:
         """Return how much of the budget a block with these layers takes.
 
-        Each of several GPUs has memory for its `budget_share`, so the one that fills first counts.
+        Each of several GPUs has memory for its `BlockLayout.budget_share`, so the one that fills first counts.
         """
         if self._layout is None:
             return self._block_bytes

@@ -38,6 +38,7 @@ from meshmoe.engine.backends.native.gpu_division import (
     ModelNeeds,
     divide,
     expert_room_bytes,
+    fitting_kv_bytes,
     free_bytes,
     names_of,
     own_bytes,
@@ -47,7 +48,7 @@ from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.native.trunk.gpu_trunk import GpuTrunk
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, Memory
-from meshmoe.engine.kvcache.layout import budget_share, layer_mask
+from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.pages import Region
 from meshmoe.native.gpu import Device, GpuError, GpuModel, GpuUse
 from meshmoe.native.library import ModelTable, WorkspaceTable, library, locked_library
@@ -336,14 +337,17 @@ class GpuResidentExperts(ResidentExperts):
         return sum(one.trunk.used_bytes + one.used_bytes for one in self.gpus)
 
     def give_to_kv_cache(self, size_bytes: int) -> None:
-        """See `ResidentExperts.give_to_kv_cache`. Each GPU gives its `budget_share`."""
-        native = self.native
+        """See `ResidentExperts.give_to_kv_cache`. Each GPU gives its `NativeModel.kv_share`."""
         for one in self.gpus:
-            layers = layer_mask(one.layers.start, one.layers.stop)
-            share = budget_share(native.kv_layer_bytes, native.block_layout.windows.layers, layers)
             with blame(one.device):
-                one.give_to_kv_cache(round(share * size_bytes))
+                one.give_to_kv_cache(round(self.native.kv_share(one.layers) * size_bytes))
         self._looked_s = -LOOK_S
+
+    def fitting_kv_bytes(self, wanted_bytes: int, present_bytes: int) -> int:
+        """See `ResidentExperts.fitting_kv_bytes`."""
+        share = self.native.kv_share
+        spare = {one.layers: one.beside_trunk_bytes + int(share(one.layers) * present_bytes) for one in self.gpus}
+        return fitting_kv_bytes(wanted_bytes, spare, self.native.kv_layer_bytes, share)
 
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
         """See `ResidentExperts.memory`."""
@@ -521,7 +525,8 @@ def on_gpus(
         GpuError: No GPU can be used, or they have too little memory.
     """
     while True:
-        shares = divide([max(devices, key=free_bytes)] if model.shares_kv or model.loop else devices, *needs)
+        usable = [max(devices, key=free_bytes)] if model.shares_kv or model.loop else devices
+        shares = divide(usable, *needs, model.kv_share)
         left = partial(on_gpus, model, pool, needs=needs._replace(kv_bytes=shares.kv_bytes))
         try:
             if check is not None:

@@ -7,16 +7,16 @@ and so does a GPU that is too small or too busy for its part.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
 from functools import partial
 from itertools import accumulate, pairwise
-from operator import add, sub
+from operator import add
 from typing import NamedTuple
 
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
-from meshmoe.engine.kvcache.layout import budget_share, layer_mask
 from meshmoe.native.gpu import Device, GpuError
 from meshmoe.switching import fit
 
@@ -31,26 +31,20 @@ copy the rest to the GPU for every token."""
 _KV_SHARE_MIN = 0.5
 """The least that remains of an automatic KV cache for the sake of a GPU with many of the layers with full attention."""
 
+_KvShare = Callable[[range], Fraction]
+"""Returns the share of the KV cache's size that a GPU with these layers needs; see `NativeModel.kv_share`."""
+
 KvSizing = Callable[[Sequence[Device]], fit.NodeMemory]
 """Returns how a node would divide its memory if it used these GPUs."""
 
 
 class LayerBytes(NamedTuple):
-    """A model's sizes.
-
-    Attributes:
-        trunk: The bytes of each layer's trunk.
-        kept: Those of each layer in one KV block or recurrent state.
-        experts: Those of each layer's experts.
-        head: Those of the output head.
-        windowed: The mask of the layers with a sliding window.
-    """
+    """Bytes by layer of the trunk, of one KV block or recurrent state, and of all experts; and bytes of the head."""
 
     trunk: Sequence[int]
     kept: Sequence[int]
     experts: Sequence[int]
     head: int
-    windowed: int = 0
 
 
 class ModelNeeds(NamedTuple):
@@ -115,12 +109,16 @@ def lone_memory(
 
 
 def divide(
-    devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_bytes: int | KvSizing | None = None
+    devices: Sequence[Device],
+    sizes: LayerBytes,
+    kv_most_bytes: int,
+    kv_bytes: int | KvSizing | None = None,
+    kv_share: _KvShare | None = None,
 ) -> GpuShares:
     """Divide a model among as few of a machine's GPUs as hold it with its context.
 
     ``kv_most_bytes`` is the most that the KV cache could need. ``kv_bytes`` is its size, or decides it. With None, the
-    default context is taken to need that much.
+    default context is taken to need that much. Without ``kv_share``, all layers are taken to be of one kind.
 
     Raises:
         GpuError: The GPUs have too little free memory.
@@ -128,6 +126,8 @@ def divide(
     if kv_bytes is None:
         context = fit.ContextNeeds(fit.CONTEXT_TOKENS_WANTED, -(-kv_most_bytes // fit.CONTEXT_TOKENS_WANTED))
         kv_bytes = partial(lone_memory, sizes, context, None)
+    kv_share = kv_share or partial(_even_share, sizes.kept)
+    may_shrink = callable(kv_bytes)
     rooms = [free_bytes(device) for device in devices]
     largest = sorted(range(len(devices)), key=lambda at: -rooms[at])
     usable = [devices[at] for at in largest if rooms[at] > 0] or [devices[largest[0]]]
@@ -145,9 +145,8 @@ def divide(
             room_bytes = kv_bytes
             has_context = True
         try:
-            found.append(
-                _shares_of(some, [rooms[at] for at in chosen], sizes, room_bytes, may_shrink=callable(kv_bytes))
-            )
+            own_rooms = [rooms[at] for at in chosen]
+            found.append(_shares_of(some, own_rooms, sizes, room_bytes, kv_share, may_shrink=may_shrink))
         except GpuError as error:
             errors.append(error)
             continue
@@ -161,11 +160,17 @@ def divide(
 
 
 def _shares_of(
-    devices: Sequence[Device], rooms: Sequence[int], sizes: LayerBytes, kv_bytes: int, *, may_shrink: bool
+    devices: Sequence[Device],
+    rooms: Sequence[int],
+    sizes: LayerBytes,
+    kv_bytes: int,
+    kv_share: _KvShare,
+    *,
+    may_shrink: bool,
 ) -> GpuShares:
     """Divide a model and its KV cache among GPUs that have so much memory. Raises `GpuError` if one has too little.
 
-    With ``may_shrink``, the KV cache can become smaller than ``kv_bytes``; see `_fitting_kv_bytes`.
+    With ``may_shrink``, the KV cache can become smaller than ``kv_bytes``; see `fitting_kv_bytes`.
     """
     last = devices[-1]
     if sizes.head > (allocation_bytes := allocation_bytes_max(last)):  # no other matrix comes close
@@ -177,13 +182,11 @@ def _shares_of(
     fixed = list(sizes.trunk)
     fixed[-1] += sizes.head
     parts = _cut([sum(layer) for layer in zip(fixed, kept, sizes.experts, strict=True)], rooms)
-    spare = [room - sum(fixed[part.start : part.stop]) for room, part in zip(rooms, parts, strict=True)]
-    masks = [layer_mask(part.start, part.stop) for part in parts]
-    if may_shrink:
-        fitting_bytes = min(map(partial(_fitting_kv_bytes, sizes, kv_bytes), masks, spare))
-        kv_bytes = fitting_bytes if fitting_bytes >= _KV_SHARE_MIN * kv_bytes else kv_bytes
-    taken = [int(budget_share(sizes.kept, sizes.windowed, layers) * kv_bytes) for layers in masks]
-    left = list(map(sub, spare, taken))
+    spare = {part: room - sum(fixed[part.start : part.stop]) for room, part in zip(rooms, parts, strict=True)}
+    fitting_bytes = fitting_kv_bytes(kv_bytes, spare, sizes.kept, kv_share)
+    if may_shrink and fitting_bytes >= _KV_SHARE_MIN * kv_bytes:
+        kv_bytes = fitting_bytes
+    left = [spare[part] - int(kv_share(part) * kv_bytes) for part in parts]
     optional = [int((1 - _TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
     if min(map(add, left, optional)) < 0:
         trunk_bytes = sum(sizes.trunk) + sizes.head
@@ -198,15 +201,22 @@ def _shares_of(
     return GpuShares(kv_bytes, sum(left), gpus)
 
 
-def _fitting_kv_bytes(sizes: LayerBytes, kv_bytes: int, layers: int, spare_bytes: int) -> int:
-    """Return how much of a KV cache remains if a GPU with these layers has ``spare_bytes`` beside their trunk.
+def fitting_kv_bytes(kv_bytes: int, spare_bytes: Mapping[range, int], kept: Sequence[int], kv_share: _KvShare) -> int:
+    """Return how much of a KV cache fits, given each GPU's layers and its memory beside their trunk.
 
-    The cache was sized as if the GPUs divided it like a whole block. One that needs more for its layers with full
-    attention may lack that memory, and leaving it idle would cost far more context.
+    The cache was sized as if the GPUs divided it like ``kept`` (see `LayerBytes`). One that needs more for its layers
+    with full attention may lack that memory, and leaving it idle would cost far more context.
     """
-    share = budget_share(sizes.kept, sizes.windowed, layers)
-    room_bytes = max(spare_bytes, budget_share(sizes.kept, 0, layers) * kv_bytes)
-    return kv_bytes if share * kv_bytes <= room_bytes else int(room_bytes / share)
+    fitting_bytes = kv_bytes
+    for layers, own_bytes in spare_bytes.items():
+        room_bytes = max(Fraction(own_bytes), _even_share(kept, layers) * kv_bytes)
+        if kv_share(layers) * fitting_bytes > room_bytes:
+            fitting_bytes = int(room_bytes / kv_share(layers))
+    return fitting_bytes
+
+
+def _even_share(kept: Sequence[int], layers: range) -> Fraction:
+    return Fraction(sum(kept[layers.start : layers.stop]), max(1, sum(kept)))
 
 
 def expert_room_bytes(share: GpuShare, sizes: LayerBytes) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from ctypes import addressof, byref
+from fractions import Fraction
 from math import sqrt
 from typing import Any
 
@@ -32,7 +33,7 @@ from meshmoe.engine.backends.native.weights import (
 )
 from meshmoe.engine.backends.transformers.model import CacheTraits
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
-from meshmoe.engine.kvcache.layout import BlockLayout
+from meshmoe.engine.kvcache.layout import BlockLayout, layer_mask
 from meshmoe.model.architecture import ExpertsModule
 from meshmoe.native.library import Kind, LayerTable, Mixer, ModelTable, Norm, QkNorm, library
 from meshmoe.native.matrix import PANEL, StoredMatrix
@@ -238,6 +239,14 @@ class NativeModel:
         self.ram_bytes = weights.ram_bytes
         mapped = (MappedFile.of(matrix) for group in weights.groups for matrix in group)
         self.mapped_files = [file for file in dict.fromkeys(mapped) if file is not None]
+
+    def kv_share(self, layers: range) -> Fraction:
+        """Return the share of the KV cache's size for which a GPU with these layers needs memory.
+
+        Blocks and recurrent states divide that size in a proportion that changes, so the larger share counts.
+        """
+        mask = layer_mask(layers.start, layers.stop)
+        return max(layout.budget_share(mask) for layout in (self.block_layout, self.state_layout))
 
     def release_pages(self, layer: int) -> None:
         """Free the RAM of a layer's matrices if they are mapped from files. The CPU reads them again on demand.

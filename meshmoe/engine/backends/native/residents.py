@@ -73,6 +73,10 @@ class ResidentExperts:
     def give_to_kv_cache(self, size_bytes: int) -> None:
         """Free GPU memory for a KV cache that grows by so much, or take it if it has shrunk. Raises `GpuError`."""
 
+    def fitting_kv_bytes(self, wanted_bytes: int, present_bytes: int) -> int:
+        """Return a new size for the KV cache. It is less than wanted if one of several GPUs would lose its trunk."""
+        return wanted_bytes
+
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
         """Allocate the memory for KV blocks, or with `states` for recurrent states."""
         return HostMemory(blocks, block_bytes)

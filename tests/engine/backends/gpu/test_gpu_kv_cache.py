@@ -8,6 +8,7 @@ import torch
 from meshmoe.engine.backends.native import gpu_blocks
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.gpu_division import GpuShare
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
@@ -100,3 +101,26 @@ def test_experts_make_room_for_the_cache_if_another_program_came_while_the_node_
     large_bytes = MIB + pool.used_bytes // 2
     backend.resize_kv_cache(large_bytes)
     assert backend.kv_cache_bytes == large_bytes
+
+
+@needs_emulator
+@pytest.mark.parametrize("family", ["gemma3_text", "qwen3_5_moe_text"])
+def test_a_growing_cache_leaves_its_trunk_to_the_gpu_with_the_full_attention(family, tiny, threads):
+    checkpoint = Checkpoint.open(tiny(family))
+    model = load_model(checkpoint, torch.float32)
+    native = model.native
+    kept = native.kv_layer_bytes
+
+    def share_of(layers):
+        """Return a GPU that would have the memory for its part of 16 MiB, if all layers were of one kind."""
+        room_bytes = 16 * MIB * sum(kept[layers.start : layers.stop]) // sum(kept)
+        return GpuShare(EmulatedGpu(), layers, room_bytes - int(MIB * native.kv_share(layers)))
+
+    shares = [share_of(range(1)), share_of(range(1, len(kept)))]
+    residents = GpuResidentExperts(native, pool_of(checkpoint, model, []), shares)
+    backend = NativeBackend(residents, None, MIB, threads, kv_bytes_max=GIB)
+    backend.resize_kv_cache(4 * MIB)
+    assert backend.kv_cache_bytes == 4 * MIB
+    backend.resize_kv_cache(16 * MIB)
+    assert 4 * MIB < backend.kv_cache_bytes < 16 * MIB
+    assert min(one.beside_trunk_bytes for one in residents.gpus) == pytest.approx(0, abs=8)

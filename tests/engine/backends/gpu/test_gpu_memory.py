@@ -8,6 +8,7 @@ import subprocess
 import sys
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -26,6 +27,7 @@ from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExpert
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, free_bytes, lone_memory
 from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.kvcache.layout import BlockLayout, Windows, layer_mask
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, equal_shares, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu
@@ -210,10 +212,15 @@ def test_a_busy_or_small_gpu_does_not_hold_back_another(free_gib, other_gib, is_
     assert all(share.expert_bytes >= 0 for share in both.gpus), "no GPU has to copy its trunk for every token"
 
 
+def kv_share_of(sizes, windowed):
+    layout = BlockLayout([0, *accumulate(sizes.kept)], windows=Windows(dict.fromkeys(windowed, 1024)))
+    return lambda layers: layout.budget_share(layer_mask(layers.start, layers.stop))
+
+
 def test_each_gpu_keeps_memory_for_its_windows_and_for_its_layers_with_full_attention():
-    sizes = LayerBytes([GIB] * 8, [1] * 8, [GIB] * 8, 0, windowed=0b01101110)
+    sizes = LayerBytes([GIB] * 8, [1] * 8, [GIB] * 8, 0)
     gpus = [fake_gpu(16, integrated=False)] * 2
-    first, second = divide(gpus, sizes, 1 << 50, 6 * GIB).gpus
+    first, second = divide(gpus, sizes, 1 << 50, 6 * GIB, kv_share_of(sizes, [1, 2, 3, 5, 6])).gpus
     assert [free_bytes(one.device) - one.expert_bytes for one in (first, second)] == [(4 + 3) * GIB, (4 + 4) * GIB]
 
 
@@ -221,11 +228,11 @@ def test_each_gpu_keeps_memory_for_its_windows_and_for_its_layers_with_full_atte
 def test_unequal_shares_of_full_attention_leave_no_gpu_idle(gpus_gib, monkeypatch):
     monkeypatch.setattr(gpu_division, "memory", lambda: SimpleNamespace(available_bytes=64 * GIB))
     kept = [2 if layer % 6 < 5 else 1 for layer in range(60)]
-    windowed = sum(1 << layer for layer in range(60) if layer % 6 < 5)
-    sizes = LayerBytes([GIB // 17] * 60, kept, [GIB // 4] * 60, GIB, windowed)
+    sizes = LayerBytes([GIB // 17] * 60, kept, [GIB // 4] * 60, GIB)
+    kv_share = kv_share_of(sizes, [layer for layer in range(60) if layer % 6 < 5])
     context = ContextNeeds(1 << 18, 10 * 8192, 50 * 16384, 1600, layer_share=0.1)
     gpus = [fake_gpu(size_gib, integrated=False) for size_gib in gpus_gib]
-    shares = divide(gpus, sizes, 1 << 50, partial(lone_memory, sizes, context, context.tokens_max))
+    shares = divide(gpus, sizes, 1 << 50, partial(lone_memory, sizes, context, context.tokens_max), kv_share)
     assert len(shares.gpus) == len(gpus)
     assert all(share.expert_bytes >= 0 for share in shares.gpus)
     assert shares.kv_bytes > 0.8 * context.size_bytes(context.tokens_max)
