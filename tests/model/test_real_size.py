@@ -46,18 +46,18 @@ def cases(in_ci, others):
 
 
 @pytest.mark.parametrize(
-    ("name", "size_gb", "is_trunk_too_large"),
+    ("name", "size_gb"),
     cases(
-        [("kimi_k2_fp8", 1029, True), ("qwen38_flash_gguf", 100, False)],
-        [("kimi_k2_gguf", 621, True)],
+        [("kimi_k2_fp8", 1029), ("qwen38_flash_gguf", 100)],
+        [("kimi_k2_gguf", 621)],
     ),
 )
-def test_info_describes_the_model_and_ends_with_a_verdict(start, tmp_path, name, size_gb, is_trunk_too_large):
+def test_info_describes_the_model_and_ends_with_a_verdict(start, tmp_path, name, size_gb):
     process = start("model", "info", written(name, tmp_path))
     out, err = process.communicate()
     assert process.returncode == 0, err
     assert sum(path.stat().st_size for path in (tmp_path / name).iterdir()) / GB == pytest.approx(size_gb, rel=0.05)
-    assert ("the trunk is too large" if is_trunk_too_large else "GiB is missing") in out.splitlines()[-1]
+    assert "GiB is missing" in out.splitlines()[-1], "a trunk that is larger than the RAM stays on disk"
 
 
 @pytest.mark.parametrize(

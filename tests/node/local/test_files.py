@@ -1,5 +1,6 @@
 """Requests see the models that commands see, and their experts are kept by the rule for the mesh's model."""
 
+import gc
 import json
 import shutil
 
@@ -48,7 +49,8 @@ async def test_a_download_gets_a_packed_copy_only_if_the_meshs_model_would(tiny,
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
     paths = {"Org/Small": install(tiny(seed=1), tmp_path / "models", "Org/Small")}
     paths["Org/Cached"] = cached(tiny(seed=2), tmp_path / "hub", "Org/Cached")
-    for packed_copy, expected in (("on", {"Org/Small", "Org/Cached"}), ("auto", {"Org/Cached"})):
+
+    async def packed_with(packed_copy):
         async with open_test_mesh(tmp_path) as mesh:
             options = {"models_dir": tmp_path / "models", "offers_hub_cache": True, "packed_copy": packed_copy}
             node = await mesh.add("a", tiny(), 1.0, **options)
@@ -56,8 +58,11 @@ async def test_a_download_gets_a_packed_copy_only_if_the_meshs_model_would(tiny,
             for name, path in paths.items():
                 assert tokens_of(await complete(client, name)) == await expected_tokens(path, node)
             slots = node.models.residency.slots.items()
-            packed = {entry.name for entry, slot in slots if slot.model.worker.engine.model.files.expert_files()}
-            assert packed == expected
+            return {entry.name for entry, slot in slots if slot.model.worker.engine.model.files.expert_files()}
+
+    assert await packed_with("on") == {"Org/Small", "Org/Cached"}
+    gc.collect()  # Until then, the stopped node holds its lock on the copies, which a real process's exit would free.
+    assert await packed_with("auto") == {"Org/Cached"}
 
 
 @pytest.mark.slow
