@@ -24,7 +24,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import accumulate, groupby
 from typing import NamedTuple, Protocol
 
@@ -605,10 +605,9 @@ class Backend(ABC):
         """
         self.blocks.resize(kv_bytes)
 
-    @contextmanager
-    def measuring(self) -> Iterator[None]:
-        """Mark passes that serve no request, so that the layers that they load do not stay in RAM."""
-        yield
+    def measuring(self) -> AbstractContextManager[None]:
+        """Return a context for passes that serve no request. The layers that they load do not stay in RAM."""
+        return nullcontext()
 
     def tokens_max_on_peers(self, ranges: Iterable[LayerRange], rows: int = ROWS_MAX) -> float:
         """Return the longest sequence that peers can hold for these layers, in steps of ``rows``. Safe on any thread.
