@@ -172,8 +172,8 @@ class Rivals:
         def make(name: str, home: Path, memory_bytes: int) -> Machine:
             return Machine(name, contest.command, home, free_port(), memory_bytes)
 
-        share = _WHOLE_MEMORY if "burst" in rows else _PIPELINE_MEMORY if "memory" in rows else _PART_MEMORY
-        with self._machines(setting, wires, make, share) as machines:
+        part = _PIPELINE_MEMORY if "memory" in rows else _PART_MEMORY
+        with self._machines(setting, wires, make, _WHOLE_MEMORY if "burst" in rows else part) as machines:
             first = machines[0]
             owners = machines if "burst" in rows else [first]
             models = {one.name: ["--model", str(self._as_download(one.home / "download"))] for one in owners}
