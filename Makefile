@@ -8,7 +8,7 @@ ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 # A test that hangs prints its threads' stacks and fails.
 DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
-.PHONY: demo test test-late ablation test-replicas test-agents test-windows test-vulkan slow lint types check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize sanitize-cpu gpu card chaos wheels clean help
+.PHONY: demo test test-late ablation test-replicas test-agents test-windows test-vulkan test-soak slow lint types check release-check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize sanitize-cpu gpu card chaos wheels clean help
 
 help:           ## Show this list
 	@grep -E '^[a-z-]+: .*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | sort
@@ -17,17 +17,16 @@ demo: .venv/runtime  ## Run a mesh of three processes on this machine, and compa
 	@$(BIN)/meshmoe demo
 
 test: .venv/dev  ## Run the default test suite on all cores
-	@$(BIN)/python -m pytest $(ALL_CORES) $(DEADLINE) $(SKIPS)
+	@$(BIN)/python -m pytest $(ALL_CORES) $(DEADLINE) $(SKIPS) $(OPTIONS)
 
-slow: .venv/dev  ## Run the tests that are slow or repeat others; CI runs them within a time limit (OPTIONS=--time-limit=600)
+slow: .venv/dev  ## Run the tests that are slow or repeat others (OPTIONS=--soft-limit=600 starts no further parameter after that)
 	@$(BIN)/python -m pytest -m slow $(ALL_CORES) $(DEADLINE) $(SKIPS) $(OPTIONS)
 
 # These tests depend most on the order of events between threads and between nodes.
 ENGINE_TESTS := tests/engine/runtime tests/engine/test_engine.py \
 	tests/engine/backends/test_peer_calls.py tests/engine/backends/native/test_draft_model.py \
 	tests/engine/scheduler/test_admission.py tests/engine/scheduler/test_concurrent_steps.py
-LATE_TESTS := $(ENGINE_TESTS) \
-	tests/node/test_bounds.py tests/node/test_joining.py tests/node/cluster/test_hostile_members.py \
+LATE_TESTS := tests/node/test_bounds.py tests/node/test_joining.py tests/node/cluster/test_hostile_members.py \
 	tests/node/drivers/test_custody_driver.py tests/node/serving/test_draft_model.py tests/node/switch/test_switching.py \
 	tests/remote/kv/test_faults.py tests/remote/kv/test_prefill_route.py
 # The default seed changes whenever the source does.
@@ -43,20 +42,25 @@ ablation: .venv/dev  ## Disable each rule for moving weights in turn, and check 
 # Several meshes share the cores here, so a benchmark that fails gets a second chance alone.
 BENCHMARKS = $(BIN)/python -m pytest -m soak $(DEADLINE) $(SKIPS) tests/benchmarks
 benchmarks: .venv/dev  ## Run the documented benchmarks once at their smallest size
-	@$(BENCHMARKS) -n auto --dist worksteal || $(BENCHMARKS) --last-failed
+	@$(BENCHMARKS) -n auto --dist worksteal $(OPTIONS) || $(BENCHMARKS) --last-failed
 
 test-replicas: .venv/dev  ## Run replicas of the recommended models on two nodes and against llama.cpp, which this downloads; CI runs it too
 	@.ci/replica-tools
-	@$(BIN)/python -m pytest -m "replicas and not soak" -n 2 --dist loadgroup $(DEADLINE) --strict-skips tests/replicas
+	@$(BIN)/python -m pytest -m "replicas and not soak" -n 2 --dist loadgroup --no-loadscope-reorder $(DEADLINE) --strict-skips $(OPTIONS) tests/replicas
 
 test-windows: .venv/cross-compiler  ## Set up Wine, and test the Windows wheel alone and in a mesh with Linux nodes
 	@.ci/test-windows
 
 test-vulkan: .venv/cross-compiler  ## Test the Vulkan backend on a software renderer, which this installs; CI runs it too
-	@.ci/vulkan $(BIN)/python -m pytest -m vulkan -n 2 --dist load -rs $(DEADLINE) tests/vulkan
+	@.ci/vulkan $(BIN)/python -m pytest -m vulkan -n 2 --dist load -rsfE $(DEADLINE) $(OPTIONS) tests/vulkan
 
 test-agents: .venv/dev  ## Run real coding agents, which this installs, and test published chat templates (AGENTS="claude codex")
 	@.ci/test-agents $(AGENTS)
+
+# The targets benchmarks and test-windows run the others.
+test-soak: .venv/dev  ## Run the tests that take minutes each
+	@.ci/replica-tools
+	@$(BIN)/python -m pytest -m soak $(DEADLINE) $(SKIPS) $(OPTIONS) --ignore=tests/benchmarks --ignore=tests/system/test_mixed_mesh.py
 
 lint: .venv/dev  ## Check formatting, style and import layers
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports
@@ -66,6 +70,9 @@ types: .venv/dev  ## Check types with mypy in strict mode
 	@$(BIN)/mypy
 
 check: lint types test slow  ## Check style and types, and run the default and slow tests
+
+release-check:  ## Run all of CI with every parameter, and also the soak tests, the GPU's sanitizer and the fuzzers; takes hours
+	@PYTHON=$(PYTHON) .ci/run --release
 
 journeys: .venv/dev  ## List, in order, the source files that a token and a migrating expert pass through
 	@$(BIN)/python -m meshmoe.lab.journeys
@@ -94,7 +101,7 @@ fuzz: .venv/dev  ## Fuzz one target with atheris, or all (TARGET=wire SECONDS=60
 SANITIZED_TESTS := tests/fuzz/test_native_targets.py tests/native/test_matrices.py tests/native/test_formats.py \
 	tests/native/test_packed_files.py tests/native/test_integer_attention.py tests/native/test_many_rows.py \
 	tests/engine/backends/native/test_relay.py tests/engine/backends/native/test_groups.py
-sanitize-cpu: .venv/dev  ## Test and fuzz the C library under AddressSanitizer and UBSan (SEED=1 MUTATIONS=2000)
+sanitize-cpu: .venv/dev  ## Test and fuzz the C library under AddressSanitizer and UBSan; CI runs it too (SEED=1 MUTATIONS=2000)
 	@$(BIN)/python -m tests.ci.sanitized -m "$(or $(MARKERS),not slow)" -n 2 --dist loadgroup $(DEADLINE) $(SKIPS) \
 	--fuzz-seed=$(or $(SEED),1) --mutations=$(or $(MUTATIONS),2000) $(SANITIZED_TESTS)
 
@@ -115,7 +122,7 @@ gpu: .venv/dev  ## On an otherwise idle NVIDIA GPU, test failures and full memor
 	@$(SANITIZER) racecheck $(ON_GPU) -n auto -k "bits and not published"
 
 chaos: .venv/runtime  ## Inject faults into five real processes for ten minutes, and check every guarantee (DURATION=600s SEED=1)
-	@$(BIN)/meshmoe chaos --duration $(or $(DURATION),600s) --seed $(or $(SEED),1)
+	@$(BIN)/meshmoe chaos --duration $(or $(DURATION),600s) --seed $(or $(SEED),1) $(OPTIONS)
 
 wheels: .venv/cross-compiler  ## Build wheels for Linux (x86-64 and Arm), Windows and macOS into dist/
 	@for machine in x86_64 aarch64 x86_64-windows aarch64-macos; do MESHMOE_WHEEL=$$machine $(BIN)/python -m hatchling build -t wheel || exit 1; done

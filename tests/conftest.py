@@ -8,9 +8,9 @@ one worker more than there are cores.
 from __future__ import annotations
 
 import gc
+import math
 import os
 import signal
-import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from contextlib import nullcontext
@@ -24,11 +24,11 @@ from meshmoe.core.system import system
 from tests.chance import seed_draws
 from tests.late_loop import late_loops
 from tests.skips import is_expected
-from tests.time_limit import REASON, further_parameters
+from tests.time_limit import TimeLimit
 
 TESTS = Path(__file__).parent
 
-_BEGAN_S = time.monotonic()
+_TIME_LIMIT = pytest.StashKey[TimeLimit]()
 
 EARLY = ("remote",)
 """Directories of long files that mostly wait: at the end they would leave the cores idle."""
@@ -63,11 +63,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options with which CI keeps to its time, notices that tests have not run, and provokes races."""
     parser.addoption("--strict-skips", action="store_true", help="fail on a skip that tests/skips.py does not expect")
     parser.addoption("--expect-skip", action="append", default=[], metavar="REASON", help="expect this reason too")
-    parser.addoption("--time-limit", type=float, metavar="SECONDS", help="skip the tests that would start after this")
-    parser.addoption("--order-seed", default="", help="chooses which tests a time limit leaves out")
+    seconds = {"type": float, "default": math.inf, "metavar": "SECONDS"}
+    parser.addoption("--time-limit", **seconds, help="fail each test function that has not run by then")
+    parser.addoption("--soft-limit", **seconds, help="after this, skip the further parameters of each function")
+    parser.addoption("--order-seed", default="", help="chooses which parameters a limit leaves out")
+    parser.addoption("--ledger", metavar="DIRECTORY", help="count the functions that earlier runs have entered here")
     parser.addoption("--late-loop", metavar="SEED", help="stall trio's thread; see tests/late_loop.py")
     parser.addoption("--mutations", type=int, default=300, help="the number of mutated inputs for each fuzz target")
     parser.addoption("--fuzz-seed", default="", help="chooses those inputs")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.stash[_TIME_LIMIT] = TimeLimit(config)
+    config.pluginmanager.register(config.stash[_TIME_LIMIT])
 
 
 @pytest.hookimpl(wrapper=True)
@@ -102,20 +110,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Give every test its group, and put the real meshes first."""
     if repeated := [name for name, count in Counter(item.nodeid for item in items).items() if count > 1]:
         raise pytest.UsageError(f"several tests have the id {repeated[0]}, and xdist would run only one of them")
-    repetitions = _mark_repetitions_slow(items)
+    _mark_repetitions_slow(items)
     items.sort(key=lambda item: item.path.parent.name not in EARLY)
     places = _interleave(list(dict.fromkeys(item.path for item in items)))
     # Slow tests keep their order, in which few timed protocols run beside tests that compute for minutes.
     items.sort(key=lambda item: 0 if item.get_closest_marker("slow") else places[item.path])
     items.sort(key=lambda item: item.get_closest_marker("mesh") is None)
-    further = []
-    if config.getoption("time_limit") is not None:
-        # The default tests are deselected only later, and must not stand for a function's slow parameters.
-        slow = [item for item in items if item.get_closest_marker("slow") and not item.get_closest_marker("mesh")]
-        slow = [item for item in slow if item not in repetitions]  # They are too quick to be worth leaving out.
-        further = further_parameters(slow, config.getoption("order_seed"))
-    later = set(further)
-    items[:] = [item for item in items if item not in later] + further
+    later = set()
+    if (limit := config.stash[_TIME_LIMIT]).is_set:
+        replicas = [item for item in items if item.get_closest_marker("replicas")]
+        others = [item for item in items if not item.get_closest_marker("replicas")]
+        further = limit.further_parameters(others)
+        later = set(further)
+        items[:] = limit.shuffled_groups(replicas) + [item for item in others if item not in later] + further
     for item in items:
         if item.get_closest_marker("replicas"):  # they are grouped by model, which takes seconds to write
             continue
@@ -123,10 +130,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         item.add_marker(pytest.mark.xdist_group("mesh" if item.get_closest_marker("mesh") else file))
 
 
-def _mark_repetitions_slow(items: list[pytest.Item]) -> set[pytest.Item]:
-    """Apply ``slow_after``, and return the tests that it marks. Parameters that are already slow do not count."""
+def _mark_repetitions_slow(items: list[pytest.Item]) -> None:
+    """Apply ``slow_after``. Parameters that are already slow do not count."""
     seen = Counter[str]()
-    marked = set()
     for item in items:
         marker = item.get_closest_marker("slow_after")
         if marker is not None and item.get_closest_marker("slow") is None:
@@ -134,8 +140,6 @@ def _mark_repetitions_slow(items: list[pytest.Item]) -> set[pytest.Item]:
             seen[function] += 1
             if seen[function] > marker.args[0]:
                 item.add_marker(pytest.mark.slow)
-                marked.add(item)
-    return marked
 
 
 def _interleave(files: list[Path]) -> dict[Path, float]:
@@ -153,11 +157,8 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.hookimpl(tryfirst=True)  # before any fixture is built
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Keep to ``--time-limit``, and have every test draw the same, whichever ran before it."""
-    limit_s = item.config.getoption("time_limit")
-    if limit_s is not None and time.monotonic() > _BEGAN_S + limit_s:
-        pytest.skip(REASON)
+def pytest_runtest_setup() -> None:
+    """Have every test draw the same, whichever ran before it."""
     seed_draws()
 
 

@@ -1,1 +1,1 @@
-"""Builds of the C library for checks that take minutes."""
+"""What ``.ci/run`` does. It starts before anything is installed, so it needs only the standard library."""

@@ -1,0 +1,155 @@
+"""Runs stages one after another within the time limit, and summarizes what ran."""
+
+import math
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from xml.etree import ElementTree
+
+from tests.skips import LEFT_OUT
+
+_WORK = "build/ci"
+"""The directory for the ledger, the reports and the log of the preparations."""
+
+_REPORTING_S = 45
+"""pytest's time limit is this much earlier than the runner's, so that it can still name the functions without a run."""
+
+_POLL_S = 0.1
+
+
+@dataclass(frozen=True)
+class Result:
+    """How a stage ended. One that was left for another turn has neither passed nor failed."""
+
+    name: str
+    passed: bool = False
+    failed: bool = False
+    took_s: float = 0.0
+    note: str = ""
+
+
+class Runner:
+    """One run of CI in a checkout. Both limits count from its creation."""
+
+    def __init__(self, root, seed, soft_limit_s, time_limit_s):
+        self._root = root
+        self._seed = seed
+        self._began_s = time.monotonic()
+        self._soft_end_s = self._began_s + soft_limit_s
+        self._end_s = self._began_s + time_limit_s
+        self._background = None
+
+    def run(self, stages, waiting=()):
+        """Run all stages but those whose names are in ``waiting``, and return a result for each."""
+        shutil.rmtree(self._root / _WORK, ignore_errors=True)
+        (self._root / _WORK).mkdir(parents=True)
+        preparations = list(dict.fromkeys(s.prepare for s in stages if s.prepare and s.name not in waiting))
+        results = []
+        try:
+            for stage in stages:
+                if stage.name in waiting:
+                    results.append(Result(stage.name, note="its sources have not changed since it last passed"))
+                    continue
+                if self._background is None and not stage.is_setup:
+                    self._start_preparations(preparations)
+                results.append(self._run_stage(stage, preparations))
+                _print(f"==== {_line(results[-1])}")
+        finally:
+            if self._background is not None:
+                _stop(self._background)
+        return results
+
+    def summary(self, results):
+        """Return the last lines of the output."""
+        minutes = (time.monotonic() - self._began_s) / 60
+        lines = ["", f"==== Summary: {minutes:.1f} minutes. Replay a stage with: .ci/run --seed {self._seed} STAGE"]
+        lines += map(_line, results)
+        lines.append(
+            f"stages: {sum(one.passed for one in results)} passed, {sum(one.failed for one in results)} failed"
+        )
+        return "\n".join(lines) + "\n"
+
+    def _start(self, command, **streams):
+        """Start a line of the shell in a process group of its own, so that all of it can be stopped."""
+        return subprocess.Popen(
+            command, shell=True, cwd=self._root, stdin=subprocess.DEVNULL, process_group=0, **streams
+        )
+
+    def _start_preparations(self, commands):
+        """Run the commands in order at low priority. Each leaves a file when it ends."""
+        lines = [f"nice -n 19 sh -c {shlex.quote(one)}; touch {_WORK}/prepared-{at}" for at, one in enumerate(commands)]
+        with (self._root / _WORK / "prepare.log").open("wb") as log:
+            self._background = self._start("\n".join(lines), stdout=log, stderr=log)
+
+    def _run_stage(self, stage, preparations):
+        began_s = time.monotonic()
+        if stage.prepare:
+            prepared = self._root / _WORK / f"prepared-{preparations.index(stage.prepare)}"
+            self._wait(lambda: prepared.exists() or self._background.poll() is not None)
+        if time.monotonic() >= self._end_s:
+            return Result(stage.name, failed=True, note="the time limit passed before it began")
+        report = f"{_WORK}/{stage.name}.xml"
+        command = stage.command
+        if stage.counts_tests:
+            command += " " + shlex.quote(f"OPTIONS=--junitxml={report} {self._limits(stage)}")
+        _print(f"\n==== {stage.name}: {command}")
+        process = self._start(command)
+        try:
+            self._wait(lambda: process.poll() is not None)
+            code = process.poll()
+        finally:
+            _stop(process)
+        note = "stopped at the time limit" if code is None else _count_tests(self._root / report)
+        return Result(stage.name, code == 0, code != 0, time.monotonic() - began_s, note)
+
+    def _limits(self, stage):
+        """Return the options of tests/time_limit.py for a stage that begins now."""
+        options = f"--ledger={_WORK}/ledger --order-seed={self._seed}"
+        if stage.further_s is None or self._end_s == math.inf:
+            return options
+        now_s = time.monotonic()
+        soft_limit_s = min(stage.further_s, self._soft_end_s - stage.leaves_s - now_s)
+        return f"{options} --soft-limit={soft_limit_s:.0f} --time-limit={self._end_s - now_s - _REPORTING_S:.0f}"
+
+    def _wait(self, is_done):
+        while not is_done() and time.monotonic() < self._end_s:
+            time.sleep(_POLL_S)
+
+
+def _stop(process):
+    """End a command and its children, unless it has ended."""
+    if process.poll() is None:
+        os.killpg(process.pid, signal.SIGKILL)
+    process.wait()
+
+
+def _count_tests(report):
+    """Describe a JUnit report of pytest's, or return nothing if there is none."""
+    try:
+        cases = list(ElementTree.parse(report).iter("testcase"))
+    except (OSError, ElementTree.ParseError):
+        return ""
+    ran = [case for case in cases if case.find("skipped") is None and case.find("error") is None]
+    functions = {(case.get("classname"), case.get("name", "").partition("[")[0].partition("@")[0]) for case in ran}
+    reasons = [skip.get("message", "") for case in cases for skip in case.iter("skipped")]
+    left_out = sum(LEFT_OUT in reason for reason in reasons)
+    return (
+        f"ran: {len(ran)} tests of {len(functions)} functions; parameters left for another turn: {left_out}; "
+        f"other skips: {len(reasons) - left_out}"
+    )
+
+
+def _line(result):
+    outcome = "passed" if result.passed else "FAILED" if result.failed else "left for another turn:"
+    took = f"{result.took_s:5.0f} s  " if result.passed or result.failed else ""
+    return f"{result.name:<15}{outcome} {took}{result.note}".rstrip()
+
+
+def _print(line):
+    sys.stdout.write(line + "\n")
+    sys.stdout.flush()
