@@ -86,12 +86,14 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         hub.stall_after_bytes = 100_000
         smallest.get_by_role("button", name="Download and use").click()
         expect(smallest.locator(".step")).to_contain_text("Downloading")
+        assert hub.stalled.wait(300)
         smallest.get_by_role("button", name="Pause").click()
         expect(smallest.locator(".step")).to_contain_text("Paused")
-        hub.stall_after_bytes = None
-        hub.released.set()
         page.reload()  # half a download does not pass for a model
         smallest.get_by_role("button", name="Download and use").click()
+        # The node takes a moment to end the paused download, so the hub stalls until here to keep it incomplete.
+        hub.stall_after_bytes = None
+        hub.released.set()
 
         expect(page.locator("#prompt")).to_be_visible()
         expect(page.locator("#model option")).to_have_text(["Qwen3.5-2B-GGUF"])
