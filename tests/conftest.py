@@ -105,8 +105,8 @@ def pytest_xdist_auto_num_workers() -> int | None:
     return None if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ else min(4, (os.cpu_count() or 1) + 1)
 
 
-@pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
     """Give every test its group, and put the real meshes first."""
     if repeated := [name for name, count in Counter(item.nodeid for item in items).items() if count > 1]:
         raise pytest.UsageError(f"several tests have the id {repeated[0]}, and xdist would run only one of them")
@@ -128,6 +128,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             continue
         file = item.nodeid.partition("::")[0] + "-later" * (item in later)
         item.add_marker(pytest.mark.xdist_group("mesh" if item.get_closest_marker("mesh") else file))
+    yield  # pytest moves together the tests that share a fixture's parameter
+    items.sort(key=lambda item: item in later)
 
 
 def _mark_repetitions_slow(items: list[pytest.Item]) -> None:

@@ -33,6 +33,27 @@ def test_mostly_skipped(at):
         pytest.skip("it is about Windows")
 """
 
+WITH_A_FIXTURE = """
+import pytest
+
+@pytest.fixture(scope="module", params=range(4))
+def shared():
+    pass
+
+def note(name):
+    with open("order", "a") as file:
+        print(name, file=file)
+
+def test_a(shared):
+    note("a")
+
+def test_b(shared):
+    note("b")
+
+def test_c():
+    note("c")
+"""
+
 
 @pytest.fixture
 def run(tmp_path):
@@ -72,6 +93,13 @@ def test_within_the_limits_all_parameters_run_and_a_later_run_counts_them(run):
     assert (code, functions(passed)) == (0, ["test_many"] * 4)
     code, passed, _ = run("--soft-limit=0", "--ledger=ledger")
     assert (code, functions(passed)) == (0, ["test_mostly_skipped", "test_one"])
+
+
+def test_a_shared_fixture_does_not_pull_further_parameters_before_a_first_run(run, tmp_path):
+    (tmp_path / "test_it.py").write_text(WITH_A_FIXTURE)
+    run("--time-limit=1e9")
+    order = (tmp_path / "order").read_text().split()
+    assert (sorted(order[:3]), len(order)) == (["a", "b", "c"], 9)
 
 
 @pytest.mark.slow

@@ -22,6 +22,7 @@ from typing import Any
 
 import pytest
 
+from tests.ci.reports import function_name
 from tests.skips import LEFT_OUT
 
 _BEGAN_S = time.monotonic()
@@ -56,7 +57,7 @@ class TimeLimit:
         for item in items:
             # One of these suites is selected only later, so each needs a first run of its own.
             suite = [item.get_closest_marker(name) is None for name in ("slow", "soak")]
-            variants[_function_of(item), *suite].append(item)
+            variants[function_name(item.nodeid), *suite].append(item)
         chosen = {self._random(key[0]).choice(group) for key, group in variants.items()}
         by_file = defaultdict(list)
         for item in items:
@@ -82,7 +83,7 @@ class TimeLimit:
         return Random(f"{self._seed} {name}")
 
     def _entry(self, item: pytest.Item) -> Path:
-        return self._ledger / hashlib.blake2b(_function_of(item).encode(), digest_size=16).hexdigest()
+        return self._ledger / hashlib.blake2b(function_name(item.nodeid).encode(), digest_size=16).hexdigest()
 
     @pytest.hookimpl(optionalhook=True)  # for runs without xdist
     def pytest_configure_node(self, node: Any) -> None:
@@ -114,7 +115,3 @@ class TimeLimit:
         if report.skipped and item.stash.get(_IS_FIRST, False):
             self._entry(item).unlink(missing_ok=True)
         return report
-
-
-def _function_of(item: pytest.Item) -> str:
-    return item.nodeid.partition("[")[0].partition("@")[0]  # xdist appends the group

@@ -1,1 +1,1 @@
-"""What ``.ci/run`` does. It starts before anything is installed, so it needs only the standard library."""
+"""What ``.ci/run`` does. The runner starts before anything is installed, so it needs only the standard library."""

@@ -47,11 +47,12 @@ def main():
     options = _parse_options()
     stages = all_stages(options.seed, is_release=options.release)
     turns = Turns(_ROOT, stages)
+    waiting = {}
     if options.names:
         stages = [stage for stage in stages if stage.name in options.names]
     elif not options.release:
-        stages = [stage for stage in stages if not stage.only_for_release]
-    waiting = set() if options.names or options.release else turns.waiting(options.seed)
+        waiting = dict.fromkeys(turns.waiting(options.seed), "not its turn, and its sources have passed before")
+        waiting |= {stage.name: "make release-check runs it" for stage in stages if stage.only_for_release}
     os.environ["SKIPS"] = "--strict-skips"  # A skipped test fails, unless tests/skips.py expects its reason.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # The runner then ends what it has started.
     runner = Runner(_ROOT, options.seed, options.soft_limit, options.time_limit)

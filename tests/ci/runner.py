@@ -9,12 +9,9 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
-from xml.etree import ElementTree
 
+from tests.ci.reports import WORK, read_cases, reports_of
 from tests.skips import LEFT_OUT
-
-_WORK = "build/ci"
-"""The directory for the ledger, the reports and the log of the preparations."""
 
 _REPORTING_S = 45
 """pytest's time limit is this much earlier than the runner's, so that it can still name the functions without a run."""
@@ -44,16 +41,15 @@ class Runner:
         self._end_s = self._began_s + time_limit_s
         self._background = None
 
-    def run(self, stages, waiting=()):
-        """Run all stages but those whose names are in ``waiting``, and return a result for each."""
-        shutil.rmtree(self._root / _WORK, ignore_errors=True)
-        (self._root / _WORK).mkdir(parents=True)
+    def run(self, stages, waiting):
+        """Run the stages, and return a result for each. ``waiting`` has a reason for each name that is left out."""
+        self._remove_earlier_files(stages)
         preparations = list(dict.fromkeys(s.prepare for s in stages if s.prepare and s.name not in waiting))
         results = []
         try:
             for stage in stages:
                 if stage.name in waiting:
-                    results.append(Result(stage.name, note="its sources have not changed since it last passed"))
+                    results.append(Result(stage.name, note=waiting[stage.name]))
                     continue
                 if self._background is None and not stage.is_setup:
                     self._start_preparations(preparations)
@@ -74,6 +70,15 @@ class Runner:
         )
         return "\n".join(lines) + "\n"
 
+    def _remove_earlier_files(self, stages):
+        """Keep only the reports of other stages, so that the census can follow a run in several parts."""
+        work = self._root / WORK
+        shutil.rmtree(work / "ledger", ignore_errors=True)
+        work.mkdir(parents=True, exist_ok=True)
+        reports = [report for stage in stages for report in reports_of(self._root, stage.name)]
+        for path in (*reports, *work.glob("prepared-*")):
+            path.unlink()
+
     def _start(self, command, **streams):
         """Start a line of the shell in a process group of its own, so that all of it can be stopped."""
         return subprocess.Popen(
@@ -82,21 +87,20 @@ class Runner:
 
     def _start_preparations(self, commands):
         """Run the commands in order at low priority. Each leaves a file when it ends."""
-        lines = [f"nice -n 19 sh -c {shlex.quote(one)}; touch {_WORK}/prepared-{at}" for at, one in enumerate(commands)]
-        with (self._root / _WORK / "prepare.log").open("wb") as log:
+        lines = [f"nice -n 19 sh -c {shlex.quote(one)}; touch {WORK}/prepared-{at}" for at, one in enumerate(commands)]
+        with (self._root / WORK / "prepare.log").open("wb") as log:
             self._background = self._start("\n".join(lines), stdout=log, stderr=log)
 
     def _run_stage(self, stage, preparations):
         began_s = time.monotonic()
         if stage.prepare:
-            prepared = self._root / _WORK / f"prepared-{preparations.index(stage.prepare)}"
+            prepared = self._root / WORK / f"prepared-{preparations.index(stage.prepare)}"
             self._wait(lambda: prepared.exists() or self._background.poll() is not None)
         if time.monotonic() >= self._end_s:
             return Result(stage.name, failed=True, note="the time limit passed before it began")
-        report = f"{_WORK}/{stage.name}.xml"
         command = stage.command
         if stage.counts_tests:
-            command += " " + shlex.quote(f"OPTIONS=--junitxml={report} {self._limits(stage)}")
+            command += " " + shlex.quote(f"OPTIONS=--junitxml={WORK}/{stage.name}.xml {self._limits(stage)}")
         _print(f"\n==== {stage.name}: {command}")
         process = self._start(command)
         try:
@@ -104,12 +108,12 @@ class Runner:
             code = process.poll()
         finally:
             _stop(process)
-        note = "stopped at the time limit" if code is None else _count_tests(self._root / report)
+        note = "stopped at the time limit" if code is None else _count_tests(reports_of(self._root, stage.name))
         return Result(stage.name, code == 0, code != 0, time.monotonic() - began_s, note)
 
     def _limits(self, stage):
         """Return the options of tests/time_limit.py for a stage that begins now."""
-        options = f"--ledger={_WORK}/ledger --order-seed={self._seed}"
+        options = f"--ledger={WORK}/ledger --order-seed={self._seed}"
         if stage.further_s is None or self._end_s == math.inf:
             return options
         now_s = time.monotonic()
@@ -128,24 +132,22 @@ def _stop(process):
     process.wait()
 
 
-def _count_tests(report):
-    """Describe a JUnit report of pytest's, or return nothing if there is none."""
-    try:
-        cases = list(ElementTree.parse(report).iter("testcase"))
-    except (OSError, ElementTree.ParseError):
+def _count_tests(reports):
+    """Describe a stage's reports, or return nothing if it has none."""
+    cases = read_cases(reports)
+    if not cases:
         return ""
-    ran = [case for case in cases if case.find("skipped") is None and case.find("error") is None]
-    functions = {(case.get("classname"), case.get("name", "").partition("[")[0].partition("@")[0]) for case in ran}
-    reasons = [skip.get("message", "") for case in cases for skip in case.iter("skipped")]
+    ran = [case.function for case in cases if case.has_run]
+    reasons = [case.skip_reason for case in cases if case.skip_reason]
     left_out = sum(LEFT_OUT in reason for reason in reasons)
     return (
-        f"ran: {len(ran)} tests of {len(functions)} functions; parameters left for another turn: {left_out}; "
+        f"ran: {len(ran)} tests of {len(set(ran))} functions; parameters left for another turn: {left_out}; "
         f"other skips: {len(reasons) - left_out}"
     )
 
 
 def _line(result):
-    outcome = "passed" if result.passed else "FAILED" if result.failed else "left for another turn:"
+    outcome = "passed" if result.passed else "FAILED" if result.failed else "left out:"
     took = f"{result.took_s:5.0f} s  " if result.passed or result.failed else ""
     return f"{result.name:<15}{outcome} {took}{result.note}".rstrip()
 

@@ -3,6 +3,8 @@
 import math
 from dataclasses import dataclass
 
+from tests.ci.reports import WORK
+
 
 @dataclass(frozen=True)
 class Stage:
@@ -98,8 +100,14 @@ def all_stages(seed, *, is_release):
         Stage("chaos", f"make chaos SEED={seed} {chaos}"),
         Stage("sanitizers", f"make sanitize-cpu {sanitizers}", ".venv/bin/python -m tests.ci.sanitized"),
         Stage("ablation", "make ablation", sources=_ABLATION_SOURCES),
-        Stage("windows", "make test-windows", ".ci/wine build/wine", sources=_WINDOWS_SOURCES),
-        Stage("agents", f".ci/test-agents {agents}", f".ci/test-agents --install {agents}", sources=_AGENT_SOURCES),
+        Stage("windows", f"make test-windows REPORTS={WORK}", ".ci/wine build/wine", sources=_WINDOWS_SOURCES),
+        Stage(
+            "agents",
+            f"make test-agents AGENTS='{agents}'",
+            f".ci/test-agents --install {agents}",
+            counts_tests=True,
+            sources=_AGENT_SOURCES,
+        ),
         Stage("vulkan", "make test-vulkan", ".ci/vulkan true", counts_tests=True, further_s=0, sources=_VULKAN_SOURCES),
         # These are last in CI, so that their further parameters take only the time that remains.
         Stage("slow", f"{_TOOLS} && make slow", _TOOLS, counts_tests=True, further_s=math.inf, leaves_s=480),
@@ -110,4 +118,5 @@ def all_stages(seed, *, is_release):
         Stage("failover", "make failover", only_for_release=True),
         Stage("gpu-sanitizer", "make sanitize", only_for_release=True),
         Stage("fuzzers", "make fuzz TARGET=all", only_for_release=True),
+        Stage("census", ".venv/bin/python -m tests.ci.census"),
     ]

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.ci.reports import WORK
 from tests.ci.runner import Runner
 from tests.ci.stages import SETUP, Stage, all_stages
 from tests.ci.turns import Turns
@@ -22,9 +23,9 @@ REPORT = f"""<testsuites><testsuite>
 </testsuite></testsuites>"""
 
 
-def run(root, stages, waiting=(), soft_limit_s=1000, time_limit_s=2000):
+def run(root, stages, waiting=None, soft_limit_s=1000, time_limit_s=2000):
     runner = Runner(root, 7, soft_limit_s, time_limit_s)
-    results = runner.run(stages, waiting)
+    results = runner.run(stages, waiting or {})
     return [result.name for result in results if result.failed], runner.summary(results)
 
 
@@ -35,15 +36,23 @@ def test_later_stages_run_after_a_failure_and_the_summary_says_what_ran(tmp_path
         Stage("good", "cp report.xml build/ci/good.xml; true", counts_tests=True),
         Stage("costly", "touch ran", prepare="touch ran"),
     ]
-    failed, summary = run(tmp_path, stages, waiting={"costly"})
+    failed, summary = run(tmp_path, stages, waiting={"costly": "not its turn"})
     assert failed == ["bad"]
     assert not (tmp_path / "ran").exists()
     assert re.sub(r" +\d+ s *| +", " ", summary).splitlines()[-4:] == [
         "bad FAILED ",
         "good passed ran: 3 tests of 2 functions; parameters left for another turn: 1; other skips: 1",
-        "costly left for another turn: its sources have not changed since it last passed",
+        "costly left out: not its turn",
         "stages: 1 passed, 1 failed",
     ]
+
+
+def test_a_run_removes_the_earlier_reports_of_its_own_stages_only(tmp_path):
+    (tmp_path / WORK).mkdir(parents=True)
+    for name in ("runs", "runs.part", "waits", "runs-not"):
+        (tmp_path / WORK / f"{name}.xml").write_text(REPORT)
+    run(tmp_path, [Stage("runs", "true"), Stage("waits", "true")], waiting={"waits": "not its turn"})
+    assert [path.name for path in (tmp_path / WORK).glob("*.xml")] == ["runs-not.xml"]
 
 
 def test_a_time_limit_that_is_too_short_fails(tmp_path):

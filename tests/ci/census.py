@@ -1,0 +1,73 @@
+"""Compares all test functions with the stages' reports, and fails if one has not run and has no reason for that.
+
+This finds a function that no stage selects, for example because its file is not in the directory of its marker.
+"""
+
+import sys
+from collections import Counter, defaultdict
+from pathlib import Path
+
+import pytest
+
+from tests.ci.reports import WORK, function_name, read_cases, reports_of
+from tests.skips import LEFT_OUT
+
+_STAGES_OF_MARKERS = {"agents": "agents", "vulkan": "vulkan", "soak": "soak-tests"}
+"""The markers whose tests may wait, if their stage has not run."""
+
+
+class _Collector:
+    """A pytest plugin that finds the markers that all parameters of a function have."""
+
+    def __init__(self):
+        self.markers = {}
+
+    def pytest_collection_finish(self, session):
+        for item in session.items:
+            function = function_name(item.nodeid)
+            own = {marker.name for marker in item.iter_markers()}
+            self.markers[function] = self.markers.get(function, own) & own
+
+
+def reasons_without_run(root, markers):
+    """Return why each function without a run had none, or None where nothing explains it.
+
+    Args:
+        root: The checkout, with the stages' reports.
+        markers: The names of each function's markers.
+    """
+    excuses = {"gpu": "needs an NVIDIA GPU (make gpu)"}
+    for marker, stage in _STAGES_OF_MARKERS.items():
+        if not reports_of(root, stage):
+            excuses[marker] = f"left with the stage {stage}"
+    cases = defaultdict(list)
+    for case in read_cases(sorted((root / WORK).glob("*.xml"))):
+        cases[case.function].append(case)
+    reasons = {}
+    for function, names in markers.items():
+        if any(case.has_run for case in cases[function]):
+            continue
+        found = [excuse for marker, excuse in excuses.items() if marker in names]
+        skips = [case.skip_reason for case in cases[function] if case.skip_reason]
+        if not any(LEFT_OUT in reason for reason in skips):
+            found += [f"skipped: {reason}" for reason in skips]
+        reasons[function] = found[0] if found else None
+    return reasons
+
+
+def main():
+    collector = _Collector()
+    if code := pytest.main(["--collect-only", "-qqq", "-m", "soak or not soak"], plugins=[collector]):
+        sys.exit(code)
+    reasons = reasons_without_run(Path.cwd(), collector.markers)
+    missing = sorted(function for function, reason in reasons.items() if reason is None)
+    lines = [f"{len(collector.markers) - len(reasons)} of {len(collector.markers)} test functions have run."]
+    counts = Counter(reason for reason in reasons.values() if reason is not None)
+    lines += [f"{count:5}  {reason}" for reason, count in counts.most_common()]
+    lines += [f"NO STAGE HAS RUN {function}" for function in missing]
+    sys.stdout.write("\n".join(lines) + "\n")
+    sys.exit(bool(missing))
+
+
+if __name__ == "__main__":
+    main()
