@@ -18,6 +18,7 @@ def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: i
     """Validate a request, and return the maximum number of tokens that it may generate.
 
     ``room_tokens`` is the KV cache's capacity for a single request, and ``room_tokens_before`` the most that it was.
+    A response that outgrows only the former is not cut short. It gets a `CapacityError` unless the capacity returns.
 
     Raises:
         CapacityError: The prompt would have fitted before. A client must not shorten its conversation for that.
@@ -41,8 +42,8 @@ def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: i
             "made with another model's tokenizer?",
             param="prompt",
         )
-    room = min(context, room_tokens) - len(prompt)
-    if room < 1 and len(prompt) < room_tokens_before:
+    room = min(context, max(room_tokens, room_tokens_before)) - len(prompt)
+    if room_tokens <= len(prompt) < room_tokens_before:
         raise CapacityError(
             f"this prompt has {len(prompt)} tokens, and the mesh's context has shrunk from {room_tokens_before} to "
             f"{room_tokens}; start any missing machine (see `meshmoe status`), or shorten the prompt"

@@ -128,8 +128,12 @@ class ServedModel:
 
     @_Assignable
     def context_tokens(self) -> int:
-        """The most tokens of a prompt and its completion together."""
-        return usable_context(self._loaded().engine)
+        """The most tokens of a prompt and its completion together.
+
+        It falls only minutes after a machine has failed, so that nobody shortens a conversation for a passing fault.
+        """
+        engine = self._loaded().engine
+        return max(usable_context(engine), min(engine.model.context_length, engine.backend.tokens_max_before))
 
     @property
     def context_is_limited(self) -> bool:

@@ -67,7 +67,7 @@ class PipelineRoutes:
         self.budget = PassBudget(engine.is_computing)
         self._overhead_s = _BESIDES_S
         self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
-        self._context_until_s = 0.0
+        self._contexts_seen_s: dict[int, float] = {}
         self.expected_s = 0.0
         self.is_disk_in_doubt = False
         self.miss_percent = 100
@@ -104,9 +104,10 @@ class PipelineRoutes:
     def _remember_context(self) -> None:
         """Keep `Backend.tokens_max_before` at the longest context of the last `_SHRUNK_S`."""
         backend = self._backend
-        if backend.tokens_max >= backend.tokens_max_before or trio.current_time() > self._context_until_s:
-            backend.tokens_max_before = backend.tokens_max
-            self._context_until_s = trio.current_time() + _SHRUNK_S
+        now_s = trio.current_time()
+        seen_s = {tokens: at_s for tokens, at_s in self._contexts_seen_s.items() if now_s - at_s < _SHRUNK_S}
+        self._contexts_seen_s = seen_s | {backend.tokens_max: now_s}
+        backend.tokens_max_before = max(self._contexts_seen_s)
 
     def _apply(self, before: Routes, routes: Routes, table: RouteTable) -> None:
         decode = self._pipelines(routes.decode)

@@ -1,11 +1,14 @@
 """The context belongs to the route: each node's KV cache has only its own layers, and of some only a window."""
 
+import httpx
 import msgspec
 import pytest
 import torch
 import trio
 
-from meshmoe.core.errors import CapacityError
+from meshmoe.api.http.server import serve_api
+from meshmoe.client.answer import NO_TLS
+from meshmoe.core.errors import CapacityError, RequestError
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.speculative import parse_draft_mode
@@ -23,6 +26,16 @@ def kv_bytes_for(model, tokens):
 async def divide(a, b):
     run_pipelines(a, at(b, 2, 4))
     await until(lambda: "b" in a.worker.engine.backend.routes.peer_kv_bytes)
+
+
+async def unavailable(node, prompt):
+    """Send a completion over HTTP, and return its error, which must have the status 503."""
+    transport = httpx.AsyncHTTPTransport(verify=NO_TLS, uds=str(node.settings.socket_path))
+    body = {"model": "default", "prompt": prompt, "max_tokens": 60, "ignore_eos": True}
+    async with httpx.AsyncClient(transport=transport, base_url="http://node", timeout=None) as client:
+        answer = await client.post("/v1/completions", json=body)
+    assert answer.status_code == 503, answer.text
+    return answer.json()["error"]["message"]
 
 
 @pytest.fixture(scope="module")
@@ -49,6 +62,19 @@ def test_two_nodes_hold_twice_the_context_and_one_says_that_it_cannot(tmp_path, 
         with pytest.raises(CapacityError, match="context has shrunk"):
             await ask(a, LONG)
         assert (await ask(a, LONG[:300])).tokens == await expected(four_layers, LONG[:300])
+
+        # Over HTTP too, it is neither the client's fault nor a reason to end a response early.
+        async with trio.open_nursery() as nursery:
+            await nursery.start(serve_api, a, a.settings.socket_path)
+            assert "context has shrunk" in await unavailable(a, LONG)
+            assert f"have a KV cache for only {alone}" in await unavailable(a, LONG[: alone - 10])
+            nursery.cancel_scope.cancel()
+        assert a.status().model.context_tokens == alone
+
+        monkeypatch.setattr("meshmoe.node.drivers.routes._SHRUNK_S", 0.0)
+        await until(lambda: a.context_tokens == alone)
+        with pytest.raises(RequestError, match="shorten the prompt"):
+            await ask(a, LONG)
 
     run_mesh(tmp_path, four_layers, case, kv_cache_bytes=kv_bytes_for(four_layers, 640), kv_sharing="off")
 
