@@ -219,13 +219,14 @@ class _Run:
         if self._forms_groups:
             with suppress(NodeFailedError):  # The report says whether groups have formed.
                 await first.wait_status(lambda status: bool(status["groups"]["groups"]), "in a group", _GROUP_S_MAX)
-        room_tokens = {}
-        plain_tokens = (await self.plain.status())["model"]["context_tokens"]
+        contexts = self._watch.contexts
+        contexts.tokens_max = (await self.plain.status())["model"]["context_tokens"]
+        await self._record_statuses()
+        return WaveLoad(self._nodes, contexts, self._workload, self._now_s, Random(self._rng.random()), self.faults)
+
+    async def _record_statuses(self) -> None:
         for name, node in self._nodes.items():
-            status = await node.status()
-            self._watch.record(name, node.pid, status)
-            room_tokens[name] = min(status["model"]["context_tokens"], plain_tokens)
-        return WaveLoad(self._nodes, room_tokens, self._workload, self._now_s, Random(self._rng.random()), self.faults)
+            self._watch.record(name, node.pid, await node.status())
 
     async def inject_faults(self, load: WaveLoad) -> None:
         """Run the load and the faults, and return when the last of both has ended."""
@@ -284,6 +285,7 @@ class _Run:
         held = await held_bytes(self._nodes, {}, _RELEASE_S) if self.faults.spans else {}
         lent_before = {name: lent_bytes for name, (_, lent_bytes) in held.items()}
         self._findings.lent_bytes = sum(lent_before.values())
+        await self._record_statuses()
         for request in await load.final_wave(self._options.clients):
             if request.outcome not in ("finished", "cancelled", "wrong") and not request.is_invalid:
                 problems.append(f"{request.node} does not serve afterwards: {request.outcome} {request.why}")

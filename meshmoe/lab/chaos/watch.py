@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import trio
@@ -16,6 +17,35 @@ STEPS_AHEAD = "steps ahead"
 
 _POLL_S = 0.2
 
+_UNKNOWN_CONTEXT_TOKENS = 64
+"""The context assumed for a process that has not reported one. Every scenario's KV caches hold more."""
+
+
+class Contexts(Mapping[str, int]):
+    """The context of each node's running process, in tokens. It changes with the node's route.
+
+    Attributes:
+        tokens_max: No context counts as longer than this.
+    """
+
+    def __init__(self, nodes: Mapping[str, LocalNode]) -> None:
+        self._nodes = nodes
+        self._reported: dict[tuple[str, int], int] = {}
+        self.tokens_max = sys.maxsize
+
+    def record(self, name: str, pid: int, tokens: int) -> None:
+        """Take note of what a node's process has reported."""
+        self._reported[name, pid] = tokens
+
+    def __getitem__(self, name: str) -> int:
+        return min(self._reported.get((name, self._nodes[name].pid), _UNKNOWN_CONTEXT_TOKENS), self.tokens_max)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._nodes)
+
+    def __len__(self) -> int:
+        return len(self._nodes)
+
 
 class MeshWatch(GroupWatch):
     """Keeps the latest status of every process, because a node's totals are lost when it is killed."""
@@ -25,6 +55,7 @@ class MeshWatch(GroupWatch):
         self._counts: dict[tuple[str, int], dict[str, int]] = {}
         self._join_tokens: dict[tuple[str, int], str] = {}
         """Both are by node and process id."""
+        self.contexts = Contexts(nodes)
 
     def record(self, name: str, pid: int, status: Mapping[str, Any]) -> None:
         """Take note of a status of a node's process."""
@@ -32,6 +63,8 @@ class MeshWatch(GroupWatch):
         serving = status["serving"]
         if not serving["ready"] and (name, pid) not in self._counts:
             return
+        if serving["ready"]:
+            self.contexts.record(name, pid, status["model"]["context_tokens"])
         if status["join_command"]:
             self._join_tokens[name, pid] = status["join_command"].split()[-1]
         sources = serving["draft_sources"]
