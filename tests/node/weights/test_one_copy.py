@@ -48,6 +48,7 @@ def test_a_released_store_is_packed_and_only_its_damaged_expert_is_fetched(tmp_p
             await mesh.add("a", model, 0.6, state_dir=tmp_path / "st-a", cache_dir=tmp_path / "cache-a")
             b = await mesh.add("b", None, 1.0, state_dir=tmp_path / "st-b")
             await until(lambda: len(b.worker.pool.weights()) == len(b.worker.model.experts))
+            await until(lambda: not any(directory.glob("experts/*.bin")))  # the next sync deletes them
             return await written(b, PROMPT, GREEDY)
 
     (expected,) = trio.run(written_alone, model, [PROMPT], [GREEDY])
