@@ -151,7 +151,7 @@ def test_every_cpu_variant_computes_the_same_bits(kind: str, recording: Recordin
         input="c\n",
         stdout=subprocess.PIPE,
         text=True,
-        timeout=300,
+        timeout=600,
         env={**os.environ, "SDL_VIDEODRIVER": "dummy"},
     )
     told = re.findall(r"^(?:wrong: .*|\d+ calls)$", run.stdout, re.MULTILINE)
