@@ -3,8 +3,10 @@
 This finds a function that no stage selects, for example because its file is not in the directory of its marker.
 """
 
+import io
 import sys
 from collections import Counter, defaultdict
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
@@ -57,8 +59,10 @@ def reasons_without_run(root, markers):
 
 def main():
     collector = _Collector()
-    if code := pytest.main(["--collect-only", "-qqq", "-m", "soak or not soak"], plugins=[collector]):
-        sys.exit(code)
+    with redirect_stdout(io.StringIO()) as listing:
+        code = pytest.main(["--collect-only", "-qq", "-m", "soak or not soak"], plugins=[collector])
+    if code:
+        sys.exit(listing.getvalue())
     reasons = reasons_without_run(Path.cwd(), collector.markers)
     missing = sorted(function for function, reason in reasons.items() if reason is None)
     lines = [f"{len(collector.markers) - len(reasons)} of {len(collector.markers)} test functions have run."]

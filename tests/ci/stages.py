@@ -18,7 +18,7 @@ class Stage:
         counts_tests: Whether the command takes pytest's options as ``OPTIONS=...``.
         further_s: How long after its start the stage may begin further parameters of its test functions, until CI's
             soft limit at most. With None, all parameters run.
-        leaves_s: How much earlier than CI's soft limit they stop, to leave time for later stages.
+        leaves_s: How much earlier than CI's soft limit they stop, to leave time for the last of them and for later stages.
         sources: The files and directories that it tests, if it runs only when those change and otherwise in turn.
         is_setup: Whether it must end before the preparations begin.
         only_for_release: Whether CI leaves it to ``make release-check``.
@@ -110,9 +110,9 @@ def all_stages(seed, *, is_release):
         ),
         Stage("vulkan", "make test-vulkan", ".ci/vulkan true", counts_tests=True, further_s=0, sources=_VULKAN_SOURCES),
         # These are last in CI, so that their further parameters take only the time that remains.
-        Stage("slow", f"{_TOOLS} && make slow", _TOOLS, counts_tests=True, further_s=math.inf, leaves_s=480),
-        Stage("benchmarks", "make benchmarks", counts_tests=True, further_s=150),
-        Stage("replicas", "make test-replicas", _TOOLS, counts_tests=True, further_s=math.inf),
+        Stage("slow", f"{_TOOLS} && make slow", _TOOLS, counts_tests=True, further_s=math.inf, leaves_s=600),
+        Stage("benchmarks", "make benchmarks", counts_tests=True, further_s=150, leaves_s=480),
+        Stage("replicas", "make test-replicas", _TOOLS, counts_tests=True, further_s=math.inf, leaves_s=180),
         Stage("soak-tests", "make test-soak", _TOOLS, counts_tests=True, only_for_release=True),
         Stage("transport-soak", f"make soak SEED={seed}", only_for_release=True),
         Stage("failover", "make failover", only_for_release=True),
