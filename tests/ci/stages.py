@@ -18,7 +18,7 @@ class Stage:
         counts_tests: Whether the command takes pytest's options as ``OPTIONS=...``.
         further_s: How long after its start the stage may begin further parameters of its test functions, until CI's
             soft limit at most. With None, all parameters run.
-        leaves_s: How much earlier than CI's soft limit they stop, to leave time for the last of them and for later stages.
+        leaves_s: How much earlier than CI's soft limit they stop, to leave time for the last one and later stages.
         sources: The files and directories that it tests, if it runs only when those change and otherwise in turn.
         is_setup: Whether it must end before the preparations begin.
         only_for_release: Whether CI leaves it to ``make release-check``.
