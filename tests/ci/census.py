@@ -23,6 +23,12 @@ class _Collector:
 
     def __init__(self):
         self.markers = {}
+        self.skipped_modules = []
+
+    def pytest_collectreport(self, report):
+        # pytest never sees the functions of a module that skips itself on import, so nothing else would miss them.
+        if report.skipped:
+            self.skipped_modules.append(report.nodeid)
 
     def pytest_collection_finish(self, session):
         for item in session.items:
@@ -65,6 +71,7 @@ def main():
         sys.exit(listing.getvalue())
     reasons = reasons_without_run(Path.cwd(), collector.markers)
     missing = sorted(function for function, reason in reasons.items() if reason is None)
+    missing += collector.skipped_modules
     lines = [f"{len(collector.markers) - len(reasons)} of {len(collector.markers)} test functions have run."]
     counts = Counter(reason for reason in reasons.values() if reason is not None)
     lines += [f"{count:5}  {reason}" for reason, count in counts.most_common()]

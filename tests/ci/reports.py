@@ -38,8 +38,10 @@ def read_cases(reports):
         for element in elements:
             skip = element.find("skipped")
             function = function_name(f"{element.get('classname')}::{element.get('name')}")
-            if skip is None or skip.get("type") == "pytest.xfail":
+            if skip is None:
                 cases.append(Case(function, element.find("error") is None, ""))
+            elif skip.get("type") == "pytest.xfail":  # Only the message shows that it was marked with run=False.
+                cases.append(Case(function, not skip.get("message", "").startswith("[NOTRUN]"), ""))
             else:
                 cases.append(Case(function, False, skip.get("message", "")))
     return cases

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.ci.census import reasons_without_run
 from tests.ci.reports import WORK
 from tests.skips import LEFT_OUT
@@ -55,12 +57,17 @@ def test_a_marker_excuses_a_function_only_while_its_stage_has_not_run(tmp_path):
     }
 
 
-def test_a_function_that_pytest_did_not_select_is_named_and_fails(tmp_path):
+@pytest.fixture
+def python(tmp_path):
     def python(*arguments):
         environment = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         command = [sys.executable, "-m", *arguments]
         return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
 
+    return python
+
+
+def test_a_function_that_pytest_did_not_select_is_named_and_fails(tmp_path, python):
     (tmp_path / "deep").mkdir()
     (tmp_path / "deep/test_it.py").write_text("def test_one(): pass\nclass TestIt:\n    def test_two(self): pass\n")
     python("pytest", f"--junitxml={WORK}/test.xml", "-k", "two")
@@ -72,3 +79,22 @@ def test_a_function_that_pytest_did_not_select_is_named_and_fails(tmp_path):
     ]
     python("pytest", f"--junitxml={WORK}/slow.xml", "-k", "one")
     assert python("tests.ci.census").returncode == 0
+
+
+def test_a_module_that_skips_itself_on_import_is_named_and_fails(tmp_path, python):
+    (tmp_path / "test_runs.py").write_text("def test_one(): pass\n")
+    (tmp_path / "test_skips.py").write_text("import pytest\npytest.importorskip('absent')\ndef test_two(): pass\n")
+    python("pytest", f"--junitxml={WORK}/test.xml")
+    done = python("tests.ci.census")
+    assert done.returncode == 1
+    assert done.stdout.splitlines()[-1] == "NO STAGE HAS RUN test_skips.py"
+
+
+def test_an_expected_failure_counts_only_if_pytest_runs_it(tmp_path, python):
+    functions = [f"@pytest.mark.xfail(run={run})\ndef test_{run}(): assert False\n" for run in (True, False)]
+    (tmp_path / "test_it.py").write_text("import pytest\n" + "".join(functions))
+    python("pytest", f"--junitxml={WORK}/test.xml")
+    assert python("tests.ci.census").stdout.splitlines()[-2:] == [
+        "1 of 2 test functions have run.",
+        "NO STAGE HAS RUN test_it.test_False",
+    ]
