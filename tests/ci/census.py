@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.ci.reports import WORK, function_name, read_cases, reports_of
+from tests.ci.reports import function_name, read_cases, reports_of
+from tests.ci.stages import all_stages
 from tests.skips import LEFT_OUT
 
 _STAGES_OF_MARKERS = {"agents": "agents", "vulkan": "vulkan", "soak": "soak-tests"}
@@ -49,7 +50,9 @@ def reasons_without_run(root, markers):
         if not reports_of(root, stage):
             excuses[marker] = f"left with the stage {stage}"
     cases = defaultdict(list)
-    for case in read_cases(sorted((root / WORK).glob("*.xml"))):
+    # No run removes the report of a stage that was renamed or deleted.
+    reports = [report for stage in all_stages(0, is_release=True) for report in reports_of(root, stage.name)]
+    for case in read_cases(reports):
         cases[case.function].append(case)
     reasons = {}
     for function, names in markers.items():

@@ -98,3 +98,8 @@ def test_an_expected_failure_counts_only_if_pytest_runs_it(tmp_path, python):
         "1 of 2 test functions have run.",
         "NO STAGE HAS RUN test_it.test_False",
     ]
+
+
+def test_a_report_that_belongs_to_no_stage_does_not_count(tmp_path):
+    write_report(tmp_path, "former-name", old=[""])
+    assert reasons(tmp_path, old=set()) == {"old": None}
