@@ -18,6 +18,9 @@ from tests.skips import LEFT_OUT
 _STAGES_OF_MARKERS = {"agents": "agents", "vulkan": "vulkan", "soak": "soak-tests"}
 """The markers whose tests may wait, if their stage has not run."""
 
+_BENCHMARKS = "tests.benchmarks."
+"""These have the marker ``soak``, but a stage of their own, which always runs."""
+
 
 class _Collector:
     """A pytest plugin that finds the markers that all parameters of a function have."""
@@ -58,7 +61,8 @@ def reasons_without_run(root, markers):
     for function, names in markers.items():
         if any(case.has_run for case in cases[function]):
             continue
-        found = [excuse for marker, excuse in excuses.items() if marker in names]
+        excusing = names - {"soak"} if function.startswith(_BENCHMARKS) else names
+        found = [excuse for marker, excuse in excuses.items() if marker in excusing]
         skips = [case.skip_reason for case in cases[function] if case.skip_reason]
         if not any(LEFT_OUT in reason for reason in skips):
             found += [f"skipped: {reason}" for reason in skips]

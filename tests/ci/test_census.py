@@ -103,3 +103,8 @@ def test_an_expected_failure_counts_only_if_pytest_runs_it(tmp_path, python):
 def test_a_report_that_belongs_to_no_stage_does_not_count(tmp_path):
     write_report(tmp_path, "former-name", old=[""])
     assert reasons(tmp_path, old=set()) == {"old": None}
+
+
+def test_a_benchmark_is_not_excused_as_a_soak_test(tmp_path):
+    markers = {"tests.benchmarks.test_a.test_it": {"soak"}, "tests.test_a.test_it": {"soak"}}
+    assert list(reasons_without_run(tmp_path, markers).values()) == [None, "left with the stage soak-tests"]
