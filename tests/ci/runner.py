@@ -18,6 +18,9 @@ _REPORTING_S = 45
 
 _POLL_S = 0.1
 
+_CALLERS_OPTIONS = ("MAKEFLAGS", "PYTEST_ADDOPTS")
+"""Stages do not inherit these, which can make a failure pass, or hide a test from both its stage and the census."""
+
 
 @dataclass(frozen=True)
 class Result:
@@ -81,8 +84,9 @@ class Runner:
 
     def _start(self, command, **streams):
         """Start a line of the shell in a process group of its own, so that all of it can be stopped."""
+        environment = {name: value for name, value in os.environ.items() if name not in _CALLERS_OPTIONS}
         return subprocess.Popen(
-            command, shell=True, cwd=self._root, stdin=subprocess.DEVNULL, process_group=0, **streams
+            command, shell=True, cwd=self._root, env=environment, stdin=subprocess.DEVNULL, process_group=0, **streams
         )
 
     def _start_preparations(self, commands):

@@ -123,3 +123,11 @@ def test_the_runner_needs_no_installed_package_and_refuses_an_unknown_stage():
     done = subprocess.run([sys.executable, "-S", "-m", "tests.ci", "wine"], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 2
     assert "there is no stage wine; choose from lint," in done.stderr
+
+
+def test_the_callers_options_for_make_and_pytest_do_not_reach_a_stage(tmp_path, monkeypatch):
+    monkeypatch.setenv("MAKEFLAGS", "i")  # as under `make --ignore-errors release-check`
+    monkeypatch.setenv("PYTEST_ADDOPTS", "-k one")
+    (tmp_path / "Makefile").write_text("fails:\n\tfalse\n")
+    stages = [Stage("make", "make fails"), Stage("pytest", 'test -z "$PYTEST_ADDOPTS"')]
+    assert run(tmp_path, stages)[0] == ["make"]
