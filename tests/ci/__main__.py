@@ -54,7 +54,9 @@ def main():
         waiting = dict.fromkeys(turns.waiting(options.seed), "not its turn, and its sources have passed before")
         waiting |= {stage.name: "make release-check runs it" for stage in stages if stage.only_for_release}
     os.environ["SKIPS"] = "--strict-skips"  # A skipped test fails, unless tests/skips.py expects its reason.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # The runner then ends what it has started.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:  # as SIGHUP is under nohup
+            signal.signal(number, lambda *_: sys.exit("terminated"))  # The runner then ends what it has started.
     runner = Runner(_ROOT, options.seed, options.soft_limit, options.time_limit)
     results = runner.run([*SETUP, *stages], waiting)
     turns.record([result.name for result in results if result.passed])

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 
 from tests.ci.reports import WORK, read_cases, reports_of
@@ -130,8 +131,8 @@ class Runner:
 
 
 def _stop(process):
-    """End a command and its children, unless it has ended."""
-    if process.poll() is None:
+    """End a command and its children, which may outlive it, as the nodes of a crashed test do."""
+    with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()
 

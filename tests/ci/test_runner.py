@@ -2,9 +2,12 @@
 
 import math
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 from tests.ci.reports import WORK
 from tests.ci.runner import Runner
@@ -22,11 +25,30 @@ REPORT = f"""<testsuites><testsuite>
 <testcase classname="a" name="test_other"><skipped message="it is about Windows"/></testcase>
 </testsuite></testsuites>"""
 
+MAIN = """
+import pathlib, signal
+from tests.ci import __main__ as ci
+from tests.ci.stages import Stage
+
+signal.signal(signal.SIGHUP, signal.{hangup})
+ci._ROOT = pathlib.Path({root!r})
+ci.SETUP = ()
+ci.all_stages = lambda *_, **__: {stages!r}
+ci.main()
+"""
+
 
 def run(root, stages, waiting=None, soft_limit_s=1000, time_limit_s=2000):
     runner = Runner(root, 7, soft_limit_s, time_limit_s)
     results = runner.run(stages, waiting or {})
     return [result.name for result in results if result.failed], runner.summary(results)
+
+
+def run_main(root, stages, *arguments, hangup=signal.SIG_DFL):
+    """Run the command line with these stages, until every process that shares its output has ended."""
+    (root / ".ci").mkdir(exist_ok=True)
+    program = MAIN.format(root=str(root), stages=stages, hangup=hangup.name)
+    return subprocess.run([sys.executable, "-c", program, *arguments], cwd=ROOT, capture_output=True, text=True)
 
 
 def test_later_stages_run_after_a_failure_and_the_summary_says_what_ran(tmp_path):
@@ -131,3 +153,20 @@ def test_the_callers_options_for_make_and_pytest_do_not_reach_a_stage(tmp_path, 
     (tmp_path / "Makefile").write_text("fails:\n\tfalse\n")
     stages = [Stage("make", "make fails"), Stage("pytest", 'test -z "$PYTEST_ADDOPTS"')]
     assert run(tmp_path, stages)[0] == ["make"]
+
+
+def test_no_process_outlives_its_stage(tmp_path):
+    done = run_main(tmp_path, [Stage("crashes", "(sleep 20; touch survived) & exit 1")], "crashes")
+    assert "0 passed, 1 failed" in done.stdout
+    assert not (tmp_path / "survived").exists()
+
+
+@pytest.mark.parametrize("name", ["TERM", "HUP"])
+def test_a_signal_to_the_runner_ends_the_stage(tmp_path, name):
+    done = run_main(tmp_path, [Stage("long", f"sleep 1; kill -{name} $PPID; sleep 20; touch survived")], "long")
+    assert not (tmp_path / "survived").exists()
+    assert (done.returncode, done.stderr) == (1, "terminated\n")
+
+
+def test_a_run_under_nohup_survives_a_hangup(tmp_path):
+    assert run_main(tmp_path, [Stage("long", "kill -HUP $PPID")], "long", hangup=signal.SIG_IGN).returncode == 0
