@@ -59,9 +59,13 @@ def main():
             signal.signal(number, lambda *_: sys.exit("terminated"))  # The runner then ends what it has started.
     runner = Runner(_ROOT, options.seed, options.soft_limit, options.time_limit)
     results = runner.run([*SETUP, *stages], waiting)
-    turns.record([result.name for result in results if result.passed])
+    passed = [result.name for result in results if result.passed]
+    failed = [result.name for result in results if result.failed]
+    if "census" in failed:  # Any stage may have missed the function, and leaving it out next time would excuse that.
+        failed += passed
+    turns.record(passed, failed)
     sys.stdout.write(runner.summary(results))
-    sys.exit(any(result.failed for result in results))
+    sys.exit(bool(failed))
 
 
 if __name__ == "__main__":

@@ -170,3 +170,14 @@ def test_a_signal_to_the_runner_ends_the_stage(tmp_path, name):
 
 def test_a_run_under_nohup_survives_a_hangup(tmp_path):
     assert run_main(tmp_path, [Stage("long", "kill -HUP $PPID")], "long", hangup=signal.SIG_IGN).returncode == 0
+
+
+@pytest.mark.parametrize("failing", ["a", "census"])
+def test_a_failure_is_not_left_for_another_turn_by_the_next_run(tmp_path, failing):
+    stages = [Stage(name, f"test ! -e {name}-fails", sources=(name,)) for name in "ab"]
+    stages.append(Stage("census", "test ! -e census-fails"))
+    assert run_main(tmp_path, stages, "--seed=0").returncode == 0
+    assert Turns(tmp_path, stages).waiting(1) == {"a"}
+    (tmp_path / f"{failing}-fails").touch()
+    assert run_main(tmp_path, stages, "--seed=0").returncode == 1
+    assert Turns(tmp_path, stages).waiting(1) == set()

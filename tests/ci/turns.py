@@ -25,9 +25,10 @@ class Turns:
         in_turn = names[seed % len(names)]
         return {name for name in names if name != in_turn and self._passed.get(name) == self._digests[name]}
 
-    def record(self, names):
-        """Record that these stages have passed."""
+    def record(self, names, failed=()):
+        """Record that these stages have passed. Those in ``failed`` run every time until they pass again."""
         passed = self._passed | {name: self._digests[name] for name in names if name in self._digests}
+        passed = {name: digest for name, digest in passed.items() if name not in failed}
         if passed != self._passed:
             self._path.write_text(json.dumps(passed, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
