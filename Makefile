@@ -40,9 +40,10 @@ ablation: .venv/dev  ## Disable each rule for moving weights in turn, and check 
 	@$(BIN)/python -m tests.lab.sim.ablation --jobs 2
 
 # Several meshes share the cores here, so a benchmark that fails gets a second chance alone.
+# A crashed worker is replaced, because the second chance would not include the benchmarks that never began.
 BENCHMARKS = $(BIN)/python -m pytest -m soak $(DEADLINE) $(SKIPS) tests/benchmarks
 benchmarks: .venv/dev  ## Run the documented benchmarks once at their smallest size
-	@$(BENCHMARKS) -n auto --dist worksteal $(OPTIONS) || $(BENCHMARKS) --last-failed
+	@$(BENCHMARKS) -n auto --dist worksteal --max-worker-restart=100 $(OPTIONS) || $(BENCHMARKS) --last-failed
 
 test-replicas: .venv/dev  ## Run replicas of the recommended models on two nodes and against llama.cpp, which this downloads; CI runs it too
 	@.ci/replica-tools
