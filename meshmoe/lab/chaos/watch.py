@@ -21,7 +21,7 @@ _UNKNOWN_CONTEXT_TOKENS = 64
 """The context assumed for a process that has not reported one. Every scenario's KV caches hold more."""
 
 
-class Contexts(Mapping[str, int]):
+class _Contexts(Mapping[str, int]):
     """The context of each node's running process, in tokens. It changes with the node's route.
 
     Attributes:
@@ -55,7 +55,7 @@ class MeshWatch(GroupWatch):
         self._counts: dict[tuple[str, int], dict[str, int]] = {}
         self._join_tokens: dict[tuple[str, int], str] = {}
         """Both are by node and process id."""
-        self.contexts = Contexts(nodes)
+        self.contexts = _Contexts(nodes)
 
     def record(self, name: str, pid: int, status: Mapping[str, Any]) -> None:
         """Take note of a status of a node's process."""
