@@ -133,7 +133,8 @@ class ServedModel:
         It falls only minutes after a machine has failed, so that nobody shortens a conversation for a passing fault.
         """
         engine = self._loaded().engine
-        return max(usable_context(engine), min(engine.model.context_length, engine.backend.tokens_max_before))
+        before = getattr(engine.backend, "tokens_max_before", 0)  # A program may have assigned a worker of its own.
+        return max(usable_context(engine), min(engine.model.context_length, before))
 
     @property
     def context_is_limited(self) -> bool:
