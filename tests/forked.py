@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import ctypes
+import gc
 import importlib
 import os
 import signal
@@ -78,6 +79,7 @@ def launch(
 
 def _main() -> None:
     serve(_MODULES)
+    gc.freeze()  # Otherwise Python takes seconds to collect the imported modules when the command ends.
     if network := os.environ.pop(_NETWORK_VARIABLE, ""):
         with Path("/run/netns", network).open() as space:
             if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), _CLONE_NEWNET):
