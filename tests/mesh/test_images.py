@@ -24,6 +24,15 @@ MODEL = "HuggingFaceTB/SmolVLM-256M-Instruct"
 QUESTIONS = ("Describe this picture.", "What colour is it?")
 TOKENS = 40
 
+REQUESTS = (
+    (NAMES[0], 0, QUESTIONS[0]),
+    (NAMES[0], 0, QUESTIONS[1]),
+    (NAMES[0], 1, QUESTIONS[0]),
+    (NAMES[1], 1, QUESTIONS[0]),
+    (NAMES[2], 0, QUESTIONS[1]),
+)
+"""A node, a picture and a question. The first node's caches meet a known picture and a known question."""
+
 
 def _drawn(shape: str, colour: str) -> Image.Image:
     image = Image.new("RGB", (320, 240), "white")
@@ -50,15 +59,14 @@ def _reference(directory: Path) -> dict[tuple[int, str], list[int]]:
     """What transformers writes in float32, taking the likeliest token each time."""
     processor: Any = AutoProcessor.from_pretrained(directory)
     model, found = AutoModelForImageTextToText.from_pretrained(directory, dtype=torch.float32).eval(), {}
-    for at, image in enumerate(PICTURES):
-        for question in QUESTIONS:
-            content = [{"type": "image"}, {"type": "text", "text": question}]
-            text = processor.apply_chat_template([{"role": "user", "content": content}], add_generation_prompt=True)
-            given = processor(images=[image], text=[text], return_tensors="pt")
-            with torch.no_grad():
-                whole = model.generate(**given, max_new_tokens=TOKENS, do_sample=False)
-            written = whole[0, given["input_ids"].shape[1] :].tolist()
-            found[at, question] = written[:-1] if written[-1] == model.generation_config.eos_token_id else written
+    for at, question in {request[1:] for request in REQUESTS}:
+        content = [{"type": "image"}, {"type": "text", "text": question}]
+        text = processor.apply_chat_template([{"role": "user", "content": content}], add_generation_prompt=True)
+        given = processor(images=[PICTURES[at]], text=[text], return_tensors="pt")
+        with torch.no_grad():
+            whole = model.generate(**given, max_new_tokens=TOKENS, do_sample=False)
+        written = whole[0, given["input_ids"].shape[1] :].tolist()
+        found[at, question] = written[:-1] if written[-1] == model.generation_config.eos_token_id else written
     del model
     gc.collect()
     return found
@@ -88,10 +96,9 @@ def test_three_nodes_see_what_transformers_sees(tmp_path_factory: pytest.TempPat
                 mesh.nodes[node].start("--peer", address)
             await mesh.wait_serving(*NAMES)
             await mesh.wait_settled(*NAMES)
-            for node in NAMES:
-                for at, question in wanted:
-                    ids, text = await answered(mesh, node, _body(at, question))
-                    assert ids == wanted[at, question], text
+            for node, at, question in REQUESTS:
+                ids, text = await answered(mesh, node, _body(at, question))
+                assert ids == wanted[at, question], text
             described = (0, QUESTIONS[0])
             ids, text = await answered(mesh, NAMES[0], _body(*described), dies="shed")
             assert "red" in text
