@@ -10,6 +10,7 @@ import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 from tests.ci.reports import WORK, read_cases, reports_of
 from tests.skips import LEFT_OUT
@@ -34,6 +35,17 @@ class Result:
     note: str = ""
 
 
+@dataclass(frozen=True)
+class _Preparation:
+    """A command in the background. Its process creates the file when the command ends, and goes on with others."""
+
+    process: subprocess.Popen
+    file: Path
+
+    def has_ended(self):
+        return self.file.exists() or self.process.poll() is not None
+
+
 class Runner:
     """One run of CI in a checkout. Both limits count from its creation."""
 
@@ -43,25 +55,24 @@ class Runner:
         self._began_s = time.monotonic()
         self._soft_end_s = self._began_s + soft_limit_s
         self._end_s = self._began_s + time_limit_s
-        self._background = None
+        self._preparing = {}
 
     def run(self, stages, waiting):
         """Run the stages, and return a result for each. ``waiting`` has a reason for each name that is left out."""
         self._remove_earlier_files(stages)
-        preparations = list(dict.fromkeys(s.prepare for s in stages if s.prepare and s.name not in waiting))
+        prepared = [stage for stage in stages if stage.prepare and stage.name not in waiting]
         results = []
         try:
             for stage in stages:
                 if stage.name in waiting:
                     results.append(Result(stage.name, note=waiting[stage.name]))
                     continue
-                if self._background is None and not stage.is_setup:
-                    self._start_preparations(preparations)
-                results.append(self._run_stage(stage, preparations))
+                self._start_preparations([one.prepare for one in prepared if one.prepares_early or not stage.is_setup])
+                results.append(self._run_stage(stage))
                 _print(f"==== {_line(results[-1])}")
         finally:
-            if self._background is not None:
-                _stop(self._background)
+            for process in {preparation.process for preparation in self._preparing.values()}:
+                _stop(process)
         return results
 
     def summary(self, results):
@@ -80,7 +91,7 @@ class Runner:
         shutil.rmtree(work / "ledger", ignore_errors=True)
         work.mkdir(parents=True, exist_ok=True)
         reports = [report for stage in stages for report in reports_of(self._root, stage.name)]
-        for path in (*reports, *work.glob("prepared-*")):
+        for path in (*reports, *work.glob("prepare*")):
             path.unlink()
 
     def _start(self, command, **streams):
@@ -91,16 +102,20 @@ class Runner:
         )
 
     def _start_preparations(self, commands):
-        """Run the commands in order at low priority. Each leaves a file when it ends."""
-        lines = [f"nice -n 19 sh -c {shlex.quote(one)}; touch {WORK}/prepared-{at}" for at, one in enumerate(commands)]
-        with (self._root / WORK / "prepare.log").open("wb") as log:
-            self._background = self._start("\n".join(lines), stdout=log, stderr=log)
+        """Run those commands that have not been started yet, in order and at low priority."""
+        new = [command for command in dict.fromkeys(commands) if command not in self._preparing]
+        if not new:
+            return
+        files = {command: f"{WORK}/prepared-{at}" for at, command in enumerate(new, len(self._preparing))}
+        lines = [f"nice -n 19 sh -c {shlex.quote(command)}; touch {file}" for command, file in files.items()]
+        with (self._root / WORK / "prepare.log").open("ab") as log:
+            process = self._start("\n".join(lines), stdout=log, stderr=log)
+        self._preparing |= {command: _Preparation(process, self._root / file) for command, file in files.items()}
 
-    def _run_stage(self, stage, preparations):
+    def _run_stage(self, stage):
         began_s = time.monotonic()
         if stage.prepare:
-            prepared = self._root / WORK / f"prepared-{preparations.index(stage.prepare)}"
-            self._wait(lambda: prepared.exists() or self._background.poll() is not None)
+            self._wait(self._preparing[stage.prepare].has_ended)
         if time.monotonic() >= self._end_s:
             return Result(stage.name, failed=True, note="the time limit passed before it began")
         command = stage.command

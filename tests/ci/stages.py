@@ -1,6 +1,8 @@
 """The stages of CI and of the release check. The Makefile says what each target does."""
 
 import math
+import shlex
+import sys
 from dataclasses import dataclass
 
 from tests.ci.reports import WORK
@@ -15,18 +17,20 @@ class Stage:
         command: A line for the shell.
         prepare: A command that downloads or compiles what the stage needs, in the background of earlier stages. The
             stage's own command repeats it, so a failure here does not count.
+        prepares_early: Whether ``prepare`` needs nothing installed, and so can use the core that the setup leaves idle.
         counts_tests: Whether the command takes pytest's options as ``OPTIONS=...``.
         further_s: How long after its start the stage may begin further parameters of its test functions, until CI's
             soft limit at most. With None, all parameters run.
         leaves_s: How much earlier than CI's soft limit they stop, to leave time for the last one and later stages.
         sources: The files and directories that it tests, if it runs only when those change and otherwise in turn.
-        is_setup: Whether it must end before the preparations begin.
+        is_setup: Whether it must end before the other preparations begin.
         only_for_release: Whether CI leaves it to ``make release-check``.
     """
 
     name: str
     command: str
     prepare: str = ""
+    prepares_early: bool = False
     counts_tests: bool = False
     further_s: float | None = None
     leaves_s: float = 0
@@ -39,6 +43,7 @@ SETUP = (Stage("packages", ".ci/packages", is_setup=True), Stage("install", "mak
 """These come before any other stage."""
 
 _TOOLS = ".ci/replica-tools"
+_COMPILE_SANITIZED = shlex.join([sys.executable, "-m", "tests.ci.sanitized"])
 
 _ABLATION_SOURCES = (
     "meshmoe/core/pace.py",
@@ -93,12 +98,11 @@ def all_stages(seed, *, is_release):
     sanitizers = f"SEED={seed} MARKERS='slow or not slow' MUTATIONS=20000" if is_release else ""
     return [
         Stage("lint", "make lint"),
-        Stage("types", "make types"),
         Stage("test", "make test", counts_tests=True),
         Stage("late", f"make test-late SEED={seed}"),
         Stage("sim-engine", f"make sim-engine SEED={seed} {simulation}"),
         Stage("chaos", f"make chaos SEED={seed} {chaos}"),
-        Stage("sanitizers", f"make sanitize-cpu {sanitizers}", ".venv/bin/python -m tests.ci.sanitized"),
+        Stage("sanitizers", f"make sanitize-cpu {sanitizers}", _COMPILE_SANITIZED, prepares_early=True),
         Stage("ablation", "make ablation", sources=_ABLATION_SOURCES),
         Stage("windows", f"make test-windows REPORTS={WORK}", ".ci/wine build/wine", sources=_WINDOWS_SOURCES),
         Stage(
@@ -118,5 +122,7 @@ def all_stages(seed, *, is_release):
         Stage("failover", "make failover", only_for_release=True),
         Stage("gpu-sanitizer", "make sanitize", only_for_release=True),
         Stage("fuzzers", "make fuzz TARGET=all", only_for_release=True),
+        # mypy uses one core, so it fills its cache whenever the stages above leave one idle.
+        Stage("types", "make types", "make types"),
         Stage("census", ".venv/bin/python -m tests.ci.census"),
     ]

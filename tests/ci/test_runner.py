@@ -96,6 +96,20 @@ def test_a_stage_is_prepared_after_the_setup_and_beside_earlier_stages(tmp_path)
     assert run(tmp_path, stages, time_limit_s=300)[0] == []
 
 
+def test_an_early_preparation_runs_once_and_beside_the_setup(tmp_path):
+    stages = [
+        Stage("setup", "until [ -e compiled ]; do sleep 0.01; done; touch installed", is_setup=True),
+        Stage("first", "test -e downloaded", prepare="test -e installed && touch downloaded"),
+        Stage("second", "true", prepare="echo once >>compiled", prepares_early=True),
+    ]
+    assert run(tmp_path, stages, time_limit_s=300)[0] == []
+    assert (tmp_path / "compiled").read_text() == "once\n"
+
+
+def test_the_sanitized_library_compiles_without_an_installed_package():
+    subprocess.run([sys.executable, "-S", "-c", "import tests.ci.sanitized"], cwd=ROOT, check=True)
+
+
 def test_a_stage_gets_what_remains_of_the_limits_and_a_release_has_none(tmp_path):
     stages = [
         Stage(name, f"echo >{name}", counts_tests=True, further_s=further_s, leaves_s=100)
