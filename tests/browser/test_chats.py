@@ -39,6 +39,7 @@ def attach(page, name, content):
     page.locator("#file").set_input_files({"name": name, "mimeType": "application/octet-stream", "buffer": content})
 
 
+@pytest.mark.slow
 def test_chats_outlast_their_tab_and_are_renamed_exported_and_deleted(opened, tmp_path):
     with chat_of("A net.", "Yes.", path=tmp_path) as served:
         first = opened(url_of(served))

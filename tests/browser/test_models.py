@@ -24,6 +24,7 @@ def card(page, name):
     return page.locator(".card", has=page.get_by_role("heading", name=name, exact=True))
 
 
+@pytest.mark.slow
 def test_without_permission_the_list_has_estimates_and_commands(url, opened, service):
     status = service.status()
     status.model.name = "<img src=x onerror=alert(1)>"

@@ -199,6 +199,7 @@ def test_long_input_is_refused_with_its_length(bert):
         embed(bert, ["a"], dimensions=33)
 
 
+@pytest.mark.slow
 def test_text_after_long_padding_is_embedded(bert, monkeypatch):
     for short, long in ((" ", " " * 50_000), ("x" * 200 + " ", "x" * 50_000 + " ")):
         found = embed(bert, [long + "the mesh"], REFUSE).vectors

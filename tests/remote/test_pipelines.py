@@ -281,7 +281,7 @@ def test_chunks_of_a_long_prompt_follow_each_other(tmp_path, either_model, way):
     trio.run(main)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 def test_a_sequence_that_the_peer_has_forgotten_is_prefilled_again(tmp_path, any_model):
     async def case(asker, holder, layers):
         (expected,) = await written_alone(any_model, [PROMPT], [GREEDY])
@@ -318,6 +318,7 @@ def test_drafts_of_the_mtp_layer(tmp_path, tmp_path_factory, family):
     run(tmp_path, model, case)
 
 
+@pytest.mark.slow
 def test_a_peer_computes_the_head_of_a_padded_vocabulary(tmp_path, monkeypatch):
     model = make_tiny_checkpoint("inkling2_text", tmp_path / "model", dtype=torch.bfloat16)
     prompt = PROMPT[:40]
@@ -353,6 +354,7 @@ ODD = {
 }
 
 
+@pytest.mark.slow
 def test_what_is_not_an_answer_costs_time_and_no_token(tmp_path, model):
     prompt = PROMPT[:9]
 

@@ -41,6 +41,7 @@ def connect(path, data: bytes = b"") -> socket.socket:
     return client
 
 
+@pytest.mark.slow
 def test_a_crowd_that_says_nothing_keeps_nobody_out(service: ScriptedService, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 512)
     with Served(service, tmp_path / "m.sock") as served:

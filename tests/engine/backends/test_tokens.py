@@ -131,6 +131,7 @@ def test_a_family_that_the_library_does_not_know(tmp_path):
         load_model(checkpoint, torch.float32, decode="lean")
 
 
+@pytest.mark.slow
 def test_a_table_of_ngrams_in_eight_bits(tmp_path):
     """As Qwen publishes it: parts in FP8 with one scale for all."""
     found = []

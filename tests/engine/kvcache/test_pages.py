@@ -146,6 +146,7 @@ def test_half_of_the_layers_have_twice_the_context():
     assert (pool.tokens_max(), pool.tokens_max(0b0011)) == (99 * BLOCK_TOKENS, 199 * BLOCK_TOKENS)
 
 
+@pytest.mark.slow
 @settings(max_examples=30, derandomize=True, deadline=None)
 @given(cuts=st.sets(st.integers(1, 29), max_size=7), budget_bytes=st.integers(10_000, 300_000))
 @example(cuts={15}, budget_bytes=150_000)

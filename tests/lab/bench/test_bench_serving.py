@@ -59,6 +59,7 @@ def test_a_mesh_over_a_topology_files_links(tmp_path, links):
     assert ("measured" in done.stderr) == (links == "namespaces")
 
 
+@pytest.mark.slow
 def test_a_node_that_reads_prompts_beside_its_streams(tmp_path):
     make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny")
     asked = ["serve", "--model", str(tmp_path / "tiny"), "--turns", "1", "--streams", "2", "--max-tokens", "8"]

@@ -132,7 +132,8 @@ def test_a_group_that_measures_slow_is_not_tried_again_soon(seed):
     assert home.counts["plans"] <= plans + 2, "both may still change to a pipeline, once"
 
 
-@pytest.mark.parametrize("bad", ["b", pytest.param("c", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("bad", ["b", "c"])
 def test_a_slow_group_of_three_drops_the_member_that_is_slow(bad):
     home = Household(Truth(dict.fromkeys("abc", machine(0.3)), frozenset("a"), bad_members=frozenset(bad)), seed=0)
     home.wait(2.0)
@@ -175,8 +176,9 @@ def test_a_slow_machine_beats_a_slow_disk_without_delaying_the_first_token(seed)
     assert together.prefill_s[first] < 1.1 * alone.prefill_s[0]
 
 
+@pytest.mark.slow
 @seeds(0)
-@pytest.mark.parametrize("is_wired", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_wired", [True, False])
 def test_a_machine_that_stays_slow_is_avoided_and_used_again(seed, is_wired):
     fast = machine(0.56, disk_slower=6)
     home = Home(seed, fast, fast, is_wired=is_wired)
@@ -233,7 +235,8 @@ def test_a_seed_always_gives_the_same_outcome():
     assert run_lifecycle_seed(2) == run_lifecycle_seed(2)
 
 
-@pytest.mark.parametrize("share", [0.33, pytest.param(0.65, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("share", [0.33, 0.65])
 def test_plans_come_to_rest_when_memory_is_short_and_layers_loop(share, monkeypatch):
     """The model has Inkling-2-Mini's proportions, and the shares are those of machines with 8 GB and with 16 GB."""
     sizes = np.full((12, 16), 600_000)

@@ -131,6 +131,7 @@ def test_fetches_what_a_node_uses_and_nothing_else(hub: Hub, tmp_path: Path) -> 
     assert ours.manifest().model_digest == theirs.manifest().model_digest
 
 
+@pytest.mark.slow
 def test_goes_on_where_it_was_killed(hub: Hub, tmp_path: Path) -> None:
     target = tmp_path / "model"
     hub.stall_after_bytes = 11 << 20
@@ -204,6 +205,7 @@ def test_a_hub_that_says_later_is_asked_later(hub: Hub, tmp_path: Path) -> None:
     assert Checkpoint.open(tmp_path / "model").experts()
 
 
+@pytest.mark.slow
 def test_a_hub_that_says_tomorrow_is_not_waited_for(hub: Hub, tmp_path: Path) -> None:
     hub.refusals = [(429, "86400")]
     done = fetch(hub, tmp_path / "model")

@@ -44,6 +44,7 @@ def wait_for(words: str, process: Running, said: Path) -> str:
     raise AssertionError(said.read_text())
 
 
+@pytest.mark.slow
 def test_a_model_is_fetched_then_served_and_an_interrupted_fetch_goes_on(tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     make_tiny_checkpoint("qwen3_moe", repository)
@@ -98,6 +99,7 @@ def test_a_member_starts_without_any_of_the_files_that_its_flags_name(tmp_path: 
     assert text.count(" is missing") == 2
 
 
+@pytest.mark.slow
 def test_a_wrong_name_and_no_network_are_one_line_each(tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     repository.mkdir()

@@ -34,6 +34,7 @@ def model(tmp_path_factory):
     return make_tiny_checkpoint("qwen3_moe", tmp_path_factory.mktemp("admission") / "model")
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_running_node_is_refused_and_does_no_harm(tmp_path, model, monkeypatch):
     monkeypatch.setattr(membership_driver, "ANSWER_S", READY_TIMEOUT_S)  # a late owner would lose its key
 
@@ -206,6 +207,7 @@ def test_no_member_speaks_as_another(tmp_path, model):
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_an_expelled_member_is_out_at_once_and_everywhere(tmp_path, model):
     async def main():
         async with trio.open_nursery() as nursery, open_test_mesh(tmp_path) as mesh:
@@ -248,6 +250,7 @@ def test_an_expelled_member_is_out_at_once_and_everywhere(tmp_path, model):
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_the_secret_is_rotated_while_the_mesh_works(tmp_path, model):
     async def main():
         async with open_test_mesh(tmp_path) as mesh:

@@ -30,6 +30,7 @@ async def beacon_of(stack: AsyncExitStack, name: str) -> Beacon:
     return await stack.enter_async_context(open_beacon(NodeId(name), lambda: HERE))
 
 
+@pytest.mark.slow
 def test_nobody_there() -> None:
     async def main() -> None:
         async with AsyncExitStack() as stack:

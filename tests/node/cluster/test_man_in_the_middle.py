@@ -26,7 +26,6 @@ from meshmoe.transport.messages import CallCancel
 from meshmoe.transport.zmq_transport import open_zmq_transport
 from tests.node.cluster.admission_support import present, refused, unanswered, until
 from tests.node.support import open_test_mesh
-from tests.variants import slow_except
 
 Change = Callable[[bytearray, int], None]
 """Changes a piece of the stream in place; is told how much of it has passed before."""
@@ -134,7 +133,8 @@ def test_who_joins_through_a_proxy_joins_only_if_it_changes_nothing(tmp_path, mo
     trio.run(main)
 
 
-@pytest.mark.parametrize("damaged", slow_except([False, True], True), ids=["untouched", "changed"])
+@pytest.mark.slow
+@pytest.mark.parametrize("damaged", [False, True], ids=["untouched", "changed"])
 def test_what_a_member_says_arrives_as_it_was_said_or_not_at_all(tmp_path, model, damaged):
     async def main():
         async with open_test_mesh(tmp_path) as mesh:

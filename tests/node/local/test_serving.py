@@ -20,6 +20,7 @@ from tests.node.support import open_test_mesh
 CHAT = {"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 4}
 
 
+@pytest.mark.slow
 @in_trio
 async def test_each_name_is_answered_by_its_own_model_on_whichever_node_has_it(tiny, tmp_path):
     models = tmp_path / "models"

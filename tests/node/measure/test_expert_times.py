@@ -41,6 +41,7 @@ class Loading:
         return int(1 + min(trio.current_time(), self._until_s) // self._gap_s) << 30
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=20)
 @given(loaded_s=st.integers(0, 300), peers_s=st.integers(0, 3000))
 @example(loaded_s=40, peers_s=50)

@@ -38,6 +38,7 @@ def test_one_chunk_predicts_the_measured_speed_of_a_long_prompt(model):
     assert tokens_per_s(model, speeds, 32_000) == pytest.approx(9374, rel=0.25)
 
 
+@pytest.mark.slow
 def test_the_arithmetic_and_the_bus_are_told_apart(model):
     """Only one size was measured with offloading. Further rows copy nothing, so they cost what resident ones do."""
     layer_s = {2048: OFFLOADED_S, 4096: OFFLOADED_S + RESIDENT_S / 2}

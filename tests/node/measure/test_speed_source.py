@@ -14,6 +14,7 @@ def published(node, name):
     return node.network.gossip.view.nodes[name].info
 
 
+@pytest.mark.slow
 def test_a_node_measures_itself_and_its_links(tmp_path, tiny):
     async def main():
         async with open_test_mesh(tmp_path) as mesh:

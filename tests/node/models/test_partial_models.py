@@ -93,6 +93,7 @@ def test_experts_that_no_disk_has_are_counted(tmp_path, model):
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_directory_in_use_or_incomplete_is_one_line(tmp_path, model):
     part = part_of(model, tmp_path / "part", (1, 1, 2))
 
@@ -117,6 +118,7 @@ def test_a_directory_in_use_or_incomplete_is_one_line(tmp_path, model):
     assert caught.group_contains(CheckpointError, match="lacks the trunk: run the same `meshmoe model fetch`")
 
 
+@pytest.mark.slow
 def test_a_damaged_expert_is_not_claimed_but_fetched(tmp_path, model):
     part = part_of(model, tmp_path / "part", (1, 1, 2))
     expert = min(PartialStore.open(part).stored_experts())

@@ -40,6 +40,7 @@ def any_model(request, model, tmp_path_factory):
     return model if request.param == "qwen3_moe" else long_model(request.param, tmp_path_factory.mktemp("kv") / "model")
 
 
+@pytest.mark.slow
 def test_a_context_survives_other_entry_nodes_a_new_route_and_a_crash(tmp_path, any_model):
     async def case(mesh, a, b, c):
         # Node c starts with a cold cache, and needs layers from both a and b.

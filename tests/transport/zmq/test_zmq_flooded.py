@@ -4,6 +4,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
+import pytest
 import trio
 import trio.lowlevel
 import zmq
@@ -31,6 +32,7 @@ async def flood():
         sys.stdout.write(f"lives {(await b.receive(Lane.DATA)).sender}\n")
 
 
+@pytest.mark.slow
 def test_a_peer_that_goes_while_its_messages_wait_ends_nobody():
     command = [sys.executable, "-m", "tests.transport.zmq.test_zmq_flooded"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)

@@ -71,6 +71,7 @@ class Peer:
         self.process.wait()
 
 
+@pytest.mark.slow
 @trio_test
 async def test_a_frozen_peer_costs_bounded_memory_and_nobody_else(port):
     async with (

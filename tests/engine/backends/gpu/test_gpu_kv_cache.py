@@ -103,6 +103,7 @@ def test_experts_make_room_for_the_cache_if_another_program_came_while_the_node_
     assert backend.kv_cache_bytes == large_bytes
 
 
+@pytest.mark.slow
 @needs_emulator
 @pytest.mark.parametrize("family", ["gemma3_text", "qwen3_5_moe_text"])
 def test_a_growing_cache_leaves_its_trunk_to_the_gpu_with_the_full_attention(family, tiny, threads):

@@ -65,6 +65,7 @@ def resident_files(directory):
     return [Path(one.path).name for one in psutil.Process().memory_maps() if one.rss and str(directory) in one.path]
 
 
+@pytest.mark.slow
 @needs_emulator
 @needs_linux
 def test_only_the_gpu_holds_the_weights_until_the_cpu_takes_over(tiny, load_mapped, tmp_path, monkeypatch):

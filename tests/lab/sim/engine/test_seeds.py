@@ -20,6 +20,7 @@ from meshmoe.lab.sim.engine.seed import _Run, run_seed
 pytestmark = pytest.mark.xdist_group("engine simulation")  # They share their models.
 
 
+@pytest.mark.slow
 def test_responses_are_a_plain_nodes_and_everything_is_released():
     counts = sum((run_seed(seed).counts for seed in (0, 1, 4, 5, 9, 16, 55, 63)), Counter())
     assert counts["compared tokens"] and counts["pipeline calls"]
@@ -43,6 +44,7 @@ def test_a_node_that_exceeds_its_memory_fails_a_seed(owner, name, fault, problem
             run_seed(seed)
 
 
+@pytest.mark.slow
 def test_a_leak_fails_its_seed_and_the_command_says_how_to_replay_it(monkeypatch):
     monkeypatch.setattr(RemoteSequences, "release", lambda *_: None)
     monkeypatch.setattr(RemoteSequences, "expire", lambda *_: None)
