@@ -96,7 +96,7 @@ failover: .venv/dev  ## Kill, pause, remove and add real nodes under ten concurr
 audit: .venv/dev  ## Check the pinned dependencies for known vulnerabilities (queries pypi.org)
 	@$(BIN)/pip install -q -c constraints.txt pip-audit && $(BIN)/python -m pip_audit -r constraints.txt --no-deps --disable-pip
 
-fuzz: .venv/dev  ## Fuzz one target with atheris, or all (TARGET=wire SECONDS=60)
+fuzz: .venv/cross-compiler  ## Fuzz one target with atheris, or all (TARGET=wire SECONDS=60)
 	@$(BIN)/pip install -q -c constraints.txt atheris && $(BIN)/python -m tests.fuzz $(or $(TARGET),wire) --seconds $(or $(SECONDS),60)
 
 SANITIZED_TESTS := tests/fuzz/test_native_targets.py tests/native/test_matrices.py tests/native/test_formats.py \

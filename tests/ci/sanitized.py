@@ -25,13 +25,18 @@ _FLAGS = (
     "--param=asan-instrumentation-with-call-threshold=0",
 )
 
+SANITIZER_OPTIONS = {
+    "ASAN_OPTIONS": "detect_leaks=0:allocator_may_return_null=1:malloc_context_size=5",
+    "UBSAN_OPTIONS": "halt_on_error=1:print_stacktrace=1",
+}
 
-def compile_library():
+
+def compile_library(more_flags=_FLAGS, directory=_DIRECTORY):
     """Compile the library unless it exists for the current sources, and return its path."""
     kind = build.compilable_kinds(build.usable_kinds())[0]
-    flags = [*build.FLAGS[kind].split(), *_FLAGS]
-    path = build._path(kind, " ".join(flags), build.source_files(), _DIRECTORY)
-    build._build({path: [*flags, "-I", str(build.SOURCES), str(build.SOURCES / "meshmoe.c")]}, _DIRECTORY, None)
+    flags = [*build.FLAGS[kind].split(), *more_flags]
+    path = build._path(kind, " ".join(flags), build.source_files(), directory)
+    build._build({path: [*flags, "-I", str(build.SOURCES), str(build.SOURCES / "meshmoe.c")]}, directory, None)
     return path
 
 
@@ -40,11 +45,7 @@ def _environment():
     # The sanitizer must come first, and finds C++'s exceptions, which torch throws, only if their library is there too.
     commands = [["gcc", f"-print-file-name={name}"] for name in ("libasan.so", "libstdc++.so")]
     runtimes = [subprocess.run(command, capture_output=True, text=True, check=True).stdout for command in commands]
-    return {
-        "LD_PRELOAD": " ".join(path.strip() for path in runtimes),
-        "ASAN_OPTIONS": "detect_leaks=0:allocator_may_return_null=1:malloc_context_size=5",
-        "UBSAN_OPTIONS": "halt_on_error=1:print_stacktrace=1",
-    }
+    return SANITIZER_OPTIONS | {"LD_PRELOAD": " ".join(path.strip() for path in runtimes)}
 
 
 def pytest_configure():
