@@ -73,7 +73,7 @@ def mesh(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalMesh]:
 
 def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) -> None:
     page = opened(_url(mesh))
-    expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
+    expect(page.locator("#state")).to_have_text(_serving(3))
     expect(page.locator("#mode")).to_have_value("continue")
     limit(page, 48)
     page.locator("#send").click()
@@ -88,7 +88,7 @@ def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) 
     expect(row).to_contain_text("dead")
     expect(page.locator("#graph")).to_have_attribute("aria-label", re.compile("shop dead"))
     # The two that are left hold every expert, or soon do.
-    expect(page.locator("#state")).to_have_text("serving, 2 of 3 nodes")
+    expect(page.locator("#state")).to_have_text(_serving(2))
     page.go_back()
     page.locator("#send").click()
     expect(page.locator(".after").nth(1)).to_contain_text("48 tokens")
@@ -125,6 +125,11 @@ def test_screenshots(mesh: LocalMesh, opened: Callable[..., Page]) -> None:
     page.emulate_media(color_scheme="dark")
     page.set_viewport_size({"width": 1440, "height": 900})
     _image(page, "page-dark.png")
+
+
+def _serving(alive: int) -> re.Pattern[str]:
+    """Match the page's state with so many nodes alive. It says "slowly" while other programs keep the CPU busy."""
+    return re.compile(rf"^\s*serving( slowly)?, {alive} of 3 nodes\s*$")
 
 
 def _url(mesh: LocalMesh) -> str:
