@@ -163,7 +163,6 @@ def test_a_killed_node_changes_no_token_of_ten_streams_elsewhere(mesh):
     assert max(max(stream.pauses_s()) for stream in streams) < 30
 
 
-@pytest.mark.slow
 def test_nodes_that_get_sigterm_leave_and_end_well(mesh):
     """Last, since the mesh is too small without them: who is left says so instead of hanging."""
     for node in (mesh.nodes["shop"], mesh.nodes["desk"]):
