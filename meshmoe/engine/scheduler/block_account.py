@@ -31,6 +31,7 @@ from collections.abc import Callable, Mapping, Sequence
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, BlockPool
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
+from meshmoe.engine.kvcache.remote import RoutedPrefix
 from meshmoe.engine.scheduler.request import Request
 
 _WINDOWS_SHARE = 0.25
@@ -62,8 +63,11 @@ class BlockAccount:
         self._is_wanted = False
         """Whether a request waits for blocks."""
         self._is_probing = False
-        self._refused = set[Request]()
-        """Requests that did not fit, as long as nothing has changed. Finding that out again looks up a whole prefix."""
+        self._refused: dict[Request, tuple[list[Request], RoutedPrefix | None]] = {}
+        """Requests that did not fit, with the older running requests and the fetched prefix at that time.
+
+        Finding that out again looks up a whole prefix, so a refusal stands until those change, or until `reconsider`.
+        """
         for own in (pool, pool.states):
             if own is not None:
                 own.on_release = self.reconsider
@@ -78,8 +82,11 @@ class BlockAccount:
     def admit(self, request: Request) -> bool:
         """Start a request from its cached prefix if rule 1 allows it, and return whether it is running."""
         older, younger = self._running_beside(request)
-        if older and request in self._refused:
+        grounds = (older, request.transfer.fetched)
+        if self._refused.get(request) == grounds:
             return False
+        self._refused.pop(request, None)
+        was_running = request.running
         self._is_probing = True  # Returning the prefix's blocks must not make the workers wake each other forever.
         try:
             request.start()
@@ -97,8 +104,10 @@ class BlockAccount:
             request.restart()
         finally:
             self._is_probing = False
-        self._refused.add(request)
+        self._refused[request] = grounds
         self._is_wanted = True
+        if was_running:  # It is owed nothing any more, so a younger request may fit now.
+            self._wake()
         return False
 
     def grant(self, request: Request, tokens: int) -> bool:

@@ -97,7 +97,7 @@ class KvTransfers:
         state = request.transfer
         if state.phase is Phase.FETCHED and self._cached_blocks(request, state.known_blocks) > state.known_blocks:
             state.discard_fetched()  # While it was queued, an earlier request has prefilled more of its prefix.
-        fetched = state.prefix if state.phase is Phase.FETCHED else None
+        fetched = state.fetched
         if fetched is not None and not request.has_room(fetched.pipelines) and request.has_room(request.best_route()):
             state.discard_fetched()
         if remote is None or state.phase is Phase.FETCHED:

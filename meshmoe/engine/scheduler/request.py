@@ -288,8 +288,7 @@ class Request:
         """Start or restart prefill, reusing any cached prefix."""
         self._end_sequence()
         self.running = True
-        fetched = self.transfer.prefix if self.transfer.phase is Phase.FETCHED else None
-        context = fetched or self.wanted()
+        context = self.transfer.fetched or self.wanted()
         prefix = context.prefix
         self.pipelines = context.pipelines
         self._layers = context.layers

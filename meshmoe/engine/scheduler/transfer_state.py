@@ -60,6 +60,11 @@ class TransferState:
         self.fetch_wanted = trio.Event()
         self.routes_tried: dict[Route, tuple[float, float]] = {}
 
+    @property
+    def fetched(self) -> RoutedPrefix | None:
+        """The prefix from which the request would start now, if one has been fetched."""
+        return self.prefix if self.phase is Phase.FETCHED else None
+
     def fetch(self, wanted: RoutedPrefix) -> None:
         """Wait for the nodes of a route to fetch a prefix."""
         self.phase = Phase.FETCHING
