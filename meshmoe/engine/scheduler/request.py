@@ -226,13 +226,13 @@ class Request:
         spare = self.spare_route
         if spare is not None and not self.has_room(spare):
             spare = None
-        route = () if failed else tuple(filter(self._can_use, self._backend.pipelines if spare is None else spare))
+        route = () if failed else self._usable_part(self._backend.pipelines if spare is None else spare)
         repair = self.transfer.repair
         return route if repair is None else repair.within(route)
 
     def can_take(self, route: Route) -> bool:
         """Return whether it can use all pipelines of a route, and has room for its other layers. Safe on any thread."""
-        return all(map(self._can_use, route)) and self._foreseen_tokens <= self._tokens_max_here(route)
+        return len(self._usable_part(route)) == len(route) and self._foreseen_tokens <= self._tokens_max_here(route)
 
     def has_room(self, route: Route | None = None) -> bool:
         """Return whether the KV caches of a route, by default its own, can hold its tokens. Safe on any thread."""
@@ -306,15 +306,21 @@ class Request:
             self.transfer.cancel_repair()
             self.start()
 
+    def _usable_part(self, route: Route) -> Route:
+        """Return those pipelines of a route that this request can use together. A peer may be in several of them."""
+        usable: Route = ()
+        for pipeline in route:
+            if self._can_use(pipeline) and self._fits_on([*chain(*usable), *pipeline]):
+                usable += (pipeline,)
+        return usable
+
     def _can_use(self, pipeline: Pipeline) -> bool:
-        """Whether this request can use a pipeline.
+        """Whether this request can use a pipeline, if its peers have room.
 
         Pipeline chunks may split an image, which rules out bidirectional attention. Also, only the node with the first
         layer receives the image features that are added after the early layers (DeepStack). And peers refuse a
-        prompt that the backend must prefill in one large chunk, and a sequence that their KV cache cannot hold.
+        prompt that the backend must prefill in one large chunk.
         """
-        if not self._fits_on(pipeline):
-            return False
         if (self._backend.chunk(0, len(self._asked.prompt_ids), len(self.emitter.ids)) or 0) > ROWS_MAX:
             return False
         wide = max((row.shape[0] for row in self._image_rows.values()), default=0) // self._backend.sizes.hidden

@@ -2,6 +2,8 @@
 
 import logging
 import math
+from dataclasses import replace
+from itertools import product
 from random import Random
 
 import pytest
@@ -22,6 +24,7 @@ from meshmoe.lab.sim.engine.models import load_kind
 from meshmoe.lab.sim.engine.network import Network
 from meshmoe.lab.sim.engine.nodes import Machine, Mesh, Node
 from meshmoe.lab.sim.engine.threads import Simulation
+from meshmoe.transport.messages import LayerRange
 from tests.engine.support import complete, request
 
 pytestmark = pytest.mark.xdist_group("engine simulation")  # They share their models.
@@ -149,6 +152,31 @@ def test_a_busy_conversation_does_not_evict_the_snapshot_of_another(output_token
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("meshmoe.engine.kvcache.state.STATES_MAX", 5)
         on_a_node(case, kind="linear attention", layer_s=0.001, kv_cache_bytes=(8 << 20) + 10 * state_bytes)
+
+
+def test_a_request_that_fits_here_has_room_on_its_route_whatever_the_peers_can_hold(monkeypatch):
+    serve = Scheduler.serve
+    used = {}
+
+    async def try_routes_and_serve(scheduler, request):
+        backend = scheduler._backend
+        for peers, blocks in product(["bb", "bc"], range(1, 12)):
+            route = ((LayerRange(NodeId(peers[0]), 0, 1),), (LayerRange(NodeId(peers[1]), 2, 3),))
+            monkeypatch.setattr(type(backend), "pipelines", route)
+            budgets = dict.fromkeys(peers, blocks * load_kind("full attention").plain.native.block_bytes)
+            backend.routes = replace(backend.routes, peer_kv_bytes=budgets)
+            assert request.has_room(request.best_route()), (peers, blocks)
+            assert request.can_take(route) == (request.best_route() == route)
+            used[peers, blocks] = len(request.best_route())
+        monkeypatch.undo()
+        await serve(scheduler, request)
+
+    async def case(engine, nursery):
+        start(nursery, engine, tokens(1, 300))
+
+    monkeypatch.setattr(Scheduler, "serve", try_routes_and_serve)
+    on_a_node(case)
+    assert [used["bb", 1], used["bb", 5], used["bc", 5], used["bb", 11]] == [0, 1, 2, 2]
 
 
 def test_a_stall_is_logged_and_reported_and_fails_only_the_stuck_request(monkeypatch, caplog):
