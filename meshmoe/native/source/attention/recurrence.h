@@ -399,7 +399,7 @@ static void store_run(const LayerContext *s, SequenceRows run) {
         if (rows[r].snapshot) {
             *state_of(l, rows[r].snapshot).from = rows[r].position + 1;
         }
-        if (undoable) {
+        if (undoable && k_size) { /* A layer with only a convolution has neither buffer. */
             memcpy(state.decays + (int64_t)r * decays, s->b->decay + row * padded(decays), 4 * (size_t)decays);
             memcpy(state.keys + (int64_t)r * k_size, s->b->k + row * padded(k_size), 4 * (size_t)k_size);
         }
