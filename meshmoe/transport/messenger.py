@@ -21,7 +21,7 @@ from meshmoe.core.errors import PeerError, WireError, should_log
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.core.token_bucket import TokenBucket
-from meshmoe.transport.base import Parcel, QueueFullError, ThreadedTransport, Transport, run_soon
+from meshmoe.transport.base import Parcel, QueueFullError, ThreadedTransport, Transport, UnreachableError, run_soon
 from meshmoe.transport.codec import CODEC, Decoded, Frame, MessageT_co, TensorFrame, VersionError
 
 logger = logging.getLogger(__name__)
@@ -33,6 +33,11 @@ _M = TypeVar("_M", bound=Message)
 
 _BATCH_MAX = 64
 """Messages handled before other tasks get a turn: a flood on one lane must not starve the node."""
+
+
+def _closed_to(peer: NodeId) -> UnreachableError:
+    """Return the error for tasks that outlive the transport, which closes at a model switch and when the node stops."""
+    return UnreachableError(f"{peer} cannot be reached: this node has closed its connections")
 
 
 class Messenger:
@@ -76,11 +81,14 @@ class Messenger:
         """Send without waiting, and return the bytes handed over.
 
         Raises:
-            UnreachableError: The peer is not connected.
+            UnreachableError: The peer is not connected, or the transport is closed.
             QueueFullError: The send queue to the peer is full.
         """
         frames = CODEC.encode(message, *payload, tensor=tensor)
-        self.transport.post(peer, lane, frames)
+        try:
+            self.transport.post(peer, lane, frames)
+        except trio.ClosedResourceError:
+            raise _closed_to(peer) from None
         return sum(map(len, frames))
 
     def post_at_once(self, peer: NodeId, message: Message, *payload: Frame, tensor: TensorFrame | None = None) -> int:
@@ -132,10 +140,13 @@ class Messenger:
         """Send, waiting for space in the peer's queue, and return the bytes handed over. The caller bounds the wait.
 
         Raises:
-            UnreachableError: The peer is not connected, or goes away meanwhile.
+            UnreachableError: The peer is not connected or goes away meanwhile, or the transport is closed.
         """
         frames = CODEC.encode(message, *payload, tensor=tensor)
-        await self.transport.send(peer, lane, frames)
+        try:
+            await self.transport.send(peer, lane, frames)
+        except trio.ClosedResourceError:
+            raise _closed_to(peer) from None
         return sum(map(len, frames))
 
     async def run(self) -> None:
