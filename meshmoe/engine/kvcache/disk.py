@@ -44,7 +44,7 @@ _TEXTS_MAX = 8
 """Maximum number of sequences waiting to be written."""
 
 _FREE_PART_MIN = 20
-"""Writing stops when less than 1 / `_FREE_PART_MIN` of the disk is free."""
+"""Writing pauses while less than 1 / `_FREE_PART_MIN` of the disk is free."""
 
 _PARTIAL = ".part"
 _KINDS = "block", "state"
@@ -84,6 +84,7 @@ class KvFiles:
         self._masks: dict[tuple[bytes, bool], frozenset[int]] = {}
         """The layers in each file of this model, by the block's name and whether it is a state."""
         self._used_bytes = 0
+        self._is_paused = False
         for path in disk.directory.glob("*/*"):
             with suppress(OSError):
                 if path.suffix == _PARTIAL:  # Left by a process that was killed while writing.
@@ -246,8 +247,18 @@ class KvFiles:
                 if at_ns >= used_ns or self._used_bytes + size_bytes <= 0.9 * self._disk.bytes_max:
                     break
                 self._delete(name)
-        disk = shutil.disk_usage(self._disk.directory.parent)
-        return self._used_bytes + size_bytes <= self._disk.bytes_max and disk.free > disk.total // _FREE_PART_MIN
+        return self._used_bytes + size_bytes <= self._disk.bytes_max and self._has_free_space()
+
+    def _has_free_space(self) -> bool:
+        """Return whether enough of the disk is free, and warn when that stops being so."""
+        directory = self._disk.directory
+        disk = shutil.disk_usage(directory.parent)
+        was_paused = self._is_paused
+        self._is_paused = disk.free < disk.total // _FREE_PART_MIN
+        if self._is_paused and not was_paused:
+            percent = 100 // _FREE_PART_MIN
+            _log.warning("not saving the KV cache in %s until %d%% of its disk is free", directory, percent)
+        return not self._is_paused
 
     def _write(self, name: bytes, state: bool, pages: Pages, used_ns: int) -> bool:
         """Write one block's file. Returns False if there is no space for it."""

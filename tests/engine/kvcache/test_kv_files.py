@@ -4,6 +4,7 @@ import errno
 import os
 import random
 import stat
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -24,6 +25,14 @@ IDS = tuple(random.Random(1).choices(range(3, 288), k=400))
 @pytest.fixture(autouse=True)
 def shorter(monkeypatch):
     monkeypatch.setattr(disk_module, "LONG_BLOCKS", 8)
+
+
+@pytest.fixture(autouse=True)
+def disk_usage(monkeypatch):
+    """What the cache sees of its disk, however full the real one is."""
+    usage = SimpleNamespace(total=100 << 30, free=50 << 30)
+    monkeypatch.setattr(disk_module, "shutil", SimpleNamespace(disk_usage=lambda _: usage))
+    return usage
 
 
 def live(directory, *prompts, model=None, bytes_max=1 << 30, weights="m", files=0, salt="", done=lambda: True):
@@ -109,6 +118,26 @@ def test_a_full_disk_ends_the_keeping_with_one_line(tmp_path, monkeypatch, caplo
     assert not any(path.is_file() for path in tmp_path.rglob("*"))
     (line,) = caplog.messages
     assert line == f"stopped saving the KV cache in {tmp_path}: No space left on device"
+
+
+def test_a_nearly_full_disk_pauses_the_saving_with_one_line(tmp_path, disk_usage, caplog):
+    loaded = edge()[1]
+
+    async def main():
+        limits = EngineLimits(kv_disk=KvDisk(tmp_path, "m", 1 << 30))
+        with trio.fail_after(120):
+            async with open_engine(loaded, edge_pool(), limits=limits) as engine:
+                disk_usage.free = 4 << 30
+                for ids in (IDS, IDS[::-1]):
+                    await complete(engine, ids, max_tokens=12)
+                await until(lambda: caplog.messages)
+                assert not written(tmp_path)
+                disk_usage.free = 5 << 30
+                await complete(engine, IDS, max_tokens=12)
+                await until(lambda: written(tmp_path))
+
+    trio.run(main)
+    assert caplog.messages == [f"not saving the KV cache in {tmp_path} until 5% of its disk is free"]
 
 
 def test_the_newest_text_stays_within_the_bound(tmp_path):

@@ -16,6 +16,11 @@ def patient(monkeypatch):
     monkeypatch.setattr("meshmoe.remote.kv.exchange.STANDBY_RETRY_S", 0.3)
 
 
+@pytest.fixture(autouse=True)
+def any_free_disk_space_is_enough(monkeypatch):
+    monkeypatch.setattr("meshmoe.engine.kvcache.disk._FREE_PART_MIN", 1 << 60)
+
+
 @pytest.fixture(scope="session")
 def model(tmp_path_factory):
     return long_model("qwen3_moe", tmp_path_factory.mktemp("kv") / "model")
