@@ -14,7 +14,8 @@ def slow(*families):
 def run_pipelines(node, pipelines):
     """From now on the test says which layers peers compute for a node, and not the plan."""
     _fix(node.worker.client, "_pipelines", pipelines)
-    fix_routes(node, offers={})
+    prefill = vars(node.worker.engine.backend).get("fixed_routes", {}).get("prefill")  # from `run_prefill_route`
+    fix_routes(node, offers={}, prefill=prefill)
 
 
 def run_prefill_route(node, route):
