@@ -1,4 +1,4 @@
-"""A few seeds of the engine's simulation; CI runs three minutes of them."""
+"""A few seeds of the engine's simulation; CI runs a minute of them."""
 
 import os
 import subprocess
