@@ -7,7 +7,7 @@ with bit-identical results. The files reveal the contents of prompts, so only th
 that were received from other nodes are never written. Sliding windows are written only where a request may resume.
 
 A file is renamed into place once complete. An unreadable or damaged file counts as a cache miss. Above the size limit,
-the least recently used sequences are deleted first, each from its end.
+or on a nearly full disk, the least recently used sequences are deleted first, each from its end.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _TEXTS_MAX = 8
 """Maximum number of sequences waiting to be written."""
 
 _FREE_PART_MIN = 20
-"""Writing pauses while less than 1 / `_FREE_PART_MIN` of the disk is free."""
+"""The cache leaves 1 / `_FREE_PART_MIN` of the disk free."""
 
 _PARTIAL = ".part"
 _KINDS = "block", "state"
@@ -84,7 +84,7 @@ class KvFiles:
         self._masks: dict[tuple[bytes, bool], frozenset[int]] = {}
         """The layers in each file of this model, by the block's name and whether it is a state."""
         self._used_bytes = 0
-        self._is_paused = False
+        self._has_warned = False
         for path in disk.directory.glob("*/*"):
             with suppress(OSError):
                 if path.suffix == _PARTIAL:  # Left by a process that was killed while writing.
@@ -207,7 +207,7 @@ class KvFiles:
         self._wakeup.set()
 
     async def run(self) -> None:
-        """Write queued sequences, newest first, until cancelled or a write fails."""
+        """Write queued sequences, newest first, until cancelled. One that cannot be written is dropped."""
         while True:
             await self._wakeup.wait()
             self._wakeup = trio.Event()
@@ -217,8 +217,7 @@ class KvFiles:
                     for pool in self._pools:
                         await self._keep(digests, state=pool is not self._pool)
                 except OSError as error:
-                    _log.warning("stopped saving the KV cache in %s: %s", self._disk.directory, error.strerror)
-                    return
+                    self._warn_once(error.strerror)
                 except MeshmoeError:  # The node is overloaded or stopping. The prefix can be recomputed later.
                     continue
 
@@ -233,6 +232,8 @@ class KvFiles:
             for name, pages in blocks.items():
                 if pages and not await trio.to_thread.run_sync(self._write, name, state, pages, used_ns[name]):
                     return
+        if lacking:
+            self._has_warned = False
         files = {
             self._file(name, layers, state): at_ns
             for name, at_ns in used_ns.items()
@@ -241,24 +242,27 @@ class KvFiles:
         await trio.to_thread.run_sync(self._touch, files)
 
     def _make_room(self, size_bytes: int, used_ns: int) -> bool:
-        """Delete files last used before ``used_ns`` if space is needed. Returns whether ``size_bytes`` now fit."""
-        if self._used_bytes + size_bytes > self._disk.bytes_max:
-            for name, (at_ns, _) in sorted(self._files.items(), key=lambda one: one[1]):
-                if at_ns >= used_ns or self._used_bytes + size_bytes <= 0.9 * self._disk.bytes_max:
-                    break
-                self._delete(name)
-        return self._used_bytes + size_bytes <= self._disk.bytes_max and self._has_free_space()
+        """Delete files last used before ``used_ns`` if that makes ``size_bytes`` fit. Returns whether they fit."""
+        disk = shutil.disk_usage(self._disk.directory)
+        limit_bytes = min(self._disk.bytes_max, self._used_bytes + disk.free - disk.total // _FREE_PART_MIN)
+        if self._used_bytes + size_bytes <= limit_bytes:
+            return True
+        older = sorted((at_ns, size, name) for name, (at_ns, size) in list(self._files.items()) if at_ns < used_ns)
+        if self._used_bytes - sum(size for _, size, _ in older) + size_bytes > limit_bytes:
+            if limit_bytes < self._disk.bytes_max:
+                self._warn_once(f"{100 // _FREE_PART_MIN}% of its disk must stay free")
+            return False
+        for _, _, name in older:
+            if self._used_bytes + size_bytes <= 0.9 * limit_bytes:
+                break
+            self._delete(name)
+        return True
 
-    def _has_free_space(self) -> bool:
-        """Return whether enough of the disk is free, and warn when that stops being so."""
-        directory = self._disk.directory
-        disk = shutil.disk_usage(directory.parent)
-        was_paused = self._is_paused
-        self._is_paused = disk.free < disk.total // _FREE_PART_MIN
-        if self._is_paused and not was_paused:
-            percent = 100 // _FREE_PART_MIN
-            _log.warning("not saving the KV cache in %s until %d%% of its disk is free", directory, percent)
-        return not self._is_paused
+    def _warn_once(self, reason: str | None) -> None:
+        """Say why a sequence is not saved, unless none has been saved whole since the last warning."""
+        if not self._has_warned:
+            _log.warning("cannot save the KV cache in %s for now: %s", self._disk.directory, reason)
+        self._has_warned = True
 
     def _write(self, name: bytes, state: bool, pages: Pages, used_ns: int) -> bool:
         """Write one block's file. Returns False if there is no space for it."""
@@ -267,9 +271,9 @@ class KvFiles:
         file = self._file(name, layers, state)
         size_bytes = records.size_bytes(layers)
         path = self._disk.directory / file
+        system.make_private_directory(path.parent)
         if not self._make_room(size_bytes, used_ns):
             return False
-        system.make_private_directory(path.parent)
         partial = path.with_suffix(_PARTIAL)
         try:
             with os.fdopen(system.open_to_write(partial, 0o600), "wb") as opened:
@@ -285,10 +289,15 @@ class KvFiles:
     def _touch(self, used_ns: dict[str, int]) -> None:
         for name, at_ns in used_ns.items():
             known = self._files.get(name)
-            if known is not None:
-                self._files[name] = at_ns, known[1]
-                with suppress(OSError):
-                    os.utime(self._disk.directory / name, ns=(at_ns, at_ns))
+            if known is None:
+                continue
+            self._files[name] = at_ns, known[1]
+            try:
+                os.utime(self._disk.directory / name, ns=(at_ns, at_ns))
+            except FileNotFoundError:  # The user has deleted it, so the conversation's next turn must write it again.
+                self._delete(name)
+            except OSError:
+                continue
 
 
 def _own_pages(job: Job, pool: BlockPool, wanted: list[tuple[bytes, int]]) -> dict[bytes, Pages]:

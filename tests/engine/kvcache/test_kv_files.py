@@ -3,7 +3,9 @@
 import errno
 import os
 import random
+import shutil
 import stat
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -20,6 +22,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import complete, edge, edge_pool, pool_of, until
 
 IDS = tuple(random.Random(1).choices(range(3, 288), k=400))
+BLOCKS = len(IDS) // BLOCK_TOKENS
 
 
 @pytest.fixture(autouse=True)
@@ -109,35 +112,66 @@ def test_a_damaged_file_costs_time_and_one_line(tmp_path, caplog):
     assert live(tmp_path, IDS)[0][0] == expected
 
 
-def test_a_full_disk_ends_the_keeping_with_one_line(tmp_path, monkeypatch, caplog):
-    def full(*_):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    monkeypatch.setattr(disk_module.RecordFormat, "encode", full)
-    live(tmp_path, IDS, IDS[::-1], done=lambda: caplog.messages)
-    assert not any(path.is_file() for path in tmp_path.rglob("*"))
-    (line,) = caplog.messages
-    assert line == f"stopped saving the KV cache in {tmp_path}: No space left on device"
-
-
-def test_a_nearly_full_disk_pauses_the_saving_with_one_line(tmp_path, disk_usage, caplog):
-    loaded = edge()[1]
+def with_engine(directory, case):
+    """Run ``case(ask)``, where ``ask(ids)`` completes a prompt on one engine that saves its cache in the directory."""
 
     async def main():
-        limits = EngineLimits(kv_disk=KvDisk(tmp_path, "m", 1 << 30))
+        limits = EngineLimits(kv_disk=KvDisk(directory, "m", 1 << 30))
         with trio.fail_after(120):
-            async with open_engine(loaded, edge_pool(), limits=limits) as engine:
-                disk_usage.free = 4 << 30
-                for ids in (IDS, IDS[::-1]):
-                    await complete(engine, ids, max_tokens=12)
-                await until(lambda: caplog.messages)
-                assert not written(tmp_path)
-                disk_usage.free = 5 << 30
-                await complete(engine, IDS, max_tokens=12)
-                await until(lambda: written(tmp_path))
+            async with open_engine(edge()[1], edge_pool(), limits=limits) as engine:
+                await case(partial(complete, engine, max_tokens=12))
 
     trio.run(main)
-    assert caplog.messages == [f"not saving the KV cache in {tmp_path} until 5% of its disk is free"]
+
+
+@pytest.mark.parametrize("reason", ["No space left on device", "5% of its disk must stay free"])
+def test_a_full_disk_pauses_the_saving_with_one_line(tmp_path, disk_usage, caplog, reason):
+    def full(*_):
+        raise OSError(errno.ENOSPC, reason)
+
+    async def case(ask):
+        with pytest.MonkeyPatch.context() as patch:
+            if "5%" in reason:
+                patch.setattr(disk_usage, "free", 4 << 30)
+            else:
+                patch.setattr(disk_module.RecordFormat, "encode", full)
+            await ask(IDS)
+            await ask(IDS[::-1])
+            await until(lambda: caplog.messages)
+            assert not written(tmp_path)
+        await ask(IDS)
+        await until(lambda: len(written(tmp_path)) >= BLOCKS)
+
+    with_engine(tmp_path, case)
+    assert not list(tmp_path.rglob("*.part"))
+    assert caplog.messages == [f"cannot save the KV cache in {tmp_path} for now: {reason}"]
+
+
+def test_on_a_nearly_full_disk_new_files_replace_old_ones(tmp_path, monkeypatch):
+    def usage(_):
+        used_bytes = sum(path.stat().st_size for path in written(tmp_path))
+        return SimpleNamespace(total=100 << 30, free=(5 << 30) + space_bytes - used_bytes)
+
+    live(tmp_path, IDS, files=BLOCKS)
+    space_bytes = 1.5 * sum(path.stat().st_size for path in written(tmp_path))
+    monkeypatch.setattr(disk_module.shutil, "disk_usage", usage)
+    live(tmp_path, IDS[::-1], files=BLOCKS)
+    assert usage(tmp_path).free >= 5 << 30
+    assert live(tmp_path, IDS[::-1])[0][1] == BLOCKS * BLOCK_TOKENS
+
+
+def test_a_conversation_is_saved_again_after_its_directory_was_deleted(tmp_path, caplog):
+    directory = tmp_path / "state" / "kv"
+
+    async def case(ask):
+        await ask(IDS)
+        await until(lambda: len(written(directory)) == BLOCKS)
+        shutil.rmtree(directory.parent)
+        while len(written(directory)) < BLOCKS:
+            await ask(IDS)
+
+    with_engine(directory, case)
+    assert not caplog.messages
 
 
 def test_the_newest_text_stays_within_the_bound(tmp_path):
