@@ -32,6 +32,7 @@ RELEASES = (
     "18b9a412",
     "028c5d08",
     "9a143488",
+    "a7bb55fa",
 )
 """The released commits, oldest first. Each has a file of public names; see ``record_names.py``."""
 
