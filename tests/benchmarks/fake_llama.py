@@ -1,4 +1,4 @@
-"""Stands in for llama.cpp's server and RPC server, so that ``meshmoe bench rivals`` can run without them.
+"""Stands in for llama.cpp's server and RPC server, so that ``meshmoe bench rivals`` and ``http`` run without them.
 
 In a directory named ``ik``, it stands in for those of ik_llama.cpp, whose server listens only on TCP.
 """
@@ -36,7 +36,7 @@ def main():
     for address in filter(None, values.get("--rpc", "").split(",")):
         host, port = address.split(":")
         socket.create_connection((host, int(port)), 10).close()
-    if is_ik:
+    if "--port" in values:
         ThreadingTCPServer((values["--host"], int(values["--port"])), Completions).serve_forever()
     ThreadingUnixStreamServer(values["--host"], Completions).serve_forever()
 

@@ -1,0 +1,106 @@
+"""The options of ``meshmoe bench http``."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from meshmoe.cli.options import PATH, option
+from meshmoe.core.errors import ConfigError
+from meshmoe.core.files import cache_dir, is_usable
+from meshmoe.lab.bench.console import EXISTING, show_figures, turns_option
+
+_ROWS = ("prefill", "decode", "burst", "restart")
+
+
+@click.command("http")
+@click.argument("model", type=EXISTING)
+@option("--nodes", type=click.IntRange(1, 16), default=1, help="Number of nodes. With --program, RPC servers join one.")
+@click.option("--cores", type=click.IntRange(1), help="Cores of each node.  [default: an equal share of all]")
+@click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for every node.")
+@click.option("--checkout", type=EXISTING, metavar="DIR", help="Run the nodes from this other checkout of meshmoe.")
+@click.option("--program", type=EXISTING, metavar="DIR", help="Measure llama.cpp's server in this directory instead.")
+@click.option("--program-options", default="", metavar="FLAGS", help="Further flags of llama.cpp's server.")
+@click.option("--row", "rows", type=click.Choice(_ROWS), multiple=True, help="Measure only this row. Can be repeated.")
+@option("--tokens", "prompt_tokens", type=click.IntRange(1), default=4096, help="Length of the long prompt.")
+@option("--max-tokens", "response_tokens", type=click.IntRange(1), default=128, help="Length of each response.")
+@option("--streams", type=click.IntRange(1, 64), default=8, help="Concurrent requests of a burst.")
+@click.option("--fields", default="{}", metavar="JSON", help='Further fields of each request, as {"temperature": 0}.')
+@turns_option()
+@option("--restarts", type=click.IntRange(1), default=1, help="Number of restarts. The median is reported.")
+@option("--seconds", "warm_up_s", type=click.FloatRange(0), default=10.0, help="Use the server for this long first.")
+@click.option(
+    "--directory",
+    type=PATH,
+    metavar="DIR",
+    help="Where to keep the logs, and for a while the nodes' files.  [default: in the cache directory]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
+def http(
+    model: Path,
+    nodes: int,
+    cores: int | None,
+    join: str,
+    checkout: Path | None,
+    program: Path | None,
+    program_options: str,
+    rows: tuple[str, ...],
+    fields: str,
+    directory: Path | None,
+    as_json: bool,
+    **options: Any,
+) -> None:
+    """Start a server for MODEL, and time it through HTTP as a client would.
+
+    The first start has empty caches, so it hashes the model and compiles a GPU's kernels. A start ends with the first
+    response. Requests use the server's default sampling, and each figure counts the whole request. Speculative decoding
+    is off unless --join turns it on, because random weights repeat themselves.
+
+    \b
+    Rows:
+      prefill  a long prompt and one token
+      decode   a prompt of one token and a response
+      burst    concurrent requests with prompts of 128 tokens, counted in generated tokens
+      restart  a start with the first one's caches
+    """
+    import trio
+
+    from meshmoe.lab.bench.lifecycle.llama import find_llama
+    from meshmoe.lab.bench.meshes.http_servers import LlamaServer, MeshServer, Server, divide_cores
+    from meshmoe.lab.bench.meshes.http_timing import Workload, figures_table, measure
+
+    if program is not None and (join or checkout):
+        raise click.UsageError("--program replaces meshmoe, so give its flags with --program-options")
+    if program is None and program_options:
+        raise click.UsageError("--program-options needs --program")
+    try:
+        workload = Workload(rows or _ROWS, msgspec.json.decode(fields, type=dict[str, Any]), **options)
+    except msgspec.MsgspecError as error:
+        raise ConfigError(f"--fields is not a JSON object: {error}") from None
+    directory = (directory or cache_dir() / "http").absolute()
+    if not is_usable(directory):
+        raise ConfigError(f"{directory} cannot be written: choose another with --directory")
+    shares = divide_cores(nodes, cores)
+    server: Server
+    if program is None:
+        server = MeshServer(model.absolute(), shares, directory, _split("--join", join), checkout)
+    else:
+        flags = ["-np", str(workload.streams), "-kvu", "-c", str(workload.context_tokens)]
+        flags += _split("--program-options", program_options)
+        server = LlamaServer(model.absolute(), shares, directory, flags, find_llama(program))
+    figures = trio.run(measure, server, workload)
+    sys.stderr.writelines(f"{line}\n" for line in server.notable_lines())
+    title = f"{server.name}, {model.stem}, {nodes} × {len(shares[0])} cores"
+    show_figures(figures, figures_table(title, figures), as_json, f"the logs are in {directory}\n")
+
+
+def _split(name: str, flags: str) -> list[str]:
+    try:
+        return shlex.split(flags)
+    except ValueError as error:
+        raise ConfigError(f"{name}: {error}") from None

@@ -1,0 +1,251 @@
+"""The servers that ``meshmoe bench http`` starts and stops: a mesh of nodes, or llama.cpp with its RPC servers."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+import httpx
+import psutil
+import trio
+
+from meshmoe.core.errors import ConfigError
+from meshmoe.core.files import NO_SETTINGS_VARIABLE
+from meshmoe.core.system import system
+from meshmoe.lab.bench.lifecycle.llama import LlamaPrograms
+from meshmoe.lab.bench.llama_builds import project_of
+from meshmoe.lab.bench.openai_stream import ServerError
+from meshmoe.lab.local_mesh import LocalNode, Running
+
+_HOST = "127.0.0.1"
+_POLL_S = 0.1
+_START_S_MAX = 900.0
+_STOP_S_MAX = 30.0
+
+_INSTALL = """
+import compileall, meshmoe.native.library
+compileall.compile_dir(meshmoe.__path__[0], quiet=2)
+meshmoe.native.library.library()
+"""
+"""What an installation does once, and what therefore is no part of a first start."""
+
+
+def divide_cores(nodes: int, each: int | None) -> list[list[int]]:
+    """Give each node cores of its own, out of those that this process may use. Raises `ConfigError` if too few are."""
+    process = psutil.Process()
+    cores = process.cpu_affinity() if hasattr(process, "cpu_affinity") else list(range(os.cpu_count() or 1))
+    each = each or max(1, len(cores) // nodes)
+    if nodes * each > len(cores):
+        raise ConfigError(f"{nodes} × {each} cores are needed, but there are {len(cores)}: lower --nodes or --cores")
+    return [cores[at * each : (at + 1) * each] for at in range(nodes)]
+
+
+@contextmanager
+def _on_cores(cores: Sequence[int]) -> Iterator[None]:
+    """Have new processes inherit these cores, so that they count them from their start. macOS cannot do that."""
+    process = psutil.Process()
+    if not hasattr(process, "cpu_affinity"):
+        yield
+        return
+    before = process.cpu_affinity()
+    process.cpu_affinity(list(cores))
+    try:
+        yield
+    finally:
+        process.cpu_affinity(before)
+
+
+def _free_port() -> int:
+    with socket.create_server((_HOST, 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+class Server(ABC):
+    """The processes behind one HTTP address.
+
+    Attributes:
+        name: The program's name.
+        url: The address of the API while it runs.
+    """
+
+    name: str
+
+    def __init__(self, model: Path, cores: Sequence[Sequence[int]], directory: Path, flags: Sequence[str]) -> None:
+        """``cores`` has an item for each process, and ``directory`` gets a log for each."""
+        self.url = ""
+        self._model = model
+        self._cores = cores
+        self._directory = directory
+        self._flags = flags
+        self._home = directory
+        self._logs = [directory / f"{at}.log" for at in range(len(cores))]
+        self._processes = dict[int, subprocess.Popen[bytes]]()
+
+    @asynccontextmanager
+    async def installed(self) -> AsyncIterator[None]:
+        """Provide empty caches and logs. Afterwards no process runs, and only the logs remain."""
+        self._directory.mkdir(parents=True, exist_ok=True)
+        for log in self._logs:
+            log.write_bytes(b"")
+        with tempfile.TemporaryDirectory(dir=self._directory, ignore_cleanup_errors=True) as home:
+            self._home = Path(home)
+            try:
+                yield
+            finally:
+                for process in self._processes.values():
+                    process.kill()
+                    process.wait()
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Start all processes, and wait until they accept requests. Raises `ServerError` if they do not."""
+
+    async def stop(self) -> None:
+        """Ask the processes to end, as a service manager would, and wait for that."""
+        for process in self._processes.values():
+            process.terminate()
+        for process in self._processes.values():
+            with suppress(subprocess.TimeoutExpired):
+                await trio.to_thread.run_sync(process.wait, _STOP_S_MAX)
+            process.kill()
+            process.wait()
+        self._processes.clear()
+
+    def notable_lines(self) -> list[str]:
+        """Return the logs' warnings and errors, and their accounts of where a start's time went."""
+        lines = (line for log in self._logs for line in log.read_text("utf-8", errors="replace").splitlines())
+        return [line for line in lines if re.search("WARN|ERROR|Traceback|start took", line)]
+
+    def _launch(self, at: int, command: Sequence[object], environment: Mapping[str, str]) -> Running:
+        with self._logs[at].open("ab") as log, _on_cores(self._cores[at]):
+            self._processes[at] = system.start_child([str(word) for word in command], log, environment)
+        return self._processes[at]
+
+    async def _wait_for(self, condition: Callable[[], Awaitable[bool]]) -> None:
+        with trio.move_on_after(_START_S_MAX):
+            while True:
+                for at, process in self._processes.items():
+                    if process.poll() is not None:
+                        last = self._logs[at].read_text("utf-8", errors="replace").strip().rpartition("\n")[2]
+                        raise ServerError(f"{self.name} ended with code {process.returncode}: {last}")
+                with suppress(OSError, httpx.TransportError):
+                    if await condition():
+                        return
+                await trio.sleep(_POLL_S)
+        raise ServerError(f"{self.name} did not start within {_START_S_MAX:.0f} s: see the logs in {self._directory}")
+
+    async def _wait_until_healthy(self, ports: Sequence[int]) -> None:
+        async with httpx.AsyncClient(trust_env=False) as client:
+
+            async def is_healthy(port: int) -> bool:
+                return '"ok"' in (await client.get(f"http://{_HOST}:{port}/health")).text
+
+            for port in ports:
+                await self._wait_for(partial(is_healthy, port))
+        self.url = f"http://{_HOST}:{ports[0]}"
+
+
+class MeshServer(Server):
+    """Nodes that all have the model's file. The first one gets the requests."""
+
+    name = "meshmoe"
+
+    def __init__(
+        self, model: Path, cores: Sequence[Sequence[int]], directory: Path, flags: Sequence[str], checkout: Path | None
+    ) -> None:
+        """``checkout`` is another source tree of meshmoe. Raises `ConfigError` if it is none."""
+        super().__init__(model, cores, directory, flags)
+        self._source = (checkout or Path(__file__).parents[4]).absolute()
+        self._sockets = directory
+        if not (self._source / "meshmoe" / "cli" / "main.py").is_file():
+            raise ConfigError(f"--checkout: {checkout} has no package meshmoe: give the top directory of a checkout")
+        if checkout is not None:
+            self.name = f"meshmoe in {self._source.name}"
+
+    @asynccontextmanager
+    async def installed(self) -> AsyncIterator[None]:
+        """See `Server`. Raises `ServerError` if the C library cannot be built."""
+        async with super().installed():
+            with tempfile.TemporaryDirectory(prefix="mm-") as sockets:  # the path of a socket must be short
+                self._sockets = Path(sockets)
+                command = [sys.executable, "-c", _INSTALL]
+                done = await trio.run_process(command, env=self._environment(0), capture_stderr=True, check=False)
+                if done.returncode:
+                    last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+                    raise ServerError(f"{self.name} cannot be run: {last}")
+                yield
+
+    async def start(self) -> None:
+        """See `Server`."""
+        ports = [_free_port() for _ in self._cores]
+        first = self._start_node(0, ports[0])
+        if len(ports) > 1:
+            token = await first.join_token(_START_S_MAX)
+            for at, port in enumerate(ports[1:], start=1):
+                self._start_node(at, port, "--peer", token)
+        await self._wait_until_healthy(ports)
+
+    def _start_node(self, at: int, port: int, *more: str) -> LocalNode:
+        def launch(_: Sequence[str], arguments: Sequence[str], *__: object) -> Running:
+            return self._launch(at, [sys.executable, "-m", "meshmoe.cli.main", *arguments], self._environment(at))
+
+        flags = ["--model", str(self._model), "--drafts", "off", "--no-discovery"]
+        flags += ["--listen", f"{_HOST}:0", "--http", f"{_HOST}:{port}"]
+        node = LocalNode(f"n{at}", self._home / str(at), flags, {})
+        node.socket_path = self._sockets / f"{at}.sock"
+        node.log_path = self._logs[at]
+        node.launch = launch
+        node.start(*more, *self._flags)
+        return node
+
+    def _environment(self, at: int) -> dict[str, str]:
+        home = self._home / str(at)
+        paths = str(self._source), os.environ.get("PYTHONPATH", "")
+        return {
+            **os.environ,
+            **{f"XDG_{kind}_HOME": str(home / kind.lower()) for kind in ("STATE", "CACHE", "DATA")},
+            "CUDA_CACHE_PATH": str(home / "cuda"),  # NVRTC keeps what it has compiled in the driver's cache
+            "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+            "PYTHONSAFEPATH": "1",  # the working directory may be another checkout
+            NO_SETTINGS_VARIABLE: "1",
+        }
+
+
+class LlamaServer(Server):
+    """llama.cpp's server, and an RPC server for each further share of the cores."""
+
+    def __init__(
+        self, model: Path, cores: Sequence[Sequence[int]], directory: Path, flags: Sequence[str], build: LlamaPrograms
+    ) -> None:
+        """Raises `ConfigError` if the build lacks an RPC server that is needed."""
+        super().__init__(model, cores, directory, flags)
+        if len(cores) > 1 and build.rpc_server is None:
+            raise ConfigError(f"--nodes: {build.server.parent} has no RPC server: build it with -DGGML_RPC=ON")
+        self.name = project_of(build.server)
+        self._build = build
+
+    async def start(self) -> None:
+        """See `Server`."""
+
+        async def is_listening(port: int) -> bool:
+            await (await trio.open_tcp_stream(_HOST, port)).aclose()
+            return True
+
+        ports = [_free_port() for _ in self._cores]
+        threads = "-t", len(self._cores[0])
+        for at, port in enumerate(ports[1:], start=1):
+            self._launch(at, [self._build.rpc_server, "--host", _HOST, "--port", port, *threads], os.environ)
+            await self._wait_for(partial(is_listening, port))
+        workers = ["--rpc", ",".join(f"{_HOST}:{port}" for port in ports[1:])] if len(ports) > 1 else []
+        address = "--host", _HOST, "--port", ports[0]
+        self._launch(0, [self._build.server, "-m", self._model, *address, *threads, *workers, *self._flags], os.environ)
+        await self._wait_until_healthy(ports[:1])

@@ -1,0 +1,141 @@
+"""``meshmoe bench http``: time a real server's starts and its whole responses, as a client sees them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median
+from typing import Any
+
+import httpx
+import msgspec
+import trio
+
+from meshmoe.lab.bench.console import show_progress
+from meshmoe.lab.bench.meshes.http_servers import Server
+from meshmoe.lab.bench.openai_stream import ServerError
+
+_BURST_PROMPT_TOKENS = 128
+_RESPONSE_S_MAX = 900.0
+
+_TOKEN_IDS = range(300, 4000)
+"""Ordinary tokens in the vocabularies of published models and of the bundled one."""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """What is measured. ``meshmoe bench http --help`` describes the attributes."""
+
+    rows: Sequence[str]
+    fields: Mapping[str, Any]
+    prompt_tokens: int
+    response_tokens: int
+    streams: int
+    turns: int
+    restarts: int
+    warm_up_s: float
+
+    @property
+    def context_tokens(self) -> int:
+        """A size of the KV cache that has room for the long prompt beside a burst."""
+        return self.prompt_tokens + self.streams * (_BURST_PROMPT_TOKENS + self.response_tokens) + 1024
+
+
+class HttpFigure(msgspec.Struct):
+    """One row of the results: its median, and every measurement in the order in which they were taken."""
+
+    name: str
+    unit: str
+    median: float
+    samples: list[float]
+
+
+class _Client:
+    """Sends prompts of random tokens, which no prefix cache can have."""
+
+    def __init__(self, server: Server, http: httpx.AsyncClient, fields: Mapping[str, Any]) -> None:
+        self._server = server
+        self._http = http
+        self._fields = fields
+        self._random = random.Random(0)
+
+    async def time_start(self) -> float:
+        """Start the server, and return the seconds until its first response."""
+        began_s = trio.current_time()
+        await self._server.start()
+        await self.time_requests(8, 2)
+        return trio.current_time() - began_s
+
+    async def time_requests(self, prompt_tokens: int, response_tokens: int, streams: int = 1) -> float:
+        """Return the seconds until all of some concurrent requests have ended. Raises `ServerError` if one fails."""
+        prompts = [self._random.choices(_TOKEN_IDS, k=prompt_tokens) for _ in range(streams)]
+        failures = list[str]()
+        began_s = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for prompt in prompts:
+                nursery.start_soon(self._complete, prompt, response_tokens, failures)
+        if failures:
+            raise ServerError(f"{self._server.name} did not generate {response_tokens} tokens: {failures[0]}")
+        return trio.current_time() - began_s
+
+    async def _complete(self, prompt: list[int], tokens: int, failures: list[str]) -> None:
+        body = {"prompt": prompt, "max_tokens": tokens, "ignore_eos": True, **self._fields}
+        try:
+            response = await self._http.post(f"{self._server.url}/v1/completions", json=body)
+        except httpx.TransportError as error:
+            failures.append(str(error) or type(error).__name__)
+            return
+        if response.is_error or response.json()["usage"]["completion_tokens"] != tokens:
+            failures.append(response.text[:300])
+
+
+async def measure(server: Server, workload: Workload) -> list[HttpFigure]:
+    """Start a server, measure the workload's rows, and stop it. Raises `ServerError` if it fails."""
+    figures = list[HttpFigure]()
+
+    async def add_row(name: str, unit: str, turns: int, sample: Callable[[], Awaitable[float]]) -> None:
+        samples = [await sample() for _ in range(turns)]
+        figures.append(HttpFigure(name, unit, median(samples), samples))
+        show_progress(f"{name}: {median(samples):,.1f} {unit}")
+
+    async def prefill() -> float:
+        return workload.prompt_tokens / await client.time_requests(workload.prompt_tokens, 1)
+
+    async def decode() -> float:
+        return workload.response_tokens / await client.time_requests(1, workload.response_tokens)
+
+    async def burst() -> float:
+        took_s = await client.time_requests(_BURST_PROMPT_TOKENS, workload.response_tokens, workload.streams)
+        return workload.streams * workload.response_tokens / took_s
+
+    async def restart() -> float:
+        await server.stop()
+        return await client.time_start()
+
+    speeds = {
+        "prefill": (f"prefill of {workload.prompt_tokens:,}", prefill),
+        "decode": ("decode", decode),
+        "burst": (f"burst of {workload.streams}", burst),
+    }
+    async with server.installed(), httpx.AsyncClient(timeout=_RESPONSE_S_MAX, trust_env=False) as http:
+        client = _Client(server, http, workload.fields)
+        await add_row("first start", "s", 1, client.time_start)
+        warm_at_s = trio.current_time() + workload.warm_up_s
+        while trio.current_time() < warm_at_s:
+            await client.time_requests(64, 32)
+        for row, (name, sample) in speeds.items():
+            if row in workload.rows:
+                await add_row(name, "tokens/s", workload.turns, sample)
+        if "restart" in workload.rows:
+            await add_row("restart", "s", workload.restarts, restart)
+    return figures
+
+
+def figures_table(title: str, figures: Sequence[HttpFigure]) -> str:
+    """Return the figures as a Markdown table."""
+    lines = [f"| {title} | median | each measurement |", "|---|---|---|"]
+    for figure in figures:
+        samples = "; ".join(f"{sample:,.1f}" for sample in figure.samples)
+        lines.append(f"| {figure.name}, {figure.unit} | {figure.median:,.1f} | {samples} |")
+    return "\n".join(lines)
