@@ -364,6 +364,7 @@ NAMES: dict[str, str] = {
     "CudaGpu": "CudaCard",
     "CustodyRecords": "Book",
     "DirectCaller": "Direct",
+    "DivisionInputs": "ModelNeeds",
     "DiscoveredNode": "Sighting",
     "Drawing": "Picture",
     "ENCODER": "TOWER",

@@ -29,7 +29,14 @@ from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import on_gpus
-from meshmoe.engine.backends.native.gpu_division import GpuShare, GpuShares, LayerBytes, ModelNeeds, divide, lone_memory
+from meshmoe.engine.backends.native.gpu_division import (
+    DivisionInputs,
+    GpuShare,
+    GpuShares,
+    LayerBytes,
+    divide,
+    lone_memory,
+)
 from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.backends.native.self_test import Subject, verify
 from meshmoe.engine.backends.transformers.backend import TransformersBackend
@@ -615,7 +622,7 @@ def gpu_shares(model: LoadedModel, limits: EngineLimits) -> GpuShares:
     return divide(model.gpus, *_gpu_needs(model, limits), model.native.kv_share)
 
 
-def _gpu_needs(model: LoadedModel, limits: EngineLimits) -> ModelNeeds:
+def _gpu_needs(model: LoadedModel, limits: EngineLimits) -> DivisionInputs:
     native = model.native
     assert native is not None
     most = limits.active_max * model.cache.bytes_for(model.context_length)
@@ -625,4 +632,4 @@ def _gpu_needs(model: LoadedModel, limits: EngineLimits) -> ModelNeeds:
     trunk = [(native.token_trunk_bytes - head_bytes) // count] * count
     sizes = LayerBytes(trunk, native.kv_layer_bytes, experts, head_bytes)
     sizing = partial(lone_memory, sizes, loaded_context_needs(model), limits.context_tokens)
-    return ModelNeeds(sizes, most, sizing if limits.kv_cache_bytes is None else limits.kv_cache_bytes)
+    return DivisionInputs(sizes, most, sizing if limits.kv_cache_bytes is None else limits.kv_cache_bytes)

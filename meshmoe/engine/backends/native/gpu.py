@@ -33,9 +33,10 @@ from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.backends.native.drafters.gpu import DrafterParts, GpuDrafter
 from meshmoe.engine.backends.native.gpu_blocks import GpuBlocks, GpuSlabs, MultiGpuMemory, allocation_bytes_max, blame
 from meshmoe.engine.backends.native.gpu_division import (
+    WORKING_SHARE,
+    DivisionInputs,
     GpuShare,
     LayerBytes,
-    ModelNeeds,
     divide,
     expert_room_bytes,
     fitting_kv_bytes,
@@ -74,9 +75,6 @@ _HALF_LIFE_LOOKS = 30
 _EXPECTED_USES = 4.0
 """An expert of a layer that the routes expect on the GPU counts as used so often. That displaces an unused one."""
 
-_WORKING_SHARE = 0.75
-"""The share of the reserve that the working buffers of the longest passes may take."""
-
 _DRAFTER_SHARE = 1 / 3
 """The share of the experts' VRAM that an MTP layer or an assistant may take."""
 
@@ -93,6 +91,7 @@ class GpuLayers:
         used_bytes: The sum of those sizes.
         weights_bytes: The VRAM that the trunk and the experts share. The trunk goes first.
         most_bytes: The most of it that experts may ever use.
+        reserved_bytes: The VRAM that stays free for working buffers and other programs.
         room_bytes: The VRAM that experts may use at present.
     """
 
@@ -120,12 +119,13 @@ class GpuLayers:
         """
         self.device = share.device
         self.layers = share.layers
+        self.reserved_bytes = reserve_bytes(share.device)
         with blame(share.device):
             self.gpu = GpuModel(share.device, model, share.layers, lazy=True)
-        self.trunk = GpuTrunk(self.gpu, model, share.layers, uploaded)
+        self.trunk = GpuTrunk(self.gpu, model, share.layers, uploaded, share.expert_bytes)
         self.placed: dict[ExpertId, int] = {}
         self.used_bytes = 0
-        self.weights_bytes = self.trunk.most_bytes = share.expert_bytes + sum(self.trunk.sizes.values())
+        self.weights_bytes = self.trunk.most_bytes
         self._share = share
         self._sizes = sizes
         self._drafters_bytes = 0
@@ -179,7 +179,7 @@ class GpuLayers:
         self._make_room(0)
 
     def _take_from_weights(self, size_bytes: int) -> None:
-        self.trunk.most_bytes -= size_bytes
+        self.trunk.give_up(size_bytes)
         self.weights_bytes -= size_bytes
         self._available_bytes -= size_bytes
         self.most_bytes = self._expert_room_bytes()
@@ -209,7 +209,7 @@ class GpuLayers:
 
     def rows_for(self, rows: int) -> int:
         """Return how many rows a pass may have within the reserve, extrapolated from a pass of ``rows`` rows."""
-        most_bytes = min(_WORKING_SHARE * reserve_bytes(self.device), allocation_bytes_max(self.device))
+        most_bytes = min(WORKING_SHARE * self.reserved_bytes, allocation_bytes_max(self.device))
         return int(most_bytes / max(1, self.gpu.working_bytes) * rows)
 
     def fill(self, till_s: float) -> None:
@@ -220,14 +220,12 @@ class GpuLayers:
 
     def _measure_free_memory(self) -> None:
         """Find out how much VRAM other programs leave for the weights."""
-        reserved_bytes = reserve_bytes(self.device)
         # Working buffers are part of the reserve, but some of it always stays free.
-        least_bytes = int(reserved_bytes * (1 - _WORKING_SHARE))
-        others_bytes = max(reserved_bytes - self.gpu.working_bytes, least_bytes)
+        least_bytes = int(self.reserved_bytes * (1 - WORKING_SHARE))
+        others_bytes = max(self.reserved_bytes - self.gpu.working_bytes, least_bytes)
         left_bytes = self.trunk.used_bytes + self.used_bytes + self.device.free_bytes() + self.gpu.spare_bytes
         self._available_bytes = left_bytes - others_bytes
-        # Further layers take turns with those that are there if their memory is gone, so that the GPU stays in use.
-        self.trunk.available_bytes = max(self.trunk.used_bytes, left_bytes - least_bytes)
+        self.trunk.note_available(left_bytes - least_bytes)
 
     def look(self, till_s: float) -> None:
         """Adapt to the VRAM that other programs use, and swap experts for more used ones."""
@@ -511,7 +509,7 @@ def on_gpus(
     model: NativeModel,
     pool: ExpertPool,
     devices: Sequence[Device],
-    needs: ModelNeeds,
+    needs: DivisionInputs,
     check: Callable[[Sequence[GpuShare]], None] | None = None,
 ) -> tuple[GpuResidentExperts, int]:
     """Copy a model to those of the given GPUs that can be used.

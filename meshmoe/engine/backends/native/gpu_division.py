@@ -20,9 +20,19 @@ from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blam
 from meshmoe.native.gpu import Device, GpuError
 from meshmoe.switching import fit
 
+_WORKING_BYTES_MAX = 3 << 30
+"""Enough for the working buffers of the largest pass. With 4,096 rows, Qwen3.8-27B takes 2.2 GiB, and Gemma 4 0.35."""
+
+_MARGIN_BYTES_MAX = 1 << 30
+"""What stays free beside them, so that other programs can start."""
+
+WORKING_SHARE = _WORKING_BYTES_MAX / (_WORKING_BYTES_MAX + _MARGIN_BYTES_MAX)
+"""The share of a reserve that is for working buffers."""
+
 _RESERVE_SHARE = 0.1
 RESERVE_BYTES_MIN = 512 << 20
-"""The share of VRAM left for other programs and for working buffers, and the smallest such reserve."""
+"""Where memory is scarce, the reserve is cut to this share of what is free, but not below this size. Passes then have
+fewer rows, which costs less speed than moving weights off the GPU would."""
 
 _TRUNK_SHARE_MIN = 0.5
 """A GPU is used only if this share of its layers' trunk fits. A node may have to compute all layers, and would then
@@ -47,8 +57,8 @@ class LayerBytes(NamedTuple):
     head: int
 
 
-class ModelNeeds(NamedTuple):
-    """The sizes of a model that `divide` needs."""
+class DivisionInputs(NamedTuple):
+    """The arguments of `divide` that describe a model."""
 
     sizes: LayerBytes
     kv_most_bytes: int
@@ -79,12 +89,14 @@ class GpuShares(NamedTuple):
 
 
 def reserve_bytes(device: Device) -> int:
-    """Return the VRAM that stays free on a GPU."""
-    return _reserve_of(device.memory_bytes)
+    """Return the VRAM that a model would leave free if it were loaded on a GPU now. Raises `GpuError`."""
+    with blame(device):
+        return _reserve_of(device.free_bytes())
 
 
-def _reserve_of(memory_bytes: int) -> int:
-    return max(RESERVE_BYTES_MIN, int(memory_bytes * _RESERVE_SHARE))
+def _reserve_of(unused_bytes: int) -> int:
+    needed_bytes = _WORKING_BYTES_MAX + _MARGIN_BYTES_MAX
+    return min(needed_bytes, max(RESERVE_BYTES_MIN, int(unused_bytes * _RESERVE_SHARE)))
 
 
 def idle_vram_bytes(memory_bytes: Sequence[int]) -> int:
@@ -235,7 +247,8 @@ def own_bytes(device: Device) -> int:
 def free_bytes(device: Device) -> int:
     """Return a GPU's free memory beyond its reserve. Raises `GpuError`."""
     with blame(device):
-        return device.free_bytes() - reserve_bytes(device)
+        unused_bytes = device.free_bytes()
+    return unused_bytes - _reserve_of(unused_bytes)
 
 
 def _cut(layers: Sequence[int], rooms: Sequence[int]) -> list[range]:

@@ -220,7 +220,7 @@ def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuSh
         for one in residents.gpus:
             if not one.most_bytes:  # a node that computes fewer layers does have experts there
                 one.most_bytes = int(_EXPERT_SHARE * one.weights_bytes)
-                one.trunk.most_bytes -= one.most_bytes
+                one.trunk.give_up(one.most_bytes)
         # Recurrent states can make the test's KV cache larger than the one for serving, so experts get only the rest.
         gpu = stack.enter_context(closing(_Runner(residents, threads)))
         residents.refresh()

@@ -89,7 +89,7 @@ def _add_nodes(mesh: LocalMesh, device: str, path: Path, checkpoint: Checkpoint,
     needs = needs_of(checkpoint)
     kv_bytes = max(_KV_BYTES_MIN, needs.expert_bytes // 8)
     used_bytes = needs.trunk_bytes + kv_bytes + int(_EXPERT_SHARE * needs.expert_bytes)
-    limit_bytes = used_bytes + max(RESERVE_BYTES_MIN, used_bytes // 9)  # a node leaves a tenth free
+    limit_bytes = used_bytes + max(RESERVE_BYTES_MIN, used_bytes // 9)  # a node leaves up to a tenth free
     threads = max(1, cores() // 2 - 1)
     tell(f"{path.stem}: each node has {format_size(limit_bytes)} of the GPU, and --threads {threads}")
     flags = ["--no-discovery", "--model", str(path), "--device", device]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import shutil
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,7 +14,14 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
-from meshmoe.engine.backends.native.gpu_division import GpuShare, LayerBytes, divide, reserve_bytes
+from meshmoe.engine.backends.native.gpu_division import (
+    GpuShare,
+    LayerBytes,
+    divide,
+    gpu_room,
+    idle_vram_bytes,
+    reserve_bytes,
+)
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, Row
@@ -125,6 +133,14 @@ def test_passes_work_in_the_reserve(qwen, monkeypatch):
     residents.refresh()
     assert len(residents.placed) == placed
     assert residents.gpus[0].rows_for(100) == int(0.75 * reserve_bytes(gpu) / working_bytes * 100)
+
+
+@pytest.mark.parametrize(("free_gib", "reserved_gib"), [(140, 4), (11, 1.1), (2, 0.5)])
+def test_the_reserve_follows_the_free_memory_up_to_what_is_needed(free_gib, reserved_gib):
+    """A large GPU that other programs have nearly filled is as good as a small one, in a node and in ``plan``."""
+    gpu = SimpleNamespace(memory_bytes=140 << 30, free_bytes=lambda: free_gib << 30, integrated=False)
+    assert reserve_bytes(gpu) == pytest.approx(reserved_gib * 2**30)
+    assert gpu_room([gpu]).vram_bytes == idle_vram_bytes([free_gib << 30]) == (free_gib << 30) - reserve_bytes(gpu)
 
 
 def test_the_memory_of_a_gpu_is_divided():

@@ -160,8 +160,8 @@ def plan(monkeypatch, gpu, ram_gib, experts_gib, kv_bytes=None, *, maps=True):
         (fake_gpu(120), 120, 70, (70, 16)),  # the KV cache shrinks before experts do
         (fake_gpu(120), 120, 200, (97, 1)),
         (fake_gpu(60), 120, 200, (97, 1)),  # the driver may use only half of the RAM
-        (fake_gpu(110, own_memory_bytes=96 * GIB), 40, 200, (110, 1)),
-        (fake_gpu(60, integrated=False), 120, 200, (151, 1)),
+        (fake_gpu(110, own_memory_bytes=96 * GIB), 40, 200, (117, 1)),
+        (fake_gpu(60, integrated=False), 120, 200, (153, 1)),
     ],
 )
 def test_unified_memory_counts_once(gpu, ram_gib, experts_gib, expected, monkeypatch):

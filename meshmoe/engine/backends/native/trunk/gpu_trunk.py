@@ -38,17 +38,25 @@ class GpuTrunk:
     """
 
     def __init__(
-        self, gpu: GpuModel, model: ModelTable, layers: range, uploaded: Callable[[int], None] | None = None
+        self,
+        gpu: GpuModel,
+        model: ModelTable,
+        layers: range,
+        uploaded: Callable[[int], None] | None = None,
+        spare_bytes: int = 0,
     ) -> None:
-        """Begin with no parts, and with room for all. ``uploaded`` is called with each part once the GPU has it."""
+        """Begin with no parts, and with room for all of them plus ``spare_bytes``, which may be negative.
+
+        ``uploaded`` is called with each part once the GPU has it.
+        """
         self.head = int(model.layer_count)
         self.sizes = {
             part: gpu.part_bytes(part) for part in range(layers.start, layers.stop + (layers.stop == self.head))
         }
         self.held = set[int]()
         self.used_bytes = 0
-        self.most_bytes = sum(self.sizes.values())
-        self.available_bytes = self.most_bytes
+        self.available_bytes = sum(self.sizes.values())
+        self.most_bytes = self.available_bytes + spare_bytes
         self.keeps_head = False
         self._gpu = gpu
         self._loop = range(model.loop_begin, model.loop_end)
@@ -101,6 +109,17 @@ class GpuTrunk:
             self.held.remove(part)
             self.used_bytes -= self.sizes[part]
             self._gpu.unload(part)
+
+    def give_up(self, size_bytes: int) -> None:
+        """Lower `most_bytes`, or raise it if the size is negative. No part is freed yet."""
+        self.most_bytes -= size_bytes
+
+    def note_available(self, size_bytes: int) -> None:
+        """Record how much VRAM other programs leave.
+
+        The parts keep what they have. Further layers take turns in that memory, so that the GPU stays in use.
+        """
+        self.available_bytes = max(self.used_bytes, size_bytes)
 
     @property
     def _limit_bytes(self) -> int:
