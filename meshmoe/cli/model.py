@@ -24,6 +24,7 @@ from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, WireError
 from meshmoe.core.files import PACKED, cache_dir, write_whole
 from meshmoe.core.units import format_size
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.unit_names import TRUNK_NAME
 from meshmoe.node.models.matching import is_among
@@ -32,7 +33,6 @@ from meshmoe.node.models.places import is_short_name, needs_download, repository
 from meshmoe.node.models.recommended import full_name
 from meshmoe.node.paths import model_name, name_of_store, read_data_file, shipped_names
 from meshmoe.node.status.schema import NodeStatus
-from meshmoe.switching.fit import ModelNeeds
 
 if TYPE_CHECKING:
     from meshmoe.model.store.source import WeightSource

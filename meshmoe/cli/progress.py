@@ -119,7 +119,8 @@ async def show_loading(node: Node, console: Console) -> None:
     if len(worker.pool.weights()) < len(worker.model.experts) and len((status := node.status()).peers) > 1:
         least_bytes = 1
         held = f"{len(worker.pool.weights()):,} of {len(worker.model.experts):,} {status.part}s"
-        rest = "loads others from its disk" if worker.serves_early else "relies on the other nodes for the rest"
+        is_early = worker.readiness.serves_early
+        rest = "loads others from its disk" if is_early else "relies on the other nodes for the rest"
         console.print(f"{status.node} holds {held} so far, and {rest}", soft_wrap=True)
     held_bytes = worker.pool.used_bytes
     del worker  # a switch of the model must be able to free its weights

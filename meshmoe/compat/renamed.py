@@ -250,6 +250,7 @@ MODULES: dict[str, str] = {
     "meshmoe.placement.search": "meshmoe.placement.search.layer_ranges",
     "meshmoe.placement.token_time": "meshmoe.placement.cost.token_time",
     "meshmoe.sim": "meshmoe.lab.sim",
+    "meshmoe.switching.fit": "meshmoe.memory.division",
 }
 """Released module name to current module name."""
 
@@ -277,7 +278,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "meshmoe.membership.messages",
         "meshmoe.membership.table",
     ),
-    "meshmoe.cli.model_fit": ("meshmoe.node.models.mesh_fit",),
+    "meshmoe.cli.model_fit": ("meshmoe.node.models.mesh_fit", "meshmoe.compat.retired.node.mesh_fit"),
     "meshmoe.cli.views.status_summary": ("meshmoe.node.status.slowdowns",),
     "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter",),
     "meshmoe.engine.engine": ("meshmoe.compat.retired.node.kv_budget",),
@@ -323,7 +324,14 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.placement.cost.request_time": ("meshmoe.placement.cost.chunks",),
     "meshmoe.placement.cost.routing_sample": ("meshmoe.compat.retired.gpu_costs",),
     "meshmoe.placement.cost.from_graph": ("meshmoe.compat.retired.model_sizes",),
-    "meshmoe.node.worker": ("meshmoe.compat.retired.model_sizes", "meshmoe.compat.retired.expert_tasks"),
+    "meshmoe.memory.division": ("meshmoe.memory.needs",),
+    "meshmoe.node.models.mesh_fit": ("meshmoe.compat.retired.node.mesh_fit",),
+    "meshmoe.node.settings": ("meshmoe.node.offers",),
+    "meshmoe.node.worker": (
+        "meshmoe.compat.retired.model_sizes",
+        "meshmoe.compat.retired.expert_tasks",
+        "meshmoe.compat.retired.node.expert_pool",
+    ),
     "meshmoe.node.serving.vision": ("meshmoe.compat.retired.cpu_images",),
     "meshmoe.lab.plan.forecast": ("meshmoe.compat.retired.model_sizes",),
     "meshmoe.placement.search.plan": ("meshmoe.placement.search.layer_ranges",),
@@ -697,7 +705,20 @@ DELEGATED: dict[str, dict[str, dict[str, str]]] = {
     "meshmoe.lab.sim.serving": {"ServingNode": {"moving": "observer.moving"}},
     "meshmoe.node.drivers.group.leading": {"Leading": {"predicted": "machine.predicted"}},
     "meshmoe.node.drivers.placement": {"PlacementDriver": {"holders_version": "observer.holders_version"}},
-    "meshmoe.node.worker": {"Worker": {"refusal": "problem"}},
+    "meshmoe.node.worker": {
+        "Worker": {
+            "refusal": "problem",
+            "times": "rates.times",
+            "slowdown": "rates.slowdown",
+            "gpu_prefill": "rates.gpu_prefill",
+            "read_bytes_per_s": "rates.read_bytes_per_s",
+            "memory_bytes_per_s": "rates.memory_bytes_per_s",
+            "expert_rows_per_s": "rates.expert_rows_per_s",
+            "memory_rows_per_s": "rates.memory_rows_per_s",
+            "was_complete": "readiness.was_complete",
+            "serves_early": "readiness.serves_early",
+        }
+    },
     "meshmoe.placement.planner": {"Planner": {"worth_s": "report.worth_s"}},
     "meshmoe.node.weights.unit_intake": {"ExpertIntake": {"yielding": "_unit_client.pacer"}},
     "meshmoe.node.weights.unit_server": {"UnitServer": {"yielding": "pacer"}},
@@ -709,7 +730,13 @@ DELEGATED: dict[str, dict[str, dict[str, str]]] = {
 DROPPED: dict[str, dict[str, dict[str, int | None]]] = {
     "meshmoe.api.tools.xml_calls": {"PartialXmlCall.__init__()": {"parse": 4}},
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver.__init__()": {"take_call_p99_s": 7}},
-    "meshmoe.node.worker": {"Worker.__init__()": {"saturation": 19}},
+    "meshmoe.node.worker": {
+        "Worker.__init__()": {
+            "times": 13,
+            "saturation": 19,
+            **dict.fromkeys(("was_complete", "slowdown", "memory_rows_per_s", "gpu_prefill", "serves_early")),
+        }
+    },
     "meshmoe.placement.cost.groups": {"speedups()": {"in_place": None}, "groups_of()": {"in_place": None}},
     "meshmoe.placement.cost.inputs": {"MeshCosts.__init__()": {"stall_s": 18}},
     "meshmoe.placement.cost.token_time": {"token_times()": {"in_place": None}, "queue_times()": {"at_home": 3}},
@@ -718,6 +745,7 @@ DROPPED: dict[str, dict[str, dict[str, int | None]]] = {
 
 EXTENDED: dict[str, dict[str, str]] = {
     "meshmoe.engine.backends.base": {"Backend": "meshmoe.compat.retired.node.routes.ReleasedRoutes"},
+    "meshmoe.engine.kvcache.pool": {"BlockPool": "meshmoe.compat.retired.block_pool.ReleasedBlockPool"},
     "meshmoe.engine.loaded_model": {"LoadedModel": "meshmoe.compat.retired.expert_members.ReleasedModel"},
     "meshmoe.engine.scheduler.prefill": {"PrefillPlanner": "meshmoe.compat.retired.node.routes.ReleasedPrefillPlanner"},
     "meshmoe.engine.scheduler.request": {"Request": "meshmoe.compat.retired.request.ReleasedRequest"},

@@ -1,4 +1,4 @@
-"""Describes a model's KV cache for `meshmoe.switching.fit`: exactly once it is loaded, and closely from its headers."""
+"""Describes a model's KV cache for `meshmoe.memory`: exactly once it is loaded, and closely from its headers."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from itertools import pairwise
 
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, ROWS_MAX, Windows
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.memory.needs import ContextNeeds
 from meshmoe.model.shape import ModelShape
-from meshmoe.switching.fit import ContextNeeds
 
 _SCALES_BYTES = 16
 """What a token takes in each head besides its 16-bit codes: see ``source/attention/codes.h``."""

@@ -56,12 +56,13 @@ from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import AUTO, DraftMode
 from meshmoe.engine.validation import check_call, check_request
+from meshmoe.memory.division import divide_memory
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.native.exchange import Exchange
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import Matrix
 from meshmoe.placement.balance import RouteLoad
-from meshmoe.switching import fit
 from meshmoe.transport.base import open_service_nursery
 
 STATES_MIN = 4
@@ -606,9 +607,9 @@ class _Admission:
 def default_kv_cache_bytes(model: LoadedModel, active_max: int, pool: ExpertPool) -> int:
     """Return the KV cache size that `divide_memory` gives to a lone engine with this pool and so many requests."""
     context = loaded_context_needs(model)
-    offer = fit.MemoryOffer(memory().available_bytes + pool.used_bytes, capacity_bytes=pool.capacity_bytes)
+    offer = MemoryOffer(memory().available_bytes + pool.used_bytes, capacity_bytes=pool.capacity_bytes)
     expert_bytes = max(1, pool.capacity_bytes)
-    (own,) = fit.divide_memory(fit.ModelNeeds(0, expert_bytes, 1, expert_bytes, context=context), [offer]).nodes
+    (own,) = divide_memory(ModelNeeds(0, expert_bytes, 1, expert_bytes, context=context), [offer]).nodes
     return min(own.kv_bytes, active_max * context.size_bytes(model.context_length))
 
 

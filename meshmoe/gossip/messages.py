@@ -34,7 +34,7 @@ from meshmoe.core.messages import (
 )
 from meshmoe.gossip.reach import Reach
 from meshmoe.gossip.whereabouts import Absent, Stored
-from meshmoe.switching.fit import MemoryOffer
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.switching.records import Ledger, SwitchReport
 
 VALUE_BYTES_MAX = 8192

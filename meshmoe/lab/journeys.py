@@ -81,6 +81,7 @@ DECISION = Journey(
             "node/handshake.py",
             "node/cluster/network.py",
             "node/worker.py",
+            "node/rates.py",
             "node/serving/requests.py",
             "node/drivers/routes.py",
         ),

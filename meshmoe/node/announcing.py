@@ -20,10 +20,10 @@ from meshmoe.gossip.messages import (
     NodeInfo,
     RoutedWork,
 )
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.worker import Worker
-from meshmoe.switching.fit import MemoryOffer
 
 State = Literal["starting", "serving", "leaving"]
 
@@ -44,7 +44,7 @@ def announce(
     api: ApiAccess | None = None,
 ) -> None:
     """Publish the node's current state. Gossip sends only the entries that have changed."""
-    times, gpu = (None, None) if worker is None else (worker.times, worker.engine.backend.gpu)
+    times, gpu = (None, None) if worker is None else (worker.rates.times, worker.engine.backend.gpu)
     has_deleted = worker is not None and len(worker.custody.on_disk) < len(worker.model.experts)
     info = NodeInfo(
         state=state,
@@ -55,11 +55,11 @@ def announce(
         expert_call_us=round(1e6 * times.call_s) if times is not None else 0,
         stores_model=source is not None and source.whole and not has_deleted,
         spans=worker is not None and worker.shares_layers,
-        read_bytes_per_s=worker.read_bytes_per_s if worker is not None else 0,
+        read_bytes_per_s=worker.rates.read_bytes_per_s if worker is not None else 0,
         maps=worker is not None and worker.maps_experts,
-        expert_rows_per_s=worker.expert_rows_per_s if worker is not None else 0,
+        expert_rows_per_s=worker.rates.expert_rows_per_s if worker is not None else 0,
         card_bytes=gpu.room_bytes if gpu is not None else 0,
-        memory_bytes_per_s=worker.memory_bytes_per_s if worker is not None else 0,
+        memory_bytes_per_s=worker.rates.memory_bytes_per_s if worker is not None else 0,
         arithmetic=network.basis.arithmetic if network.basis is not None else "",
         relays=worker is not None and worker.relay_links is not None,
         stranded=worker.custody.stranded if worker is not None else (),
@@ -70,12 +70,12 @@ def announce(
         api=api,
         disk_bytes_per_s=worker.disk.bytes_per_s if worker is not None and worker.disk is not None else 0,
         miss_percent=worker.speeds.miss_percent(worker.routes.miss_percent) if worker and worker.routes else 100,
-        memory_rows_per_s=worker.memory_rows_per_s if worker is not None else 0,
-        slowdown_percent=min(100_000, round(100 * worker.slowdown.factor)) if worker is not None else 100,
+        memory_rows_per_s=worker.rates.memory_rows_per_s if worker is not None else 0,
+        slowdown_percent=min(100_000, round(100 * worker.rates.slowdown.factor)) if worker is not None else 100,
         moves_kv=worker is None or worker.moves_kv,
         chunk_rows_max=worker.engine.backend.pipeline_rows_max if worker is not None else ROWS_MAX,
         kv_tokens_max=worker.kv_tokens_max if worker is not None else 0,
-        bus_bytes_per_s=round(1 / worker.gpu_prefill.bus_byte_s) if worker is not None else 0,
+        bus_bytes_per_s=round(1 / worker.rates.gpu_prefill.bus_byte_s) if worker is not None else 0,
         mtp_reads_prompts=worker is not None and worker.mtp_reads_prompts,
         kv_blocks_bytes=worker.kv_blocks_bytes if worker is not None else 0,
         memory=worker.memory.offer if worker is not None and worker.memory is not None else None,

@@ -17,8 +17,9 @@ from meshmoe.core.resources import memory
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact
 from meshmoe.engine.speculative import AUTO, DraftMode
-from meshmoe.switching.fit import MEMORY_SHARE as MEMORY_SHARE  # released under this module
-from meshmoe.switching.fit import MemoryOffer, ModelNeeds, expert_memory_bytes
+from meshmoe.memory.division import MEMORY_SHARE as MEMORY_SHARE  # released under this module
+from meshmoe.memory.division import expert_memory_bytes
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 
 if TYPE_CHECKING:  # these are slow to import, which ``--help`` should not wait for
     from ipaddress import IPv4Network, IPv6Network
@@ -64,7 +65,7 @@ class NodeSettings:
         threads: Compute threads.
         threads_max: If above ``threads``, the node uses up to this many where that is faster.
         kv_cache_bytes: Size of the KV cache for all requests; None to derive it from ``context_tokens``.
-        context_tokens: The context to keep memory for; None for the default. See `meshmoe.switching.fit`.
+        context_tokens: The context to keep memory for; None for the default. See `meshmoe.memory.division`.
         kv_disk_bytes: Disk space for cached prefixes, which survive a restart; 0 turns that off.
         spare_share: Disk space for experts from peers that the node no longer holds, relative to those that it holds.
         packed_copy: Whether a node with the model's files also keeps its experts packed on disk. With ``auto``, a CPU
@@ -186,25 +187,6 @@ def capacity_of(flag: Capacity | None, profile: Profile | None) -> Capacity | No
 
 
 # -- this machine's resources ------------------------------------------------------------------------------------------
-
-
-def memory_offer(
-    settings: NodeSettings, free_bytes: int, gpu_bytes: int | None = None, reserved_bytes: int = 0
-) -> MemoryOffer:
-    """Combine a node's options with the memory that it has. See `MemoryOffer` for the arguments."""
-    capacity = settings.capacity or Capacity()
-    return MemoryOffer(
-        free_bytes=free_bytes,
-        reserved_bytes=reserved_bytes + (settings.local_memory_bytes or 0),
-        gpu_bytes=gpu_bytes,
-        capacity_bytes=capacity.size_bytes,
-        capacity_share=capacity.share,
-        weights=settings.weights,
-        dtype=settings.dtype,
-        context_tokens=settings.context_tokens,
-        kv_cache_bytes=settings.kv_cache_bytes,
-        maps_trunk=settings.packed_copy != "off" and settings.decode != "generic",
-    )
 
 
 def auto_capacity_bytes(trunk_bytes: int, loaded_bytes: int = 0) -> int:

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
-from meshmoe.switching.fit import missing_bytes
+from meshmoe.memory.division import missing_bytes
 from meshmoe.switching.records import TEXT_CHARS_MAX, Ledger, ModelRef, Preparation, Switch, SwitchId, SwitchReport
 
 

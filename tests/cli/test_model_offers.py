@@ -17,8 +17,8 @@ from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.cli.starting import model_offers
 from meshmoe.core.system import system
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.node.models.recommended import RECOMMENDED, full_name
-from meshmoe.switching.fit import MemoryOffer
 from tests.api.scripted import ScriptedService
 from tests.cli.terminal import Terminal
 from tests.model.hub.hub_support import open_hub
@@ -118,7 +118,7 @@ def test_a_short_name_is_pulled_planned_found_and_deleted(hub, invoke):
 def first_model(tmp_path, monkeypatch, free_gib, typed, disk_gb=1000, device="cpu"):
     """Return the model that a first start chooses if the user types this, or types nothing for None."""
     monkeypatch.setattr(model_offers, "can_ask", lambda: True)
-    monkeypatch.setattr(model_offers, "memory", lambda: SimpleNamespace(available_bytes=free_gib * GIB))
+    monkeypatch.setattr("meshmoe.node.offers.memory", lambda: SimpleNamespace(available_bytes=free_gib * GIB))
     monkeypatch.setattr(model_offers.shutil, "disk_usage", lambda _: SimpleNamespace(free=disk_gb * 1e9))
     monkeypatch.setattr(model_offers, "fetched", lambda model, *_: model)
     monkeypatch.setattr(system, "wait_readable", lambda *_: typed is not None)

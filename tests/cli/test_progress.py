@@ -100,7 +100,7 @@ def test_a_transfer_after_the_start_is_shown_and_so_is_its_end(share, ending, is
     pool = SimpleNamespace(used_bytes=0, weights=dict)
     loading = LoadingProgress()
     worker = SimpleNamespace(pool=pool, custody=SimpleNamespace(loading=loading), model=SimpleNamespace(experts=[0]))
-    worker.serves_early = is_early
+    worker.readiness = SimpleNamespace(serves_early=is_early)
     node = SimpleNamespace(worker=worker, status=lambda: status)
     status.experts_wanted = status.peers[0].experts_held = status.model.experts // share
     said = io.StringIO()
@@ -132,7 +132,8 @@ def test_a_node_takes_back_that_it_holds_the_whole_model():
     status.experts_wanted = status.peers[0].experts_held = status.model.experts
     pool = SimpleNamespace(used_bytes=0, weights=dict)
     custody = SimpleNamespace(loading=LoadingProgress())
-    worker = SimpleNamespace(pool=pool, custody=custody, model=SimpleNamespace(experts=[0]), serves_early=True)
+    worker = SimpleNamespace(pool=pool, custody=custody, model=SimpleNamespace(experts=[0]))
+    worker.readiness = SimpleNamespace(serves_early=True)
     node = SimpleNamespace(worker=worker, status=lambda: status)
     said = io.StringIO()
 

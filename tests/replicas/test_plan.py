@@ -16,11 +16,11 @@ from meshmoe.lab.models.random_gguf import byte_vocabulary
 from meshmoe.lab.plan.forecast import profiles_of
 from meshmoe.lab.plan.machines import describe
 from meshmoe.lab.topology import parse_topology
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.models.needs import needs_of
 from meshmoe.node.paths import read_data_file, shipped_names
 from meshmoe.placement.cost.inputs import DISK_BYTES_PER_S, READ_BYTES_PER_S
-from meshmoe.switching.fit import ModelNeeds
 from tests.replicas.models import REPLICAS
 
 FACTOR = 3

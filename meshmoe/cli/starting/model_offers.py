@@ -21,7 +21,6 @@ from meshmoe.cli.model_fetch import fetched
 from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir
-from meshmoe.core.resources import memory
 from meshmoe.core.system import system
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.node.models.choosing import better_than_served, fit_of, outline_of, suggestions
@@ -30,11 +29,11 @@ from meshmoe.node.models.mesh_fit import machine_fit, offers_of
 from meshmoe.node.models.places import needs_download
 from meshmoe.node.models.recommended import RecommendedModel, recommended_model
 from meshmoe.node.paths import CUSTODY_FILE, download_dirs, was_member
-from meshmoe.node.settings import NodeSettings, memory_offer
+from meshmoe.node.settings import NodeSettings
 
 if TYPE_CHECKING:
+    from meshmoe.memory.needs import MemoryOffer
     from meshmoe.node.status.schema import NodeStatus
-    from meshmoe.switching.fit import MemoryOffer
 
 _ANSWER_S = 120.0
 """How long a first start waits for a choice. Nobody may be at the terminal, as in a container that was given one."""
@@ -80,16 +79,9 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
 
 def _own_offer(settings: NodeSettings) -> MemoryOffer:
     """Return the memory that the node would have for a model, with that of the GPUs that it would use."""
-    from meshmoe.engine.backends.native.gpu_division import gpu_room  # these import torch
-    from meshmoe.engine.loaded_model import usable_gpus
-    from meshmoe.native.gpu import GpuError
+    from meshmoe.node.offers import idle_offer  # it imports torch
 
-    offer = memory_offer(settings, memory().available_bytes)
-    gpus = usable_gpus(settings.device) if isinstance(settings.device, str) else [settings.device]
-    try:
-        return offer.with_gpus(*gpu_room(gpus)) if gpus else offer
-    except GpuError:  # the node reports that when it starts
-        return offer
+    return idle_offer(settings, opens_gpus=True)
 
 
 def _has_disk_space(model: RecommendedModel) -> bool:

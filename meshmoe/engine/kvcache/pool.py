@@ -34,7 +34,7 @@ from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, ROWS_MAX, Bl
 from meshmoe.engine.kvcache.memory import HostMemory as HostMemory
 from meshmoe.engine.kvcache.memory import Memory as Memory
 from meshmoe.engine.kvcache.pages import PageStore, Region
-from meshmoe.engine.kvcache.state import NoBlocksError, State, split_budget
+from meshmoe.engine.kvcache.state import NoBlocksError, State
 
 _RECENT_MAX = 32
 """The number of long sequences that a pool remembers, so that a leaving node can hand them over."""
@@ -142,22 +142,6 @@ class BlockPool:
         self.recent: OrderedDict[int, Prefix] = OrderedDict()
         self.states: BlockPool | None = None
         self.files: _BlockArchive | None = None
-
-    @classmethod
-    def for_sequences(
-        cls,
-        block_bytes: int,
-        state_bytes: int,
-        capacity_bytes: int,
-        memory: Callable[[int, int], Memory] = HostMemory,
-        states_memory: Callable[[int, int], Memory] = HostMemory,
-    ) -> BlockPool:
-        """Create a pool of whole blocks, and one for recurrent states as `split_budget` says."""
-        blocks_bytes, states_bytes = split_budget(capacity_bytes, block_bytes, state_bytes)
-        pool = cls(block_bytes, blocks_bytes, memory)
-        if state_bytes:
-            pool.states = cls(state_bytes, states_bytes, states_memory)
-        return pool
 
     def _open_pages(self, memory: Devices) -> None:
         regions = memory if isinstance(memory, Sequence) else [Region(ALL_LAYERS, memory)]

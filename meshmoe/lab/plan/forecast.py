@@ -26,6 +26,7 @@ from meshmoe.lab.plan.machines import describe, offer_of
 from meshmoe.lab.plan.policies import Policy, all_policies
 from meshmoe.lab.plan.recorded import Recorded, halves
 from meshmoe.lab.topology import Topology, links_of
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.paths import read_data_file
 from meshmoe.placement.cost.chunks import chunk_costs
@@ -49,7 +50,6 @@ from meshmoe.placement.cost.request_time import contributions, request_times
 from meshmoe.placement.cost.token_time import TokenTimes, layer_costs, layer_times, layers_held, token_times, worth
 from meshmoe.placement.demand import smoothed, unseen_share
 from meshmoe.placement.settings import SETTINGS
-from meshmoe.switching.fit import ModelNeeds
 
 OURS = "meshmoe"
 

@@ -15,7 +15,8 @@ from meshmoe.core.units import format_size, parse_size
 from meshmoe.engine.backends.native.gpu_division import idle_vram_bytes
 from meshmoe.lab.plan.gpu_models import GpuModel, is_unsupported, parse_gpu
 from meshmoe.lab.topology import TopologyNode
-from meshmoe.switching.fit import MemoryOffer, ModelNeeds, divide_memory, expert_memory_bytes, holdable_bytes
+from meshmoe.memory.division import divide_memory, expert_memory_bytes, holdable_bytes
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 
 _SYSTEM_BYTES = 10**9
 """The RAM that an otherwise idle machine needs for itself."""

@@ -35,13 +35,13 @@ from meshmoe.lab.plan.forecast import (
 )
 from meshmoe.lab.plan.recorded import Recorded, even_use, load_recorded
 from meshmoe.lab.topology import Topology, TopologyNode, parse_topology
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.models.needs import needs_of, placement_sizes
 from meshmoe.node.paths import read_data_file, shipped_names
 from meshmoe.placement.cost.inputs import Mask, ModelBytes
 from meshmoe.placement.cost.request_time import REPORTED_PROMPT_TOKENS
-from meshmoe.switching.fit import ModelNeeds
 
 _TRUST = (
     "These are estimates from data sheets, for one request at a time and without speculative decoding. The first "

@@ -1,4 +1,4 @@
-"""Sizes this node's KV cache by `meshmoe.switching.fit.divide_memory`, whose answer changes as nodes come and go.
+"""Sizes this node's KV cache by `meshmoe.memory.division.divide_memory`, whose answer changes as nodes come and go.
 
 The planner asks the same function for the experts' part of the memory.
 """
@@ -15,8 +15,9 @@ from meshmoe.core.system import system
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.remote import local_layers
+from meshmoe.memory.division import NodeMemory, divide_memory
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.cluster.peers import Peers
-from meshmoe.switching.fit import MemoryOffer, ModelNeeds, NodeMemory, divide_memory
 
 _INTERVAL_S = 0.5
 """The shortest interval between two divisions."""

@@ -149,20 +149,20 @@ class Spreading:
         state = self._model(entry)
         model = self._loaded().get(entry)
         worker = self._host.worker
-        if model is None or not state.identity or worker is None or not worker.read_bytes_per_s:
+        if model is None or not state.identity or worker is None or not worker.rates.read_bytes_per_s:
             return None
         # The speeds are those measured with the mesh's model, on the device that computes this one.
         is_on_gpu = entry.kind == "generate" and model.worker.engine.backend.gpu is not None
         if worker.engine.backend.gpu is None or is_on_gpu:
-            read_bytes_per_s = worker.read_bytes_per_s
-            rows_per_s = worker.expert_rows_per_s
+            read_bytes_per_s = worker.rates.read_bytes_per_s
+            rows_per_s = worker.rates.expert_rows_per_s
         else:
-            read_bytes_per_s = worker.memory_bytes_per_s
-            rows_per_s = worker.memory_rows_per_s
+            read_bytes_per_s = worker.rates.memory_bytes_per_s
+            rows_per_s = worker.rates.memory_rows_per_s
         if not read_bytes_per_s or not rows_per_s:
             return None
         # While the mesh's model computes, the two share the cores.
-        slowdown = worker.slowdown.factor * (2 if worker.engine.is_computing() else 1)
+        slowdown = worker.rates.slowdown.factor * (2 if worker.engine.is_computing() else 1)
         size_bytes = entry.size_bytes * slowdown
         row_bytes_per_s = rows_per_s * worker.placement.model.mean_expert_bytes
         state.context_tokens = model.context_tokens if entry.kind == "generate" else 0

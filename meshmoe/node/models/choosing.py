@@ -19,11 +19,12 @@ import numpy as np
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.ids import NodeId
+from meshmoe.memory.division import holdable_bytes
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.models.mesh_fit import MeshFit, machine_fit, offers_of, running_fit
 from meshmoe.node.models.recommended import RECOMMENDED, RecommendedModel
 from meshmoe.node.status.schema import NodeStatus, PeerStatus
 from meshmoe.placement.cost.inputs import MACHINE_KEY, READ_BYTES_PER_S, UNKNOWN, Machine, ModelBytes
-from meshmoe.switching.fit import MemoryOffer, ModelNeeds, holdable_bytes
 
 if TYPE_CHECKING:
     from meshmoe.model.store.source import WeightSource

@@ -9,16 +9,9 @@ import msgspec
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
+from meshmoe.memory.division import MEMORY_SHARE, divide_memory, expert_memory_bytes, holdable_bytes, missing_bytes
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.status.schema import NodeStatus, PeerStatus
-from meshmoe.switching.fit import (
-    MEMORY_SHARE,
-    MemoryOffer,
-    ModelNeeds,
-    divide_memory,
-    expert_memory_bytes,
-    holdable_bytes,
-    missing_bytes,
-)
 
 
 class MeshFit(msgspec.Struct):
@@ -54,13 +47,6 @@ class MeshFit(msgspec.Struct):
             return f"does not fit in memory: {format_size(self.missing_bytes)} is missing ({room})"
         fits = f"fits with a context of {self.context_tokens:,} tokens" if self.context_tokens else "fits"
         return f"{fits}, and also if a machine fails ({room})" if self.survives_a_failure else f"{fits} ({room})"
-
-
-def mesh_fit(
-    status: NodeStatus, expert_bytes: int, trunk_bytes: int, expert_bytes_max: int = 1, compact_bytes: int = 0
-) -> MeshFit | None:
-    """Decide whether a model with these `ModelNeeds` fits. Returns None if a node does not report its memory."""
-    return running_fit(status, ModelNeeds(trunk_bytes, expert_bytes, expert_bytes_max, compact_bytes or expert_bytes))
 
 
 def running_fit(status: NodeStatus, needs: ModelNeeds) -> MeshFit | None:

@@ -15,12 +15,13 @@ import trio
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, PeerError
 from meshmoe.core.files import lock_directory, write_whole
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.weights import require_ram
 from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.memory.division import expert_memory_bytes, holds_whole_model
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import brief
@@ -36,10 +37,10 @@ from meshmoe.node.cluster.network import Network
 from meshmoe.node.models.needs import DTYPES as DTYPES  # released under this module
 from meshmoe.node.models.needs import needs_of
 from meshmoe.node.models.removal import mark_in_use
+from meshmoe.node.offers import idle_offer
 from meshmoe.node.paths import NAME_FILE, PACKED, model_name, name_of_store, store_for
-from meshmoe.node.settings import NodeSettings, memory_offer
+from meshmoe.node.settings import NodeSettings
 from meshmoe.node.weights.transfer import UnitClient, from_any_peer
-from meshmoe.switching.fit import ModelNeeds, expert_memory_bytes, holds_whole_model
 from meshmoe.switching.records import ModelRef
 from meshmoe.transport.messages import Welcome
 
@@ -126,7 +127,7 @@ async def open_checkpoint(
 def _check_memory(settings: NodeSettings, source: WeightSource) -> None:
     """Refuse a trunk that can never fit, and log how much of the experts must go elsewhere."""
     needs = _require_trunk(settings, source, has_files=may_write_files(settings.packed_copy, is_from_peers=False))
-    memory_bytes = expert_memory_bytes(memory_offer(settings, memory().available_bytes), needs)
+    memory_bytes = expert_memory_bytes(idle_offer(settings), needs)
     if settings.capacity is None and not settings.peers and memory_bytes < needs.compact_bytes:
         logger.warning(
             "this model's %ss need %s, and this machine's RAM has room for %s: the rest must go to a GPU or to other "
@@ -147,8 +148,7 @@ def _require_trunk(settings: NodeSettings, source: WeightSource, *, has_files: b
 
 def _must_map_trunk(settings: NodeSettings, needs: ModelNeeds) -> bool:
     """Return whether a node cannot hold the whole model. One that can needs no packed copy of the trunk on its disk."""
-    free_bytes = memory().available_bytes
-    offers = (memory_offer(one, free_bytes) for one in (settings, replace(settings, capacity=None)))
+    offers = map(idle_offer, (settings, replace(settings, capacity=None)))
     return not all(holds_whole_model(offer, needs) for offer in offers)
 
 

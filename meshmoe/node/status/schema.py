@@ -11,6 +11,7 @@ import msgspec
 
 from meshmoe.admission.status import TokenStatus as TokenStatus  # released under this module
 from meshmoe.core.token import PREFIX
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.node.status.groups import GroupsStatus
 from meshmoe.node.status.weights import AgreementStatus as AgreementStatus
 from meshmoe.node.status.weights import CustodyStatus as CustodyStatus
@@ -20,7 +21,6 @@ from meshmoe.node.status.weights import MigrationStatus as MigrationStatus
 from meshmoe.node.status.weights import PlacementStatus as PlacementStatus
 from meshmoe.node.status.weights import TransferStatus as TransferStatus
 from meshmoe.remote.kv.status import KvCacheStatus
-from meshmoe.switching.fit import MemoryOffer
 
 _SCHEMA = 1
 

@@ -17,6 +17,8 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import memory
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.gossip.messages import pack_bitmap
+from meshmoe.memory.division import holdable_bytes
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.tokenizer import load_tokenizer, template_problem
@@ -24,12 +26,12 @@ from meshmoe.node.cluster.compatibility import arithmetic_of
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.models.needs import needs_of, needs_of_loaded, stored_needs
 from meshmoe.node.models.source import ModelSource, fetch_model, load_for_node
+from meshmoe.node.offers import idle_offer
 from meshmoe.node.paths import store_for
-from meshmoe.node.settings import NodeSettings, memory_offer
+from meshmoe.node.settings import NodeSettings
 from meshmoe.node.weights.transfer import UnitClient
 from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.node.worker import Worker
-from meshmoe.switching.fit import ModelNeeds, holdable_bytes
 from meshmoe.switching.machine import Failed, Prepared, SwitchEvent, SwitchMachine
 from meshmoe.switching.records import NAME_CHARS_MAX, TEXT_CHARS_MAX, ModelRef, Preparation, Switch
 
@@ -111,7 +113,7 @@ def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None)
     Raises:
         CapacityError: The node could not take part in serving the model.
     """
-    offer = memory_offer(settings, memory().available_bytes) if worker is None else worker.memory_offer(settings)
+    offer = idle_offer(settings) if worker is None else worker.memory_offer(settings)
     return holdable_bytes(offer, model.needs)
 
 

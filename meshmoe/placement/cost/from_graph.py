@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
+from meshmoe.memory.division import divide_memory
 from meshmoe.placement.cost.gpu_memory import expert_times
 from meshmoe.placement.cost.inputs import (
     CALLS_MAX,
@@ -35,7 +36,6 @@ from meshmoe.placement.cost.inputs import (
     Wires,
 )
 from meshmoe.placement.cost.routing_sample import uniform_calls
-from meshmoe.switching.fit import divide_memory
 
 _DENSE_CALLS = 2
 """The sample's tokens in a dense model, where all tokens are alike. `MeshCosts.hit_shares` needs two."""

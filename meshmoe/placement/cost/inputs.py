@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import CHUNK_ROWS_MAX
-from meshmoe.switching.fit import MemoryOffer, ModelNeeds
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -217,7 +217,7 @@ class Machine:
         kv_tokens: The longest sequence that its KV cache can hold.
         mtp_reads_prompts: Whether its MTP layer needs the final hidden states of all tokens of its prompts.
         offer: Its memory for the whole model. With that, ``memory_bytes`` is only an upper limit, and the trunk and
-            the context of its layers come before second copies; see `meshmoe.switching.fit.divide_memory`.
+            the context of its layers come before second copies; see `meshmoe.memory.division.divide_memory`.
     """
 
     memory_bytes: int

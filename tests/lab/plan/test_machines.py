@@ -11,10 +11,11 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.lab.plan.gpu_models import parse_gpu
 from meshmoe.lab.plan.machines import describe, offer_of
 from meshmoe.lab.topology import TopologyNode, parse_topology
+from meshmoe.memory.division import divide_memory
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.node.models.choosing import outline_of
 from meshmoe.node.models.recommended import recommended_model
 from meshmoe.node.paths import read_data_file
-from meshmoe.switching.fit import ModelNeeds, divide_memory
 
 GB = 10**9
 GIB = 1 << 30

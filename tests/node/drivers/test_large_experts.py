@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from meshmoe.model.store.partial import PartialStore
-from meshmoe.node import worker
+from meshmoe.node import readiness
 from meshmoe.node.drivers.custody import driver
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
@@ -85,7 +85,7 @@ def test_new_requests_are_accepted_while_a_lost_peers_experts_are_loaded_again(t
 @pytest.mark.slow
 def test_a_starting_node_serves_with_only_the_experts_that_a_request_calls(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
-    monkeypatch.setattr(worker, "_ON_DEMAND_BYTES_MIN", 0)
+    monkeypatch.setattr(readiness, "_ON_DEMAND_BYTES_MIN", 0)
     monkeypatch.setattr(driver, "CUSTODY", replace(driver.CUSTODY, loads_max=0))  # only a request loads an expert
     model = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=4)
     short = msgspec.structs.replace(GREEDY, max_tokens=1)
@@ -108,7 +108,7 @@ def test_a_starting_node_serves_with_only_the_experts_that_a_request_calls(tmp_p
 @pytest.mark.slow
 def test_a_model_file_that_shrinks_during_the_start_is_not_reported_as_still_loading(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
-    monkeypatch.setattr(worker, "_ON_DEMAND_BYTES_MIN", 0)
+    monkeypatch.setattr(readiness, "_ON_DEMAND_BYTES_MIN", 0)
     model = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=4)
     content = model.read_bytes()
     create = driver.CustodyDriver.__init__

@@ -13,8 +13,8 @@ from meshmoe.core.errors import CapacityError
 from meshmoe.core.system import system
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.routes import RouteTable
+from meshmoe.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
 from meshmoe.node.drivers.memory import MemoryDriver, release_buffers
-from meshmoe.switching.fit import ContextNeeds, MemoryOffer, ModelNeeds
 from meshmoe.transport.messages import LayerRange
 from tests.node.support import open_test_mesh
 

@@ -76,10 +76,10 @@ async def test_a_burst_uses_the_equal_copies_and_survives_their_failure(tiny, tm
     async with open_test_mesh(tmp_path) as mesh:
         a, b, c = [await mesh.add(name, tiny(), 1.0, models_dir=tmp_path / f"models-{name}") for name in "abc"]
         client, *_ = [await client_of(node, mesh) for node in (a, b, c)]
-        await until(lambda: len(a.models.status()) == 5 and all(node.worker.times for node in (a, b, c)))
+        await until(lambda: len(a.models.status()) == 5 and all(node.worker.rates.times for node in (a, b, c)))
         # Equal and slow machines, beside which the network costs nothing.
-        monkeypatch.setattr(type(a.worker), "read_bytes_per_s", 10_000)
-        monkeypatch.setattr(type(a.worker), "expert_rows_per_s", 1)
+        monkeypatch.setattr(type(a.worker.rates), "read_bytes_per_s", 10_000)
+        monkeypatch.setattr(type(a.worker.rates), "expert_rows_per_s", 1)
 
         def generate(n):
             return complete(client, "small", prompt=f"Question {n}", max_tokens=None)

@@ -14,7 +14,7 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure import calibration, speed_watch
-from meshmoe.node.worker import Worker
+from meshmoe.node.rates import MeasuredRates
 from meshmoe.placement.observer import MeshObserver
 from tests.engine.support import pool_of
 
@@ -54,8 +54,10 @@ def test_a_change_of_experts_neither_causes_nor_hides_a_slowdown(monkeypatch, co
 def test_a_node_without_peers_probes_only_until_it_has_recovered(factor):
     view = SimpleNamespace(nodes={}, holders_version=0)
     placement = SimpleNamespace(observer=MeshObserver("a", None, view, None, lambda: 0.0))
-    worker = SimpleNamespace(times=object(), placement=placement, slowdown=SimpleNamespace(factor=factor))
-    assert Worker._may_probe(worker) == (factor > 1)
+    rates = MeasuredRates(None, None, placement, None)
+    rates.times = object()
+    rates.slowdown = SimpleNamespace(factor=factor)
+    assert rates._may_probe() == (factor > 1)
 
 
 @pytest.mark.parametrize("state", ["serving", "leaving"])

@@ -89,7 +89,7 @@ def test_two_gpus_prefill_in_large_chunks_and_survive_a_kill(tmp_path, model):
             sizes = record_chunks(peer, kill_in_second_prompt)
             assert await written(home, PROMPTS[0], GREEDY) == expected[0]
             assert sizes == [CHUNK_ROWS, CHUNK_ROWS, 40]
-            assert home.worker.gpu_prefill.row_byte_s < float("inf")
+            assert home.worker.rates.gpu_prefill.row_byte_s < float("inf")
             with trio.CancelScope(shield=True):
                 assert await written(home, PROMPTS[1], GREEDY) == expected[1]
             assert of_peer.cancel_scope.cancel_called

@@ -1,4 +1,4 @@
-"""Estimates of the KV cache of a paging node and of a GPU. Nodes use `meshmoe.switching.fit.divide_memory` instead.
+"""Estimates of the KV cache of a paging node and of a GPU. Nodes use `meshmoe.memory.division.divide_memory` instead.
 
 A node of a mesh fills its spare memory with second copies of experts, which leaves little for the KV cache. If it maps
 its experts from files, the two can share memory: the KV cache takes pages only as it fills, and the operating system

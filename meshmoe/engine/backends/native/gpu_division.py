@@ -17,8 +17,9 @@ from typing import NamedTuple
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
+from meshmoe.memory import needs
+from meshmoe.memory.division import CONTEXT_TOKENS_WANTED, NodeMemory, divide_memory
 from meshmoe.native.gpu import Device, GpuError
-from meshmoe.switching import fit
 
 _WORKING_BYTES_MAX = 3 << 30
 """Enough for the working buffers of the largest pass. With 4,096 rows, Qwen3.8-27B takes 2.2 GiB, and Gemma 4 0.35."""
@@ -44,7 +45,7 @@ _KV_SHARE_MIN = 0.5
 _KvShare = Callable[[range], Fraction]
 """Returns the share of the KV cache's size that a GPU with these layers needs; see `NativeModel.kv_share`."""
 
-KvSizing = Callable[[Sequence[Device]], fit.NodeMemory]
+KvSizing = Callable[[Sequence[Device]], NodeMemory]
 """Returns how a node would divide its memory if it used these GPUs."""
 
 
@@ -66,7 +67,7 @@ class DivisionInputs(NamedTuple):
 
 
 class GpuRoom(NamedTuple):
-    """The arguments of `meshmoe.switching.fit.MemoryOffer.with_gpus`."""
+    """The arguments of `meshmoe.memory.needs.MemoryOffer.with_gpus`."""
 
     vram_bytes: int
     added_bytes: int
@@ -111,13 +112,13 @@ def gpu_room(devices: Sequence[Device]) -> GpuRoom:
 
 
 def lone_memory(
-    sizes: LayerBytes, context: fit.ContextNeeds, context_tokens: int | None, devices: Sequence[Device]
-) -> fit.NodeMemory:
+    sizes: LayerBytes, context: needs.ContextNeeds, context_tokens: int | None, devices: Sequence[Device]
+) -> NodeMemory:
     """Return how a node without peers divides this machine's memory. With the first three, this is a `KvSizing`."""
     expert_bytes = max(1, sum(sizes.experts))
-    needs = fit.ModelNeeds(sum(sizes.trunk) + sizes.head, expert_bytes, 1, expert_bytes, sizes.head, context)
-    offer = fit.MemoryOffer(memory().available_bytes, context_tokens=context_tokens, maps_trunk=True)
-    return fit.divide_memory(needs, [offer.with_gpus(*gpu_room(devices))]).nodes[0]
+    model = needs.ModelNeeds(sum(sizes.trunk) + sizes.head, expert_bytes, 1, expert_bytes, sizes.head, context)
+    offer = needs.MemoryOffer(memory().available_bytes, context_tokens=context_tokens, maps_trunk=True)
+    return divide_memory(model, [offer.with_gpus(*gpu_room(devices))]).nodes[0]
 
 
 def divide(
@@ -136,7 +137,7 @@ def divide(
         GpuError: The GPUs have too little free memory.
     """
     if kv_bytes is None:
-        context = fit.ContextNeeds(fit.CONTEXT_TOKENS_WANTED, -(-kv_most_bytes // fit.CONTEXT_TOKENS_WANTED))
+        context = needs.ContextNeeds(CONTEXT_TOKENS_WANTED, -(-kv_most_bytes // CONTEXT_TOKENS_WANTED))
         kv_bytes = partial(lone_memory, sizes, context, None)
     kv_share = kv_share or partial(_even_share, sizes.kept)
     may_shrink = callable(kv_bytes)

@@ -25,21 +25,23 @@ from meshmoe.engine import loaded_model
 from meshmoe.engine.backends.native import gpu_division, self_test
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
-from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, free_bytes, lone_memory
+from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, free_bytes, gpu_room, lone_memory
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.kvcache.layout import BlockLayout, Windows, layer_mask
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, equal_shares, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
+from meshmoe.memory.division import expert_memory_bytes
+from meshmoe.memory.needs import ContextNeeds, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import gpu_probe, packed_files
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.packed_files import PackedFiles
-from meshmoe.node import worker
+from meshmoe.node.offers import first_offer
 from meshmoe.node.settings import NodeSettings
-from meshmoe.switching.fit import ContextNeeds, ModelNeeds
+from meshmoe.node.worker import _pool_for
 from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_allocations import check_several_allocations
 from tests.engine.batches import IDS
@@ -143,13 +145,13 @@ def plan(monkeypatch, gpu, ram_gib, experts_gib, kv_bytes=None, *, maps=True):
     context = ContextNeeds(1 << 18, 1 << 16)
     shares = divide([gpu], sizes, 1 << 50, kv_bytes or partial(lone_memory, sizes, context, None))
     needs = ModelNeeds(10 * GIB, experts_gib * GIB, GIB, GIB, context=context)
-    monkeypatch.setattr(worker, "gpu_shares", lambda *_: shares)
-    monkeypatch.setattr(worker, "needs_of_loaded", lambda _: needs)
     experts = [SimpleNamespace(layer=0)] * experts_gib
     model = SimpleNamespace(gpus=[gpu], draft_model=None, expert_bytes=[GIB], experts=experts)
     model.maps_trunk = True
     model.trunk_ram_bytes = 0
-    pool = worker.make_pool(replace(SETTINGS, kv_cache_bytes=kv_bytes), None, model, EngineLimits(), maps=maps)
+    settings = replace(SETTINGS, kv_cache_bytes=kv_bytes)
+    offer = first_offer(settings, model, needs.trunk_bytes, gpu_room([gpu]), maps=maps)
+    pool = _pool_for(offer, needs, settings, None, model, maps=maps)
     return round(pool.capacity_bytes / GIB), round(shares.kv_bytes / GIB)
 
 
@@ -170,10 +172,8 @@ def test_unified_memory_counts_once(gpu, ram_gib, experts_gib, expected, monkeyp
 
 def test_a_cpu_node_counts_its_loaded_trunk_once(monkeypatch):
     monkeypatch.setattr(system, "memory", lambda: Memory(128 * GIB, 90 * GIB))  # 100 GiB before the trunk was loaded
-    monkeypatch.setattr(worker, "needs_of_loaded", lambda _: ModelNeeds(10 * GIB, 200 * GIB, GIB, GIB))
-    model = SimpleNamespace(gpus=[], draft_model=None, expert_bytes=[GIB], experts=[SimpleNamespace(layer=0)] * 200)
-    model.maps_trunk = False
-    assert worker.make_pool(SETTINGS, None, model, EngineLimits(), maps=True).capacity_bytes == 80 * GIB
+    offer = first_offer(SETTINGS, SimpleNamespace(draft_model=None, maps_trunk=False), 10 * GIB, None, maps=True)
+    assert expert_memory_bytes(offer, ModelNeeds(10 * GIB, 200 * GIB, GIB, GIB)) == 80 * GIB
 
 
 def test_a_large_kv_cache_takes_unified_memory_from_experts(monkeypatch):

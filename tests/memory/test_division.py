@@ -5,19 +5,17 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshmoe.node.models.choosing import outline_of
-from meshmoe.node.models.recommended import recommended_model
-from meshmoe.switching.fit import (
+from meshmoe.memory.division import (
     CONTEXT_TOKENS_WANTED,
-    ContextNeeds,
-    MemoryOffer,
-    ModelNeeds,
     divide_memory,
     expert_memory_bytes,
     holdable_bytes,
     kv_bytes_reserved,
     missing_bytes,
 )
+from meshmoe.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
+from meshmoe.node.models.choosing import outline_of
+from meshmoe.node.models.recommended import recommended_model
 
 GIB = 1 << 30
 

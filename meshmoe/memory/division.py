@@ -19,16 +19,12 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import Annotated, NamedTuple
-
-import msgspec
-from msgspec import Meta
+from typing import NamedTuple
 
 from meshmoe.core.config import Capacity
 from meshmoe.core.errors import CapacityError
-from meshmoe.core.messages import ByteCount, ShortText
 from meshmoe.core.units import format_size
+from meshmoe.memory.needs import STATES_MAX, STATES_MIN, ContextNeeds, MemoryOffer, ModelNeeds
 
 MEMORY_SHARE = 0.8
 """The share of its memory that a node is assumed to give to weights if it makes no offer."""
@@ -40,9 +36,6 @@ _CONTEXT_TOKENS_MIN = 16_384
 """The context that a node keeps even if weights are then read from disk."""
 
 _CONTEXT_STEP_TOKENS = 1024
-
-_WORKING_SHARE = 0.1
-"""The share of free RAM that stays free for activations, calls from peers and other programs."""
 
 _KV_SHARE = 0.25
 """The share of a node's memory that the smallest context may take from weights, and cached prefixes from other uses."""
@@ -58,127 +51,6 @@ _REQUESTS_MAX = 24
 
 _KV_BYTES_MIN = 64 << 20
 """The smallest default KV cache, unless those requests need less."""
-
-_STATES_MIN = 4
-_STATES_MAX = 16
-"""Between these numbers of recurrent states, they get as much memory as the context's tokens."""
-
-TokenCount = Annotated[int, Meta(ge=0, lt=1 << 32)]
-
-
-class ContextNeeds(msgspec.Struct, frozen=True):
-    """The KV cache of one sequence in all layers.
-
-    Attributes:
-        tokens_max: The model's own context.
-        token_bytes: The size of a token in the layers without a sliding window.
-        window_token_bytes: The size of a token in those with one.
-        window_tokens: The most tokens that a sequence keeps in them.
-        state_bytes: The size of a recurrent state.
-        layer_share: The largest share of any of these sizes that one layer has, or layers that cannot be kept apart.
-    """
-
-    tokens_max: TokenCount = 0
-    token_bytes: ByteCount = 0
-    window_token_bytes: ByteCount = 0
-    window_tokens: TokenCount = 0
-    state_bytes: ByteCount = 0
-    layer_share: Annotated[float, Meta(ge=0, le=1)] = 1.0
-
-    def blocks_bytes(self, tokens: int) -> int:
-        """Return the size of the KV blocks that give a context. Two blocks are spare or partly filled."""
-        tokens = min(tokens, self.tokens_max) + 64
-        return tokens * self.token_bytes + min(tokens, self.window_tokens + 64) * self.window_token_bytes
-
-    def size_bytes(self, tokens: int) -> int:
-        """Return the size of a KV cache that gives a context, with the recurrent states that go with it."""
-        blocks_bytes = self.blocks_bytes(tokens)
-        return blocks_bytes + min(_STATES_MAX * self.state_bytes, max(_STATES_MIN * self.state_bytes, blocks_bytes))
-
-    def share_of(self, layers_share: float) -> float:
-        """Return the share of a KV cache that a range with this share of the layers has at most.
-
-        The layers with the largest share are taken to be evenly spaced.
-        """
-        if not self.layer_share:
-            return min(1.0, layers_share)
-        return min(1.0, max(1, math.ceil(round(layers_share / self.layer_share, 6))) * self.layer_share)
-
-
-@dataclass(frozen=True, slots=True)
-class ModelNeeds:
-    """The memory that a model takes once it is loaded.
-
-    Attributes:
-        trunk_bytes: The trunk. Tables that stay on disk do not count.
-        expert_bytes: All experts, with IQ formats expanded.
-        expert_bytes_max: The largest of them.
-        compact_bytes: All experts as a node without a GPU keeps them if its memory is short.
-        head_bytes: The part of the trunk that any node needs for its own requests. None counts all of it.
-        context: Its KV cache.
-    """
-
-    trunk_bytes: int
-    expert_bytes: int
-    expert_bytes_max: int
-    compact_bytes: int
-    head_bytes: int | None = None
-    context: ContextNeeds = field(default_factory=ContextNeeds)
-
-    @property
-    def compact_percent(self) -> int:
-        """`compact_bytes` in percent of `expert_bytes`, rounded up, as placement counts it."""
-        return min(100, -(-100 * self.compact_bytes // self.expert_bytes))
-
-    def trunk_bytes_for(self, layers_share: float) -> int:
-        """Return the trunk's memory on a node that maps it, and computes some share of the layers."""
-        head_bytes = self.trunk_bytes if self.head_bytes is None else self.head_bytes
-        return head_bytes + int(layers_share * max(0, self.trunk_bytes - head_bytes))
-
-
-class MemoryOffer(msgspec.Struct, frozen=True):
-    """The memory that a node would have for a model if it held no other, and the options that decide its use.
-
-    Attributes:
-        free_bytes: Free RAM.
-        reserved_bytes: The part of it that is set aside for other purposes, such as ``--local-memory``.
-        gpu_bytes: The memory that GPUs add to the RAM; None without a GPU.
-        capacity_bytes: ``--capacity`` if it is a size.
-        capacity_share: ``--capacity`` if it is a fraction of the experts.
-        weights: ``--weights``.
-        dtype: ``--dtype``.
-        context_tokens: ``--context``.
-        kv_cache_bytes: ``--kv-cache``.
-        maps_trunk: Whether it can leave the trunk of other nodes' layers on its disk.
-        vram_bytes: All that its GPUs can hold, in unified memory too; 0 if that is ``gpu_bytes``.
-    """
-
-    free_bytes: ByteCount
-    reserved_bytes: ByteCount = 0
-    gpu_bytes: ByteCount | None = None
-    capacity_bytes: ByteCount | None = None
-    capacity_share: Annotated[float, Meta(ge=0, le=1e6)] | None = None
-    weights: ShortText = "published"
-    dtype: ShortText = "auto"
-    context_tokens: TokenCount | None = None
-    kv_cache_bytes: ByteCount | None = None
-    maps_trunk: bool = False
-    vram_bytes: ByteCount = 0
-
-    @property
-    def usable_bytes(self) -> int:
-        """The RAM for weights and the KV cache."""
-        return max(0, int((1 - _WORKING_SHARE) * self.free_bytes) - self.reserved_bytes)
-
-    def with_gpus(self, vram_bytes: int, added_bytes: int) -> MemoryOffer:
-        """Return the offer with GPUs that can hold so much, and that add so much to the RAM.
-
-        ``added_bytes`` is negative if their reserve is in the RAM. It then shares the RAM that stays free anyway.
-        """
-        reserved_bytes = self.reserved_bytes + max(0, -added_bytes - int(_WORKING_SHARE * self.free_bytes))
-        return msgspec.structs.replace(
-            self, gpu_bytes=max(0, added_bytes), vram_bytes=max(1, vram_bytes), reserved_bytes=reserved_bytes
-        )
 
 
 class NodeMemory(NamedTuple):
@@ -292,7 +164,7 @@ def _pooled_shares(needs: ModelNeeds, rooms: Sequence[int], tokens: int) -> list
     least_bytes = context.size_bytes(_CONTEXT_TOKENS_MIN)
     pools = [[room for room in rooms if room >= smallest] for smallest in sorted(set(rooms) - {0})]
     pool = max(pools, key=whole_kv_bytes, default=[])
-    is_enough = lone_bytes >= max(least_bytes, context.blocks_bytes(tokens) + _STATES_MIN * context.state_bytes)
+    is_enough = lone_bytes >= max(least_bytes, context.blocks_bytes(tokens) + STATES_MIN * context.state_bytes)
     if is_enough or not pool or whole_kv_bytes(pool) < max(least_bytes, lone_bytes):
         return [1.0] * len(rooms)
     return [room / sum(pool) if room in pool else 1.0 for room in rooms]
@@ -361,7 +233,7 @@ def _node_memory(
     blocks_bytes = kv_bytes * context.blocks_bytes(tokens) // max(1, whole_kv_bytes)
     if kv_bytes == kv_bytes_max:  # Then the context comes before further recurrent states.
         kv_share = context.share_of(min(share, vram.pooled_share))
-        states_bytes = kv_share * _STATES_MIN * context.state_bytes
+        states_bytes = kv_share * STATES_MIN * context.state_bytes
         blocks_bytes = max(blocks_bytes, int(min(kv_share * context.blocks_bytes(tokens), kv_bytes - states_bytes)))
     if offer.context_tokens is None:
         # The other half of what is spare stays free for local models.
@@ -410,7 +282,7 @@ def _with_least_context(
     kv_bytes = min(_kv_bytes_max(offer, vram, needs, tokens), int(share * context.size_bytes(tokens)))
     blocks_bytes = kv_bytes * context.blocks_bytes(tokens) // max(1, context.size_bytes(tokens))
     if offer.context_tokens is None:
-        least_bytes = _KV_BYTES_MIN + int(share * _STATES_MIN * context.state_bytes)
+        least_bytes = _KV_BYTES_MIN + int(share * STATES_MIN * context.state_bytes)
         kv_bytes = max(kv_bytes, min(least_bytes, _kv_bytes_useful(context)))
     return node._replace(kv_bytes=max(node.kv_bytes, kv_bytes), blocks_bytes=max(node.blocks_bytes, blocks_bytes))
 
@@ -440,7 +312,7 @@ def _context_tokens(needs: ModelNeeds, nodes: Sequence[NodeMemory], stretch: flo
     context = needs.context
 
     def tokens_on(node: NodeMemory) -> int:
-        blocks_bytes = max(node.blocks_bytes, node.kv_bytes // 2, node.kv_bytes - 4 * _STATES_MAX * context.state_bytes)
+        blocks_bytes = max(node.blocks_bytes, node.kv_bytes // 2, node.kv_bytes - 4 * STATES_MAX * context.state_bytes)
         whole_bytes = blocks_bytes / _kv_share(node, context, stretch) + 64
         tokens = range(context.tokens_max + 1)
         return max(0, bisect_left(tokens, True, key=lambda count: context.blocks_bytes(count) > whole_bytes) - 1)

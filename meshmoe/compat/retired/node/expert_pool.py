@@ -1,0 +1,27 @@
+"""The released function that created a node's expert pool apart from its start."""
+
+from __future__ import annotations
+
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.engine import EngineLimits
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.node.models.needs import needs_of_loaded
+from meshmoe.node.models.source import ModelSource
+from meshmoe.node.offers import first_offer, used_gpu_room
+from meshmoe.node.settings import NodeSettings
+from meshmoe.node.worker import _pool_for
+
+
+def make_pool(
+    settings: NodeSettings, source: ModelSource, model: LoadedModel, limits: EngineLimits, *, maps: bool
+) -> ExpertPool:
+    """Create the expert pool, with the configured capacity or as much memory as the machine can spare.
+
+    ``maps`` is whether experts are mapped from files, in which case those on a GPU need no RAM.
+
+    Raises:
+        CapacityError: The capacity is too small for a single expert.
+    """
+    needs = needs_of_loaded(model)
+    offer = first_offer(settings, model, needs.trunk_bytes, used_gpu_room(model, limits), maps=maps)
+    return _pool_for(offer, needs, settings, source, model, maps=maps)
