@@ -16,6 +16,7 @@ import click
 import trio
 from rich.console import Console
 
+from meshmoe.core.start_phases import describe_start, start_phase
 from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.logs import Log
@@ -110,7 +111,7 @@ async def _live_announced(
     # The imports take seconds. Meanwhile, threads read the weights and listen for other nodes.
     reading = ExitStack()
     reading.enter_context(reading_ahead(settings))
-    with waiting(console, "starting"), interruptible():
+    with waiting(console, "starting"), interruptible(), start_phase("imports"):
         gc.disable()
         import meshmoe.transport.zmq_transport  # a short import, but long enough to discover a node with our name
 
@@ -209,6 +210,9 @@ async def _announce_each_run(
 
     async def announce() -> None:
         await _announce(node, http, log.console(), beacon)
+        if not announced.is_set():
+            level = logging.DEBUG if log.console().is_terminal else logging.INFO  # a terminal has shown the progress
+            logging.getLogger("meshmoe").log(level, "%s", describe_start())
         announced.set()
         await show_loading(node, log.console())
 

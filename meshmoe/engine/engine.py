@@ -22,6 +22,7 @@ import torch
 import trio
 from torch import Tensor
 
+from meshmoe.core.start_phases import start_phase
 from meshmoe.core.errors import OverloadedError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.resources import memory
@@ -500,6 +501,7 @@ async def open_engine(
         yield Engine(model, pool, limits, compute, nursery, backend, clock)
 
 
+@start_phase("engine")
 def _open_backend(
     model: LoadedModel,
     pool: ExpertPool,

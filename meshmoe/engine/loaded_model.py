@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from meshmoe import __version__
+from meshmoe.core.start_phases import start_phase
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.system import system
@@ -258,7 +259,8 @@ def load_model(
         GpuError: A GPU was required and none can be used.
     """
     dtype = dtype or source.dtype
-    tokenizer = load_tokenizer(source.directory)
+    with start_phase("tokenizer"):
+        tokenizer = load_tokenizer(source.directory)
     gpus, gpu_wanted = _gpus(device)
     rounded = _EXPERT_KINDS[weights]
     sizes = packed_expert_bytes(source, dtype, rounded)
@@ -350,6 +352,7 @@ def _tokens(module: Any, name: str) -> tuple[int, ...]:
     return tuple(token for token in found if isinstance(token, int) and 0 <= token < vocabulary)
 
 
+@start_phase("trunk")
 def _native_model(
     source: WeightSource,
     trunk: Trunk,
@@ -412,6 +415,7 @@ def _draft_once(model: MtpModel, main: NativeModel) -> None:
     sequence.close()
 
 
+@start_phase("drafter")
 def _own_mtp(
     source: WeightSource, native: NativeModel | None, files: PackedFiles | None
 ) -> MtpModel | Assistant | None:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import torch
 
+from meshmoe.core.start_phases import start_phase
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationStats
@@ -67,6 +68,7 @@ def fitted(model: ModelBytes, layer_s: dict[int, float], copied_bytes: float) ->
     return GpuPrefill(row_byte_s, (layer_s[rows] - row_byte_s * work[rows]) / copied_bytes)
 
 
+@start_phase("timing")
 def _measure(job: Job, engine: Engine, model: ModelBytes) -> GpuPrefill:
     backend = engine.backend
     run = whole_run(engine)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from meshmoe.core.start_phases import start_phase
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, PeerError
 from meshmoe.core.files import lock_directory, write_whole
 from meshmoe.core.ids import ExpertId, NodeId
@@ -104,7 +105,8 @@ async def open_checkpoint(
         CapacityError: The trunk can neither be mapped nor fit in this machine's memory.
         CheckpointError: It is not usable. The message gives the reason.
     """
-    checkpoint = await trio.to_thread.run_sync(partial(Checkpoint.open, directory, cache_dir=cache_dir))
+    with start_phase("headers"):
+        checkpoint = await trio.to_thread.run_sync(partial(Checkpoint.open, directory, cache_dir=cache_dir))
     if settings is not None:
         await trio.to_thread.run_sync(_check_memory, settings, checkpoint)
     await trio.to_thread.run_sync(mark_in_use, directory, checkpoint)
@@ -113,7 +115,8 @@ async def open_checkpoint(
     def report(done_bytes: int) -> None:
         progress("computing the model's digest", done_bytes, total_bytes)
 
-    manifest = await trio.to_thread.run_sync(lambda: checkpoint.manifest(report, cache_dir=cache_dir))
+    with start_phase("digest"):
+        manifest = await trio.to_thread.run_sync(lambda: checkpoint.manifest(report, cache_dir=cache_dir))
     origin = ""
     with suppress(OSError, ValueError):
         origin = (directory / ORIGIN_FILE).read_text(encoding="utf-8").strip()

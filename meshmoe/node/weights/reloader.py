@@ -10,6 +10,7 @@ from typing import Literal
 
 import trio
 
+from meshmoe.core.start_phases import start_phase
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
@@ -100,6 +101,7 @@ class Reloader:
         self._damaged.add(expert)
         self._woken.set()
 
+    @start_phase("experts")
     def load(self, expert: ExpertId) -> Expert:
         """Load an expert in its form, on any thread. Raises as `LoadedModel.load_expert`."""
         form = self._form_for(expert)

@@ -33,6 +33,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from meshmoe.core.start_phases import start_phase
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
@@ -133,6 +134,7 @@ def verify(subject: Subject, shares: Sequence[GpuShare]) -> str:
     return result.message
 
 
+@start_phase("self-test")
 def _test(subject: Subject, shares: Sequence[GpuShare]) -> SelfTestResult:
     """Run the test and store its result. Raises `GpuError` unless the GPUs can be used."""
     devices = [share.device for share in shares]
