@@ -16,7 +16,6 @@ import click
 import trio
 from rich.console import Console
 
-from meshmoe.core.start_phases import describe_start, start_phase
 from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.logs import Log
@@ -33,6 +32,7 @@ from meshmoe.cli.starting.model_offers import first_model, suggest_after_joins
 from meshmoe.core.errors import CheckpointError, ConfigError, JoinError, NotReadyError
 from meshmoe.core.files import default_socket_path
 from meshmoe.core.messages import Endpoints
+from meshmoe.core.start_phases import describe_start, start_phase
 from meshmoe.core.starting import remove_note
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact, parse_peer
@@ -118,6 +118,10 @@ async def _live_announced(
         if beacon is not None and not known and (other := beacon.namesake()) is not None:
             raise JoinError(f"{other.address}: {name_taken(settings.node)}")
         import_torch()
+        if settings.device in ("auto", "cuda"):
+            from meshmoe.native.cuda import start_driver
+
+            start_driver()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
         from meshmoe.api.http.server import serve_api
         from meshmoe.node.node import Node

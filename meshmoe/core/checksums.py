@@ -23,8 +23,8 @@ logger = logging.getLogger(__name__)
 
 CHECKSUM_BYTES = 16
 
-_CHUNK_BYTES = 256 << 10
-"""Files are read in parts that fit in a CPU's cache."""
+_CHUNK_BYTES = 1 << 20
+"""Files are read in parts that fit in a CPU's cache. With smaller ones, threads would mostly wait for the GIL."""
 
 _LIST_FILE = ".checksums"
 

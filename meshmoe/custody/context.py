@@ -57,6 +57,8 @@ class CustodyConfig:
         intake_retry_s: The pause before an abandoned intake is tried again.
         leave_idle_s: How long a leaving node waits for any progress if the others lack the memory to take over.
         leave_patience_s: The same if they have the memory. One expert's transfer time on the slowest link is added.
+        lone_loads_max: ``loads_max`` for a node without peers. A load cannot be cancelled, which matters only where
+            plans change.
     """
 
     slots: int = SLOTS_MAX
@@ -77,6 +79,7 @@ class CustodyConfig:
     intake_retry_s: float = 2.0
     leave_idle_s: float = 5.0
     leave_patience_s: float = 30.0
+    lone_loads_max: int = 256
 
     def __post_init__(self) -> None:
         """Refuse combinations in which the protocol cannot work."""

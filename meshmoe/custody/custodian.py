@@ -179,7 +179,7 @@ class Custodian:
                 break
             if context.expert_bytes[expert] >= too_large_bytes:
                 continue  # first, for there can be thousands
-            if context.book[expert].resident or expert in self._intakes or not self._has_source(expert):
+            if expert in self._intakes or context.book[expert].resident or not self._has_source(expert):
                 continue
             ready_s = self._intakes.resting_until_s(expert)
             if ready_s > context.now:
@@ -227,7 +227,9 @@ class Custodian:
     def _has_enough_intakes(self, expert: ExpertId) -> bool:
         """Return whether an expert must wait for another intake to end."""
         config = self._context.config
-        return len(self._intakes) >= (config.loads_max if expert in self._context.on_disk else config.intakes_max)
+        if expert not in self._context.on_disk:
+            return len(self._intakes) >= config.intakes_max
+        return len(self._intakes) >= (config.loads_max if self._context.survey.nodes else config.lone_loads_max)
 
     def stranded(self) -> tuple[ExpertId, ...]:
         """Return vacancies that are on this disk but do not fit in memory, and for which peers know no source."""

@@ -72,6 +72,10 @@ class IntakeState(Enum):
     LOADING = auto()
 
 
+_FETCHING = IntakeState.FETCHING
+"""Looking up a member of an enum is slow for a test that every event makes of hundreds of intakes."""
+
+
 @dataclass(slots=True)
 class Intake:
     """The progress of one incoming expert.
@@ -266,7 +270,8 @@ class Intakes:
 
     def _request_more(self) -> None:
         """Continue the intakes that wait only for credit."""
-        for expert, intake in sorted(self._intakes.items(), key=lambda item: not item[1].is_urgent):
+        fetching = [item for item in self._intakes.items() if item[1].state is _FETCHING]
+        for expert, intake in sorted(fetching, key=lambda item: not item[1].is_urgent):
             if intake.state is IntakeState.FETCHING and intake.ready_s == NEVER_S:
                 self._request(expert, intake)
 

@@ -14,9 +14,9 @@ import torch
 from torch import nn
 
 from meshmoe import __version__
-from meshmoe.core.start_phases import start_phase
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.start_phases import start_phase
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
 from meshmoe.engine.backends.native.drafters.assistant import Assistant
@@ -40,10 +40,10 @@ from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import Trunk, load_trunk
-from meshmoe.native.cuda import CudaGpu, find_compiler, open_gpus
-from meshmoe.native.gpu import Device, GpuError
+from meshmoe.native.cuda import CudaGpu, compile_ahead, find_compiler, open_gpus
+from meshmoe.native.gpu import PROBE_SOURCE, Device, GpuError, source_of
 from meshmoe.native.library import Kind, ThreadPool
-from meshmoe.native.matrix import Matrix
+from meshmoe.native.matrix import Matrix, packed_kind
 from meshmoe.native.packed_files import SIZE_BYTES_MIN, PackedFiles
 from meshmoe.native.vulkan import device as vulkan
 
@@ -196,7 +196,7 @@ class LoadedModel:
             weights = None
             if (stored := next(filter(source.has_expert, experts), None)) is not None:
                 with contextlib.suppress(CheckpointError):  # the node fetches a damaged expert again once it runs
-                    weights = self.load_expert(source, stored)
+                    weights = self.load_expert(source, stored, in_ram=True)  # no upload releases its pages
             if weights is None:
                 dtype = _kept_in(source, [source.layout.layer_of(experts[0])], self.dtype)
                 weights = Expert.of(random_expert(expert_shapes(source, experts[0].layer, dtype)), self.rounded)
@@ -271,7 +271,11 @@ def load_model(
             stored = str(_kept_in(source, source.layers, dtype)).removeprefix("torch.")
             place = files(stored if weights == "published" else weights)
     may_be_native = decode != "generic" and source.family in FAMILIES
+    if may_be_native:
+        _compile_ahead(gpus, source, dtype, rounded)
     trunk_files = place if may_be_native and (map_trunk or gpus) else None
+    if trunk_files is not None:
+        trunk_files.map_trunk_ahead()
     trunk = load_trunk(source, dtype, lazy=trunk_files is not None)
     layers = bind_experts(trunk.module)
     try:
@@ -337,6 +341,19 @@ def load_model(
         source=source,
         draft_warning=draft_warning,
     )
+
+
+def _compile_ahead(gpus: Sequence[Device], source: WeightSource, dtype: torch.dtype, rounded: Kind | None) -> None:
+    """Begin to compile the self-test's probe and the experts' kernels, which are needed one after the other."""
+    architectures = {gpu.kind for gpu in gpus if isinstance(gpu, CudaGpu)}
+    if not architectures:
+        return
+    kinds = set[Kind]()
+    for layer in {_form_of(layer): layer for layer in source.layout.layers}.values():
+        gate, up, down, *_ = expert_shapes(source, layer.ordinal, _kept_in(source, [layer], dtype))
+        kinds.update(packed_kind(matrix.scheme, rounded) for matrix in (gate, up, down) if matrix is not None)
+    for architecture in architectures:
+        compile_ahead([PROBE_SOURCE, *map(source_of, sorted(kinds))], architecture)
 
 
 def _image_token(source: WeightSource, tokenizer: Any) -> int:

@@ -40,6 +40,7 @@ _ModelNames = dict[frozenset[str], dict[str, set[str]]]
 _ON_PLAIN_SIZES: dict[str, Callable[..., object]] = {
     "expect_true": bool,
     "guard_or_false": bool,
+    "guard_or_true": bool,
     "guarding_hint_or_throw": int,
     "has_guarding_hint": lambda _: True,
     "is_nested_int": lambda _: False,

@@ -313,6 +313,12 @@ class Matrix:
         """Size of the packed weights."""
         return int(self.table.panel_bytes) * -(-self.outputs // PANEL)
 
+    def touch_pages(self) -> None:
+        """Make the pages of a memory-mapped matrix's file resident. The page faults do not hold the GIL."""
+        for kept in self._kept:
+            if isinstance(kept, mmap.mmap):
+                np.frombuffer(kept, np.uint8)[:: mmap.PAGESIZE].max()
+
     def release_pages(self) -> None:
         """Release the resident pages of a memory-mapped matrix. They are read from the file again on demand."""
         for kept in self._kept:

@@ -22,6 +22,7 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
 import torch
@@ -56,6 +57,8 @@ _UNUSED_S = 30 * 86_400
 
 SIZE_BYTES_MIN = 256 << 10
 """Smaller matrices are not cached, because packing them is as fast as opening a file."""
+
+_MAPPERS_MAX = 8
 
 TRUNK_PREFIX = "trunk-"
 """The beginning of the file names of `pack_trunk` and `PackedFiles.move`."""
@@ -96,6 +99,7 @@ class PackedFiles:
         self._digest = digest
         self._lock: _SharedLock | None = None
         self._loaded = set[str]()
+        self._ahead = dict[str, Future[Mapping[str, Matrix] | None]]()
         self._open_directory()
         for other in packed_models(root):
             if other.layout < LAYOUT or other.used_s < time.time() - _UNUSED_S:
@@ -117,8 +121,9 @@ class PackedFiles:
         """
         self._loaded.add(name)
         path = self._directory / name
-        origin = f"{self._digest} {self.variant} {name}".encode()
-        found = _map(path, origin)
+        origin = self._origin(name)
+        ahead = self._ahead.pop(name, None)
+        found = _map(path, origin) if ahead is None else ahead.result()
         if found is not None:
             return found
         if not self.is_worth_a_file(size_bytes) or not self._has_room(size_bytes):
@@ -143,6 +148,17 @@ class PackedFiles:
             with contextlib.suppress(OSError):
                 system.remove(part)
             os.close(descriptor)
+
+    def map_trunk_ahead(self) -> None:
+        """Begin to verify and map the trunk's files on other threads, for `load`. `remove_unused_trunk` ends that."""
+        mappers = ThreadPoolExecutor(min(_MAPPERS_MAX, cores()), thread_name_prefix="meshmoe-map")
+        for path in self._directory.glob(f"{TRUNK_PREFIX}*"):
+            if not path.suffix:
+                self._ahead[path.name] = mappers.submit(_map, path, self._origin(path.name))
+        mappers.shutdown(wait=False)
+
+    def _origin(self, name: str) -> bytes:
+        return f"{self._digest} {self.variant} {name}".encode()
 
     def has(self, name: str) -> bool:
         """Return whether a file has been written. It is verified only by `load`."""
@@ -193,6 +209,8 @@ class PackedFiles:
 
         Other options and other releases pack a trunk differently, and their files would add up.
         """
+        wait(self._ahead.values())
+        self._ahead.clear()
         unused = [path.name for path in self._directory.glob(f"{TRUNK_PREFIX}*") if path.name not in self._loaded]
         if unused and not self.is_shared():
             for name in unused:

@@ -15,6 +15,7 @@ import trio
 
 from meshmoe.core.errors import CapacityError, MeshmoeError
 from meshmoe.core.resources import memory
+from meshmoe.core.start_phases import start_phase
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.custody.rule import NodeRun
@@ -167,7 +168,8 @@ class Worker:
             with trio.move_on_after(1.0):
                 await self.placement.peers.wait_changed()
             await trio.sleep(PAUSE_S)
-        await warm_up(self.engine)
+        with start_phase("warm-up"):
+            await warm_up(self.engine)
         await self.rates.measure_gpu_prefill()
         self.warm = True
 

@@ -21,6 +21,7 @@ import mmap
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -41,6 +42,9 @@ from meshmoe.native.matrix import GGUF_BLOCKS
 ALIGNMENT_BYTES = 64
 
 _MAPPED_BYTES_MIN = 64 << 10
+
+_PART_BYTES = 4 << 20
+_READERS = 8
 
 _scratch = threading.local()
 
@@ -337,8 +341,20 @@ class TensorFiles:
     def read(self, key: str) -> torch.Tensor:
         """Read a tensor into new, aligned memory. Quantized blocks are returned as bytes. Raises as `read_into`."""
         buffer = aligned_buffer(self.tensors[key].size_bytes)
-        self.read_into(key, 0, bytes_of(buffer))
+        self._read_whole(key, bytes_of(buffer))
         return view_as(buffer, self.tensors[key])
+
+    def _read_whole(self, key: str, out: memoryview) -> None:
+        """Fill fresh memory on several threads, because one core clears and copies pages far below RAM's rate."""
+        if len(out) <= _PART_BYTES:
+            self.read_into(key, 0, out)
+            return
+
+        def read_part(offset_bytes: int) -> None:
+            self.read_into(key, offset_bytes, out[offset_bytes : offset_bytes + _PART_BYTES])
+
+        with ThreadPoolExecutor(_READERS, thread_name_prefix="meshmoe-read") as readers:
+            list(readers.map(read_part, range(0, len(out), _PART_BYTES)))
 
     def read_into(self, key: str, offset_bytes: int, out: memoryview) -> None:
         """Fill ``out`` with the tensor's bytes from ``offset_bytes`` on. Safe from any thread; releases the GIL.

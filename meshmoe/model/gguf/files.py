@@ -311,10 +311,7 @@ class _Header:
         return struct.unpack(layout, self._file.read(struct.calcsize(layout)))
 
     def _text(self) -> str:
-        (size_bytes,) = self._take("Q")
-        if size_bytes > self._size_bytes:
-            raise ValueError("a string is longer than the file")
-        return self._file.read(size_bytes).decode("utf-8", "replace")
+        return self._texts(1)[0]
 
     def _value(self, kind: int) -> Any:
         if kind == _STRING:
@@ -326,7 +323,21 @@ class _Header:
             raise ValueError("a list is longer than the file")
         if kind in _SCALARS:
             return list(self._take(f"{count}{_SCALARS[kind]}"))
+        if kind == _STRING:
+            return self._texts(count)
         return [self._value(kind) for _ in range(count)]
+
+    def _texts(self, count: int) -> list[str]:
+        """Read strings in one tight loop, because a vocabulary and its merges have up to a million."""
+        read = self._file.read
+        unpack = struct.Struct("<Q").unpack
+        texts = []
+        for _ in range(count):
+            (size_bytes,) = unpack(read(8))
+            if size_bytes > self._size_bytes:
+                raise ValueError("a string is longer than the file")
+            texts.append(read(size_bytes).decode("utf-8", "replace"))
+        return texts
 
 
 def _kind_name(kind: int) -> str:

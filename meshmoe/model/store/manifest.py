@@ -484,10 +484,15 @@ def make_manifest(source: WeightSource, trunk_digest: bytes, expert_digests: Map
 
 
 def _digest_trunk(source: WeightSource, advance: Progress, state: UnitHash) -> bytes:
-    for offset_bytes in range(0, source.trunk_bytes, _CHUNK_BYTES):
-        chunk = source.read_trunk(offset_bytes, _CHUNK_BYTES)
-        state.update(chunk)
-        advance(len(chunk))
+    """Hash each chunk while another thread reads the next, because one core must hash the whole trunk."""
+    read_bytes = 0
+    with ThreadPoolExecutor(1, thread_name_prefix="meshmoe-digest") as reader:
+        reading = reader.submit(source.read_trunk, 0, _CHUNK_BYTES)
+        while chunk := reading.result():
+            read_bytes += len(chunk)
+            reading = reader.submit(source.read_trunk, read_bytes, _CHUNK_BYTES)
+            state.update(chunk)
+            advance(len(chunk))
     return state.digest()
 
 

@@ -10,8 +10,8 @@ from typing import Literal
 
 import trio
 
-from meshmoe.core.start_phases import start_phase
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.start_phases import start_phase
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
@@ -107,6 +107,8 @@ class Reloader:
         form = self._form_for(expert)
         source = self._files.source
         weights = self._model.load_expert(source, expert, compact=form is Form.COMPACT, in_ram=form is Form.RAM)
+        if self.conditions.has_gpu:  # otherwise the one thread that uploads would take all page faults
+            weights.up.touch_pages()
         self._forms[expert] = form
         return weights
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 
@@ -28,6 +28,7 @@ from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
+from meshmoe.node.weights.load_queue import LoadQueue
 from meshmoe.node.weights.transfer import Transfer, UnitClient
 from meshmoe.transport.base import start_unless_closed
 from meshmoe.transport.codec import Frame
@@ -67,6 +68,7 @@ class ExpertIntake:
         self._pool = pool
         self._unit_client = unit_client
         self._load_expert = load_expert
+        self._loads = LoadQueue(load_expert)
         self._feed = feed
         self._steps: dict[ExpertId, deque[Step]] = {}
         self._pieces: dict[tuple[ExpertId, int], Frame] = {}
@@ -87,6 +89,7 @@ class ExpertIntake:
     async def run(self) -> None:
         """Own the tasks, until cancelled."""
         async with trio.open_nursery() as self._nursery:
+            self._nursery.start_soon(self._loads.run)
             if self._files.is_from_peers:
                 await self._keep_synced()
             await trio.sleep_forever()
@@ -138,6 +141,10 @@ class ExpertIntake:
     def load(self, expert: ExpertId) -> None:
         """Verify an expert and load it into the pool. Reports `UnitLoaded` or `UnitFailed`."""
         self._then(expert, lambda: self._load(expert))
+
+    def hurry(self, experts: Iterable[ExpertId]) -> None:
+        """Load experts ahead of the others that wait for a thread."""
+        self._loads.hurry(experts)
 
     def abandon(self, expert: ExpertId) -> None:
         """Stop tracking an expert's transfer. The partial unit stays on disk for a while, for a later attempt."""
@@ -342,7 +349,8 @@ class ExpertIntake:
                 await trio.to_thread.run_sync(partial(self._store.finish, unit, sync=False))
                 self._on_disk |= {expert}  # listing thousands of experts would take milliseconds
             async with turn:
-                self._pool.add(expert, await trio.to_thread.run_sync(self._load_expert, expert))
+                is_needed = self._unit_client.pacer.is_needed(unit)
+                self._pool.add(expert, await self._loads.load(expert, is_urgent=is_needed))
         except MeshmoeError as error:
             self._unit_client.disable_hub()  # it may have sent wrong bytes
             self._failed(expert, error)

@@ -71,7 +71,7 @@ def test_new_requests_are_accepted_while_a_lost_peers_experts_are_loaded_again(t
             await mesh.settle()
             # With no intakes left for the repair, only a request can bring an expert back.
             context = a.worker.custody.machine.context
-            context.config = replace(context.config, loads_max=0)
+            context.config = replace(context.config, loads_max=0, lone_loads_max=0)
             await mesh.remove(b)
             with trio.fail_after(60):
                 while not a.worker.coverage.lacking():
@@ -86,7 +86,8 @@ def test_new_requests_are_accepted_while_a_lost_peers_experts_are_loaded_again(t
 def test_a_starting_node_serves_with_only_the_experts_that_a_request_calls(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
     monkeypatch.setattr(readiness, "_ON_DEMAND_BYTES_MIN", 0)
-    monkeypatch.setattr(driver, "CUSTODY", replace(driver.CUSTODY, loads_max=0))  # only a request loads an expert
+    on_demand = replace(driver.CUSTODY, loads_max=0, lone_loads_max=0)  # only a request loads an expert
+    monkeypatch.setattr(driver, "CUSTODY", on_demand)
     model = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=4)
     short = msgspec.structs.replace(GREEDY, max_tokens=1)
 

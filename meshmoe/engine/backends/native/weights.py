@@ -189,8 +189,9 @@ class TrunkWeights:
         matrices = pack_trunk(self._files, stored, bias, rounded)
         self.groups[-1] += matrices
         self.size_bytes += sum(matrix.size_bytes for matrix in matrices)
-        self.ram_bytes += sum(matrix.size_bytes for matrix in matrices if MappedFile.of(matrix) is None)
-        require_ram(self.ram_bytes)
+        if added_bytes := sum(matrix.size_bytes for matrix in matrices if MappedFile.of(matrix) is None):
+            self.ram_bytes += added_bytes
+            require_ram(self.ram_bytes)
         return [matrix.table for matrix in matrices]
 
     def hold(self, thing: Any) -> int:

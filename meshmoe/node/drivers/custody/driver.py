@@ -45,6 +45,7 @@ from meshmoe.custody.messages import CUSTODY_MESSAGES
 from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.gossip.messages import Claims
 from meshmoe.gossip.store import NodeView
 from meshmoe.membership.events import Received, Send, Tick
 from meshmoe.model.store.expert_store import open_expert_store
@@ -69,6 +70,9 @@ logger = logging.getLogger("meshmoe.node.instance.custody_driver")
 _INBOX_MAX = 4096
 """The most messages from peers that may be queued. Further ones are dropped and counted; the protocol retries."""
 
+_EFFECTS_AT_ONCE = 64
+"""The effects that are carried out before other tasks get a turn. They take a few milliseconds."""
+
 _PLAN_S_MAX = SETTINGS.timing_s_max + 4.0
 """The longest that a starting node waits for its first plan."""
 
@@ -76,6 +80,12 @@ _PLAN_S_MAX = SETTINGS.timing_s_max + 4.0
 def now_s() -> float:
     """Return monotonic seconds that include suspend time. Otherwise a reply from before a suspend would look fresh."""
     return system.uptime_s()
+
+
+def _latest_claims(effects: Iterable[CustodyEffect]) -> list[Claims]:
+    """Return each layer's last entry that some effects publish. It replaces the earlier ones."""
+    entries = (claims for effect in effects if isinstance(effect, PublishClaims) for claims in effect.claims)
+    return list({claims.layer: claims for claims in entries}.values())
 
 
 class CustodyDriver(CustodyInputs):
@@ -166,7 +176,9 @@ class CustodyDriver(CustodyInputs):
 
     def need(self, experts: Iterable[ExpertId]) -> None:
         """Load experts next, because a request cannot reach any holder of them. The node must be able to page."""
-        self.take_needs(experts, trio.current_time())
+        needed = list(experts)
+        self.take_needs(needed, trio.current_time())
+        self.intake.hurry(needed)
         self._network.pacer.queue.release_urgent()
 
     def leave(self) -> None:
@@ -208,9 +220,12 @@ class CustodyDriver(CustodyInputs):
             self._pool.capacity_bytes = self.budget.pool_bytes
             if states := [effect.state for effect in effects if isinstance(effect, Persist)]:
                 await trio.to_thread.run_sync(self._file.write, states[-1])  # it includes the earlier ones
-            for effect in effects:
+            if claims := _latest_claims(effects):
+                self._network.gossip.publish(*claims)
+            for count, effect in enumerate(effects, start=1):
                 self._carry_out(effect)
-                await trio.lowlevel.checkpoint()
+                if count % _EFFECTS_AT_ONCE == 0:
+                    await trio.lowlevel.checkpoint()
             for event in events:
                 if isinstance(event, PieceArrived):
                     self.intake.forget_piece(event.expert, event.offset)
@@ -239,10 +254,8 @@ class CustodyDriver(CustodyInputs):
 
     def _carry_out(self, effect: CustodyEffect) -> None:
         match effect:
-            case Persist():
-                pass  # already written by _work
-            case PublishClaims(claims=claims):
-                self._network.gossip.publish(*claims)
+            case Persist() | PublishClaims():
+                pass  # _work has done these for the whole batch
             case Send(peer=peer, message=message):
                 self._network.messenger.try_post(peer, Lane.CONTROL, message)
             case OpenUnit(expert=expert):
