@@ -41,6 +41,7 @@ from meshmoe.api.models import selection_of, use_embedder
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import listed_prompts
 from meshmoe.api.prompt.unsupported_fields import REFUSED_FOR_VECTORS, refuse_unsupported
+from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import while_wanted
 from meshmoe.engine.embedding.inputs import Limit
 from meshmoe.model.embedding.description import TOKENS_MAX
@@ -198,7 +199,7 @@ async def rerank(request: Request) -> JsonResponse:
 
 async def _in_turn(request: Request, compute: Callable[..., Awaitable[_Result]]) -> _Result:
     """Call a method of `Embedder` with the request's line, for as long as the client wants the result."""
-    return await while_wanted(request, partial(compute, line=request.scope.get("line")))
+    return await while_wanted(request, partial(compute, line=state_of(request).line))
 
 
 async def _read(request: Request, body_type: type[Body]) -> Body:

@@ -11,14 +11,14 @@ models; ``/api/show`` has them.
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from starlette.requests import Request
 
 from meshmoe.api.errors import wrong
+from meshmoe.api.request_state import Lease as Lease  # released under this module
+from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import while_wanted
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
@@ -29,21 +29,6 @@ from meshmoe.node.served_model import ServedModel
 from meshmoe.node.status.schema import LocalModelStatus
 
 _PURPOSE = {"generate": "text generation", "embed": "embeddings", "rerank": "reranking"}
-
-
-@dataclass(slots=True)
-class Lease:
-    """A request's claim on a model of this node. It is stored in the request's scope as ``lease``.
-
-    Attributes:
-        selection: The model.
-        keep_alive: The request's field of that name, as it was sent.
-        stack: Releases the model when the response has been sent.
-    """
-
-    selection: Selection
-    keep_alive: object
-    stack: AsyncExitStack
 
 
 def registry_of(request: Request) -> ModelRegistry:
@@ -64,7 +49,7 @@ async def local_models(request: Request) -> list[LocalModelStatus]:
 
 def selection_of(request: Request) -> Selection:
     """Return the model that a request names, without loading it."""
-    lease: Lease | None = request.scope.get("lease")
+    lease = state_of(request).lease
     return Selection(request.app.state.service.model_name) if lease is None else lease.selection
 
 
@@ -98,19 +83,16 @@ async def _use(request: Request, kind: ModelKind) -> Any:
         advice = f"use {', '.join(fitting)}" if fitting else "download one with `meshmoe model fetch OWNER/NAME`"
         what = f"{selection.name} is a model for {_PURPOSE[selection.kind]}, not for {_PURPOSE[kind]}"
         raise RequestError(f"{what}: {advice}", param="model", code="model_not_supported")
-    lease: Lease | None = request.scope.get("lease")
+    state = state_of(request)
+    lease = state.lease
     if lease is None:
         return request.app.state.service
-    if "model" not in request.scope:
-        if (
-            selection.entry is not None
-            and registry.residency is not None
-            and registry.residency.delays(selection.entry)
-        ):
-            request.scope["has_waited"] = True
-        using = registry.use(selection, _keep_alive_s(lease.keep_alive))
-        request.scope["model"] = await while_wanted(request, partial(lease.stack.enter_async_context, using))
-    return request.scope["model"]
+    if state.model is None:
+        residency = registry.residency
+        state.has_waited |= selection.entry is not None and residency is not None and residency.delays(selection.entry)
+        using = registry.use(selection, _keep_alive_s(lease.keep_alive), lease.attempt)
+        state.model = await while_wanted(request, partial(lease.stack.enter_async_context, using))
+    return state.model
 
 
 def _keep_alive_s(value: object) -> float | None:

@@ -27,6 +27,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from xxhash import xxh3_64_hexdigest
 
 from meshmoe.api.errors import ClientGoneError, JsonResponse, error_body
+from meshmoe.api.request_state import state_of
 from meshmoe.api.response_types import GenerationReport
 from meshmoe.core.errors import NotReadyError, cause
 from meshmoe.core.system import system
@@ -90,14 +91,14 @@ class Dialect(ABC):
 
 def model_of(request: Request) -> ServedModel:
     """Return the model that `meshmoe.api.models.use_model` has given a request, or else the mesh's."""
-    model: ServedModel = request.scope.get("model", request.app.state.service)
-    return model
+    model: ServedModel | None = state_of(request).model
+    return request.app.state.service if model is None else model
 
 
 def client_of(request: Request) -> str:
     """Identify the program that has sent a request, as far as that is possible: by process or address, and by agent."""
-    if "forwarded_client" in request.scope:
-        return str(request.scope["forwarded_client"])
+    if (forwarded := state_of(request).forwarded) is not None:
+        return forwarded.client
     connection = request.scope["state"]["connection"]
     sender: object = request.client.host if request.client is not None else None
     if not connection.is_tcp:
@@ -111,10 +112,10 @@ async def respond(
 ) -> ASGIApp:
     """Run the generations of a request, one per choice, and return the response."""
     generations = [replace(generation, client=client_of(request)) for generation in generations]
-    if request.scope.get("has_waited"):
+    if state_of(request).has_waited:
         generations = [replace(generation, is_accepted=True) for generation in generations]
     if stream:
-        if (journal := request.scope.get("journal")) is not None:  # see `meshmoe.api.http.journal`
+        if (journal := state_of(request).journal) is not None:  # see `meshmoe.api.http.journal`
             generations, dialect = await journal.attach(model_of(request), generations, dialect)
         return _AnswerStream(request, generations, dialect)
     tokens: list[list[TokenEvent]] = [[] for _ in generations]

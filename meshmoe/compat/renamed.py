@@ -344,6 +344,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.model.hub.parts": ("meshmoe.model.hub.remote",),
     "meshmoe.model.hub.local": ("meshmoe.model.hub.ownership", "meshmoe.compat.retired.model_files"),
     "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
+    "meshmoe.node.local.spreading": ("meshmoe.compat.retired.node.spreading",),
     "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.models.source"),
     "meshmoe.node.weights.transfer": (
         "meshmoe.node.weights.unit_server",
@@ -429,6 +430,7 @@ NAMES: dict[str, str] = {
     "RESULTS": "ENDS",
     "RelayKey": "TextKey",
     "ResidentExperts": "Residents",
+    "ResponseBridge": "Relay",
     "RopeTables": "Positions",
     "RouteQueue": "Lane",
     "RouteQueues": "Lanes",
@@ -750,6 +752,7 @@ EXTENDED: dict[str, dict[str, str]] = {
     "meshmoe.engine.scheduler.prefill": {"PrefillPlanner": "meshmoe.compat.retired.node.routes.ReleasedPrefillPlanner"},
     "meshmoe.engine.scheduler.request": {"Request": "meshmoe.compat.retired.request.ReleasedRequest"},
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver": "meshmoe.compat.retired.constants.ReleasedCustodyDriver"},
+    "meshmoe.node.local.spreading": {"Spreading": "meshmoe.compat.retired.node.spreading.ReleasedSpreading"},
     "meshmoe.node.weights.reloader": {"Reloader": "meshmoe.compat.retired.expert_members.ReleasedReloader"},
     "meshmoe.node.weights.transfer": {"UnitClient": "meshmoe.compat.retired.expert_members.ReleasedUnitClient"},
     "meshmoe.node.models.history": {"ModelHistory": "meshmoe.compat.retired.model_history.ReleasedModelHistory"},

@@ -46,7 +46,7 @@ class Roster:
     """One node's records of the other members.
 
     Attributes:
-        records: The latest record of each, including those of forgotten ones.
+        records: The latest record of each, including those of forgotten ones, in the order in which they joined.
         version: Grows with every change other than that of a time.
     """
 
@@ -95,7 +95,8 @@ class Roster:
         recent = [record for record in self.records.values() if now_s - record.seen_s < FORGET_AFTER_S]
         if len(self.records) > min(len(recent), _RECORDS_MAX):
             recent.sort(key=lambda record: record.seen_s)
-            self.records = {NodeId(record.node): record for record in recent[-_RECORDS_MAX:]}
+            kept = {record.node for record in recent[-_RECORDS_MAX:]}
+            self.records = {node: record for node, record in self.records.items() if node in kept}
             self.version += 1
 
     def note_leave(self, node: NodeId) -> None:
@@ -169,6 +170,8 @@ class Roster:
 
     def _put(self, record: MemberRecord) -> None:
         known = self.records.get(NodeId(record.node))
+        if known is not None and known.standing is Standing.FORGOTTEN and record.standing is Standing.MEMBER:
+            del self.records[NodeId(record.node)]  # It joins anew.
         self.records[NodeId(record.node)] = record
         if known is None or replace(known, seen_s=record.seen_s) != record:
             self.version += 1

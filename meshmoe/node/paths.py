@@ -31,6 +31,9 @@ MESH_FILE = "mesh.msgpack"
 ROSTER_FILE = "members.msgpack"
 """The members that a node knows, including absent ones."""
 
+REFERENCES_FILE = "local-models.msgpack"
+"""The copies of local models that have answered at a node (`meshmoe.node.local.references`)."""
+
 CUSTODY_FILE = "custody.msgpack"
 """The file in the state directory with the node's claims on the experts of its current model."""
 

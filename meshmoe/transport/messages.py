@@ -11,6 +11,7 @@ lane carries weights and files.
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Annotated, Literal
 
 import msgspec
@@ -301,11 +302,29 @@ class ForwardedDefaults(msgspec.Struct, array_like=True, frozen=True):
     sampling: Annotated[dict[ShortText, int | float], Meta(max_length=32)]
 
 
+CONTEXT_UNKNOWN = (1 << 40) - 1
+"""The context of a copy that has never been loaded."""
+
+
 class ExpectedModel(msgspec.Struct, array_like=True, frozen=True):
-    """A copy of a model that another one is to stand in for: the identity of its `ModelOffer`, and its context."""
+    """A copy of a model that another one is to stand in for. See `meshmoe.node.local.identity`."""
 
     identity: ShortText
-    context_tokens: Annotated[int, Meta(ge=0, lt=1 << 40)]
+    """Equal for copies whose answers have the same bits. If it is empty, the revision is enough."""
+    context_tokens: Annotated[int, Meta(ge=0, le=CONTEXT_UNKNOWN)]
+    revision: ShortText = ""
+    """Equal for copies with the same files. An older node ignores it, and so refuses if the identity is empty."""
+
+
+class Patience(IntEnum):
+    """What a node may do to get a local model ready for a request."""
+
+    LOADED = 0
+    """Nothing: the model must be loaded."""
+    LOAD = 1
+    """Load it, if no model in use holds the memory."""
+    WAIT = 2
+    """Also wait for that memory."""
 
 
 class ResponseOrigin(msgspec.Struct, array_like=True, frozen=True):
@@ -333,6 +352,9 @@ class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     """How many of the ``body_bytes``, at their end, are the journal of a stream that is to be continued."""
     client: ShortText = ""
     """Equal for the requests of one program, so that programs can take turns in a queue."""
+    patience: Patience = Patience.LOADED
+    context_tokens_min: Annotated[int, Meta(ge=0, le=CONTEXT_UNKNOWN)] = 0
+    """The terms of standing in for the ``expected`` copy; see `meshmoe.node.local.ranking.Attempt`."""
 
 
 class ResponseHead(msgspec.Struct, array_like=True, frozen=True):
@@ -340,6 +362,10 @@ class ResponseHead(msgspec.Struct, array_like=True, frozen=True):
 
     status: Annotated[int, Meta(ge=200, le=599)]
     headers: Annotated[list[tuple[ShortText, ShortText]], Meta(max_length=32)]
+    failure: ShortText = ""
+    """The `meshmoe.node.local.ranking.Failure`, if another node might not have this error. Older nodes send none."""
+    copy: ExpectedModel | None = None
+    """The copy that has answered, unless it has stood in for another. Older nodes send none."""
 
 
 ExchangeId = Annotated[int, Meta(ge=0, lt=1 << 62)]

@@ -2,8 +2,8 @@
 
 A forwarded request is the client's own HTTP request, so forwarding works alike for every route and API. The peer runs
 it through the same `_ModelRoute`, for exactly the model that this node selected, and never forwards it again.
-A local model that both nodes have is chosen by load. Whenever a peer fails, the next node with the model takes over,
-and the client receives one response (`meshmoe.api.http.relay`).
+`meshmoe.node.local.ranking` decides which nodes may answer, and in which order. Whenever one fails, the next takes
+over, and the client receives one response (`meshmoe.api.http.relay`).
 """
 
 from __future__ import annotations
@@ -22,22 +22,24 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.http.early_stream import PREAMBLES, EarlyStream, preamble_of
-from meshmoe.api.http.failover import Failover
+from meshmoe.api.http.failover import Failover, failure_of
 from meshmoe.api.http.journal import Journal
 from meshmoe.api.http.precheck import Handler as Handler
 from meshmoe.api.http.precheck import with_precheck
 from meshmoe.api.http.relay import NODE_HEADER as NODE_HEADER  # released under this module
-from meshmoe.api.models import Lease, registry_of
+from meshmoe.api.models import registry_of
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.origin import originating
 from meshmoe.api.prompt.request_body import GenerationFields
+from meshmoe.api.request_state import STATE_KEY, Lease, RequestState, state_of
 from meshmoe.api.streaming import while_wanted
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.node.local.forwarding import Output, Write
-from meshmoe.node.local.registry import Selection
+from meshmoe.node.local.ranking import Attempt, Failure
+from meshmoe.node.local.registry import ModelRegistry, Selection
 from meshmoe.node.models.matching import DEFAULT_NAME
 from meshmoe.node.settings import RequestDefaults
-from meshmoe.transport.messages import ForwardedDefaults, RequestHead, ResponseHead
+from meshmoe.transport.messages import ExpectedModel, ForwardedDefaults, Patience, RequestHead, ResponseHead
 
 logger = logging.getLogger("meshmoe.api")
 
@@ -72,53 +74,49 @@ class _ModelRoute:
         request = Request(scope, receive, send)
         fields = decode_json(await request.body(), ModelFields)
         preamble = preamble_of(scope["path"], fields.stream, fields.model or DEFAULT_NAME)
+        state = state_of(request)
         with registry_of(request).accepted():
-            if preamble is None or "forwarded_model" in scope:
+            if preamble is None or state.forwarded is not None:
                 turn = request.app.state.vector_queue.turn(request, fields.model or "") if self._is_queued else None
                 async with turn or nullcontext():
                     await self._answer(request, fields, send)
             else:
-                scope["response_id"] = preamble.response_id
+                state.response_id = preamble.response_id
                 await EarlyStream(preamble, send).run(partial(self._answer, request, fields))
 
     async def _answer(self, request: Request, fields: ModelFields, send: Send) -> None:
         """Select a request's model, and have one of the nodes with that model answer."""
-        scope = request.scope
-        older = fields.name if scope["path"].startswith("/api/") and isinstance(fields.name, str) else None
-        if (forwarded := scope.get("forwarded_model")) is not None:
-            selection = registry_of(request).select_own(forwarded)
-        else:
-            selection = await _select(request, fields.model or older)
+        if (head := state_of(request).forwarded) is not None:
+            selection = registry_of(request).select_own(head.model)
+            await self._answer_here(request, fields, selection, send, _terms_of(head, registry_of(request)))
+            return
+        older = fields.name if request.scope["path"].startswith("/api/") and isinstance(fields.name, str) else None
+        selection = await _select(request, fields.model or older)
         answer_here = partial(self._answer_here, request, fields)
         if selection.peers:
             await Failover(request, send, selection, answer_here, is_vector=self._is_queued).run()
         else:
             await answer_here(selection, send)
 
-    async def _answer_here(self, request: Request, fields: ModelFields, selection: Selection, send: Send) -> None:
-        """Answer with a model of this node.
-
-        The request's scope may have an ``expected_model`` to stand in for, the ``origin`` of a stream that is to have a
-        journal, and the ``calls`` of one that is to be continued.
-        """
-        scope = request.scope
+    async def _answer_here(
+        self, request: Request, fields: ModelFields, selection: Selection, send: Send, attempt: Attempt | None = None
+    ) -> None:
+        """Answer with a model of this node, on the terms of ``attempt`` if that is given."""
+        state = state_of(request)
         registry = registry_of(request)
-        origin = scope.get("origin")
-        calls = scope.get("calls", b"")
         async with AsyncExitStack() as stack:
-            scope["lease"] = Lease(selection, fields.keep_alive, stack)
-            stack.callback(scope.pop, "model", None)
-            stack.enter_context(originating(origin))
+            state.lease = Lease(selection, fields.keep_alive, stack, attempt)
+            stack.callback(setattr, state, "model", None)
+            stack.enter_context(originating(state.origin))
             if selection.entry is None:  # held at once, so that the mesh cannot switch to a model of another name
-                scope["model"] = await stack.enter_async_context(registry.use(selection))
+                state.model = await stack.enter_async_context(registry.use(selection))
             elif (spreading := registry.spreading) is not None:
-                if origin is not None:
-                    scope["journal"] = Journal(origin, calls, partial(spreading.identity, selection.entry))
-                if (expected := scope.get("expected_model")) is not None:
-                    lending = spreading.lend(selection.entry, expected, may_load=bool(calls))
-                    scope["model"] = await stack.enter_async_context(lending)
+                if state.origin is not None:
+                    state.journal = Journal(state.origin, state.calls, partial(spreading.identity, selection.entry))
+                if attempt is not None and attempt.expected is not None:  # also for routes that load no model
+                    await spreading.require_revision(selection.entry, attempt.expected)
             response = await self._handle(request, selection)
-            await response(scope, request.receive, send)
+            await response(request.scope, request.receive, send)
 
     async def _handle(self, request: Request, selection: Selection) -> ASGIApp:
         residency = registry_of(request).residency
@@ -134,10 +132,40 @@ async def _select(request: Request, name: str | None) -> Selection:
     while True:
         if registry.must_wait(name):
             await while_wanted(request, partial(registry.wait, name))
-            request.scope["has_waited"] = True
+            state_of(request).has_waited = True
         selection = await registry.select(name)
         if not registry.must_wait(name):
             return selection
+
+
+def _terms_of(head: RequestHead, registry: ModelRegistry) -> Attempt | None:
+    """Return the terms on which this node answers a forwarded request. None if its copy is the reference."""
+    if head.expected is None or registry.host is None:
+        return None
+    patience = Patience.WAIT if head.journal_bytes else head.patience  # Older nodes send no patience.
+    return Attempt(registry.host.settings.node, patience, head.expected, head.context_tokens_min)
+
+
+async def _used_copy(state: RequestState, registry: ModelRegistry) -> ExpectedModel | None:
+    """Describe the copy that answers a forwarded request, unless it only stands in for another."""
+    lease = state.lease
+    if lease is None or lease.attempt is not None or state.model is None or registry.spreading is None:
+        return None
+    assert lease.selection.entry is not None
+    return await registry.spreading.describe(lease.selection.entry)
+
+
+def _failure_for_peer(error: BaseException, state: RequestState, registry: ModelRegistry) -> Failure | None:
+    """Classify the error of a forwarded request. A prompt may be too long for a stand-in, but not for the reference."""
+    lease = state.lease
+    if not isinstance(error, RequestError) or error.code != "context_length_exceeded":
+        return failure_of(error)
+    if lease is None or lease.attempt is None or lease.selection.entry is None or registry.spreading is None:
+        return None
+    own = registry.spreading.known_copy(lease.selection.entry)
+    expected = lease.attempt.expected
+    is_shorter = own is not None and expected is not None and own.context_tokens < expected.context_tokens
+    return Failure.SHORT_CONTEXT if is_shorter else None
 
 
 def _checked_defaults(sent: ForwardedDefaults) -> Any:
@@ -150,16 +178,14 @@ def _checked_defaults(sent: ForwardedDefaults) -> Any:
 async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write) -> None:
     """Answer a request that a peer has forwarded. Only routes that name a model can be reached this way."""
     # The request ends by cancellation when its client disconnects, so this event is never set.
-    state = {"over_tcp": True, "connection": SimpleNamespace(gone=trio.Event())}
+    connection = {"over_tcp": True, "connection": SimpleNamespace(gone=trio.Event())}
+    body_bytes = len(body) - head.journal_bytes
+    state = RequestState(head, response_id=head.response_id, origin=head.origin, calls=body[body_bytes:])
     scope: dict[str, Any] = {"type": "http", "method": "POST", "path": head.path, "query_string": b"", "headers": []}
-    scope |= {"app": app, "state": state, "forwarded_model": head.model}
-    scope["response_id"] = head.response_id
-    scope["expected_model"] = head.expected
-    scope["forwarded_client"] = head.client
-    scope["origin"] = head.origin
-    scope["calls"] = body[len(body) - head.journal_bytes :]
-    body = body[: len(body) - head.journal_bytes]
+    scope |= {"app": app, "state": connection, STATE_KEY: state}
+    body = body[:body_bytes]
     response: ResponseHead | None = None
+    failure: Failure | None = None
     started = False
 
     async def receive() -> Message:
@@ -169,7 +195,8 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
         nonlocal response, started
         if message["type"] == "http.response.start":
             headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message["headers"]]
-            response = ResponseHead(message["status"], headers)
+            copy = await _used_copy(state, app.state.models)
+            response = ResponseHead(message["status"], headers, failure or "", copy)
             started = True
         else:
             first = response
@@ -182,7 +209,7 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
             what = f"the node that has {head.model} does not support {head.path}: upgrade it"
             raise RequestError(what, code="unknown_url", http_status=404)
         if head.defaults is not None:
-            scope["defaults"] = _checked_defaults(head.defaults)
+            state.defaults = _checked_defaults(head.defaults)
         with suppress(ClientGoneError):
             await route(scope, receive, send)
     except Exception as group:
@@ -190,4 +217,5 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
         if not isinstance(error, MeshmoeError):
             logger.error("forwarded POST %s: %s: %s", head.path, type(error).__name__, error)
         if not started:
+            failure = _failure_for_peer(error, state, app.state.models)
             await error_response(error, head.path)(scope, receive, send)

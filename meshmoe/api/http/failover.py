@@ -1,34 +1,83 @@
 """Tries the nodes that have a local model, one after the other, until a response is complete.
 
-If this node has the model, the balancer chooses between its copy and the equal ones. Otherwise, or if this node lacks
-the memory, the peers are asked in the registry's order. A stream that has begun continues only on an equal copy.
+`meshmoe.node.local.ranking` decides the order, and the terms on which each node may answer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from functools import partial
+from typing import Protocol
 
 import trio
 from starlette.requests import Request
 from starlette.types import Send
 
 from meshmoe.api.errors import ClientGoneError
-from meshmoe.api.http.relay import Relay
-from meshmoe.api.http.workload import workload_of
+from meshmoe.api.http.journal import is_retryable
+from meshmoe.api.http.relay import ResponseBridge
+from meshmoe.api.http.workload import Workload, workload_of
 from meshmoe.api.models import registry_of
 from meshmoe.api.prompt.request_body import defaults_of
+from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import client_of, watching, while_wanted
-from meshmoe.core.errors import CapacityError, MeshmoeError, PeerError, cause
+from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, PeerError, cause
 from meshmoe.core.ids import NodeId
+from meshmoe.node.local.assignments import Prompt
+from meshmoe.node.local.ranking import LASTING, Attempt, Failure, Holder, Reference
 from meshmoe.node.local.registry import Selection
-from meshmoe.transport.messages import ExpectedModel, ForwardedDefaults, RequestHead
+from meshmoe.node.local.residency import MemoryInUseError
+from meshmoe.node.local.spreading import CannotStandInError, Spreading
+from meshmoe.transport.messages import ForwardedDefaults, Patience, RequestHead, ResponseHead
 
 _RETURN_S_MAX = 60.0
 """After a switch of the mesh's model, how long a request waits for the node that it has used to serve again."""
 
 _POLL_S = 0.25
+
+_NO_PROMPT = Prompt.of([b""], 0)
+
+_ABSENCE_WEIGHT = 5
+"""A refusal that names the machine to start outweighs all of `_weight_of`."""
+
+
+class _AnswerHere(Protocol):
+    """Answers a request with a model of this node."""
+
+    async def __call__(self, selection: Selection, send: Send, attempt: Attempt | None = None, /) -> None:
+        """Send the response, on the terms of ``attempt`` if that is given."""
+
+
+def failure_of(error: BaseException) -> Failure | None:
+    """Classify a node's error. Returns None if it blames the request."""
+    if isinstance(error, CannotStandInError):
+        return error.failure
+    if isinstance(error, MemoryInUseError):
+        return Failure.BUSY
+    if isinstance(error, CapacityError):
+        return Failure.NO_MEMORY
+    if isinstance(error, CheckpointError):
+        return Failure.DAMAGED
+    return None if isinstance(error, MeshmoeError) and not is_retryable(error.http_status) else Failure.UNAVAILABLE
+
+
+def _failure_in(head: ResponseHead, attempt: Attempt) -> Failure | None:
+    """Classify a peer's response. Returns None if the client is to get it."""
+    if head.failure in list(Failure):
+        return Failure(head.failure)
+    if is_retryable(head.status):
+        return Failure.UNAVAILABLE
+    return Failure.REFUSED if head.status >= 400 and attempt.patience is not Patience.WAIT else None
+
+
+def _weight_of(attempt: Attempt, failure: Failure) -> int:
+    """Say how well a failure explains why no node has answered. One that a retry may overcome comes first."""
+    is_reference = attempt.expected is None
+    if failure is Failure.UNAVAILABLE and (is_reference or attempt.patience is Patience.WAIT):
+        return 4 if is_reference else 3
+    if failure is Failure.SHORT_CONTEXT and attempt.patience is Patience.WAIT:
+        return 2
+    return int(is_reference and failure is not Failure.BUSY)
 
 
 class Failover:
@@ -39,7 +88,7 @@ class Failover:
         request: Request,
         send: Send,
         selection: Selection,
-        answer_here: Callable[[Selection, Send], Awaitable[None]],
+        answer_here: _AnswerHere,
         *,
         is_vector: bool,
     ) -> None:
@@ -50,9 +99,11 @@ class Failover:
         self._is_vector = is_vector
         self._registry = registry_of(request)
         self._forwarding = self._registry.forwarding
-        self._relay = Relay(request, send, selection.name)
-        self._tried: set[NodeId] = set()
-        self._last_peer: NodeId | None = None
+        self._bridge = ResponseBridge(request, send, selection.name)
+        self._work: Workload | None = None
+        self._failures: dict[Attempt, Failure] = {}
+        self._failure: Failure | None = None
+        """That of the current attempt. None once its node has sent a response that the client is to get."""
 
     async def run(self) -> None:
         """Answer the request.
@@ -63,112 +114,135 @@ class Failover:
         """
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._relay.keep_alive)
+                nursery.start_soon(self._bridge.keep_alive)
                 is_complete = await self._try_all()
                 nursery.cancel_scope.cancel()
         except Exception as group:
             error = cause(group)
-            if not isinstance(error, MeshmoeError) or not self._relay.has_begun:
+            if not isinstance(error, MeshmoeError) or not self._bridge.has_begun:
                 raise error from None
-            await self._relay.give_up(error)
+            await self._bridge.give_up(error)
         else:
             if not is_complete:
-                await self._relay.give_up()
+                await self._bridge.give_up()
 
     async def _try_all(self) -> bool:
         """Return whether the response is complete. All nodes get another try whenever the stream has advanced."""
-        is_new_round = True
-        while self._relay.can_go_on:
-            advances = self._relay.advances
-            if is_new_round and await self._try_own_and_equal():
-                return True
-            if await self._try_peers():
-                return True
-            has_switched = await self._select_again()
-            is_new_round = has_switched or self._relay.advances != advances
-            if is_new_round:
-                self._tried.clear()
-            elif self._tried.issuperset(self._selection.peers):
-                break
-        return False
-
-    async def _try_peers(self) -> bool:
-        """Try the peers that have not been tried. The last one used comes last: it may have lost only its link."""
-        for peer in sorted(self._selection.peers, key=lambda peer: peer == self._last_peer):
-            if peer not in self._tried and self._relay.can_go_on:
-                self._tried.add(peer)
-                if await self._try_peer(peer, None):
-                    return True
-        return False
-
-    async def _try_own_and_equal(self) -> bool:
-        """Try the copies that the balancer chooses, up to this node's own."""
-        entry = self._selection.entry
-        if entry is None:
-            return self._selection.is_mesh_model and not self._relay.has_begun and await self._try_here()
-        spreading = self._registry.spreading
-        assert spreading is not None and self._registry.host is not None
+        assert self._registry.host is not None
         follows_urls = bool(self._registry.host.settings.images_from)
         body = await self._request.body()
-        work = workload_of(self._request.url.path, body, is_vector=self._is_vector, follows_urls=follows_urls)
-        for peers_left in reversed(range(len(self._selection.peers) + 1)):
-            if not self._relay.can_go_on:
-                break
-            assigning = spreading.assign(entry, work.prompt, work.tokens_max) if work and peers_left else nullcontext()
-            with assigning as lender:
-                if lender is None:
-                    return await self._try_here()
-                if await self._try_peer(lender.node, lender.expected):
+        self._work = workload_of(self._request.url.path, body, is_vector=self._is_vector, follows_urls=follows_urls)
+        while self._bridge.can_go_on:
+            advances = self._bridge.advances
+            while self._bridge.can_go_on and (ranked := self._ranked()):
+                if await self._try(*ranked[0]):
                     return True
-                spreading.avoid(entry, lender.node)
+            if await self._select_again() or self._bridge.advances != advances:
+                self._failures.clear()
+            elif not self._ranked():
+                break
+            if self._selection.is_mesh_model and not self._bridge.has_begun:
+                await self._answer_here(self._selection, self._send)
+                return True
+        self._note_absent_reference()
         return False
 
-    async def _try_here(self) -> bool:
-        if (opening := self._relay.opening) is None:
-            try:
-                await self._answer_here(self._selection, self._send)
-            except CapacityError as error:
-                self._relay.note_failure(error)
-                return False
-            return True
-        self._request.scope.update(
-            origin=self._relay.origin, calls=bytes(self._relay.journal), expected_model=opening.model
-        )
-        return await self._attempt(None, partial(self._answer_here, self._selection))
+    @property
+    def _spreading(self) -> Spreading:
+        assert self._registry.spreading is not None
+        return self._registry.spreading
 
-    async def _try_peer(self, peer: NodeId, expected: ExpectedModel | None) -> bool:
-        self._last_peer = peer
-        opening = self._relay.opening
-        return await self._attempt(peer, partial(self._forward, peer, expected if opening is None else opening.model))
+    @property
+    def _prompt(self) -> Prompt:
+        return _NO_PROMPT if self._work is None else self._work.prompt
+
+    def _ranked(self) -> list[tuple[Attempt, Holder]]:
+        name, kind, entry, _ = self._selection
+        tokens_max = None if self._work is None else self._work.tokens_max
+        begun_on = None if self._bridge.opening is None else self._bridge.opening.model
+        return self._spreading.attempts(
+            name, kind, entry, self._failures, prompt=self._prompt, tokens_max=tokens_max, begun_on=begun_on
+        )
+
+    async def _try(self, attempt: Attempt, holder: Holder) -> bool:
+        """Have one node answer. Returns whether the response is complete, and otherwise records why not."""
+        name, _, entry, _ = self._selection
+        advances = self._bridge.advances
+        with self._spreading.running(name, self._prompt, holder):
+            is_complete = await (self._try_here(attempt) if holder.is_own else self._try_peer(attempt))
+        if is_complete:
+            return True
+        failure = self._failure or Failure.UNAVAILABLE
+        if self._bridge.advances != advances:
+            self._failures.clear()
+        self._failures[attempt] = failure
+        self._bridge.weigh_failure(_weight_of(attempt, failure))
+        if not holder.is_own and failure in (Failure.UNAVAILABLE, *LASTING):
+            self._spreading.distrust(name, attempt.node)
+        if holder.is_own and entry is not None and failure is not Failure.DAMAGED:
+            await while_wanted(self._request, partial(self._spreading.describe, entry))
+        return False
+
+    async def _try_here(self, attempt: Attempt) -> bool:
+        self._failure = None
+        if self._bridge.opening is not None:
+            state = state_of(self._request)
+            state.origin = self._bridge.origin
+            state.calls = bytes(self._bridge.journal)
+            return await self._attempt(None, lambda send: self._answer_here(self._selection, send, attempt))
+        try:
+            await self._answer_here(self._selection, self._send, attempt)
+        except MeshmoeError as error:
+            self._failure = failure_of(error)
+            if self._failure is None:
+                raise
+            self._bridge.note_failure(error)
+            return False
+        return True
+
+    async def _try_peer(self, attempt: Attempt) -> bool:
+        self._failure = None
+        references = self._registry.references
+        known = references.get(self._selection.name)
+        if attempt.expected is None and (known is None or known.copy is None):
+            # Requests that arrive before its answer must not go to another revision.
+            references.put(self._selection.name, Reference(attempt.node))
+        return await self._attempt(attempt.node, partial(self._forward, attempt))
 
     async def _attempt(self, peer: NodeId | None, respond: Callable[[Send], Awaitable[None]]) -> bool:
         try:
-            await while_wanted(self._request, partial(self._relay.attempt, peer, respond))
+            attempting = partial(self._bridge.attempt, peer, respond, lambda: self._failure is None)
+            await while_wanted(self._request, attempting)
         except ClientGoneError:
-            if not self._relay.has_ended:  # A client may disconnect as soon as it has the last byte.
+            if not self._bridge.has_ended:  # A client may disconnect as soon as it has the last byte.
                 raise
-        return self._relay.has_ended
+        return self._bridge.has_ended
 
-    async def _forward(self, peer: NodeId, expected: ExpectedModel | None, send: Send) -> None:
+    async def _forward(self, attempt: Attempt, send: Send) -> None:
         """Send the request to a peer, and its response to ``send``. Raises `PeerError`."""
         assert self._registry.forwarding is not None and self._registry.host is not None
         own = defaults_of(self._request)
-        body = await self._request.body() + self._relay.journal
+        body = await self._request.body() + self._bridge.journal
         head = RequestHead(
             path=self._request.url.path,
             model=self._selection.name,
             body_bytes=len(body),
-            response_id=self._request.scope.get("response_id", ""),
+            response_id=state_of(self._request).response_id,
             defaults=ForwardedDefaults(own.system_prompt, own.reasoning, dict(own.sampling)),
-            expected=expected,
-            origin=self._relay.origin,
-            journal_bytes=len(self._relay.journal),
+            expected=attempt.expected,
+            origin=self._bridge.origin,
+            journal_bytes=len(self._bridge.journal),
             client=f"{self._registry.host.settings.node} {client_of(self._request)}",
+            patience=attempt.patience,
+            context_tokens_min=attempt.context_tokens_min,
         )
-        async with self._registry.forwarding.request(peer, head, body) as read:
+        async with self._registry.forwarding.request(attempt.node, head, body) as read:
             output = await read()
             if output.head is None:
-                raise PeerError(f"{peer} sent an invalid reply")
+                raise PeerError(f"{attempt.node} sent an invalid reply")
+            self._failure = _failure_in(output.head, attempt)
+            if attempt.expected is None and output.head.copy is not None:
+                self._registry.references.put(self._selection.name, Reference(attempt.node, output.head.copy))
             headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in output.head.headers]
             await send({"type": "http.response.start", "status": output.head.status, "headers": headers})
             while True:
@@ -176,6 +250,15 @@ class Failover:
                 if not output.more:
                     return
                 output = await read()
+
+    def _note_absent_reference(self) -> None:
+        name, _, entry, _ = self._selection
+        if (reference := self._spreading.reference(name, entry, self._failures)) is not None:
+            try:
+                self._registry.require_present(name, reference.node)
+            except MeshmoeError as error:
+                self._bridge.note_failure(error)
+                self._bridge.weigh_failure(_ABSENCE_WEIGHT)
 
     async def _select_again(self) -> bool:
         """Find the nodes that have the model now. Returns whether the mesh has switched its own model meanwhile.
@@ -194,7 +277,8 @@ class Failover:
                     break
                 except MeshmoeError as error:
                     if trio.current_time() >= deadline_s:
-                        self._relay.note_failure(error)  # It names the machine that is needed.
+                        self._bridge.note_failure(error)  # It names the machine that is needed.
+                        self._bridge.weigh_failure(_ABSENCE_WEIGHT)
                         break
                 await trio.sleep(_POLL_S)
         self._forwarding = self._registry.forwarding

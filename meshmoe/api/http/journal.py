@@ -111,7 +111,7 @@ def _take(received: bytearray, kind: Any) -> list[Any]:
 
 
 class Journal(NamedTuple):
-    """What a node needs to begin or continue a stream as entries. It is stored in the request's scope as ``journal``.
+    """What a node needs to begin or continue a stream as entries. It is stored in the `RequestState`.
 
     Attributes:
         origin: The response's randomness and time.

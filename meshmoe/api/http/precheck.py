@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NoReturn
 
 import trio
@@ -16,6 +17,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from meshmoe.api.models import registry_of
+from meshmoe.api.request_state import STATE_KEY, state_of
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.loading import ModelCard
@@ -74,7 +76,8 @@ async def with_precheck(request: Request, handler: Handler, entry: CatalogEntry)
 
 async def _precheck(request: Request, handler: Handler, entry: CatalogEntry) -> None:
     await trio.sleep(_DELAY_S)
-    if "model" in request.scope:
+    state = state_of(request)
+    if state.model is not None:
         return
     try:
         card = await registry_of(request).read_card(entry)
@@ -85,10 +88,11 @@ async def _precheck(request: Request, handler: Handler, entry: CatalogEntry) -> 
     async def receive() -> dict[str, Any]:
         return {"type": "http.request", "body": body}
 
-    trial = Request({**request.scope, "model": _UnloadedModel(entry.name, card), "journal": None}, receive)
+    trial_state = replace(state, model=_UnloadedModel(entry.name, card), journal=None)
+    trial = Request({**request.scope, STATE_KEY: trial_state}, receive)
     try:
         with suppress(_NeedsWeightsError):
             await handler(trial)  # a streamed response generates nothing unless it is sent
     except RequestError:
-        if "model" not in request.scope:  # the loaded model knows its context better
+        if state.model is None:  # the loaded model knows its context better
             raise

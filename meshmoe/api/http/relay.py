@@ -16,6 +16,7 @@ from meshmoe.api import streaming
 from meshmoe.api.http.early_stream import PREAMBLES
 from meshmoe.api.http.journal import MEDIA_TYPE, Entry, Opening, is_retryable, take_entries
 from meshmoe.api.prompt.origin import response_origin
+from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import StreamedResponse, stream_error
 from meshmoe.core.errors import MeshmoeError, PeerError, cause
 from meshmoe.core.ids import NodeId
@@ -36,7 +37,7 @@ _WRITE_BYTES = 1 << 20
 """A whole response is written in pieces of this size, because each write has a deadline."""
 
 
-class Relay:
+class ResponseBridge:
     """Stands between a client and the nodes that try to answer it, one after the other.
 
     Attributes:
@@ -60,6 +61,8 @@ class Relay:
         self._events_sent = 0
         self._failure: MeshmoeError | _Answer | bytes | None = None
         """What the client gets if no further node answers: an error, a refusal, or a stream's last event."""
+        self._kept: tuple[int, MeshmoeError | _Answer | bytes | None] = -1, None
+        """Until the response has begun, the failure that is reported instead, with its weight."""
 
     @property
     def has_begun(self) -> bool:
@@ -79,8 +82,16 @@ class Relay:
         is_identified = self.opening is not None and bool(self.opening.model.identity)
         return is_identified and len(self.journal) <= _JOURNAL_BYTES_MAX
 
-    async def attempt(self, peer: NodeId | None, respond: Callable[[Send], Awaitable[None]]) -> None:
-        """Have one node answer, which is this one if ``peer`` is None. `has_ended` then tells whether it could."""
+    async def attempt(
+        self,
+        peer: NodeId | None,
+        respond: Callable[[Send], Awaitable[None]],
+        is_final: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Have one node answer, which is this one if ``peer`` is None. `has_ended` then tells whether it could.
+
+        A whole response is passed on unless its status blames the node, or ``is_final`` then returns False.
+        """
         answer = _Answer(peer)
 
         async def receive(message: Message) -> None:
@@ -97,7 +108,7 @@ class Relay:
                 error = PeerError(f"{self._model} runs on another node, and {error}: try again")
             self.note_failure(error)
         if self._stream is None and answer.is_complete:
-            if is_retryable(answer.status):
+            if is_retryable(answer.status) or not is_final():
                 self._failure = answer
             else:
                 await answer.send_whole(self._send)
@@ -108,13 +119,19 @@ class Relay:
         if self._stream is None or self._failure is None:
             self._failure = failure
 
+    def weigh_failure(self, weight: int) -> None:
+        """Say how well the latest failure explains a refusal. The client gets the first of those that weigh most."""
+        if weight > self._kept[0]:
+            self._kept = weight, self._failure
+
     async def give_up(self, error: MeshmoeError | None = None) -> None:
         """End the response with an error, by default with that of the failed attempts.
 
         Raises:
             MeshmoeError: That error, if it is not a peer's response and nothing has been sent yet.
         """
-        failure = error or self._failure or PeerError(f"no node has answered for {self._model}: try again")
+        kept = None if self.has_begun else self._kept[1]
+        failure = error or kept or self._failure or PeerError(f"no node has answered for {self._model}: try again")
         if isinstance(failure, _Answer):
             await failure.send_whole(self._send)
             return
@@ -122,7 +139,7 @@ class Relay:
             assert isinstance(failure, MeshmoeError)
             raise failure
         if isinstance(failure, MeshmoeError):
-            response_id = self._request.scope.get("response_id", "")
+            response_id = state_of(self._request).response_id
             failure = stream_error(failure, self._request.url.path, self._events_sent, response_id)
         await self._stream.send(failure, more=False)
 
@@ -180,7 +197,7 @@ class Relay:
 
 
 class _Answer:
-    """What one node has sent, and the relay has not passed on."""
+    """What one node has sent, and the bridge has not passed on."""
 
     def __init__(self, peer: NodeId | None) -> None:
         self.peer = peer

@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 
 from starlette.requests import Request
 
+from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import client_of, while_wanted
 from meshmoe.core.errors import OverloadedError
 from meshmoe.engine.embedding.turns import Turns
@@ -41,7 +42,7 @@ class VectorQueue:
     async def turn(self, request: Request, model: str) -> AsyncIterator[None]:
         """Wait until a request for a model may proceed, and hold its place for the duration of the block.
 
-        The line in which it waits is stored in its scope as ``line``, for the model's thread.
+        The line in which it waits is stored in its `RequestState`, for the model's thread.
 
         Raises:
             OverloadedError: The queue is full.
@@ -53,7 +54,7 @@ class VectorQueue:
         self._length += 1
         try:
             size_class = len(await request.body()).bit_length() // 2  # Each covers a factor of four.
-            line = request.scope["line"] = size_class, client_of(request)
+            line = state_of(request).line = size_class, client_of(request)
             async with AsyncExitStack() as stack:
                 await while_wanted(request, partial(stack.enter_async_context, places.take(line)))
                 yield

@@ -18,6 +18,7 @@ from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.prompt.chat_encoder import count_chat
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.request_body import read_request
+from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import respond
 from meshmoe.node.served_model import ServedModel
 
@@ -29,7 +30,7 @@ async def responses(request: Request) -> ASGIApp:
     body, items, service = await _asked(request)
     chat = as_chat(body, items)
     generations, (reader,) = await ask(service, encoder_of(request, service), chat, truncate=body.truncation == "auto")
-    response_id = request.scope.get("response_id", "")
+    response_id = state_of(request).response_id
     body = with_found_tools(body, items)
     dialect = ResponsesDialect(service.model_name, body, items, reader, request.app.state.responses, response_id)
     return await respond(request, generations, dialect, stream=bool(body.stream))

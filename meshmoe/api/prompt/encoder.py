@@ -14,6 +14,7 @@ from meshmoe.api.errors import context_exceeded, wrong
 from meshmoe.api.prompt.content import Refusals
 from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.request_body import defaults_of, system_prompt_of
+from meshmoe.api.request_state import state_of
 from meshmoe.core.errors import RequestError
 from meshmoe.node.served_model import ServedModel
 
@@ -47,7 +48,7 @@ def encoder_of(request: Request, model: ServedModel) -> PromptEncoder:
     """Return an encoder for a request's prompts. Raises `MeshmoeError` if the model is not loaded."""
     states: WeakKeyDictionary[Any, TokenizerState] = request.app.state.tokenizers
     encoder = PromptEncoder(model, states.setdefault(model.tokenizer, TokenizerState()))
-    encoder.follows_urls = "forwarded_model" not in request.scope
+    encoder.follows_urls = state_of(request).forwarded is None
     encoder.system_prompt = system_prompt_of(request, model)
     encoder.is_modelfiles_system = not defaults_of(request).system_prompt
     return encoder

@@ -14,6 +14,7 @@ from starlette.requests import Request
 from meshmoe.api.errors import wrong
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.unsupported_fields import refuse_unsupported
+from meshmoe.api.request_state import state_of
 from meshmoe.api.tools.schemas import closed, without_annotations
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.engine.generation import LOGIT_BIAS_MAX, STOP_STRINGS_MAX, TEMPERATURE_MIN, SamplingParams
@@ -137,7 +138,7 @@ async def read_request(request: Request, body_type: type[Body]) -> Body:
         RequestError: See `decode_body` and `require_model`.
     """
     body = decode_body(await request.body(), body_type)
-    if "lease" not in request.scope:
+    if state_of(request).lease is None:
         require_model(request.app.state.service, body.model)
     return body.with_defaults(defaults_of(request))
 
@@ -145,8 +146,7 @@ async def read_request(request: Request, body_type: type[Body]) -> Body:
 def defaults_of(request: Request) -> RequestDefaults:
     """Return the defaults of the node that the client talks to, even if a peer answers for it."""
     own = getattr(request.app.state.service, "defaults", RequestDefaults())  # a program's own service may have none
-    defaults: RequestDefaults = request.scope.get("defaults", own)
-    return defaults
+    return state_of(request).defaults or own
 
 
 def system_prompt_of(request: Request, model: ServedModel) -> str:

@@ -19,13 +19,17 @@ leaves free.
 If models in use hold the memory that another needs, its requests wait for up to 5 minutes. A model that cannot fit gets
 a 503 at once, which says how many bytes are missing.
 
-Nodes announce their local models. A node that lacks the model, or the memory for it, forwards the request over the
-mesh's encrypted connections to a node that has it, preferably one where it is loaded. That node needs no ``--http``,
-and the response names it in the header ``x-meshmoe-node``. If it fails, stops or is overloaded, the next node with the
-model is asked. A stream that has begun continues with the same tokens, on a copy that gives the same bits. If there is
-none, it ends with an error event. The models of absent members are remembered, and a refusal names the machine.
+Nodes announce their local models. A node that lacks the model forwards the request over the mesh's encrypted
+connections to the oldest member that has it, and stays with that copy, even after a restart. That node needs no
+``--http``, and the response names it in the header ``x-meshmoe-node``.
 
-If several nodes have a model, a burst at one of them is spread over all, by the balancer of the mesh's routes. Each
+If the usual copy is damaged or does not fit, or its node fails, stops or is overloaded, a node with the same files
+answers. Another revision never does, unless the usual copy has never answered, or no member has its files any more. A
+request that would wait for memory goes to a copy that gives the same bits, if there is one. So does a stream that has
+begun, which continues with the same tokens, and otherwise ends with an error event. The models of absent members are
+remembered, and a refusal names the machine. `meshmoe.node.local.ranking` decides all this.
+
+If several nodes have a model, a burst at any node is spread over all, by the balancer of the mesh's routes. Each
 request goes where it is predicted to finish first, and a conversation stays with its KV cache. The first burst makes
 the peers load the model, and no request waits for that.
 
@@ -43,8 +47,6 @@ Limits:
 - A forwarded request must carry its images; ``--images-from`` does not apply to it. A forwarded ``/v1/responses``
   request is stored on the node that answered, so ``GET /v1/responses/ID`` works only there.
 - While the mesh switches its model, loaded local models answer only on their own node, and under their full name.
-- A node that lacks a model forwards by name alone, even if its peers have different revisions, and does not balance the
-  load.
 - A stream that moves to another node is generated again from its start, so it pauses for as long as that takes.
 - A forwarded request gets the defaults, such as ``--system``, of the node that received it.
 - A node announces about 80 models. Further ones answer only requests sent to that node.

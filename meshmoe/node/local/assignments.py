@@ -86,18 +86,22 @@ class Assignments:
         """Return the number of requests that are assigned to a node."""
         return sum(one.node == node for one in self._running)
 
-    def assign(self, prompt: Prompt, home: Copy, peers: Sequence[Copy], now_s: float) -> Assignment:
-        """Have a copy chosen for a request, which counts as running there until `finish` is called."""
-        tokens = math.ceil(prompt.prefixes[-1][1] / _BYTES_PER_TOKEN)
-        digests = [digest.to_bytes(8) for digest, _ in prompt.prefixes[:-1]]
-        # Nothing is known about the requests of other nodes. Those for embeddings are taken to be like this one.
-        others_tokens = 0 if prompt.response_tokens else tokens
-        offers = {copy.node: _offer(copy, others_tokens) for copy in (home, *_fast_enough(peers, home))}
+    def choose(self, prompt: Prompt, home: Copy, peers: Sequence[Copy], now_s: float) -> NodeId:
+        """Return the node whose copy would finish a request first."""
+        offers = _offers(prompt, [home, *_fast_enough(peers, home)])
         loads = {node: self._load(node, now_s) for node in offers}
-        node, cached_tokens = self._balancer.choose(offers, loads, digests, tokens, prompt.response_tokens)
+        return self._balancer.choose(offers, loads, _digests(prompt), _tokens(prompt), prompt.response_tokens).route
+
+    def assign(self, prompt: Prompt, home: Copy, peers: Sequence[Copy], now_s: float) -> Assignment:
+        """Count a request as running, at the copy that `choose` returns, until `finish` is called."""
+        node = self.choose(prompt, home, peers, now_s)
+        tokens = _tokens(prompt)
+        digests = _digests(prompt)
+        cached_tokens = self._balancer.cached_tokens(node, digests)
         self._balancer.remember(node, digests)
-        speed, others = offers[node]
-        prefill_s = (others.prompt_tokens + loads[node].prompt_tokens + tokens - cached_tokens) * speed.prefill_s
+        speed, others = _offers(prompt, [home, *peers])[node]
+        queued_tokens = others.prompt_tokens + self._load(node, now_s).prompt_tokens
+        prefill_s = (queued_tokens + tokens - cached_tokens) * speed.prefill_s
         assignment = Assignment(node, tokens - cached_tokens, now_s + prefill_s if prompt.response_tokens else math.inf)
         self._running.add(assignment)
         return assignment
@@ -113,6 +117,20 @@ class Assignments:
     def _load(self, node: NodeId, now_s: float) -> RouteLoad:
         running = [one for one in self._running if one.node == node]
         return RouteLoad(len(running), sum(one.tokens for one in running if one.prefilled_s > now_s))
+
+
+def _tokens(prompt: Prompt) -> int:
+    return math.ceil(prompt.prefixes[-1][1] / _BYTES_PER_TOKEN)
+
+
+def _digests(prompt: Prompt) -> list[bytes]:
+    return [digest.to_bytes(8) for digest, _ in prompt.prefixes[:-1]]
+
+
+def _offers(prompt: Prompt, copies: Sequence[Copy]) -> dict[NodeId, RouteOffer]:
+    # Nothing is known about the requests of other nodes. Those for embeddings are taken to be like this one.
+    others_tokens = 0 if prompt.response_tokens else _tokens(prompt)
+    return {copy.node: _offer(copy, others_tokens) for copy in copies}
 
 
 def _fast_enough(peers: Sequence[Copy], home: Copy) -> list[Copy]:

@@ -14,23 +14,19 @@ from meshmoe.node.local.catalog import CatalogEntry, model_files
 from meshmoe.node.settings import NodeSettings
 
 
-def identity_of(entry: CatalogEntry, settings: NodeSettings, *, is_native: bool) -> str:
-    """Return 32 hex digits that are equal for copies whose answers have the same bits. Blocks on the disk.
+def revision_of(entry: CatalogEntry, settings: NodeSettings) -> str:
+    """Return 32 hex digits that are equal for copies with the same weights, tokenizer and chat format.
 
-    Args:
-        entry: The model. One that generates text should have been loaded, so that its digest is cached.
-        settings: Those of its node.
-        is_native: Whether the native backend computes it, whose arithmetic is the same on all machines.
+    It blocks on the disk, and reads all weights unless their digest is cached.
 
     Raises:
-        CheckpointError, OSError: Its files cannot be read.
+        CheckpointError, OSError: The files cannot be read.
     """
-    facts: list[object] = [FINGERPRINT, entry.kind, version("transformers"), version("tokenizers")]
+    facts: list[object] = [entry.kind]
     weights, others = model_files(entry.path)
     if entry.kind == "generate":
         checkpoint = Checkpoint.open(entry.path, cache_dir=settings.cache_dir)
         facts.append(checkpoint.manifest(cache_dir=settings.cache_dir).model_digest)
-        facts.append(settings.image_tokens)
     else:
         others = [*weights, *others]
     for path in others:
@@ -38,6 +34,26 @@ def identity_of(entry: CatalogEntry, settings: NodeSettings, *, is_native: bool)
             facts.append((path.name, checksum_of(file, path.stat().st_size)))
     if entry.is_ollamas:
         facts.append(read_modelfile(entry.name, entry.path))
+    return _digest(facts)
+
+
+def identity_of(entry: CatalogEntry, settings: NodeSettings, *, is_native: bool, revision: str | None = None) -> str:
+    """Return 32 hex digits that are equal for copies whose answers have the same bits.
+
+    Args:
+        entry: The model.
+        settings: Those of its node.
+        is_native: Whether the native backend computes it, whose arithmetic is the same on all machines.
+        revision: Its `revision_of`. If it is None, that is called, which blocks and may raise.
+    """
+    revision = revision or revision_of(entry, settings)
+    facts: list[object] = [revision, FINGERPRINT, version("transformers"), version("tokenizers")]
+    if entry.kind == "generate":
+        facts.append(settings.image_tokens)
     if not is_native:  # The order of torch's sums depends on these.
         facts += [version("torch"), system.name, sorted(system.cpu_flags()), settings.threads]
+    return _digest(facts)
+
+
+def _digest(facts: list[object]) -> str:
     return blake2b(repr(facts).encode(), digest_size=16).hexdigest()

@@ -24,10 +24,13 @@ from meshmoe.node.cluster.network import Network
 from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
 from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
 from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card
+from meshmoe.node.local.ranking import Attempt
+from meshmoe.node.local.references import References
 from meshmoe.node.local.residency import Residency
 from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
-from meshmoe.node.models.matching import DEFAULT_NAME, best_match, is_among, is_default, not_found
+from meshmoe.node.models.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, not_found
 from meshmoe.node.models.source import ModelSource
+from meshmoe.node.paths import REFERENCES_FILE
 from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, leaving_error, unused_kv_bytes
 from meshmoe.node.serving.requests import Meters
 from meshmoe.node.serving.waiting import POLL_S, WaitQueue
@@ -37,7 +40,7 @@ from meshmoe.node.status.schema import LocalModelStatus
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.worker import Worker
 from meshmoe.transport.base import next_beat
-from meshmoe.transport.messages import RequestHead
+from meshmoe.transport.messages import Patience, RequestHead
 
 _SCAN_INTERVAL_S = 5.0
 """How often the disk is searched for models to announce. A request for an unknown name searches at once."""
@@ -63,7 +66,7 @@ class Selection(NamedTuple):
         name: The name under which it is listed.
         kind: The requests that it answers.
         entry: Its files, if it is a local model of this node.
-        peers: The other nodes that have it as a local model, best first.
+        peers: The other nodes that have it as a local model. `meshmoe.node.local.ranking` says which may answer.
     """
 
     name: str
@@ -85,6 +88,7 @@ class ModelRegistry:
     Attributes:
         residency: The loaded local models; None until `run` has started.
         spreading: Shares bursts with the peers that have the same model; None until `run` has started.
+        references: What the names have meant so far.
         forwarding: Exchanges requests with peers; None until `connect` is called.
         handler: Answers the requests that peers forward. The API sets it.
     """
@@ -97,6 +101,7 @@ class ModelRegistry:
         self._accepted = 0
         self.residency: Residency | None = None
         self.spreading: Spreading | None = None
+        self.references = References()
         self.forwarding: Forwarding | None = None
         self.handler: Handler | None = None
         self._catalog = Catalog(None)
@@ -114,6 +119,7 @@ class ModelRegistry:
         settings = self._node.settings
         if settings.local_memory_bytes != 0:
             self._catalog = Catalog.of_node(settings)
+        self.references = await trio.to_thread.run_sync(References, settings.state_dir / REFERENCES_FILE)
         self.residency = Residency(self._open, settings.local_memory_bytes, settings.keep_alive_s, self._promised_bytes)
         self.residency.on_change = self.announce
         self.residency.queue = self._queue
@@ -121,6 +127,7 @@ class ModelRegistry:
             await nursery.start(self.residency.run)
             self.spreading = Spreading(self, self._node, nursery)
             self.residency.on_use = self.spreading.wake
+            self.references.on_change = self.spreading.wake
             nursery.start_soon(self.spreading.run)
             task_status.started()
             while True:
@@ -177,12 +184,19 @@ class ModelRegistry:
         }
 
     def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
-        """Return the peers' local models by name. Nodes that have one loaded come first, and suspect nodes last."""
-        views = self._serving_peers().values()
+        """Return the peers' local models by name. The reference comes first, and then the oldest member."""
+        views = self._serving_peers()
+        members = self._node.network.peers.roster.records if self._node.network is not None else {}
         taken = self.mesh_names()
-        pairs = [(view, model) for view in views for model in view.models if not is_among(model.name, taken)]
+        ordered = [views[node] for node in dict.fromkeys([*members, *views]) if node in views]
+        pairs = [(view, model) for view in ordered for model in view.models if not is_among(model.name, taken)]
+
+        def is_stand_in(pair: tuple[NodeView, LocalModelInfo]) -> bool:
+            reference = self.references.get(pair[1].name)
+            return reference is None or reference.node != pair[0].node
+
         found: dict[str, list[tuple[NodeId, LocalModelInfo]]] = {}
-        for view, model in sorted(pairs, key=lambda pair: (pair[0].suspect, not pair[1].memory_bytes, pair[0].node)):
+        for view, model in sorted(pairs, key=is_stand_in):
             found.setdefault(model.name, []).append((view.node, model))
         return found
 
@@ -196,6 +210,11 @@ class ModelRegistry:
                     if not is_among(name, taken):
                         found.setdefault(name, []).append(record)
         return found
+
+    def require_present(self, name: str, node: NodeId) -> None:
+        """Raise `NotReadyError` if a member has a local model, but takes no requests now."""
+        if holders := [record for record in self._unavailable().get(name, ()) if record.node == node]:
+            raise self._absence(name, holders)
 
     def _absence(self, name: str, holders: Sequence[MemberRecord]) -> NotReadyError:
         """Build the refusal for a model that only unavailable members have."""
@@ -260,10 +279,14 @@ class ModelRegistry:
         theirs = self._of_peers()
         away = self._unavailable()
         groups = [self.mesh_names(), own, {*theirs, *away}]
+        # A peer's model whose name fits better does not take over a name that has selected another before.
+        if (before := self.references.full_name(name)) is not None and any(before in group for group in groups):
+            groups[2] = {before}.intersection(groups[2])
         match = best_match(name, groups) or self._match_former(name, groups)
         if match is None:
             raise not_found(name, self.mesh.model_name, {*own, *theirs, *away})
         group, found = match
+        self.references.put_full_name(name[:NAME_CHARS_MAX], found)
         if group == 2 and found not in theirs:
             raise self._absence(found, away[found])
         if group == 0:
@@ -322,16 +345,19 @@ class ModelRegistry:
             self._accepted -= 1
 
     @asynccontextmanager
-    async def use(self, selection: Selection, keep_alive_s: float | None = None) -> AsyncIterator[Any]:
+    async def use(
+        self, selection: Selection, keep_alive_s: float | None = None, attempt: Attempt | None = None
+    ) -> AsyncIterator[Any]:
         """Hold a model of this node for the duration of the block, loading it if necessary.
 
-        A local model then stays loaded for ``keep_alive_s``. None keeps the previous time.
+        A local model then stays loaded for ``keep_alive_s``. None keeps the previous time. An ``attempt`` sets the
+        terms, without which the request waits for memory.
 
         Yields:
             A `ServedModel` if its kind is ``generate``, and otherwise an `Embedder`.
 
         Raises:
-            MeshmoeError: It does not fit or cannot be loaded, or the node is starting.
+            MeshmoeError: It does not fit or cannot be loaded, does not meet the terms, or the node is starting.
         """
         if selection.is_mesh_model:
             with nullcontext(self.mesh) if self.host is None else self.host.pinned() as pinned:
@@ -343,7 +369,22 @@ class ModelRegistry:
         # Until the mesh's model is loaded, it is not known how much memory that leaves.
         if self.residency is None or (self._node.worker is None and not self._stays_loaded(selection.entry)):
             raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
-        async with self.residency.use(selection.entry, keep_alive_s, may_wait=not selection.peers) as model:
+        attempt = attempt or Attempt(self._node.settings.node)
+        may_load = attempt.patience is not Patience.LOADED
+        may_wait = attempt.patience is Patience.WAIT
+        if attempt.expected is None:
+            holding = self.residency.use(selection.entry, keep_alive_s, may_wait=may_wait)
+        else:
+            assert self.spreading is not None
+            holding = self.spreading.lend(
+                selection.entry,
+                attempt.expected,
+                may_load=may_load,
+                may_wait=may_wait,
+                context_tokens_min=attempt.context_tokens_min,
+                keep_alive_s=keep_alive_s if may_load else None,
+            )
+        async with holding as model:
             yield model
 
     async def read_card(self, entry: CatalogEntry) -> ModelCard:

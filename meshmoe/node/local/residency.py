@@ -45,6 +45,10 @@ Opener = Callable[[CatalogEntry, Reserve, Meters], AbstractAsyncContextManager[A
 """Loads a model for the duration of a block."""
 
 
+class MemoryInUseError(CapacityError):
+    """A model would fit, but models in use hold the memory, and its requests may not wait."""
+
+
 @dataclass(eq=False)
 class _Slot:
     """A model from the start of its load until its memory is free again.
@@ -132,7 +136,7 @@ class Residency:
         Args:
             entry: The model.
             keep_alive_s: How long it stays loaded once it is idle; None keeps the previous time.
-            may_wait: Whether to wait for memory that models in use hold, or to raise `CapacityError` at once.
+            may_wait: Whether to wait for memory that models in use hold, or to raise `MemoryInUseError` at once.
 
         Raises:
             MeshmoeError: It does not fit or cannot be loaded, or the request has waited too long.
@@ -259,12 +263,14 @@ class Residency:
             missing_bytes = -spare_bytes - sum(other.memory_bytes for other in idle)
             if missing_bytes > 0:
                 in_use = [other for other in others if other.users and other.memory_bytes]
-                slot.waits_for = _enough_of(in_use, missing_bytes) if slot.may_wait and slot.users else ()
+                enough = _enough_of(in_use, missing_bytes)
+                slot.waits_for = enough if slot.may_wait and slot.users else ()
                 if slot.waits_for:
                     await trio.sleep(POLL_S)
                     continue
                 busy = ", ".join(other.entry.name for other in in_use)
-                raise CapacityError(
+                kind = MemoryInUseError if enough else CapacityError
+                raise kind(
                     f"{slot.entry.name} needs at least {format_size(total_bytes)} of memory, of which "
                     f"{format_size(missing_bytes)} ({missing_bytes} bytes) are missing: {advice}"
                     + (f", or wait for the requests to {busy} to finish" if busy else "")
@@ -322,6 +328,8 @@ def free_memory(leftover: Callable[[], object]) -> None:
 
 def _failure(name: str, error: BaseException) -> Callable[[], MeshmoeError]:
     """Return a factory of errors for requests. The exception itself refers to the weights through its traceback."""
+    if isinstance(error, MemoryInUseError):
+        return partial(MemoryInUseError, str(error))
     if isinstance(error, CapacityError):
         return partial(CapacityError, str(error))
     if isinstance(error, MemoryError):

@@ -1,8 +1,7 @@
-"""Spreads a burst of requests for a local model over the nodes that have the same model.
+"""Keeps what `meshmoe.node.local.ranking` needs to know about the copies of local models, and lends this node's.
 
-Each node announces a `ModelOffer` for the loaded models that a peer has too. A request goes only to a peer whose offer
-has the identity of this node's own copy, so it never waits for a load. During a burst, the other peers are asked to
-load the model for later requests.
+Each node announces a `ModelOffer` for the loaded models that a peer has too. A burst is spread only over copies with
+an offer, so no request waits for a load. Meanwhile, the other peers are asked to load the model for later requests.
 """
 
 from __future__ import annotations
@@ -10,28 +9,32 @@ from __future__ import annotations
 import copy
 import logging
 import math
-from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import trio
+from msgspec.structs import replace
 
-from meshmoe.core.errors import MeshmoeError, NotReadyError, PeerError
+from meshmoe.core.errors import NotReadyError, PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import LocalModelInfo, ModelOffer
+from meshmoe.model.embedding.description import ModelKind
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S
 from meshmoe.node.local.assignments import Assignments, Copy, Prompt
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.forwarding import Forwarding
-from meshmoe.node.local.identity import identity_of
+from meshmoe.node.local.identity import identity_of, revision_of
+from meshmoe.node.local.ranking import Attempt, Failure, Failures, Holder, Reference, rank
+from meshmoe.node.local.references import References
 from meshmoe.node.local.residency import Residency
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.worker import Worker
-from meshmoe.transport.messages import ExpectedModel, RequestHead
+from meshmoe.transport.messages import CONTEXT_UNKNOWN, ExpectedModel, RequestHead
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +59,7 @@ class _Registry(Protocol):
 
     residency: Residency | None
     forwarding: Forwarding | None
+    references: References
 
     def announce(self) -> None:
         """Publish this node's local models if they have changed."""
@@ -70,32 +74,46 @@ class _Host(Protocol):
     worker: Worker | None
 
 
-class Lender(NamedTuple):
-    """A peer that is to answer a request in place of this node, and what its copy must be like."""
+class CannotStandInError(NotReadyError):
+    """This node's copy of a model does not meet the terms of a request."""
 
-    node: NodeId
-    expected: ExpectedModel
+    def __init__(self, message: str, failure: Failure) -> None:
+        super().__init__(message)
+        self.failure = failure
 
 
 @dataclass
 class _Model:
-    """This node's state for one of its local models.
+    """What this node knows about its own copy of a model.
 
     Attributes:
-        assignments: The running requests of this node's clients.
-        identity: See `identity_of`. None until it is needed, and empty if the files could not be read.
-        identifying: Held while the identity is computed.
+        revision: See `revision_of`. None until it is needed, and empty if the files could not be read.
+        identity: See `identity_of`. Until the model has been loaded, it assumes the native backend where possible.
+        was_loaded: Whether it has been identified while it was loaded.
+        identifying: Held while those are computed.
         offer: The latest offer, which outlasts unloading.
-        context_tokens: The context when the model was last loaded.
-        avoided_s: For each peer that has failed, when it may be used again.
+        context_tokens: The context when the model was last loaded; 0 if it generates no text.
+    """
+
+    revision: str | None = None
+    identity: str = ""
+    was_loaded: bool = False
+    identifying: trio.Lock = field(default_factory=trio.Lock)
+    offer: ModelOffer | None = None
+    context_tokens: int = CONTEXT_UNKNOWN
+
+
+@dataclass
+class _Traffic:
+    """The requests of this node's clients for one name.
+
+    Attributes:
+        assignments: Those that are running.
+        avoided_s: For each peer that has failed, when it is trusted again.
         preloaded_s: For each peer, when it was last asked to load the model.
     """
 
     assignments: Assignments = field(default_factory=Assignments)
-    identity: str | None = None
-    identifying: trio.Lock = field(default_factory=trio.Lock)
-    offer: ModelOffer | None = None
-    context_tokens: int = 0
     avoided_s: dict[NodeId, float] = field(default_factory=dict)
     preloaded_s: dict[NodeId, float] = field(default_factory=dict)
 
@@ -109,6 +127,7 @@ class Spreading:
         self._host = host
         self._nursery = nursery
         self._models: dict[CatalogEntry, _Model] = {}
+        self._traffic = defaultdict[str, _Traffic](_Traffic)
         self._lent = Counter[CatalogEntry]()
         self._woken = trio.Event()
 
@@ -117,39 +136,65 @@ class Spreading:
         self._woken.set()
 
     async def run(self) -> None:
-        """Keep this node's offers current until cancelled."""
+        """Keep this node's offers and references current until cancelled."""
         while True:
             await self._woken.wait()
             self._woken = trio.Event()
             for entry in list(self._loaded()):
-                if self._holders(entry):
-                    await self.identity(entry)
+                await self.identity(entry)
             if any(one.identity for one in self._models.values()):
                 self._registry.announce()
+            await self._registry.references.save()
             await trio.sleep(_INTERVAL_S)
 
     async def identity(self, entry: CatalogEntry) -> str:
-        """Return a model's `identity_of`, which is computed once. Empty if it has not been loaded or cannot be read."""
+        """Return a model's `identity_of`. Empty if it has not been loaded or cannot be read."""
+        own = await self.describe(entry)
+        return own.identity if own is not None and self._model(entry).was_loaded else ""
+
+    async def describe(self, entry: CatalogEntry) -> ExpectedModel | None:
+        """Describe this node's copy, which may take one reading of its weights. Returns None if they cannot be read."""
         state = self._model(entry)
         async with state.identifying:
-            if state.identity is None and entry in self._loaded():
-                state.identity = await self._identify(entry, _is_native(entry, self._loaded()[entry]))
-        return state.identity or ""
+            model = self._loaded().get(entry)
+            if state.revision is None or (model is not None and not state.was_loaded):
+                is_native = entry.kind == "generate" and (model is None or bool(model.worker.engine.model.native))
+                await self._identify(entry, state, is_native)
+                state.was_loaded = model is not None
+        own = self.known_copy(entry)
+        if own is not None and entry in self._loaded():
+            self._registry.references.put(entry.name, Reference(self._host.settings.node, own))
+        return own
 
-    async def _identify(self, entry: CatalogEntry, is_native: bool) -> str:
-        identify = partial(identity_of, entry, self._host.settings, is_native=is_native)
+    def known_copy(self, entry: CatalogEntry) -> ExpectedModel | None:
+        """Return what `describe` has found, with the latest context."""
+        state = self._model(entry)
+        if entry.kind != "generate":
+            state.context_tokens = 0
+        elif (model := self._loaded().get(entry)) is not None:
+            state.context_tokens = model.context_tokens
+        return ExpectedModel(state.identity, state.context_tokens, state.revision) if state.revision else None
+
+    async def _identify(self, entry: CatalogEntry, state: _Model, is_native: bool) -> None:
+        settings = self._host.settings
         try:
-            return await trio.to_thread.run_sync(identify, abandon_on_cancel=True)
-        except (MeshmoeError, OSError) as error:
-            logger.warning("requests for %s cannot move to other nodes: %s", entry.name, error)
-            return ""
+            reading = partial(revision_of, entry, settings)
+            revision = state.revision or await trio.to_thread.run_sync(reading, abandon_on_cancel=True)
+            identify = partial(identity_of, entry, settings, is_native=is_native, revision=revision)
+            state.identity = await trio.to_thread.run_sync(identify, abandon_on_cancel=True)
+            state.revision = revision
+        except Exception as error:  # no file, however damaged, may stop the node
+            logger.warning("this node's copy of %s cannot be compared with others: %s", entry.name, error)
+            state.revision = ""
 
     def offer(self, entry: CatalogEntry) -> ModelOffer | None:
-        """Return the offer for a model. None unless it is loaded and identified, and this node knows its speed."""
+        """Return the offer for a model. None unless it is loaded and identified, and a peer may have it too."""
         state = self._model(entry)
         model = self._loaded().get(entry)
         worker = self._host.worker
-        if model is None or not state.identity or worker is None or not worker.rates.read_bytes_per_s:
+        if model is None or not state.was_loaded or not state.identity or not self._alike(entry):
+            return None
+        if worker is None or not worker.rates.read_bytes_per_s:
             return None
         # The speeds are those measured with the mesh's model, on the device that computes this one.
         is_on_gpu = entry.kind == "generate" and model.worker.engine.backend.gpu is not None
@@ -165,7 +210,6 @@ class Spreading:
         slowdown = worker.rates.slowdown.factor * (2 if worker.engine.is_computing() else 1)
         size_bytes = entry.size_bytes * slowdown
         row_bytes_per_s = rows_per_s * worker.placement.model.mean_expert_bytes
-        state.context_tokens = model.context_tokens if entry.kind == "generate" else 0
         state.offer = ModelOffer(
             identity=state.identity,
             step_ns=math.ceil(1e9 * size_bytes / read_bytes_per_s),
@@ -176,66 +220,119 @@ class Spreading:
 
     # -- the node that the client talks to ---------------------------------------------------------------------------
 
-    @contextmanager
-    def assign(self, entry: CatalogEntry, prompt: Prompt, tokens_max: float) -> Iterator[Lender | None]:
-        """Choose the node for a request, and count the request there during the block. Yields None for this node.
+    def attempts(
+        self,
+        name: str,
+        kind: ModelKind,
+        entry: CatalogEntry | None,
+        failures: Failures,
+        *,
+        prompt: Prompt,
+        tokens_max: float | None,
+        begun_on: ExpectedModel | None = None,
+    ) -> list[tuple[Attempt, Holder]]:
+        """Have the holders of a model ranked for a request. ``entry`` is this node's copy; see `rank` for the rest."""
+        holders = {holder.node: holder for holder in self._holders(name, kind, entry, prompt)}
+        assignments = self._traffic[name].assignments
+        for holder in holders.values():
+            is_loaded = entry in self._loaded() if holder.is_own else holder.offer is not None
+            if not is_loaded and not holder.running:
+                assignments.forget(holder.node)
 
-        Args:
-            entry: This node's copy of the model.
-            prompt: The request's work.
-            tokens_max: An upper limit of its prompt and response together, which may be infinite.
-        """
-        state = self._model(entry)
+        def choose(home: Holder, equal: Sequence[Holder]) -> NodeId:
+            copies = [_timed(holder) for holder in equal]
+            # The reference's offer counts this node's requests too, and a stand-in's leaves them out.
+            first = _timed(home)._replace(others=max(0, _timed(home).others - home.running))
+            return assignments.choose(prompt, first, copies, trio.current_time())
+
+        reference = self.reference(name, entry, failures)
+        if tokens_max is not None and reference is not None and reference.node in holders:
+            self._preload(name, holders[reference.node], entry)
+        ranked = rank(
+            list(holders.values()), reference, failures, tokens_max=tokens_max, choose=choose, begun_on=begun_on
+        )
+        return [(attempt, holders[attempt.node]) for attempt in ranked]
+
+    def reference(self, name: str, entry: CatalogEntry | None, failures: Failures) -> Reference | None:
+        """Return the copy that defines a name: this node's, or if that is missing or damaged, the last to answer."""
         node = self._host.settings.node
-        is_loaded = entry in self._loaded()
-        own = self.offer(entry) or state.offer
-        if not is_loaded and not state.assignments.running(node):
-            state.assignments.forget(node)
-        if state.assignments.running(node) or self._users(entry):
-            self._preload(entry)
-        if own is None:
-            home = Copy(node, 0.0, 0.0)
-            peers = []
-        else:
-            others = max(0, self._users(entry) - state.assignments.running(node))
-            load_s = 0.0 if is_loaded else entry.size_bytes / _LOAD_BYTES_PER_S
-            home = Copy(node, own.step_ns / 1e9, own.token_ns / 1e9, others, load_s)
-            peers = self._equal_copies(entry, min(tokens_max, state.context_tokens), prompt.prefixes[-1][1])
-        assignment = state.assignments.assign(prompt, home, peers, trio.current_time())
-        expected = ExpectedModel(state.identity or "", state.context_tokens)
+        remembered = self._registry.references.get(name)
+        if entry is None:
+            return remembered
+        is_damaged = any(attempt.node == node and why is Failure.DAMAGED for attempt, why in failures.items())
+        if is_damaged or self._model(entry).revision == "":
+            is_tried = any(attempt.node == node for attempt in failures)
+            return (remembered if is_tried else None) or Reference(node)
+        return Reference(node, self.known_copy(entry))
+
+    @contextmanager
+    def running(self, name: str, prompt: Prompt, holder: Holder) -> Iterator[None]:
+        """Count a request as running at a node for the duration of the block."""
+        assignments = self._traffic[name].assignments
+        assignment = assignments.assign(prompt, _timed(holder), (), trio.current_time())
         try:
-            yield None if assignment.node == node else Lender(assignment.node, expected)
+            yield
         finally:
-            state.assignments.finish(assignment)
+            assignments.finish(assignment)
 
-    def avoid(self, entry: CatalogEntry, peer: NodeId) -> None:
-        """Send no requests for a model to a peer for a while, because it has failed one."""
-        state = self._model(entry)
-        state.avoided_s[peer] = trio.current_time() + _AVOIDED_S
-        state.assignments.forget(peer)
+    def distrust(self, name: str, peer: NodeId) -> None:
+        """Spread no requests for a model to a peer for a while, because it has failed one."""
+        traffic = self._traffic[name]
+        traffic.avoided_s[peer] = trio.current_time() + _AVOIDED_S
+        traffic.assignments.forget(peer)
 
-    def _equal_copies(self, entry: CatalogEntry, context_tokens: float, prompt_bytes: int) -> list[Copy]:
-        """Return the peers' copies that would give the same answer to a request that needs this much context."""
-        state = self._model(entry)
-        copies = []
-        for peer, info in self._holders(entry).items():
-            offer = info.offer
-            if offer is None or offer.identity != state.identity:
-                state.assignments.forget(peer)
-            elif info.context_tokens >= context_tokens and trio.current_time() >= state.avoided_s.get(peer, -math.inf):
-                assert self._host.network is not None
-                links = self._host.network.peers
-                link_s = links.rtt_s(peer) + prompt_bytes / (links.rate_bytes_per_s(peer) or RATE_UNKNOWN_BYTES_PER_S)
-                copies.append(Copy(peer, offer.step_ns / 1e9, offer.token_ns / 1e9, offer.requests, link_s))
-        return copies
+    def _holders(self, name: str, kind: ModelKind, entry: CatalogEntry | None, prompt: Prompt) -> list[Holder]:
+        """Describe the nodes that have a model: this one first, and then the members in the order of their joining."""
+        holders = [] if entry is None else [self._own_holder(entry)]
+        if (network := self._host.network) is None:
+            return holders
+        links = network.peers
+        traffic = self._traffic[name]
+        serving = self._serving(name)
+        away = {record.node: record.models or {} for record in links.roster.unavailable(network.gossip.view.nodes)}
+        for peer in dict.fromkeys([*links.roster.records, *serving]):
+            if peer in serving and (info := serving[peer]).kind == kind:
+                is_avoided = trio.current_time() < traffic.avoided_s.get(peer, -math.inf)
+                rate_bytes_per_s = links.rate_bytes_per_s(peer) or RATE_UNKNOWN_BYTES_PER_S
+                holder = Holder(
+                    peer,
+                    is_trusted=not is_avoided and not network.gossip.view.nodes[peer].suspect,
+                    size_bytes=info.size_bytes,
+                    context_tokens=info.context_tokens if kind == "generate" else 0,
+                    offer=info.offer,
+                    delay_s=links.rtt_s(peer) + prompt.prefixes[-1][1] / rate_bytes_per_s,
+                    running=traffic.assignments.running(peer),
+                )
+                holders.append(holder)
+            elif away.get(peer, {}).get(name) == kind:
+                holders.append(Holder(peer, is_present=False))
+        return holders
 
-    def _preload(self, entry: CatalogEntry) -> None:
-        asked_s = self._model(entry).preloaded_s
+    def _own_holder(self, entry: CatalogEntry) -> Holder:
+        node = self._host.settings.node
+        offer = self.offer(entry) or self._model(entry).offer
+        own = self.known_copy(entry)
+        return Holder(
+            node,
+            is_own=True,
+            size_bytes=entry.size_bytes,
+            context_tokens=0 if own is None else own.context_tokens,
+            offer=None if offer is None else replace(offer, requests=self._users(entry)),
+            delay_s=0.0 if entry in self._loaded() else entry.size_bytes / _LOAD_BYTES_PER_S,
+            running=self._traffic[entry.name].assignments.running(node),
+        )
+
+    def _preload(self, name: str, home: Holder, entry: CatalogEntry | None) -> None:
+        """If the reference is busy, ask the peers that may have its weights to load them."""
+        if not home.running and not (entry is not None and self._users(entry)):
+            return
+        asked_s = self._traffic[name].preloaded_s
         now_s = trio.current_time()
-        for peer, info in self._holders(entry).items():
-            if not info.memory_bytes and now_s >= asked_s.get(peer, -math.inf) + _PRELOAD_INTERVAL_S:
+        for peer, info in self._serving(name).items():
+            is_due = now_s >= asked_s.get(peer, -math.inf) + _PRELOAD_INTERVAL_S
+            if is_due and peer != home.node and info.size_bytes == home.size_bytes and not info.memory_bytes:
                 asked_s[peer] = now_s
-                self._nursery.start_soon(self._ask_to_load, peer, entry.name)
+                self._nursery.start_soon(self._ask_to_load, peer, name)
 
     async def _ask_to_load(self, peer: NodeId, name: str) -> None:
         if (forwarding := self._registry.forwarding) is not None:
@@ -252,29 +349,51 @@ class Spreading:
             async with residency.use(entry, may_wait=False):
                 pass
 
+    async def require_revision(self, entry: CatalogEntry, expected: ExpectedModel) -> None:
+        """Raise `CannotStandInError` if a model has other files than the expected copy. It loads nothing."""
+        if expected.revision:
+            own = await self.describe(entry)
+            if own is None or own.revision != expected.revision:
+                raise self._refusal(f"has another revision of {entry.name}", Failure.OTHER_COPY)
+
     @asynccontextmanager
-    async def lend(self, entry: CatalogEntry, expected: ExpectedModel, *, may_load: bool = False) -> AsyncIterator[Any]:
+    async def lend(
+        self,
+        entry: CatalogEntry,
+        expected: ExpectedModel,
+        *,
+        may_load: bool = False,
+        may_wait: bool = True,
+        context_tokens_min: int = 0,
+        keep_alive_s: float | None = None,
+    ) -> AsyncIterator[Any]:
         """Hold a model to stand in for another copy. Its context is cut to that one's, which decides where output ends.
 
         Raises:
-            NotReadyError: It is not the expected model, or is not loaded and ``may_load`` is false.
+            CannotStandInError: It is not the expected model, is not loaded and ``may_load`` is false, or has less
+                context than both the model and ``context_tokens_min``.
             MeshmoeError: It does not fit or cannot be loaded.
         """
         residency = self._registry.residency
-        refusal = NotReadyError(f"node {self._host.settings.node} has unloaded or replaced {entry.name}: try again")
         if residency is None or (residency.delays(entry) and not may_load):
-            raise refusal
+            raise self._refusal(f"has unloaded {entry.name}", Failure.BUSY)
+        await self.require_revision(entry, expected)
         self._lent[entry] += 1
         try:
-            async with residency.use(entry) as model:
-                if await self.identity(entry) != expected.identity:
-                    raise refusal
+            async with residency.use(entry, keep_alive_s, may_wait=may_wait) as model:
+                if (expected.identity or not expected.revision) and await self.identity(entry) != expected.identity:
+                    raise self._refusal(f"computes {entry.name} with other files or bits", Failure.OTHER_COPY)
+                if entry.kind == "generate" and model.context_tokens < context_tokens_min and model.context_is_limited:
+                    raise self._refusal(f"has a shorter context for {entry.name}", Failure.SHORT_CONTEXT)
                 if entry.kind == "generate" and model.context_tokens > expected.context_tokens:
                     model = copy.copy(model)
                     model.context_tokens = expected.context_tokens
                 yield model
         finally:
             self._lent[entry] -= 1
+
+    def _refusal(self, what: str, failure: Failure) -> CannotStandInError:
+        return CannotStandInError(f"node {self._host.settings.node} {what}: try again", failure)
 
     # -- lookups -----------------------------------------------------------------------------------------------------
 
@@ -295,17 +414,23 @@ class Spreading:
         slot = self._registry.residency.slots.get(entry) if self._registry.residency is not None else None
         return 0 if slot is None else slot.users
 
-    def _holders(self, entry: CatalogEntry) -> dict[NodeId, LocalModelInfo]:
-        """Return the healthy peers that may have the same model, because its name and size are the same."""
+    def _serving(self, name: str) -> dict[NodeId, LocalModelInfo]:
+        """Return the serving peers that have a model of this name."""
         views = self._host.network.peers.serving() if self._host.network is not None else {}
         return {
             peer: info
             for peer, view in views.items()
-            if view.info and view.info.state == "serving" and not view.suspect
+            if view.info and view.info.state == "serving"
             for info in view.models
-            if (info.name, info.kind, info.size_bytes) == (entry.name, entry.kind, entry.size_bytes)
+            if info.name == name
         }
 
+    def _alike(self, entry: CatalogEntry) -> bool:
+        """Return whether a peer may have the same model, because its name and size are the same."""
+        return any(info.size_bytes == entry.size_bytes for info in self._serving(entry.name).values())
 
-def _is_native(entry: CatalogEntry, model: Any) -> bool:
-    return entry.kind == "generate" and bool(model.worker.engine.model.native)
+
+def _timed(holder: Holder) -> Copy:
+    if (offer := holder.offer) is None:
+        return Copy(holder.node, 0.0, 0.0)
+    return Copy(holder.node, offer.step_ns / 1e9, offer.token_ns / 1e9, offer.requests, holder.delay_s)

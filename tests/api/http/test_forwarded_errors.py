@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from meshmoe.api.http.relay import Relay
+from meshmoe.api.http.relay import ResponseBridge
+from meshmoe.api.request_state import STATE_KEY, RequestState
 from meshmoe.core.errors import RequestError
 
 MESSAGES = [{"role": "user", "content": "Hi"}]
@@ -40,7 +41,8 @@ def test_a_forwarded_stream_ends_like_a_local_one(path, body, served, service):
         await send({"type": "http.response.body", "body": before, "more_body": True})
 
     async def forward():
-        relay = Relay(SimpleNamespace(url=SimpleNamespace(path=path), scope={"response_id": "resp_1"}), send, "model")
+        scope = {STATE_KEY: RequestState(response_id="resp_1")}
+        relay = ResponseBridge(SimpleNamespace(url=SimpleNamespace(path=path), scope=scope), send, "model")
         await relay.attempt("older peer", begin)
         assert not relay.can_go_on
         await relay.give_up(error)

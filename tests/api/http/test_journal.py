@@ -17,12 +17,13 @@ from meshmoe.api import ollama, streaming
 from meshmoe.api.anthropic import messages
 from meshmoe.api.http import relay as relay_module
 from meshmoe.api.http.journal import Journal
-from meshmoe.api.http.relay import Relay
+from meshmoe.api.http.relay import ResponseBridge
 from meshmoe.api.openai.chat import chat_completions
 from meshmoe.api.openai.completions import completions
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.responses import responses
 from meshmoe.api.prompt.origin import originating
+from meshmoe.api.request_state import STATE_KEY, RequestState
 from meshmoe.core.errors import NotReadyError, PeerError
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.transport.messages import ResponseOrigin
@@ -78,7 +79,7 @@ class Node(ChattingService):
         state.responses = ResponseStore()
         scope = {"type": "http", "path": path, "headers": [], "app": SimpleNamespace(state=state)}
         scope["state"] = {"connection": SimpleNamespace(gone=trio.Event(), is_tcp=True)}
-        scope["journal"] = Journal(ORIGIN, bytes(relay.journal), identify)
+        scope[STATE_KEY] = RequestState(journal=Journal(ORIGIN, bytes(relay.journal), identify))
         with self._power, originating(ORIGIN):
             response = await ROUTES[path][0](Request(scope, receive))
             await response(scope, receive, send)
@@ -94,7 +95,7 @@ def streamed(path, nodes, gap_s=0.0, **body):
         sent.append(message)
 
     async def main():
-        relay = Relay(SimpleNamespace(url=SimpleNamespace(path=path), scope={}), send, "chatty")
+        relay = ResponseBridge(SimpleNamespace(url=SimpleNamespace(path=path), scope={}), send, "chatty")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(relay.keep_alive)
             for node in nodes:

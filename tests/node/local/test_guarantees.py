@@ -189,11 +189,11 @@ async def test_a_stream_without_a_seed_goes_on_at_its_own_node_but_on_no_other_r
         home.desk.models.residency._budget_bytes = 1
         await home.desk.models.residency.unload(model)
         await until(lambda: [one.node for one in home.desk.models.status()] == ["desk", "other"])
-        with pytest.RaisesGroup(pytest.RaisesExc(AssertionError, match="Org/Small runs on another node|is stopping")):
-            async with home.interrupted():
-                home.desk.models.residency._budget_bytes = None
-                await home.mesh.remove(other)
-        assert home.desk.models.residency.counts[model]["loads"] == 2
+        path, body = home.request()
+        refused = await home.client.post(path, json=body)
+        assert refused.status_code == 503
+        assert "are missing: raise --local-memory" in refused.json()["error"]["message"]
+        assert not other.models.residency.counts[model]["loads"]
 
 
 @pytest.mark.parametrize("model", ["Org/Small"])

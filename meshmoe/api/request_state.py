@@ -1,0 +1,83 @@
+"""The state that dispatch, failover and a handler share about one request."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from starlette.requests import Request
+
+from meshmoe.engine.generation import GenerationRequest
+from meshmoe.node.local.ranking import Attempt
+from meshmoe.node.local.registry import Selection
+from meshmoe.node.served_model import ServedModel
+from meshmoe.node.settings import RequestDefaults
+from meshmoe.transport.messages import RequestHead, ResponseOrigin
+
+STATE_KEY = "meshmoe"
+"""The key of the `RequestState` in an ASGI scope."""
+
+
+@dataclass(slots=True)
+class Lease:
+    """A request's claim on a model of this node.
+
+    Attributes:
+        selection: The model.
+        keep_alive: The request's field of that name, as it was sent.
+        stack: Releases the model when the response has been sent.
+        attempt: The terms on which this node answers. None if no other node could.
+    """
+
+    selection: Selection
+    keep_alive: object
+    stack: AsyncExitStack
+    attempt: Attempt | None = None
+
+
+class _Journal(Protocol):
+    """The part of `meshmoe.api.http.journal.Journal` that a stream uses."""
+
+    async def attach(
+        self, model: ServedModel, generations: Sequence[GenerationRequest], dialect: Any
+    ) -> tuple[list[GenerationRequest], Any]:
+        """Return the generations that have yet to finish, and the dialect that continues the stream."""
+
+
+@dataclass(slots=True)
+class RequestState:
+    """What is known about a request besides its body and headers.
+
+    Attributes:
+        forwarded: Its head, if a peer has forwarded it.
+        defaults: The defaults of that peer.
+        response_id: The id that the response must have, because the client may know it already.
+        origin: The randomness and time of a stream that another node may have to continue.
+        calls: The journal of the part of that stream which the client has received.
+        journal: Records that stream.
+        line: Where it waits among the embedding requests.
+        lease: Set once its model has been selected.
+        model: Set while it holds that model: a `ServedModel` or an `Embedder`.
+        has_waited: Whether it has waited for its model, after which a full queue does not refuse it.
+    """
+
+    forwarded: RequestHead | None = None
+    defaults: RequestDefaults | None = None
+    response_id: str = ""
+    origin: ResponseOrigin | None = None
+    calls: bytes = b""
+    journal: _Journal | None = None
+    line: tuple[int, Hashable] | None = None
+    lease: Lease | None = None
+    model: Any = None
+    has_waited: bool = False
+
+
+def state_of(request: Request) -> RequestState:
+    """Return a request's state, which is empty at first."""
+    state: RequestState | None = request.scope.get(STATE_KEY)
+    if state is None:
+        state = request.scope[STATE_KEY] = RequestState()
+    return state
