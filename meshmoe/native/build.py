@@ -23,6 +23,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.installer import install_advice
 from meshmoe.core.system import system
 
 SOURCES = Path(__file__).parent / "source"
@@ -223,9 +224,11 @@ def _compiler(target: str | None) -> list[str]:
     if find_spec("ziglang") is None:
         why = f"compiling for any {target} system takes ziglang" if target else "there is no C compiler"
         instead = (
-            "" if target or system.name != "Linux" else ", or your system's (Debian: apt-get install gcc libc6-dev)"
+            ""
+            if target or system.name != "Linux"
+            else ", or install your system's (Debian: apt-get install gcc libc6-dev)"
         )
-        raise NativeError(f"{why}: pip install ziglang{instead}")
+        raise NativeError(f"{why}: {install_advice('ziglang')}{instead}")
     architecture, name = split_target(target)
     return [sys.executable, "-m", "ziglang", "cc", "-target", f"{architecture}-{_ZIG_SYSTEMS[name]}", "-s"]
 

@@ -158,7 +158,7 @@ def test_without_a_compiler_it_is_said_what_to_install(monkeypatch: pytest.Monke
     monkeypatch.delenv("CC", raising=False)
     monkeypatch.setenv("PATH", "/nowhere")
     monkeypatch.setattr(build, "find_spec", lambda _name: None)
-    with pytest.raises(NativeError, match=r"no C compiler: pip install ziglang, or .*apt-get install gcc"):
+    with pytest.raises(NativeError, match=r"no C compiler: .*pip install .*ziglang`.*, or .*apt-get install gcc"):
         library._path()
 
 

@@ -63,7 +63,7 @@ def test_the_compiler_is_the_pinned_one():
 
 def test_a_missing_compiler_is_named(monkeypatch):
     monkeypatch.setattr(compiler, "has_compiler", lambda: False)
-    with pytest.raises(NoCompilerError, match="pip install ziglang"):
+    with pytest.raises(NoCompilerError, match=r"pip install .*ziglang"):
         compiler.translate("", "PORTABLE")
 
 

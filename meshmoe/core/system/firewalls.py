@@ -28,12 +28,17 @@ _TOOLS = {"ufw": "ufw", "firewalld": "firewall-cmd"}
 _CONTAINER_FILES = ("/.dockerenv", "/run/.containerenv")
 
 
+def is_in_container() -> bool:
+    """Return whether this process runs in a container of Docker or Podman."""
+    return any(Path(path).exists() for path in _CONTAINER_FILES)
+
+
 @cache
 def own_firewall() -> str:
     """Return a short name for what would keep other machines from reaching this one."""
     if platform.system() != "Linux":
         return "windows" if platform.system() == "Windows" else "macos"
-    if any(Path(path).exists() for path in _CONTAINER_FILES):
+    if is_in_container():
         return "container"
     if "microsoft" in platform.release().lower():
         return "wsl"

@@ -22,6 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import Literal
 
 from meshmoe.core.files import cache_dir
+from meshmoe.core.installer import install_advice
 from meshmoe.native.build import LIBRARIES, SOURCES
 from meshmoe.native.gpu import KERNELS, PROBE_SOURCE, GpuError, NoCompilerError, mixed_source, source_of
 from meshmoe.native.kernel_cache import STANDARD_HEADERS, keep, own_headers
@@ -164,7 +165,7 @@ def translate(source: str, variant: Variant) -> bytes:
     """Compile a source to packed kernels, without the cache. Raises `GpuError`."""
     if not has_compiler():
         raise NoCompilerError(
-            f"this installation lacks some kernels for Vulkan; to compile them: pip install {_COMPILER}"
+            f"this installation lacks some kernels for Vulkan; to compile them, {install_advice(_COMPILER)}"
         )
     with TemporaryDirectory() as directory:
         for name, text in STANDARD_HEADERS.items():

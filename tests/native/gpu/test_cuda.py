@@ -7,9 +7,14 @@ import os
 import re
 import shutil
 import subprocess
+import threading
+import time
+import tomllib
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from packaging.requirements import Requirement
 
 from meshmoe.native import cuda
 from meshmoe.native import gpu as gpu_module
@@ -63,3 +68,44 @@ def test_kernels_are_compiled_where_the_cache_cannot_be_written(tmp_path, monkey
     monkeypatch.setattr(cuda, "compiler_version", lambda: 13)
     monkeypatch.setattr(cuda, "translate", lambda source, kind: source.encode())
     assert cuda.compiled("one", "sm_86") == b"one"
+
+
+@pytest.mark.parametrize(
+    ("driver", "installed", "chosen"), [(13, [13, 12], 13), (12, [13, 12], 12), (13, [12], 12), (12, [13], 13)]
+)
+def test_a_compiler_that_suits_the_driver_is_preferred(driver, installed, chosen, monkeypatch):
+    def writes(number):
+        return lambda first, *_: setattr(first._obj, "value", number)
+
+    compilers = [SimpleNamespace(nvrtcVersion=writes(major), major=major) for major in installed]
+    monkeypatch.setattr(
+        cuda, "_first_library", lambda _: SimpleNamespace(cuDriverGetVersion=writes(1000 * driver + 40))
+    )
+    monkeypatch.setattr(cuda, "_compilers", lambda: compilers)
+    assert cuda.find_compiler.__wrapped__().major == chosen
+
+
+@pytest.mark.parametrize(("platform", "is_installed"), [("linux", True), ("win32", True), ("darwin", False)])
+def test_every_installation_that_can_have_an_nvidia_gpu_gets_the_compiler(platform, is_installed):
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    (compiler,) = (one for one in map(Requirement, project["dependencies"]) if one.name == cuda._COMPILER)
+    assert compiler.marker.evaluate({"sys_platform": platform}) == is_installed
+
+
+def test_a_source_that_is_being_compiled_ahead_is_not_compiled_again(tmp_path, monkeypatch):
+    made = []
+    has_begun = threading.Event()
+
+    def translate(source, _kind):
+        made.append(source)
+        has_begun.set()
+        time.sleep(0.05)
+        return source.encode()
+
+    monkeypatch.setattr(cuda, "cache_dir", lambda: tmp_path)
+    monkeypatch.setattr(cuda, "compiler_version", lambda: 13)
+    monkeypatch.setattr(cuda, "translate", translate)
+    cuda.compile_ahead(["one"], "sm_86")
+    assert has_begun.wait(60)
+    assert cuda.compiled("one", "sm_86") == b"one"
+    assert made == ["one"]
