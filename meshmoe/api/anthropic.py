@@ -61,14 +61,22 @@ class ToolResult(msgspec.Struct, frozen=True):
     is_error: bool | None = None
 
 
+class _TurnConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The ``output_config`` field of a system message."""
+
+    effort: str | None = None
+
+
 class AnthropicMessage(msgspec.Struct, frozen=True):
-    """One message of the conversation."""
+    """One message of the conversation. A system message may set the effort, and may last only for one turn."""
 
     role: Literal["user", "assistant", "system"]
-    content: Content
+    content: Content = ""
     images: list[Any] | None = None
     image: Any = None
     image_url: Any = None
+    clear_at: Literal["next_user_message", "never"] | None = None
+    output_config: _TurnConfig | None = None
 
 
 class OfferedTool(msgspec.Struct, frozen=True):
@@ -83,6 +91,7 @@ class OfferedTool(msgspec.Struct, frozen=True):
     input_schema: dict[str, Any] | None = None
     strict: bool | None = None
     defer_loading: bool | None = None
+    input_examples: list[Any] | None = None
 
 
 class Choice(msgspec.Struct, frozen=True):
@@ -119,6 +128,7 @@ class MessagesBody(ChatFields, kw_only=True):
     output_format: SchemaFormat | None = None
     compaction: None = None
     thread: Any = None
+    resumption: dict[str, Any] | None = None
 
 
 async def messages(request: Request) -> ASGIApp:
@@ -204,7 +214,9 @@ def _converted(block: Any, kind: type[Kind], where: str) -> Kind:
 
 def _function(tool: OfferedTool) -> FunctionTool | None:
     if tool.type in (None, "custom"):
-        return FunctionTool(tool.name, tool.description, tool.input_schema, tool.strict)
+        examples = [f"Example input: {json_text(example)}" for example in tool.input_examples or ()]
+        description = "\n".join(filter(None, [tool.description, *examples]))
+        return FunctionTool(tool.name, description or None, tool.input_schema, tool.strict)
     return anthropic_tool(tool.type, tool.name)
 
 
@@ -220,9 +232,12 @@ def as_chat(body: MessagesBody) -> ChatBody:
     if body.thread is not None:
         why = "this server does not store conversations: send the whole conversation, without `thread`"
         raise wrong("thread", why, THREAD_UNSUPPORTED)
+    if body.resumption is not None and body.resumption.get("token"):
+        raise unsupported("resumption.token", "a paused turn cannot be resumed here: leave the token out")
     choice = body.tool_choice or Choice("auto")
     config = body.output_config or OutputConfig()
-    shared = body.for_chat(config.effort)
+    efforts = [said.output_config.effort for said in body.messages if said.output_config is not None]
+    shared = body.for_chat(next(filter(None, reversed(efforts)), config.effort))
     if body.for_chat()["reasoning_effort"] is None:  # An effort alone does not turn reasoning on in this API.
         shared["reasoning_effort"] = "none"
     shared["stop"] = body.stop_sequences or body.stop
@@ -232,7 +247,13 @@ def as_chat(body: MessagesBody) -> ChatBody:
         shared["response_format"] = JsonSchemaFormat(schema=form.schema)
     toolbox = _Toolbox(body)
     messages = _system(body.system, toolbox)
-    messages += [each for at, said in enumerate(body.messages) for each in _plain(said, at, toolbox)]
+    last_user = max((at for at, said in enumerate(body.messages) if said.role == "user"), default=0)
+    for at, said in enumerate(body.messages):
+        converted = _plain(said, at, toolbox)
+        if said.clear_at != "next_user_message" or at >= last_user:
+            messages += converted
+    if not messages:
+        raise wrong("messages", "none of them has content")
     return ChatBody(
         **shared,
         messages=messages,
@@ -273,7 +294,13 @@ def _plain(said: AnthropicMessage, index: int, toolbox: _Toolbox) -> list[ChatMe
     for at, block in enumerate(blocks):
         kind = block.get("type")
         where = f"messages[{index}].content[{at}]"
-        if kind == "thinking":
+        if kind in ("thinking", "tool_use") and said.role != "assistant":
+            raise wrong(where, f"a {kind} block belongs in a message of the assistant")
+        if kind == "compaction":
+            changes = _converted(block.get("tool_changes") or [], list[ContentPart], where)
+            content += [block] if block.get("content") or block.get("encrypted_content") else []
+            content += [toolbox.as_text(change, where) for change in changes]
+        elif kind == "thinking":
             if thought := block.get("thinking"):  # a keep-alive can leave an empty block
                 thoughts.append(str(thought))
         elif kind == "tool_use":

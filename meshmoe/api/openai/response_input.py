@@ -11,6 +11,9 @@ from msgspec.structs import replace
 
 from meshmoe.api.errors import unsupported, wrong
 from meshmoe.api.openai.response_store import ResponseStore
+from meshmoe.api.openai.response_tools import OfferedTool as OfferedTool
+from meshmoe.api.openai.response_tools import Toolbox, ToolUpdate, functions_of
+from meshmoe.api.openai.response_tools import joined as joined
 from meshmoe.api.prompt.chat_body import (
     AllowedToolChoice,
     CalledFunction,
@@ -18,7 +21,6 @@ from meshmoe.api.prompt.chat_body import (
     ChatBody,
     ChatFields,
     ChatMessage,
-    CustomFunction,
     CustomTool,
     FunctionName,
     FunctionTool,
@@ -27,11 +29,10 @@ from meshmoe.api.prompt.chat_body import (
     RemovedTool,
     SomeTools,
     Tool,
-    ToolName,
     announcement,
 )
-from meshmoe.api.prompt.client_tools import openai_tool
 from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, with_attached
+from meshmoe.api.prompt.reasoning import effort_of
 from meshmoe.api.prompt.request_body import (
     JsonObjectFormat,
     JsonSchema,
@@ -67,40 +68,13 @@ class Item(msgspec.Struct, frozen=True, omit_defaults=True):
     images: list[Any] | None = None
     image: Any = None
     image_url: Any = None
-
-
-class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A tool definition. Its type decides which fields are set.
-
-    Tools that the client runs are supported: ``function``, ``custom``, and built-in types such as ``shell``. The model
-    sees a tool in a ``namespace`` under one name, with the namespace as a prefix. Tools such as ``web_search`` run on
-    OpenAI's servers and are not offered to the model.
-    """
-
-    type: str
-    name: ToolName | None = None
-    description: str | None = None
-    parameters: dict[str, Any] | None = None
-    strict: bool | None = None
-    format: dict[str, Any] | None = None
-    environment: dict[str, Any] | None = None
-    execution: str | None = None
-    tools: list[OfferedTool] | None = None
-
-    def as_function(self, name: str) -> FunctionTool | None:
-        """Convert the tool to a function called ``name``. Returns None for a server-side tool.
-
-        Raises:
-            RequestError: Its parameters are not a JSON schema.
-        """
-        if self.type == "function":
-            return FunctionTool(name, self.description, self.parameters, self.strict)
-        if self.type == "custom":
-            return CustomTool(CustomFunction(name, self.description, self.format)).function
-        if self.type == "tool_search" and self.execution == "client":
-            return FunctionTool(name, self.description, self.parameters)
-        hosted = str((self.environment or {}).get("type")).startswith("container")
-        return None if hosted else openai_tool(self.type)
+    status: Any = None
+    actions: Any = None
+    reasoning: Any = None
+    text: Any = None
+    current_time: Any = None
+    deadline: Any = None
+    author: Any = None
 
 
 class FlatToolChoice(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -129,6 +103,20 @@ class TextOptions(msgspec.Struct, frozen=True):
 
     format: TextFormat | JsonObjectFormat | FlatSchemaFormat | None = None
     verbosity: Any = None
+
+
+class _ReasoningUpdate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The ``reasoning`` field of a ``configuration_update`` item."""
+
+    effort: Annotated[str, Meta(max_length=32)] | None = None
+
+
+class _Update(msgspec.Struct, frozen=True):
+    """A ``configuration_update`` item. Each setting replaces the request's, until a later item changes it."""
+
+    reasoning: _ReasoningUpdate | None = None
+    text: TextOptions | None = None
+    tools: ToolUpdate | None = None
 
 
 class ResponsesBody(ChatFields, kw_only=True):
@@ -172,6 +160,32 @@ def conversation(body: ResponsesBody, store: ResponseStore) -> list[Item]:
 
 
 _WITH_TOOLS = ("additional_tools", "tool_search_output")
+_UPDATE = "configuration_update"
+
+
+def _update_of(item: Item, index: int) -> _Update:
+    """Read a ``configuration_update`` item. Raises `RequestError`."""
+    where = f"input[{index}]"
+    try:
+        update = msgspec.convert(item, _Update, from_attributes=True)
+    except msgspec.ValidationError as error:
+        raise unsupported(where, f"this {_UPDATE} is not supported: {error}") from None
+    if update == _Update():
+        raise unsupported(where, f"a {_UPDATE} can change only reasoning, text and tools, and this has none of them")
+    return update
+
+
+def _apply_tools(toolbox: Toolbox, item: Item, index: int) -> None:
+    toolbox.add(found_tools([item]))
+    if item.type == _UPDATE and (update := _update_of(item, index).tools) is not None:
+        toolbox.update(update, f"input[{index}].tools")
+
+
+def _tools_after(body: ResponsesBody, items: list[Item]) -> list[OfferedTool]:
+    toolbox = Toolbox(body.tools or [])
+    for index, item in enumerate(items):
+        _apply_tools(toolbox, item, index)
+    return toolbox.active
 
 
 def found_tools(items: list[Item]) -> list[OfferedTool]:
@@ -187,11 +201,6 @@ def found_tools(items: list[Item]) -> list[OfferedTool]:
         raise wrong("input", f"tools of an item: {error}") from None
 
 
-def joined(namespace: str | None, name: str) -> str:
-    """Return the name under which the model sees a function in a namespace."""
-    return f"{namespace}__{name}" if namespace else name
-
-
 def functions(body: ResponsesBody) -> dict[str, tuple[str | None, OfferedTool, FunctionTool]]:
     """Return the namespace, tool and function of each supported tool, keyed by the name that the model sees.
 
@@ -200,39 +209,26 @@ def functions(body: ResponsesBody) -> dict[str, tuple[str | None, OfferedTool, F
     Raises:
         RequestError: A tool has no name, or all tools are server-side, so that the request depends on one of them.
     """
-    found = _functions_of(body.tools or [])
+    found = functions_of(body.tools or [])
     if body.tools and not found:
         raise unsupported("tools[0].type", f"{body.tools[0].type!r} is not supported here, functions are")
     return found
 
 
-def _functions_of(tools: list[OfferedTool]) -> dict[str, tuple[str | None, OfferedTool, FunctionTool]]:
-    found: dict[str, tuple[str | None, OfferedTool, FunctionTool]] = {}
-    for tool in tools:
-        group = tool.name if tool.type == "namespace" else None
-        for each in tool.tools or () if tool.type == "namespace" else (tool,):
-            if each.name is None and each.type in ("function", "custom"):
-                raise wrong("tools", f"a {each.type} tool has no name")
-            function = each.as_function(joined(group, each.name or each.type))
-            if function is not None:
-                found[function.name] = group, each, function
-    return found
-
-
 def with_found_tools(body: ResponsesBody, items: list[Item]) -> ResponsesBody:
-    """Return the request with the tools that its conversation has added."""
-    return replace(body, tools=(body.tools or []) + found_tools(items) or None)
+    """Return the request with the tools that are left after its conversation has added and removed some."""
+    return replace(body, tools=_tools_after(body, items) or None)
 
 
 def _preamble_length(items: list[Item]) -> int:
     """Return how many items at the start only give instructions and tools."""
-    is_setup = (item.type == "additional_tools" or item.role in ("system", "developer") for item in items)
+    is_setup = (item.type in ("additional_tools", _UPDATE) or item.role in ("system", "developer") for item in items)
     return sum(1 for _ in takewhile(bool, is_setup))
 
 
 def _tools(body: ResponsesBody, items: list[Item]) -> list[Tool | CustomTool]:
     """Return the request's tools, and then those that the conversation has added or redefined."""
-    first = _functions_of((body.tools or []) + found_tools(items[: _preamble_length(items)]))
+    first = functions_of(_tools_after(body, items[: _preamble_length(items)]))
     early = [function for _, _, function in first.values()]
     current = [function for _, _, function in functions(with_found_tools(body, items)).values()]
     tools: list[Tool | CustomTool] = [Tool(one) if one in current else RemovedTool(one) for one in early]
@@ -240,7 +236,25 @@ def _tools(body: ResponsesBody, items: list[Item]) -> list[Tool | CustomTool]:
 
 
 def _announcement_of(item: Item) -> str:
-    return announcement(function for _, _, function in _functions_of(found_tools([item])).values())
+    return announcement(function for _, _, function in functions_of(found_tools([item])).values())
+
+
+def _tool_changes(body: ResponsesBody, items: list[Item]) -> dict[int, str]:
+    """Return what the model is told at each update after the preamble that changes its tools, by the item's index."""
+    toolbox = Toolbox(body.tools or [])
+    preamble_length = _preamble_length(items)
+    changes = {}
+    for index, item in enumerate(items):
+        is_told = item.type == _UPDATE and index >= preamble_length
+        before = functions_of(toolbox.active) if is_told else {}
+        _apply_tools(toolbox, item, index)
+        after = functions_of(toolbox.active) if is_told else {}
+        lines = [f"You can no longer call the tool {name}." for name in before if name not in after]
+        if added := [found[2] for name, found in after.items() if before.get(name) != found]:
+            lines.append(announcement(added))
+        if lines:
+            changes[index] = "\n".join(lines)
+    return changes
 
 
 def as_chat(body: ResponsesBody, items: list[Item]) -> ChatBody:
@@ -252,13 +266,18 @@ def as_chat(body: ResponsesBody, items: list[Item]) -> ChatBody:
     if "message.output_text.logprobs" in (body.include or ()):
         raise unsupported("include", "log-probabilities are available on /v1/chat/completions only")
     shared = body.for_chat()
+    shared["response_format"] = _format(body.text) or body.response_format
+    for index, item in enumerate(items):
+        update = _update_of(item, index) if item.type == _UPDATE else _Update()
+        shared["response_format"] = _format(update.text) or shared["response_format"]
+        if update.reasoning is not None and update.reasoning.effort is not None:
+            shared["reasoning_effort"] = effort_of(update.reasoning.effort, f"input[{index}].reasoning.effort")
     return ChatBody(
         **{
             **shared,
-            "response_format": _format(body.text) or body.response_format,
             "max_completion_tokens": tokens_max(body) if body.max_output_tokens is None else body.max_output_tokens,
         },
-        messages=_messages(body.instructions, items),
+        messages=_messages(body.instructions, items, _tool_changes(body, items)),
         tools=_tools(body, items),
         tool_choice=_choice(body.tool_choice),
         parallel_tool_calls=body.parallel_tool_calls,
@@ -282,8 +301,12 @@ def _format(text: TextOptions | None) -> TextFormat | JsonObjectFormat | JsonSch
     return wanted
 
 
-def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
-    """Convert items to messages. The several items of one assistant turn become one message."""
+def _messages(instructions: str | None, items: list[Item], tool_changes: dict[int, str]) -> list[ChatMessage]:
+    """Convert items to messages. The several items of one assistant turn become one message.
+
+    Raises:
+        RequestError: An item's type is unknown, or asks for something other than an answer.
+    """
     messages = [ChatMessage("system", instructions)] if instructions else []
     turn: dict[str, Any] = {}
     found: list[ContentPart] = []
@@ -298,6 +321,7 @@ def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
             turn.clear()
             found.clear()
 
+    preamble_length = _preamble_length(items)
     for index, item in enumerate(items):
         kind = item.type or "message"
         if kind == "reasoning":
@@ -311,42 +335,106 @@ def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
         elif kind == "message":
             end_turn()
             messages.append(ChatMessage(item.role, item.content, images=attachments_of(item)))
-        elif kind.endswith("_output"):
+        elif kind == "agent_message":
+            end_turn()
+            parts = [{"type": "text", "text": item.content}] if isinstance(item.content, str) else item.content or []
+            messages.append(ChatMessage("user", [{"type": "text", "text": f"From {item.author}:\n"}, *parts]))
+        elif kind in _RESULTS or (kind.endswith("_output") and item.output is not None):
             end_turn()
             messages.append(
                 ChatMessage("tool", _output(item), tool_call_id=item.call_id or item.id, images=attachments_of(item))
             )
-        elif kind.endswith("_call") and item.call_id:  # a call without an id was run by a server
+        elif _is_clients_call(item):
             turn.setdefault("tool_calls", []).append(CalledTool(_called(item), item.call_id))
-        elif kind == "image_generation_call" and item.result:
-            found.append({"type": "image", "data": item.result})
+        elif kind in _HOSTED or (kind == "mcp_approval_response" and index < len(items) - 1):
+            found.extend(_hosted_parts(item))
         elif kind in _CONTENT_PARTS:
             raise wrong(f"input[{index}].type", f"{kind!r} is a content part: put it in the content of a message")
-        elif kind in _REQUESTS:
-            raise unsupported(f"input[{index}].type", f"{kind!r} is not supported")
-        elif kind not in _WITH_TOOLS:
-            found.append(msgspec.to_builtins(item))
-        elif index >= _preamble_length(items):
+        elif kind not in ("additional_tools", _UPDATE, *_NOTICES):
+            raise unsupported(f"input[{index}].type", f"an item of type {kind[:64]!r} is not supported")
+        elif notice := _notice(item, index >= preamble_length) or tool_changes.get(index):
             end_turn()
-            messages.append(ChatMessage("system", _announcement_of(item)))
+            messages.append(ChatMessage("system", notice))
     end_turn()
+    if not messages:
+        raise wrong("input", "it has no message")
     return messages
 
 
 _CONTENT_PARTS = ("input_text", "input_image", "input_file", "input_audio", "text", "image", "image_url", "file")
 
-_REQUESTS = ("compaction_trigger",)
-"""Item types that request something other than an answer."""
+_CALLS = ("function_call", "custom_tool_call", "tool_search_call", "clock_call")
+_RESULTS = ("function_call_output", "custom_tool_call_output", "tool_search_output", "apply_patch_call_output")
+"""The calls that may have no arguments, and the results that may have no ``output``."""
+
+_HOSTED = (
+    "web_search_call",
+    "file_search_call",
+    "code_interpreter_call",
+    "image_generation_call",
+    "tool_search_call",
+    "mcp_call",
+    "mcp_list_tools",
+    "mcp_approval_request",
+    "program",
+    "program_output",
+    "compaction",
+)
+"""What a hosted model's server has done earlier in the conversation. The model is shown any results."""
+
+_NOTICES = ("current_time_reminder", "reasoning_deadline")
+
+
+def _is_clients_call(item: Item) -> bool:
+    """Return whether an item is a call that the client has run. One without an id was run by a server."""
+    has_arguments = any(field is not None for field in (item.input, item.arguments, _action_of(item)))
+    return bool(item.call_id) and (item.type in _CALLS or (str(item.type).endswith("_call") and has_arguments))
+
+
+def _action_of(item: Item) -> Any:
+    return item.action or item.operation or ({"actions": item.actions} if item.actions else None)
+
+
+def _hosted_parts(item: Item) -> list[ContentPart]:
+    if item.type == "image_generation_call" and item.result:
+        return [{"type": "image", "data": item.result}]
+    if item.type == "program_output":
+        return [{"type": item.type, "output": item.result}]
+    return (
+        [msgspec.to_builtins(item)] if item.type == "compaction" or item.output or item.outputs or item.results else []
+    )
+
+
+def _notice(item: Item, is_late: bool) -> str:
+    """Return the system message for an item that only informs the model. Empty if it needs none."""
+    if item.type == "current_time_reminder":
+        return f"The current time is {item.current_time}."
+    if item.type == "reasoning_deadline":
+        return f"Finish this turn by {item.deadline}."
+    return _announcement_of(item) if item.type == "additional_tools" and is_late else ""
 
 
 def _output(item: Item) -> Content:
     """Return a tool's output as message content. It is a string, a list of parts, or for some tools an object."""
     if item.type in _WITH_TOOLS:
         return _announcement_of(item)
-    output = item.output if isinstance(item.output, str | list) else [item.output]
-    if isinstance(output, str) or all(isinstance(part, dict) for part in output):
-        return output
-    return [msgspec.to_builtins(item)]
+    if item.type == "apply_patch_call_output" and (item.status == "failed" or not item.output):
+        return " ".join(filter(None, [f"The patch has {item.status or 'completed'}.", str(item.output or "")]))
+    if item.output is None or isinstance(item.output, str):
+        return item.output or ""
+    output = item.output if isinstance(item.output, list) else [item.output]
+    if all(isinstance(part, dict) for part in output):
+        return [_with_outcome(part) for part in output]
+    return msgspec.json.encode(item.output).decode()
+
+
+def _with_outcome(part: ContentPart) -> ContentPart:
+    """Add to the output of a shell command that it has failed, which the model could not tell otherwise."""
+    outcome = part.get("outcome")
+    if not isinstance(outcome, dict) or (outcome.get("type") == "exit" and not outcome.get("exit_code")):
+        return part
+    ending = f"Exit code {outcome.get('exit_code')}" if outcome.get("type") == "exit" else "The command timed out"
+    return {**part, "stderr": f"{part.get('stderr') or ''}\n{ending}.".lstrip()}
 
 
 def _called(item: Item) -> CalledFunction:
@@ -354,5 +442,7 @@ def _called(item: Item) -> CalledFunction:
     name = joined(item.namespace, item.name or str(item.type).removesuffix("_call"))
     if item.input is not None:
         return CalledFunction(name, {"input": item.input})
-    arguments = item.arguments or item.action or item.operation
+    arguments = item.arguments or _action_of(item)
+    if item.type == "multi_agent_call":
+        name = str(item.action)
     return CalledFunction(name, arguments if isinstance(arguments, str | dict) else None)

@@ -25,7 +25,16 @@ from typing import Any, NamedTuple
 from meshmoe.api.errors import unsupported, wrong
 from meshmoe.api.prompt.chat_body import CalledTool, ChatBody, ChatMessage, listed
 from meshmoe.api.prompt.chat_variants import Demands, Messages, arranged, one_call_each, paired, spellings, versions
-from meshmoe.api.prompt.content import IMAGE, ContentPart, text_of, without_billing_line
+from meshmoe.api.prompt.content import (
+    IMAGE,
+    TRACES,
+    ContentPart,
+    is_hosted_result,
+    text_of,
+    thinking_in,
+    unknown_type,
+    without_billing_line,
+)
 from meshmoe.api.prompt.control_tokens import said, with_images, without_escapes
 from meshmoe.api.prompt.reasoning import ON, effort_of, reasoning_variables, switches_in
 from meshmoe.api.prompt.template_clock import clock_options
@@ -463,7 +472,7 @@ def _plain(
         raise _refusal(f"role {message.role!r} is not one of {', '.join(_ROLES)}", index, "role")
     plain: dict[str, Any] = {"role": _ROLES[message.role], "content": _text(message, index, sight, images, new=new)}
     if message.role == "assistant":
-        if reasoning := message.reasoning_content or message.reasoning:
+        if reasoning := message.reasoning_content or message.reasoning or thinking_in(message.content):
             plain["reasoning_content"] = reasoning
         called = message.tool_calls or ([CalledTool(message.function_call)] if message.function_call else [])
         if called:
@@ -496,10 +505,13 @@ def _text(message: ChatMessage, index: int, sight: ChatImages, images: list[Prep
         if message.role in ("assistant", "tool", "function"):  # these may be empty
             return message.refusal or ""
         raise _refusal("it has no text", index, "content")
+    if (unknown := unknown_type(message.content)) is not None:
+        raise _refusal(f"a part of type {unknown[:64]!r} is not supported: leave it out", index, "content")
 
     def instead(kind: str, image: ContentPart | None) -> str:
-        if message.role == "assistant" and image is None and kind != "compaction":
-            return ""  # a call of a server-side tool, whose result follows
+        is_trace = kind in TRACES or is_hosted_result(kind) or kind.endswith("_call")
+        if message.role == "assistant" and image is None and is_trace:
+            return ""  # for example a call of a server-side tool, whose result follows
         if (look := sight.looks.get(id(image))) is not None:
             images.append(look)
             return IMAGE

@@ -59,6 +59,20 @@ _PAYLOADS = (
 _LABELS = ("type", "detail", "format", "media_type", "mime_type")
 """Fields that only describe a payload, and may have a default value when there is none."""
 
+_REMARKS = ("id", "tool_use_id", "cache_control", "prompt_cache_breakpoint", "citations", "annotations", "logprobs")
+"""Fields that the model need not see."""
+
+TRACES = frozenset({"server_tool_use", "mcp_tool_use", "mcp_tool_listing", "redacted_thinking", "thinking", "fallback"})
+"""The parts of a hosted model's earlier answers that only record how they were made."""
+
+_KNOWN_TYPES = TRACES | {
+    *("text", "input_text", "output_text", "refusal", "search_result", "tool_reference", "browser_state", "compaction"),
+    *("document", "file", "input_file", "container_upload", "resource", "resource_link", "encrypted_content"),
+    *("audio", "input_audio", "audio_url", "video", "input_video", "video_url", "image_embeds", "computer_screenshot"),
+    *("web_search_call", "file_search_call", "code_interpreter_call", "mcp_call"),
+}
+"""Types whose text is all that matters of them, or whose payload is known to be unreadable."""
+
 IMAGE = "\ufdd0"
 """Placeholder for an image in a message's text. It is a Unicode noncharacter, and is removed from user input."""
 
@@ -91,6 +105,30 @@ def text_of(content: Content, instead: Callable[[str, ContentPart | None], str])
             result += text
             after_block = is_block
     return result
+
+
+def thinking_in(content: Content | None) -> str:
+    """Return the reasoning in the ``thinking`` parts of an answer, which Mistral's clients send to the chat route."""
+    parts = content if isinstance(content, list) else []
+    thoughts = [part.get("thinking") for part in parts if part.get("type") == "thinking"]
+    return "\n".join(text for text in _texts(thoughts) if isinstance(text, str) and text)
+
+
+def is_hosted_result(kind: str) -> bool:
+    """Return whether a type is that of the result of one of Anthropic's server-side tools."""
+    return kind.endswith("_tool_result")
+
+
+def unknown_type(content: Content | None) -> str | None:
+    """Return the type of the first part that is unknown, and has more than `text_of` would read."""
+    for part in content if isinstance(content, list) else ():
+        kind = part.get("type")
+        if kind is None or str(kind) in _KNOWN_TYPES or is_hosted_result(str(kind)) or images_in([part]):
+            continue
+        unread = [field for name, field in part.items() if name not in (*_TEXTS, *_LABELS, *_REMARKS)]
+        if any(map(_is_set, unread)) or None in _texts(part):
+            return str(kind)
+    return None
 
 
 class HasAttachments(Protocol):

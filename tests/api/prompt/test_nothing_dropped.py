@@ -1,0 +1,163 @@
+"""Every item and block of a request takes effect, or is refused by its name."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+
+from meshmoe.api.anthropic import MessagesBody, as_chat
+from tests.api.chatting import ChattingService
+from tests.api.serving import Served
+
+RESPONSES = "/v1/responses"
+MESSAGES = "/v1/messages"
+USER = {"role": "user", "content": "And now?"}
+ANSWER = {"role": "assistant", "content": "So."}
+
+
+@pytest.fixture(scope="module")
+def chatty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+    directory: Path = tmp_path_factory.mktemp("api")
+    with Served(ChattingService("Yes."), directory / "m.sock") as served:
+        yield served
+
+
+def ask(served: Served, path: str, *messages: dict[str, Any], **more: Any) -> httpx.Response:
+    with served.client() as client:
+        return client.post(path, json={"input" if path == RESPONSES else "messages": messages, "stream": False, **more})
+
+
+def read(served: Served, path: str, *messages: dict[str, Any], **more: Any) -> str:
+    answer = ask(served, path, *messages, **more)
+    assert answer.status_code == 200, answer.text
+    return str(served.service.prompt())
+
+
+def update(**settings: Any) -> dict[str, Any]:
+    return {"type": "configuration_update", **settings}
+
+
+def function(name: str) -> dict[str, Any]:
+    return {"type": "function", "name": name, "parameters": {"type": "object"}}
+
+
+@pytest.mark.parametrize("path", [RESPONSES, MESSAGES, "/v1/chat/completions"])
+@pytest.mark.parametrize("role", ["system", "user", "assistant"])
+@pytest.mark.parametrize("fields", [{}, {"shape": "round"}, {"text": "See", "shape": "round"}])
+def test_a_block_of_unknown_type_is_refused_wherever_it_is(chatty, path, role, fields):
+    message = {"role": role, "content": [{"type": "hologram", **fields}]}
+    answer = ask(chatty, path, USER, message, ANSWER, USER)
+    assert (answer.status_code, "'hologram'" in answer.text) == (400, True)
+
+
+@pytest.mark.parametrize("kind", ["hologram", "hologram_call", "hologram_output", "mcp_approval_response"])
+def test_an_item_of_unknown_type_is_refused(chatty, kind):
+    error = ask(chatty, RESPONSES, USER, {"type": kind, "call_id": "c", "shape": "round"}).json()["error"]
+    assert (error["param"], repr(kind) in error["message"]) == ("input[1].type", True)
+
+
+def test_an_update_has_the_effect_of_the_same_fields_of_the_request(chatty):
+    def generation(*items, **fields):
+        assert ask(chatty, RESPONSES, *items, seed=1, **fields).status_code == 200
+        return chatty.service.requests[-1]
+
+    text = {"format": {"type": "json_schema", "name": "a", "schema": {"type": "string"}}}
+    plain = generation(USER)
+    for setting in ({"text": text}, {"reasoning": {"effort": "none"}}):
+        assert generation(update(**setting), USER) == generation(USER, **setting) != plain
+    undone = update(text={"format": {"type": "text"}}, reasoning={"effort": "high"})
+    assert generation(update(text=text), USER, undone, reasoning={"effort": "none"}) == generation(
+        USER, reasoning={"effort": "high"}
+    )
+    replaced = update(tools={"replace": [{"definition": function("new")}]})
+    assert generation(replaced, USER, tools=[function("old")]) == generation(USER, tools=[function("new")])
+
+
+def test_later_updates_change_the_tools_and_keep_the_start_of_the_prompt(chatty):
+    tools = [function("first"), {"type": "namespace", "name": "files", "tools": [function("read"), function("write")]}]
+    write = {"type": "function", "namespace": "files", "name": "write"}
+    start = read(chatty, RESPONSES, USER, tools=tools)
+    changed = update(tools={"add": [{"definition": function("late")}], "remove": [write]})
+    stored = ask(chatty, RESPONSES, USER, ANSWER, changed, USER, tools=tools).json()["id"]
+
+    def may_call(name, *items):
+        choice = {"type": "function", "name": name}
+        return ask(
+            chatty, RESPONSES, *items, USER, tools=tools, previous_response_id=stored, tool_choice=choice
+        ).is_success
+
+    prompt = chatty.service.prompt()
+    assert prompt.startswith(start)
+    assert 'no longer call the tool files__write.\nYou can now call these tools too:\n{"name": "late"' in prompt
+    assert [may_call(name) for name in ("first", "late", "files__read", "files__write")] == [True, True, True, False]
+    assert may_call("files__write", update(tools={"add": [{"reference": write}]}))
+    assert not may_call("first", update(tools={"replace": []}))
+
+
+@pytest.mark.parametrize(
+    ("item", "named"),
+    [
+        (update(temperature=0), "only reasoning, text and tools"),
+        (update(reasoning={"experimental": {"persistent": {"deadline": "24h"}}}), "experimental"),
+        (update(tools={"rename": []}), "rename"),
+        (update(tools={"add": [{"reference": {"type": "function", "name": "f"}}]}), "defined before"),
+    ],
+)
+def test_an_update_that_cannot_be_applied_is_refused(chatty, item, named):
+    answer = ask(chatty, RESPONSES, USER, item)
+    assert (answer.status_code, named in answer.text) == (400, True)
+
+
+@pytest.mark.parametrize(
+    ("item", "shown"),
+    [
+        ({"type": "current_time_reminder", "current_time": "2027-01-02T09:00:00Z"}, "2027-01-02T09:00:00Z"),
+        ({"type": "agent_message", "author": "a", "content": [{"type": "input_text", "text": "Go"}]}, "From a:\nGo"),
+        ({"type": "program_output", "call_id": "c", "result": "42"}, "42"),
+        ({"type": "apply_patch_call_output", "call_id": "c", "status": "failed"}, "failed"),
+        ({"type": "function_call_output", "call_id": "c", "output": [1, 2]}, "[1,2]"),
+        ({"type": "computer_call", "call_id": "c", "actions": [{"type": "click"}]}, "click"),
+        (
+            {"type": "shell_call_output", "call_id": "c", "output": [{"outcome": {"type": "exit", "exit_code": 3}}]},
+            "Exit code 3",
+        ),
+    ],
+)
+def test_what_an_item_says_reaches_the_model(chatty, item, shown):
+    assert shown in read(chatty, RESPONSES, USER, item, USER)
+
+
+def test_an_item_without_a_result_leaves_no_empty_turn(chatty):
+    searched = {"type": "web_search_call", "id": "w", "action": {"type": "search"}}
+    assert read(chatty, RESPONSES, USER, searched, USER) == read(chatty, RESPONSES, USER, USER)
+
+
+def test_anthropics_system_messages_can_expire_and_set_the_effort(chatty):
+    reminder = {"role": "system", "content": "Hurry.", "clear_at": "next_user_message"}
+    assert "Hurry." in read(chatty, MESSAGES, USER, reminder)
+    assert "Hurry." not in read(chatty, MESSAGES, USER, reminder, ANSWER, USER)
+    body = {
+        "messages": [USER, {"role": "system", "output_config": {"effort": "low"}}],
+        "thinking": {"type": "adaptive"},
+    }
+    assert (
+        as_chat(msgspec.convert(body | {"output_config": {"effort": "high"}}, MessagesBody)).reasoning_effort == "low"
+    )
+
+
+def test_anthropics_compaction_keeps_its_tools_and_a_tool_its_examples(chatty):
+    tool = {"name": "late", "input_schema": {"type": "object"}, "input_examples": [{"city": "Brno"}]}
+    added = {"type": "tool_addition", "tool": {"type": "tool_definition", "definition": tool}}
+    summary = {"role": "assistant", "content": [{"type": "compaction", "content": "So far.", "tool_changes": [added]}]}
+    prompt = read(chatty, MESSAGES, USER, summary, USER, tool_choice={"type": "tool", "name": "late"})
+    assert ("So far." in prompt, "Brno" in prompt) == (True, True)
+
+
+def test_a_call_in_a_users_message_is_refused(chatty):
+    call = {"role": "user", "content": [{"type": "tool_use", "id": "a", "name": "f", "input": {}}]}
+    assert "a tool_use block belongs" in ask(chatty, MESSAGES, call).text
