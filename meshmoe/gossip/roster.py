@@ -16,8 +16,9 @@ from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import VALUE_BYTES_MAX
-from meshmoe.gossip.store import NodeView
-from meshmoe.gossip.whereabouts import Absent, LayerBitmaps, MemberRecord, Standing
+from meshmoe.gossip.reach import are_linked, connected_parts
+from meshmoe.gossip.store import NodeView, reaches_of
+from meshmoe.gossip.whereabouts import UNLINKED_MAX, Absent, LayerBitmaps, MemberRecord, Standing
 
 FORGET_AFTER_S = 30 * 24 * 3600
 
@@ -40,6 +41,15 @@ def stored_bitmaps(view: NodeView) -> LayerBitmaps:
 def is_serving(view: NodeView) -> bool:
     """Return whether a node can be relied on to answer."""
     return view.info is not None and view.info.state == "serving" and not view.suspect
+
+
+def parts_without(views: Views, node: NodeId) -> list[set[NodeId]]:
+    """Return the parts into which the other nodes would fall without one. Those that are leaving connect nothing."""
+    staying = {name for name, view in views.items() if view.info is None or view.info.state != "leaving"}
+    reaches = reaches_of(views)
+    if not any(reach is not None and reach.indirect for reach in reaches.values()):
+        return [staying - {node}] if staying - {node} else []
+    return connected_parts(reaches, sorted(staying - {node}))
 
 
 class Roster:
@@ -74,6 +84,38 @@ class Roster:
         only = {node: names.difference(*(had[one] for one in serving if one != node)) for node, names in had.items()}
         return {node: sorted(names) for node, names in only.items() if names}
 
+    def relayed(self, views: Views) -> dict[NodeId, list[NodeId]]:
+        """Return, for each member that others need as a relay, those others.
+
+        For a running member, they would be cut off without it. For an absent one, they seem absent too, and may be
+        running all the while.
+        """
+        found: dict[NodeId, list[NodeId]] = {}
+        for node in views:
+            *smaller, largest = sorted(parts_without(views, node), key=len) or [set()]
+            if smaller:
+                is_tie = len(smaller[-1]) == len(largest)
+                found[node] = sorted(set().union(*smaller, largest if is_tie else ()))
+        for record in self.absent(views):
+            for relay in self.relays_to(NodeId(record.node), views):
+                found.setdefault(relay, []).append(NodeId(record.node))
+        return found
+
+    def relays_to(self, node: NodeId, views: Views) -> list[NodeId]:
+        """Return the fewest absent members through which the running nodes can reach an absent one. Empty as a rule."""
+        record = self.records.get(node)
+        if record is None or node in views or not views.keys() <= set(record.unlinked):
+            return []
+        unlinked = {NodeId(one.node): set(one.unlinked) for one in self.absent(views)}
+        paths: dict[NodeId, list[NodeId]] = {name: [] for name, far in unlinked.items() if not views.keys() <= far}
+        reached = list(paths)
+        for relay in reached:  # a breadth-first search, during which the list grows
+            for name, far in unlinked.items():
+                if name not in paths and relay not in far and name not in unlinked[relay]:
+                    paths[name] = [*paths[relay], relay]
+                    reached.append(name)
+        return paths.get(node, [])
+
     def unavailable(self, views: Views) -> list[MemberRecord]:
         """Return the members that take no requests now: the absent ones, and those that are starting or leaving."""
         serving = {node: view for node, view in views.items() if view.info and view.info.state == "serving"}
@@ -89,7 +131,7 @@ class Roster:
         for node, view in views.items():
             if node == self._me:
                 continue
-            self._see(view, int(now_s))
+            self._see(view, views, int(now_s))
             for record in view.absent.members if view.absent is not None else ():
                 self._learn(record, views, now_s)
         recent = [record for record in self.records.values() if now_s - record.seen_s < FORGET_AFTER_S]
@@ -106,12 +148,12 @@ class Roster:
             self._put(replace(record, standing=Standing.LEFT))
 
     def forget_leavers(self, views: Views) -> None:
-        """Forget the members that have left, unless they have a local model that is missing now.
+        """Forget the members that have left, unless a local model or another member is missing without them.
 
         Call it while the nodes that stay hold every expert.
         """
         for record in self.absent(views):
-            if record.standing is Standing.LEFT and record.node not in self.only_models(views):
+            if record.standing is Standing.LEFT and record.node not in {*self.only_models(views), *self.relayed(views)}:
                 self.forget(NodeId(record.node), record.generation, record.seen_s)
 
     def forget(self, node: NodeId, generation: int, now_s: float) -> None:
@@ -141,13 +183,17 @@ class Roster:
     def _not_running(self, views: Views) -> list[MemberRecord]:
         return [self.records[node] for node in sorted(self.records.keys() - views.keys()) if self._is_admitted(node)]
 
-    def _see(self, view: NodeView, now_s: int) -> None:
+    def _see(self, view: NodeView, views: Views, now_s: int) -> None:
         info = view.info
         known = self.records.get(view.node)
         if info is None or (view.suspect and known is not None):
             return
         address = info.endpoints.address()
         record = MemberRecord(view.node, view.generation, Standing.MEMBER, now_s, address, info.model_digest)
+        if view.reach is not None and view.reach.indirect:
+            reaches = reaches_of(views)
+            unlinked = sorted(other for other in views if not are_linked(reaches, view.node, other))
+            record = replace(record, unlinked=tuple(unlinked[:UNLINKED_MAX]))
         if info.state != "starting":
             experts = () if info.stores_model else stored_bitmaps(view)
             record = replace(record, capacity_bytes=info.capacity_bytes, stores_model=info.stores_model)

@@ -40,6 +40,10 @@ class Standing(IntEnum):
     FORGOTTEN = 2
 
 
+UNLINKED_MAX = 256
+"""The most names in `MemberRecord.unlinked`."""
+
+
 class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
     """A member as it was last seen.
 
@@ -55,6 +59,7 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
         experts: Otherwise, those that it has.
         models: The kind of each of its local models, by name. None if the record has come through an older node, or
             through a gossip entry without room for them.
+        unlinked: The members that it could reach only through others.
     """
 
     node: NodeName
@@ -67,6 +72,7 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
     stores_model: bool = False
     experts: LayerBitmaps = ()
     models: dict[ShortText, Literal["generate", "embed", "rerank"]] | None = None
+    unlinked: Annotated[tuple[NodeName, ...], Meta(max_length=UNLINKED_MAX)] = ()
 
 
 class Absent(msgspec.Struct, frozen=True, array_like=True):

@@ -129,8 +129,10 @@ def _peers(
         peers.append(_peer(network, members[name]) if name in members else _absent_peer(absent[name]))
         if name in absent:
             peers[-1].last_seen_s = absent[name].seen_s
+    relayed = network.peers.roster.relayed(network.gossip.view.nodes)
     for peer in peers:
         peer.only_models = only_models.get(NodeId(peer.node), [])
+        peer.relays_for = list(relayed.get(NodeId(peer.node), ()))
     add_connections(peers, network.peers.node, network.gossip.view.nodes)
     if worker is not None:
         planner = worker.placement.planner

@@ -49,8 +49,9 @@ function absence(status, peer) {
   if (!peer.last_seen_s) return [];
   const needed = peer.needed_experts ? `, has ${peer.needed_experts} missing ${partWord(status)}s` : "";
   const models = peer.only_models?.length ? `, has the only copy of ${peer.only_models.join(", ")}` : "";
+  const relays = peer.relays_for?.length ? `, is the only way to ${peer.relays_for.join(", ")}` : "";
   const seen = ago(Math.max(0, Date.now() / 1000 - peer.last_seen_s));
-  return [element("span", { text: ` last seen ${seen}${needed}${models}`, className: "muted detail" })];
+  return [element("span", { text: ` last seen ${seen}${needed}${models}${relays}`, className: "muted detail" })];
 }
 
 /** Say that a node cannot be dialed, and which members it needs to reach the others. */

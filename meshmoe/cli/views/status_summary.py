@@ -141,7 +141,7 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
 def _absent(status: NodeStatus) -> str:
     """Say when each absent member was last seen, and what needs it. Empty if there is none."""
     absent = [peer for peer in status.peers if peer.last_seen_s is not None]
-    absent.sort(key=lambda peer: (-peer.needed_experts, -len(peer.only_models)))
+    absent.sort(key=lambda peer: (-len(peer.relays_for), -peer.needed_experts, -len(peer.only_models)))
     described = []
     for peer in absent[:_ABSENT_SHOWN_MAX]:
         age = format_age(time.time() - (peer.last_seen_s or 0))
@@ -149,7 +149,8 @@ def _absent(status: NodeStatus) -> str:
         if peer.only_models:
             needed.append(f"the only copy of {in_words(peer.only_models)}")
         has = f", has {', and '.join(needed)}" if needed else ""
-        described.append(f"{peer.node}, last seen {age}{has}")
+        relays = f", is the only way to {in_words(peer.relays_for)}" if peer.relays_for else ""
+        described.append(f"{peer.node}, last seen {age}{has}{relays}")
     if len(absent) > len(described):
         described.append(f"{len(absent) - len(described)} more")
     return f"{'; '.join(described)}. If one is gone for good: `meshmoe forget NODE`" if absent else ""

@@ -35,7 +35,7 @@ from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, leavi
 from meshmoe.node.serving.requests import Meters
 from meshmoe.node.serving.waiting import POLL_S, WaitQueue
 from meshmoe.node.settings import NodeSettings
-from meshmoe.node.status.availability import last_seen
+from meshmoe.node.status.availability import last_seen, start_advice
 from meshmoe.node.status.schema import LocalModelStatus
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.worker import Worker
@@ -225,7 +225,10 @@ class ModelRegistry:
         where = f"node {holders[0].node}, which is unavailable (last seen {age})"
         if len(holders) > 1:
             where = f"nodes {last_seen(holders, time.time())}, which are unavailable"
-        return NotReadyError(f"{name} is on {where}: start {'one of them' if len(holders) > 1 else holders[0].node}")
+        nodes = [record.node for record in holders]
+        peers = self._node.network.peers
+        advice = start_advice(peers.roster, self._node.network.gossip.view.nodes, nodes, is_one_enough=True)
+        return NotReadyError(f"{name} is on {where}: {advice}")
 
     def only_models(self) -> dict[NodeId, list[str]]:
         """Return, for each running or absent member that has any, its local models that no other serving node has."""

@@ -1,6 +1,6 @@
 """Says what a mesh would lose without some files of this machine, or without one of its members.
 
-Every command that takes weights away asks `what_depends_on`, and then keeps them or tells the user:
+Every command that takes weights or a machine away asks `what_depends_on`, and then keeps them or tells the user:
 
     pull, model fetch, /api/pull    download the new revision beside the one that is needed
     rm, /api/delete                 refuse, unless forced
@@ -89,4 +89,9 @@ def _losses_without(member: Member) -> list[str]:
         )
     if peer.only_models and len(status.peers) > 1:
         losses.append(f"only {peer.node} has {in_words(peer.only_models)}")
+    if peer.relays_for:
+        losses.append(
+            f"without {peer.node}, {in_words(peer.relays_for)} cannot reach all other nodes, unless another machine's "
+            "ports are opened"
+        )
     return losses

@@ -14,9 +14,8 @@ from typing import Literal, NamedTuple
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import ExpertId, NodeId, in_words
 from meshmoe.core.units import format_age, format_size
-from meshmoe.gossip.reach import connected_parts
-from meshmoe.gossip.roster import Roster, Views, held_bitmaps, is_serving, stored_bitmaps
-from meshmoe.gossip.store import NodeView, reaches_of
+from meshmoe.gossip.roster import Roster, Views, held_bitmaps, is_serving, parts_without, stored_bitmaps
+from meshmoe.gossip.store import NodeView
 from meshmoe.gossip.whereabouts import LayerBitmaps, MemberRecord, layer_bitmaps
 
 _NAMED_MAX = 8
@@ -85,14 +84,14 @@ class Availability:
         nowhere = self._nowhere(views, own.on_disk)
         absent = self._roster.absent(views)
         if any(nowhere & self._had(record) for record in absent):
-            return ExpertUnavailableError(self._absence(nowhere, absent, now_s))
+            return ExpertUnavailableError(self._absence(nowhere, absent, views, now_s))
         if lost := self.lost(views, own):
             return ExpertUnavailableError(
                 f"no running node has {self._count(len(lost))} of the model, and no known member had them: start a "
                 "node that has the model's files, with --model"
             )
         if own.missing_bytes:
-            return CapacityError(self._shortage(lacking, own.missing_bytes, absent, now_s))
+            return CapacityError(self._shortage(lacking, own.missing_bytes, absent, views, now_s))
         blocked = (lacking & self._bits(layer_bitmaps(own.blocked))).bit_count()
         if own.has_served and (own.can_page or not blocked) and self._can_restore(lacking, views, own.on_disk):
             return None
@@ -129,26 +128,31 @@ class Availability:
             return True
         return not lacking & ~self._on_own_disk(on_disk)
 
-    def _absence(self, nowhere: int, absent: Sequence[MemberRecord], now_s: float) -> str:
+    def _absence(self, nowhere: int, absent: Sequence[MemberRecord], views: Views, now_s: float) -> str:
         """Name the absent members that have some experts, and the fewest that would bring them back."""
         has = {record.node: nowhere & self._had(record) for record in absent}
         left = _union(has.values())
         count = self._count(left.bit_count())
         described = last_seen([record for record in absent if has[record.node]], now_s)
         if enough := [node for node in has if has[node] == left]:
-            advice = " or ".join(enough[:_NAMED_MAX])
+            advice = start_advice(self._roster, views, enough, is_one_enough=True)
         else:
             chosen = []
             while left:
                 chosen.append(max(((has[node] & left).bit_count(), node) for node in has)[1])
                 left &= ~has[chosen[-1]]
-            advice = in_words(sorted(chosen))
-        return f"no running node has {count} of the model, only {described}: start {advice}"
+            advice = start_advice(self._roster, views, sorted(chosen), is_one_enough=False)
+        return f"no running node has {count} of the model, only {described}: {advice}"
 
-    def _shortage(self, lacking: int, missing_bytes: int, absent: Sequence[MemberRecord], now_s: float) -> str:
+    def _shortage(
+        self, lacking: int, missing_bytes: int, absent: Sequence[MemberRecord], views: Views, now_s: float
+    ) -> str:
         advice = "start another node, or raise --capacity"
         if helpful := [record for record in absent if record.capacity_bytes]:
+            cut_off = [record.node for record in helpful if self._roster.relays_to(NodeId(record.node), views)]
             advice = f"start {last_seen(helpful, now_s)}, or raise --capacity"
+            if cut_off:
+                advice = f"{start_advice(self._roster, views, cut_off, is_one_enough=False)}, or raise --capacity"
         return (
             f"the mesh cannot hold the whole model: {format_size(missing_bytes)} ({missing_bytes} bytes) of "
             f"capacity are missing, and no node holds {lacking.bit_count()} {self._part}s; {advice}"
@@ -175,7 +179,7 @@ class Availability:
         for node in views:
             rest = [view for view in serving if view.node != node]
             alone = held.get(node, 0) & ~_union(held[view.node] for view in rest)
-            parts = connected_parts(reaches_of(views), sorted(views.keys() - {node}))
+            parts = parts_without(views, node)
             if obstacle := self._obstacle(rest) or self._stranding(parts, rest):
                 found[node] = SwitchOff("service", obstacle)
             elif only_models and only_models.get(node):
@@ -282,6 +286,20 @@ def _may_have_more(view: NodeView) -> bool:
     if view.info is None or view.info.state == "starting":
         return True
     return view.stored is None and view.load is not None and view.load.loading_bytes > 0
+
+
+def start_advice(roster: Roster, views: Views, nodes: Sequence[str], *, is_one_enough: bool) -> str:
+    """Advise starting some absent members, or one of them. One that may only be cut off needs its relay first."""
+    relays = {node: roster.relays_to(NodeId(node), views) for node in nodes}
+    if is_one_enough:
+        if reachable := [node for node in nodes if not relays[node]]:
+            return f"start {' or '.join(reachable[:_NAMED_MAX])}"
+        nodes = [min(nodes, key=lambda node: len(relays[node]))]
+    cut_off = [node for node in nodes if relays[node]]
+    first = sorted({*nodes, *(relay for node in nodes for relay in relays[node])} - set(cut_off))
+    if not cut_off:
+        return f"start {in_words(first)}"
+    return f"start {in_words(first)}, without which {in_words(cut_off)} cannot be reached even while running"
 
 
 def last_seen(records: Sequence[MemberRecord], now_s: float) -> str:

@@ -78,6 +78,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         dials_out_only: Whether no peer can dial it, so that it opens the connections of both directions.
         depends_on: The members without any one of which it would be cut off from another member.
         connection: How this node reaches it: ``direct``, by ``call-back`` or ``through members``. Empty if it does not.
+        relays_for: The members that would be cut off from the rest without it. For an absent member, they are.
     """
 
     node: str
@@ -122,6 +123,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     dials_out_only: bool = False
     depends_on: list[str] = []
     connection: str = ""
+    relays_for: list[str] = []
 
 
 class LinkStatus(msgspec.Struct, kw_only=True):

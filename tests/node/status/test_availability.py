@@ -1,5 +1,9 @@
 """What the status says about switching a node off, from gossip alone."""
 
+from itertools import combinations
+from types import SimpleNamespace
+
+import networkx
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -9,7 +13,9 @@ from meshmoe.gossip.reach import Reach
 from meshmoe.gossip.roster import Roster
 from meshmoe.gossip.store import NodeView
 from meshmoe.gossip.whereabouts import layer_bitmaps
-from meshmoe.node.status.availability import Availability, SwitchOff
+from meshmoe.node.models.dependents import Member, what_depends_on
+from meshmoe.node.status.availability import Availability, OwnState, SwitchOff
+from meshmoe.node.status.schema import PeerStatus
 
 DIGEST = "ab" * 32
 
@@ -41,3 +47,43 @@ def test_the_member_that_closed_nodes_talk_through_is_needed_unless_each_can_ser
     assert without_desk(400) == SwitchOff(
         "service", "it is the only way from a and b to the other nodes; open the ports of a second machine"
     )
+
+
+def linked_views(graph, holder):
+    """Return the views of a mesh with these links, in which one node has the whole model."""
+    views = {}
+    for name in graph:
+        reach = Reach(tuple(graph[name]), (), tuple(networkx.non_neighbors(graph, name)))
+        info = NodeInfo("serving", Endpoints("10.0.0.1", 7337), "test", DIGEST, 800, stores_model=name == holder)
+        views[name] = NodeView(name, 1, info=info, reach=reach)
+    return views
+
+
+@given(links=st.sets(st.sampled_from(list(combinations("abcde", 2))), min_size=2), off=st.sampled_from("bcd"))
+@example(links={("a", "b"), ("b", "e")}, off="b")
+def test_a_warning_and_a_refusal_name_the_relay_whenever_the_others_fall_apart(links, off):
+    graph = networkx.Graph(links)
+    if not {"a", off, "e"} <= set(graph) or not networkx.is_connected(graph):
+        return
+    views = linked_views(graph, holder="e")
+    roster = Roster("a")
+    roster.observe(views, 0)
+    assert set(roster.relayed(views)) == set(networkx.articulation_points(graph))
+    peer = PeerStatus(
+        node=off, state="alive", is_self=False, address="", capacity_bytes=0, held_bytes=0, experts_held=0
+    )
+    peer.relays_for = roster.relayed(views).get(off, [])
+    warning = what_depends_on(Member(SimpleNamespace(peers=[peer]), off))
+    graph.remove_node(off)
+    assert ("cannot reach" in warning) == (not networkx.is_connected(graph))
+
+    near = {name: views[name] for name in networkx.node_connected_component(graph, "a")}
+    if "e" not in near:
+        roster.note_leave(off)
+        roster.forget_leavers(near)
+        assert "e" in roster.relayed(near)[off]
+        availability = Availability("a", DIGEST, {ExpertId(0, 0): 100}, "expert", roster)
+        advice = str(availability.problem(near, OwnState(), 0)).partition(": start ")[2]
+        named, _, cut_off = advice.partition(", without which ")
+        assert off in named.replace(",", "").split()
+        assert cut_off == "e cannot be reached even while running"
