@@ -57,8 +57,8 @@ class CustodyConfig:
         intake_retry_s: The pause before an abandoned intake is tried again.
         leave_idle_s: How long a leaving node waits for any progress if the others lack the memory to take over.
         leave_patience_s: The same if they have the memory. One expert's transfer time on the slowest link is added.
-        lone_loads_max: ``loads_max`` for a node without peers. A load cannot be cancelled, which matters only where
-            plans change.
+        lone_loads_max: ``loads_max`` for a node without peers, while no request needs an expert. Such large batches
+            would delay a new plan or a needed expert.
     """
 
     slots: int = SLOTS_MAX

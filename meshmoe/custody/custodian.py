@@ -229,7 +229,8 @@ class Custodian:
         config = self._context.config
         if expert not in self._context.on_disk:
             return len(self._intakes) >= config.intakes_max
-        return len(self._intakes) >= (config.loads_max if self._context.survey.nodes else config.lone_loads_max)
+        is_undisturbed = not self._context.survey.nodes and not self._needed
+        return len(self._intakes) >= (config.lone_loads_max if is_undisturbed else config.loads_max)
 
     def stranded(self) -> tuple[ExpertId, ...]:
         """Return vacancies that are on this disk but do not fit in memory, and for which peers know no source."""

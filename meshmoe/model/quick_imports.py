@@ -41,6 +41,7 @@ _ON_PLAIN_SIZES: dict[str, Callable[..., object]] = {
     "expect_true": bool,
     "guard_or_false": bool,
     "guard_or_true": bool,
+    "guard_size_oblivious": bool,
     "guarding_hint_or_throw": int,
     "has_guarding_hint": lambda _: True,
     "is_nested_int": lambda _: False,

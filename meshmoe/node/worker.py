@@ -56,6 +56,7 @@ from meshmoe.node.serving.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving.requests import Coverage, Serving
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
 from meshmoe.node.settings import NodeSettings
+from meshmoe.node.weights.packing_ahead import pack_ahead
 from meshmoe.node.weights.rechecks import FileChecks
 from meshmoe.node.weights.reloader import conditions_of
 from meshmoe.remote.calls import Home
@@ -281,7 +282,12 @@ async def open_worker(
     shares_layers = settings.spans and model.divisible
     # Spot checks compare single experts, so a node that makes them does not send layers to peers.
     passes_on = shares_layers and not settings.spot_check
+    has_engine = trio.Event()
+    is_alone = not settings.peers and not network.membership.present()
+    if model.gpus and maps and is_alone and not files.is_from_peers:  # it will map every expert
+        nursery.start_soon(pack_ahead, model, files, has_engine)
     async with open_engine(model, pool, client, limits, remote_layers=client if passes_on else None) as engine:
+        has_engine.set()
         server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)
         if model.modules is not None:
             releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)

@@ -274,3 +274,14 @@ def test_a_damaged_expert_loses_its_claim_and_is_fetched_again(is_usable):
     node.see(view("a", claims={0: 0}))
     node.wait(5)
     assert [effect.peer for effect in node.of(RequestPiece)] == ["a"]
+
+
+def test_a_lone_node_loads_in_large_batches_unless_a_request_is_waiting():
+    def intakes_after(*events):
+        node = Alone(2 * DEFAULT.lone_loads_max, capacity=1000, on_disk=())
+        for event in (*events, OnDisk(frozenset(node.experts)), Want(tuple(node.experts))):
+            node.machine.handle(event, node.now + 100)
+        return node.machine.intakes
+
+    assert intakes_after() == DEFAULT.lone_loads_max
+    assert intakes_after(Need((ExpertId(0, 300),))) == DEFAULT.loads_max

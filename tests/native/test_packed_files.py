@@ -195,3 +195,17 @@ def test_a_deleted_cache_comes_back(place, tmp_path):
         shutil.rmtree(directory)
     place.load("a", SIZE, make)
     assert torch.equal(products(place.load("a", SIZE, refuse)), products(make()))
+
+
+def test_the_trunk_is_verified_ahead_and_only_its_damaged_files_are_made_anew(place, tmp_path):
+    for name in ("trunk-whole", "trunk-damaged", "trunk-unused"):
+        place.load(name, SIZE, make)
+    (damaged,) = tmp_path.rglob("trunk-damaged")
+    with damaged.open("r+b") as file:
+        file.write(b"damage")
+    place._loaded.clear()
+    place.map_trunk_ahead()
+    assert torch.equal(products(place.load("trunk-whole", SIZE, refuse)), products(make()))
+    assert torch.equal(products(place.load("trunk-damaged", SIZE, make)), products(make()))
+    place.remove_unused_trunk()
+    assert sorted(path.name for path in tmp_path.rglob("trunk-*")) == ["trunk-damaged", "trunk-whole"]

@@ -14,6 +14,8 @@ import meshmoe.model.quick_imports
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 Checkpoint.open(bundled_model_dir())
+import torch
+torch.cat([torch.empty(2, device="meta")] * 2) * 2  # as Gemma 4's RoPE is built
 import transformers
 print(len(scans), [name for name in ("sympy", "scipy") if name in sys.modules], len(dir(transformers)))
 """

@@ -151,7 +151,7 @@ class WeightSource(ABC):
         """The MoE layers in the model's order."""
         return self.layout.layers
 
-    @property
+    @cached_property
     def dtype(self) -> torch.dtype:
         """The dtype in which ``from_pretrained(dtype="auto")`` would load the model."""
         return self.architecture.dtype(self.trunk_spec(key) for key in self.layout.trunk)

@@ -52,6 +52,16 @@ def conditions_of(
     )
 
 
+def announce_packed_copy(model: LoadedModel, files: ExpertStore) -> None:
+    """Tell the user what a packed copy of the model's files will cost."""
+    logger.info(
+        "a packed copy of the experts will take up to %s in %s, for faster restarts and for paging; "
+        "--packed-copy off does without it",
+        format_size(sum(model.expert_bytes[expert.layer] for expert in model.experts)),
+        files.directory,
+    )
+
+
 class Reloader:
     """Replaces resident experts one at a time: damaged ones first, and then those in the wrong form.
 
@@ -159,12 +169,7 @@ class Reloader:
         """Tell the user what a packed copy of the model's files will cost, unless it has been begun. Blocks."""
         is_copied = form_of(0, self.conditions) is Form.MAPPED and not self._files.is_from_peers
         if is_copied and not self._files.has_copies():
-            logger.info(
-                "a packed copy of the experts will take up to %s in %s, for faster restarts and for paging; "
-                "--packed-copy off does without it",
-                format_size(sum(self._model.expert_bytes[expert.layer] for expert in self._model.experts)),
-                self._files.directory,
-            )
+            announce_packed_copy(self._model, self._files)
 
     def _drop_unused_copies(self) -> bool:
         """Delete the packed copies that the plan does without. Returns False if that must wait for another node.

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from random import Random
 
 import pytest
+import torch
+from safetensors.torch import save_file
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.formats.tensors import bytes_of
+from meshmoe.model.formats.tensors import TensorFiles, bytes_of
 from meshmoe.model.store import checks
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.tokenizer import load_tokenizer
@@ -100,3 +103,14 @@ def test_a_gguf_model_does_not_depend_on_its_cache(tmp_path):
     assert store.missing() == []
     shutil.rmtree(tmp_path / "cache")
     assert load_tokenizer(source.directory)
+
+
+def test_a_large_tensor_is_read_in_parts_on_several_threads(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.model.formats.tensors._PART_BYTES", 1000)
+    tensor = torch.arange(3333, dtype=torch.int32)
+    save_file({"large": tensor}, tmp_path / "model.safetensors")
+    files = TensorFiles(tmp_path)
+    assert torch.equal(files.read("large"), tensor)
+    os.truncate(tmp_path / "model.safetensors", 5000)
+    with pytest.raises(CheckpointError, match="has shrunk"):
+        files.read("large")

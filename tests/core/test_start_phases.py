@@ -1,0 +1,19 @@
+"""The log's account of a start."""
+
+from types import SimpleNamespace
+
+from meshmoe.core import start_phases
+from meshmoe.core.start_phases import describe_start, start_phase
+
+
+def test_phases_are_listed_by_their_beginning_and_span_all_of_their_parts(monkeypatch):
+    clock = iter(range(1, 100))
+    monkeypatch.setattr(start_phases, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+    for name, value in {"_ORIGIN_S": 0, "_began_s": {}, "_ended_s": {}}.items():
+        monkeypatch.setattr(start_phases, name, value)
+    load = start_phase("experts")(lambda: None)
+    with start_phase("engine"):
+        load()
+    load()
+    with start_phase("unfinished"):
+        assert describe_start() == "the start took 6.0 s: engine 1.0-4.0, experts 2.0-6.0"
