@@ -73,6 +73,7 @@ MODULES: dict[str, str] = {
     "meshmoe.engine.relay": "meshmoe.engine.backends.native.relay",
     "meshmoe.engine.request": "meshmoe.engine.scheduler.request",
     "meshmoe.engine.sampling": "meshmoe.engine.sampling.sampler",
+    "meshmoe.engine.routes": "meshmoe.engine.routing.table",
     "meshmoe.engine.scheduler": "meshmoe.engine.scheduler.scheduler",
     "meshmoe.engine.scheduler.chunk_rows": "meshmoe.engine.scheduler.chunking",
     "meshmoe.engine.scheduler.lanes": "meshmoe.engine.scheduler.route_queues",
@@ -280,7 +281,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     ),
     "meshmoe.cli.model_fit": ("meshmoe.node.models.mesh_fit", "meshmoe.compat.retired.node.mesh_fit"),
     "meshmoe.cli.views.status_summary": ("meshmoe.node.status.slowdowns",),
-    "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter",),
+    "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter", "meshmoe.engine.routing.choice"),
     "meshmoe.engine.engine": ("meshmoe.compat.retired.node.kv_budget",),
     "meshmoe.engine.backends.native.gpu": (
         "meshmoe.engine.backends.native.gpu_division",
@@ -732,6 +733,7 @@ DELEGATED: dict[str, dict[str, dict[str, str]]] = {
 DROPPED: dict[str, dict[str, dict[str, int | None]]] = {
     "meshmoe.api.tools.xml_calls": {"PartialXmlCall.__init__()": {"parse": 4}},
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver.__init__()": {"take_call_p99_s": 7}},
+    "meshmoe.node.drivers.routes": {"PipelineRoutes.__init__()": {"client": 3}},
     "meshmoe.node.worker": {
         "Worker.__init__()": {
             "times": 13,
@@ -751,6 +753,10 @@ EXTENDED: dict[str, dict[str, str]] = {
     "meshmoe.engine.loaded_model": {"LoadedModel": "meshmoe.compat.retired.expert_members.ReleasedModel"},
     "meshmoe.engine.scheduler.prefill": {"PrefillPlanner": "meshmoe.compat.retired.node.routes.ReleasedPrefillPlanner"},
     "meshmoe.engine.scheduler.request": {"Request": "meshmoe.compat.retired.request.ReleasedRequest"},
+    "meshmoe.engine.scheduler.route_queues": {"RouteQueues": "meshmoe.compat.retired.route_choice.ReleasedQueues"},
+    "meshmoe.engine.scheduler.transfer_state": {
+        "TransferState": "meshmoe.compat.retired.route_choice.ReleasedTransferState"
+    },
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver": "meshmoe.compat.retired.constants.ReleasedCustodyDriver"},
     "meshmoe.node.local.spreading": {"Spreading": "meshmoe.compat.retired.node.spreading.ReleasedSpreading"},
     "meshmoe.node.weights.reloader": {"Reloader": "meshmoe.compat.retired.expert_members.ReleasedReloader"},

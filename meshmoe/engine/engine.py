@@ -54,6 +54,7 @@ from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.follower import Follower
 from meshmoe.engine.scheduler.layer_server import LayerServer
 from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import AUTO, DraftMode
 from meshmoe.engine.validation import check_call, check_request
@@ -201,7 +202,7 @@ class Engine:
         schema = request.sampling.json_schema
         constraint = None if schema is None else await self._grammars.constraint(schema)
         arrived = perf_counter()
-        self._admission.fit(len(self.backend.routes.offers))
+        self._admission.fit(self.backend.routes.width)
         async with self._admission.place(is_accepted=request.is_accepted, client=request.client):
             stats = GenerationStats(queue_s=perf_counter() - arrived)
             events = EventQueue(self.limits.events_max, self._scheduler.wake_workers)
@@ -366,6 +367,11 @@ class Engine:
         return self._scheduler.stalls.report
 
     @property
+    def recent_routes(self) -> list[RouteRecord]:
+        """The routes of the latest requests, oldest first."""
+        return self._scheduler.recent_routes
+
+    @property
     def context_bytes(self) -> int:
         """The KV cache that would follow a change of placement: that of the running requests and of the latest one."""
         lengths = [self._latest_context_tokens, *(request.computed for request in self._running)]
@@ -375,7 +381,7 @@ class Engine:
         """Return the work that this node's requests give to each node. ``home`` is this node's name."""
         loads = dict[NodeId, RouteLoad]()
         for request in self._running:
-            route = request.pipelines if request.running else request.decode_route()
+            route = request.pipelines if request.running else request.route.decode.pipelines
             nodes = {NodeId(layers.node) for layers in chain(*route, request.followers)}
             if not self.backend.is_remote(route):
                 nodes.add(home)
@@ -492,13 +498,15 @@ async def open_engine(
         can_hold_all = pool.capacity_bytes >= sum(model.expert_bytes[expert.layer] for expert in model.experts)
         if backend.gpu is not None and can_hold_all and limits.expects_requests:
             await trio.to_thread.run_sync(move_mtp_to_gpu, backend)
+        engine = Engine(model, pool, limits, compute, nursery, backend, clock)
         if limits.kv_disk is not None and model.modules is None:  # The transformers backend has no prefix caching.
             files = KvFiles(
                 limits.kv_disk, f"{_KV_FILES_VERSION} {ARITHMETIC} {model.numbers}", backend.blocks, compute
             )
+            files.is_busy = lambda: engine.is_computing(within_s=0.0)
             backend.blocks.files = files
             nursery.start_soon(files.run)
-        yield Engine(model, pool, limits, compute, nursery, backend, clock)
+        yield engine
 
 
 @start_phase("engine")

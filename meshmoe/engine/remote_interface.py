@@ -91,7 +91,7 @@ class RemoteLayers(Protocol):
 
     @property
     def pipelines(self) -> Sequence[Pipeline]:
-        """The pipelines that new sequences should use, in layer order. Safe on any thread."""
+        """The usual route with which an engine begins, in layer order."""
 
     def run_pipeline(
         self,
@@ -103,7 +103,7 @@ class RemoteLayers(Protocol):
         """Start a pipeline. Called on the compute thread by `meshmoe.engine.runtime.job.Job.call`; calls stay in order.
 
         Args:
-            pipeline: A current or earlier item of `pipelines`.
+            pipeline: A pipeline of the request's route.
             rows: The rows to compute.
             hidden: ``[R, H]`` in the model's dtype. If the pipeline begins at the first layer, this holds only the
                 image rows, and is None without any.

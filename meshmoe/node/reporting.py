@@ -12,6 +12,7 @@ from msgspec.structs import asdict, replace
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.custody.events import Adopted
+from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.gossip.store import NodeView
 from meshmoe.gossip.whereabouts import MemberRecord, Standing
 from meshmoe.membership.messages import Member, MemberState
@@ -37,6 +38,7 @@ from meshmoe.node.status.schema import (
     TransferStatus,
     WaitStatus,
 )
+from meshmoe.node.status.weights import RequestRoutes, RouteStatus
 from meshmoe.node.worker import Worker
 from meshmoe.placement.cost.request_time import Contributions
 from meshmoe.placement.settings import SETTINGS
@@ -287,6 +289,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             expected_ms=round(1e3 * worker.routes.expected_s, 3) if worker.routes is not None else 0.0,
             first_token_s=None if speeds is None else round(speeds.first_token_s, 3),
             tokens_per_s=None if speeds is None else round(1 / speeds.token_s, 2),
+            requests=list(map(_request_routes, worker.engine.recent_routes)),
         ),
         kv_cache=None if worker.kv is None else worker.kv.status(),
         groups=None if worker.groups is None else worker.groups.status(),
@@ -299,6 +302,18 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             made=checks.made, differing_bits=checks.differing_bits, disagreements=checks.disagreements
         ),
     )
+
+
+def _request_routes(record: RouteRecord) -> RequestRoutes:
+    routes = [
+        RouteStatus(
+            ranges=[(one.node, one.begin, one.end) for pipeline in choice.now.pipelines for one in pipeline],
+            followers=sorted({one.node for one in choice.now.followers}),
+            reason=choice.reason.value,
+        )
+        for choice in record.choices
+    ]
+    return RequestRoutes(prompt_tokens=record.prompt_tokens, routes=routes)
 
 
 def _slowdowns_without(me: NodeId, worker: Worker) -> dict[NodeId, float]:

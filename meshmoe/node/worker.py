@@ -342,7 +342,7 @@ async def open_worker(
             server=server,
             custody=custody,
             placement=placement,
-            routes=PipelineRoutes(placement, engine, client) if passes_on else None,
+            routes=PipelineRoutes(placement, engine) if passes_on else None,
             relay_links=open_relay(network, engine, client),
             maps_experts=maps,
             kv=KvSharing(network, engine, settings.kv_sharing) if model.modules is None else None,

@@ -1,7 +1,8 @@
 """Chooses the routes of one node's requests. It does no I/O.
 
 There is one route for decode steps, one for long prompts, and spare ones for the requests of a burst
-(`meshmoe.placement.balance`).
+(`meshmoe.placement.balance`). A group suits the decode steps of a few requests. So its leader also gets routes that
+bypass the group: a pipeline through the members for long prompts, and each member by itself for bursts.
 
 Layers and hops are priced as for a plan, but with the experts where they are now. A route replaces the present one only
 if it saves the margin, because running requests then have to move their KV cache.
@@ -18,7 +19,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import Grouping
 from meshmoe.placement.balance import RouteSpeed
 from meshmoe.placement.cost.chunks import ChunkPace, PromptCosts, best_pace, stage_order
-from meshmoe.placement.cost.groups import Group
+from meshmoe.placement.cost.groups import Group, exchanges_s
 from meshmoe.placement.cost.inputs import CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
 from meshmoe.placement.cost.paging import miss_times
 from meshmoe.placement.cost.request_time import REPORTED_PROMPT_TOKENS
@@ -34,6 +35,21 @@ _LOGIT_BYTES = 4
 _WITHOUT_RELAY_S = 1e-3
 """About what a decode step takes longer through Python. The relay carries no logits."""
 
+_GROUP_PREFILL_SLOWER = 1.25
+"""A group prefills this much more slowly than predicted, because all members wait for the slowest at each exchange. A
+pipeline's queues absorb such delays."""
+
+_MOVE_S = 0.2
+"""What a request loses by leaving the route of its prompt, besides recomputing its last block. It generates tokens
+while its KV cache is copied."""
+
+_MOVED_ROWS = 32
+"""The tokens of a KV block."""
+
+_DECODES_SLOWLY = 2.5
+"""If the route of long prompts decodes this many times as slowly as the usual one, a response should not begin there
+for long. A lower value copies more KV caches during prefill, which slows that down."""
+
 
 class PrefillChoice(NamedTuple):
     """A route on which long prompts are faster than on the route of the decode steps.
@@ -42,7 +58,7 @@ class PrefillChoice(NamedTuple):
         nodes: The node that computes each layer.
         token_s: The time per token of a prompt on it.
         usual_token_s: The same on the route of the decode steps.
-        change_s: The time to change from the one to the other.
+        change_s: The time to fill its pipeline, and to change from the one route to the other.
     """
 
     nodes: tuple[NodeId, ...]
@@ -92,12 +108,30 @@ class ChunkChoice(NamedTuple):
         return best_pace(self.paces, tokens).prefill_s(tokens) / tokens
 
 
+class _Prices(NamedTuple):
+    """The costs of a mesh with a certain set of groups.
+
+    Attributes:
+        layers: Those of a decode step.
+        layer_s: ``[nodes, layers]``, the time of each layer in this node's decode steps, dense layers included.
+        prompt: Those of a long prompt.
+    """
+
+    layers: LayerCosts
+    layer_s: Floats
+    prompt: PromptCosts
+
+
 class Router:
     """Keeps one node's routes.
 
     Attributes:
         routes: The result of the last `update`. At first, it has no route.
         speeds: The speeds of the route of the decode steps, and then of each spare route.
+        ungrouped_speeds: The same while this node bypasses its own group; empty if that frees no further route.
+        prefill_bypasses_group: Whether the route for long prompts does so.
+        prefill_decodes_slowly: Whether that route is far slower than the usual one in decode steps.
+        head_s: The time that this node alone takes for the output head.
         chunks: The sizes of a prompt's chunks on each of all these routes.
         compute_bound: The routes whose chunks wait only for CPUs.
         remote_head_rows: For each spare route, the most rows for which its last node should compute the output head.
@@ -114,6 +148,10 @@ class Router:
         """What the GPUs held by the last update, and the inputs for which that is still possible."""
         self.routes = Routes()
         self.speeds: dict[tuple[NodeId, ...], RouteSpeed] = {}
+        self.ungrouped_speeds: dict[tuple[NodeId, ...], RouteSpeed] = {}
+        self.prefill_bypasses_group = False
+        self.prefill_decodes_slowly = True
+        self.head_s = 0.0
         self.compute_bound: set[tuple[NodeId, ...]] = set()
         self.chunks: dict[tuple[NodeId, ...], ChunkChoice] = {}
         self.remote_head_rows: dict[tuple[NodeId, ...], int] = {}
@@ -131,9 +169,12 @@ class Router:
         if mesh.prefill is not None:
             # Routes are compared for a long prompt, however short the recent ones were.
             tokens = max(REPORTED_PROMPT_TOKENS, round(mesh.prefill.prompt_tokens))
-            prompt = PromptCosts(mesh, costs, tokens)
-            prefill = self._prefill(mesh, costs, prompt, tokens, route[self._is_moe])
-            if prefill is not None:
+            usual = _Prices(costs, layer_s, PromptCosts(mesh, costs, tokens))
+            ungrouped = self._without_own_group(mesh, costs, route, tokens)
+            prefill = ungrouped and self._prefill(mesh, ungrouped, usual, tokens, route)
+            self.prefill_bypasses_group = prefill is not None
+            prefill = prefill or self._prefill(mesh, usual, usual, tokens, route)
+            if prefill is not None and not self.prefill_bypasses_group:
                 shared = self._choose(mesh, costs, mesh.hop_s, layer_s, prefill.nodes)
                 # A prompt of medium length could not repay a change of routes, and would leave a node idle:
                 # test_decode_takes_the_route_of_long_prompts_if_it_is_as_fast_there.
@@ -142,16 +183,7 @@ class Router:
                     decode = prefill.nodes
                     prefill = None
             for_prompts = decode if prefill is None else prefill.nodes
-            busy = [decode, *self._spare_routes(mesh, costs, layer_s, route)]
-            self.chunks = {nodes: self._chunks(mesh, prompt, nodes) for nodes in (*busy, for_prompts)}
-            self.compute_bound = {
-                nodes for nodes in self.chunks if prompt.is_compute_bound(home, self._places(mesh, nodes)[self._is_moe])
-            }
-            self.speeds = {nodes: self._speed(mesh, costs, layer_s, nodes, tokens) for nodes in busy}
-            self.remote_head_rows = {nodes: _remote_head_rows(mesh, self._node, nodes[-1]) for nodes in busy[1:]}
-            if len(busy) > 1:
-                copy_s = self._copy_s(mesh, busy)
-                self.speeds = {nodes: speed._replace(copy_s=copy_s) for nodes, speed in self.speeds.items()}
+            self._describe(mesh, usual, ungrouped, route, for_prompts, tokens)
             long_chunks = self.chunks[for_prompts].rows(tokens) > CHUNK_ROWS
         at = route[self._is_moe]
         layers = np.arange(len(at))
@@ -188,6 +220,59 @@ class Router:
             self.gpu_shares = tuple(costs.on_gpu[mesh.nodes.index(self._node)].round(2).tolist())
         return costs
 
+    def _without_own_group(self, mesh: MeshCosts, costs: LayerCosts, route: Ints, tokens: int) -> _Prices | None:
+        """Price the layers as if this node led no group. Returns None if it has none that it may and can bypass."""
+        home = mesh.nodes.index(self._node)
+        own = next((group for group in costs.groups if group.members[0] == home), None)
+        if own is None or mesh.always_grouped.issuperset(mesh.nodes[member] for member in own.members):
+            return None
+        is_whole = (costs.held[home] | ~mesh.model.exists).all(axis=1)
+        is_here = route[self._is_moe] == home
+        if not is_here[own.layers].any() or not is_whole[own.layers][is_here[own.layers]].all():
+            return None
+        alone = layer_costs(mesh, costs.held, [group for group in costs.groups if group is not own], costs.on_gpu)
+        layer_s = self._all_layers(alone.choices.layer_s[home], mesh.trunk_s)
+        return _Prices(alone, layer_s, PromptCosts(mesh, alone, tokens))
+
+    def _describe(
+        self,
+        mesh: MeshCosts,
+        usual: _Prices,
+        ungrouped: _Prices | None,
+        route: Ints,
+        for_prompts: tuple[NodeId, ...],
+        tokens: int,
+    ) -> None:
+        """Find the spare routes beside the usual ``route``, and record the speeds and chunks of all routes."""
+        home = mesh.nodes.index(self._node)
+        speeds = self._speeds(mesh, usual, route, tokens)
+        ungrouped_speeds = {} if ungrouped is None else self._speeds(mesh, ungrouped, route, tokens)
+        self.speeds = speeds
+        self.ungrouped_speeds = ungrouped_speeds if len(ungrouped_speeds) > len(speeds) else {}
+        for_prompt = ungrouped if ungrouped is not None and self.prefill_bypasses_group else usual
+        prices = dict.fromkeys(self.ungrouped_speeds, ungrouped or usual) | {for_prompts: for_prompt}
+        prices |= dict.fromkeys(speeds, usual)
+        self.chunks = {nodes: self._chunks(mesh, own.prompt, nodes) for nodes, own in prices.items()}
+        self.compute_bound = {
+            nodes
+            for nodes, own in prices.items()
+            if own.prompt.is_compute_bound(home, self._places(mesh, nodes)[self._is_moe])
+        }
+        _, *spares = speeds | self.ungrouped_speeds
+        self.remote_head_rows = {nodes: _remote_head_rows(mesh, self._node, nodes[-1]) for nodes in spares}
+        self.head_s = float(mesh.head_s[home])
+        there_s = self._token_s(mesh, for_prompt, self._places(mesh, for_prompts))
+        self.prefill_decodes_slowly = there_s > _DECODES_SLOWLY * self._token_s(mesh, usual, route)
+
+    def _speeds(
+        self, mesh: MeshCosts, prices: _Prices, usual: Ints, tokens: int
+    ) -> dict[tuple[NodeId, ...], RouteSpeed]:
+        """Return the speeds of the usual route, and then of each spare route."""
+        routes = [tuple(mesh.nodes[node] for node in usual)]
+        routes += self._spare_routes(mesh, prices.layers, prices.layer_s, usual)
+        copy_s = self._copy_s(mesh, routes) if len(routes) > 1 else np.inf
+        return {nodes: self._speed(mesh, prices, nodes, tokens)._replace(copy_s=copy_s) for nodes in routes}
+
     def _spare_routes(
         self, mesh: MeshCosts, costs: LayerCosts, layer_s: Floats, usual: Ints
     ) -> list[tuple[NodeId, ...]]:
@@ -199,7 +284,7 @@ class Router:
         head_s = float(costs.head_s[home])
         limit_s = SETTINGS.spare_slower_max * (head_s + time_of(usual, home, mesh.hop_s, layer_s))
         # Requests and cached prefixes are on the present routes, so those stay for as long as they work.
-        present = [nodes for nodes in self.speeds if set(nodes) <= set(mesh.nodes)]
+        present = [nodes for nodes in self.speeds | self.ungrouped_speeds if set(nodes) <= set(mesh.nodes)]
         spares = list[tuple[NodeId, ...]]()
         while len(spares) < _SPARE_ROUTES_MAX and np.isfinite(free_s).any(axis=0).all():
             is_present = bool(present)
@@ -214,18 +299,25 @@ class Router:
                 break
         return spares
 
-    def _speed(
-        self, mesh: MeshCosts, costs: LayerCosts, layer_s: Floats, nodes: tuple[NodeId, ...], tokens: int
-    ) -> RouteSpeed:
-        home = mesh.nodes.index(self._node)
+    def _speed(self, mesh: MeshCosts, prices: _Prices, nodes: tuple[NodeId, ...], tokens: int) -> RouteSpeed:
         route = self._places(mesh, nodes)
+        at = route[self._is_moe]
         model = mesh.model
-        prefill_s = self.chunks[nodes].token_s(tokens)
+        prefill_s = self._chunks(mesh, prices.prompt, nodes).token_s(tokens) * _group_factor(prices.layers, at)
         # A batch reads the trunk once, and those experts of a further request that no other one calls.
         unshared = 1 - model.layer_top_k / model.exists.sum(axis=1)
-        further_s = float((unshared * model.layer_reads * mesh.expert_s[route[self._is_moe]]).sum())
-        token_s = float(costs.head_s[home]) + time_of(route, home, mesh.hop_s, layer_s)
-        return RouteSpeed(prefill_s, token_s, max(prefill_s, further_s))
+        experts_s = model.layer_reads * mesh.expert_s[at]
+        for members, layers in prices.layers.groups:
+            together_s = model.layer_reads / (1 / mesh.expert_s[list(members)]).sum()
+            together_s = _GROUP_PREFILL_SLOWER * together_s + exchanges_s(mesh, members, 2) - exchanges_s(mesh, members)
+            is_shared = np.isin(np.arange(len(at)), layers) & (at == members[0])
+            experts_s = np.where(is_shared, np.minimum(experts_s, together_s), experts_s)
+        further_s = float((unshared * experts_s).sum())
+        return RouteSpeed(prefill_s, self._token_s(mesh, prices, route), max(prefill_s, further_s))
+
+    def _token_s(self, mesh: MeshCosts, prices: _Prices, route: Ints) -> float:
+        home = mesh.nodes.index(self._node)
+        return float(prices.layers.head_s[home]) + time_of(route, home, mesh.hop_s, prices.layer_s)
 
     def _copy_s(self, mesh: MeshCosts, routes: Sequence[Sequence[NodeId]]) -> float:
         """Return the time to copy a token's KV cache between routes, over the slowest link between their nodes."""
@@ -244,15 +336,18 @@ class Router:
         return ChunkChoice((first, *(pace for pace in others if pace.rows <= most)))
 
     def _prefill(
-        self, mesh: MeshCosts, costs: LayerCosts, prompt: PromptCosts, tokens: int, usual_at: Ints
+        self, mesh: MeshCosts, prices: _Prices, usual: _Prices, tokens: int, usual_route: Ints
     ) -> PrefillChoice | None:
+        """Return the fastest route for a long prompt at these prices, if it beats the route of the decode steps."""
         if len(mesh.nodes) == 1:
             return None
         home = mesh.nodes.index(self._node)
+        costs, _, prompt = prices
+        usual_at = usual_route[self._is_moe]
 
         def prompt_token_s(route: Ints) -> float:
             at = route[self._is_moe]
-            return prompt.on(home, at).copying_s(home, at, usual_at, tokens) / tokens
+            return prompt.on(home, at).copying_s(home, at, usual_at, tokens) * _group_factor(costs, at) / tokens
 
         routes = []
         for chunks in prompt.extremes():
@@ -266,15 +361,20 @@ class Router:
             # A new route leaves the cached prefixes behind: test_noise_does_not_change_the_route_of_long_prompts.
             route = route if SETTINGS.is_faster(prompt_token_s(route), prompt_token_s(now)) else now
         token_s = prompt_token_s(route)
-        usual_token_s = prompt.on(home, usual_at).prefill_s(home, usual_at, tokens) / tokens
+        usual_token_s = usual.prompt.on(home, usual_at).prefill_s(home, usual_at, tokens) / tokens
+        usual_token_s *= _group_factor(usual.layers, usual_at)
         # A route that came and went at the same gain would follow noise. Each prompt must still save the margin on it.
         stays = present is not None and token_s < usual_token_s
         # A route of its own makes a prompt move its KV cache:
         # test_long_prompts_get_their_own_route_only_for_a_clear_gain.
-        if not SETTINGS.is_faster(token_s, usual_token_s) and not stays:
+        if (route == usual_route).all() or (not SETTINGS.is_faster(token_s, usual_token_s) and not stays):
             return None
         nodes = tuple(mesh.nodes[node] for node in route)
-        return PrefillChoice(nodes, token_s, usual_token_s, prompt.sized().change_s(home, usual_at))
+        pace = prompt.sized().pace(home, route[self._is_moe])
+        # A recurrent model continues from its last snapshot instead of its last block.
+        moved_rows = CHUNK_ROWS if mesh.model.recurrent_bytes else _MOVED_ROWS
+        move_s = usual.prompt.sized(moved_rows).prefill_s(home, usual_at, moved_rows) + _MOVE_S
+        return PrefillChoice(nodes, token_s, usual_token_s, pace.first_s - pace.period_s + move_s)
 
     def _choose(
         self, mesh: MeshCosts, costs: LayerCosts, hop_s: Floats, layer_s: Floats, present: Sequence[NodeId]
@@ -293,6 +393,12 @@ class Router:
     @staticmethod
     def _places(mesh: MeshCosts, names: Sequence[NodeId]) -> Ints:
         return np.array([mesh.nodes.index(name) for name in names], np.int64)
+
+
+def _group_factor(costs: LayerCosts, at: Ints) -> float:
+    """Return how much longer than predicted a prompt takes on a route, given the node of each MoE layer."""
+    grouped = sum(int((at[layers] == members[0]).sum()) for members, layers in costs.groups)
+    return 1 + (_GROUP_PREFILL_SLOWER - 1) * grouped / len(at)
 
 
 def _remote_head_rows(mesh: MeshCosts, home: NodeId, last: NodeId) -> int:

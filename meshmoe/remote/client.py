@@ -19,8 +19,9 @@ from __future__ import annotations
 import logging
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
+from time import perf_counter
 
 import numpy as np
 import torch
@@ -30,8 +31,11 @@ from torch import Tensor
 from meshmoe.core.errors import ExpertUnavailableError, PeerError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
+from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import LayerCall, PassRows, Pipeline, PipelineError, RangeOutput
+from meshmoe.engine.routing.health import RouteHealth
+from meshmoe.engine.routing.table import RouteTable
 from meshmoe.remote.calls import (
     REPLY_HEADER_BYTES,
     CallLatency,
@@ -89,6 +93,14 @@ class _Search:
     last_problem: str = ""
 
 
+@dataclass(slots=True)
+class _OwnRouting:
+    """Stands in for the backend of a client that serves no engine yet."""
+
+    routes: RouteTable = field(default_factory=RouteTable)
+    health: RouteHealth = field(default_factory=RouteHealth)
+
+
 class Client:
     """Calls peers for experts and layer ranges. The expert methods need the trio thread; the pipeline methods do not.
 
@@ -128,8 +140,7 @@ class Client:
         self.before_call: Callable[[list[ExpertId]], Awaitable[None]] | None = None
         self.calls_by_peer: Counter[NodeId] = Counter()
         self.pipeline_calls: Counter[str] = Counter()
-        self._pipelines: tuple[Pipeline, ...] = ()
-        self._left_out: set[NodeId] = set()
+        self._routing: Backend | _OwnRouting = _OwnRouting()
         self._clock = trio.lowlevel.current_clock()
         self._watch = ProgressWatch(calls)
         self._abandoned: deque[int] = deque(maxlen=64)
@@ -371,18 +382,18 @@ class Client:
 
     # -- layer ranges ------------------------------------------------------------------------------------------------
 
+    def share_routes(self, backend: Backend) -> None:
+        """See `SharesRoutes.share_routes`."""
+        self._routing = backend
+
     @property
     def pipelines(self) -> Sequence[Pipeline]:
-        """See `RemoteLayers.pipelines`."""
-        if not self._left_out:
-            return self._pipelines
-        now_s = self._clock.current_time()
-        self._left_out -= {peer for peer in self._left_out.copy() if not self.times.distrusted(peer, now_s)}
-        return [one for one in self._pipelines if self._left_out.isdisjoint(layers.node for layers in one)]
+        """The engine's usual route."""
+        return self._routing.routes.usual
 
     def take_pipelines(self, pipelines: tuple[Pipeline, ...]) -> None:
-        """Use these pipelines from now on."""
-        self._pipelines = pipelines
+        """Make these pipelines the engine's usual route."""
+        self._routing.routes = replace(self._routing.routes, usual=tuple(pipelines))
 
     def run_pipeline(
         self,
@@ -514,10 +525,10 @@ class Client:
         return logits
 
     def leave_out(self, peer: NodeId) -> None:
-        """Avoid pipelines through a node for a while. The time doubles with each failure."""
+        """Report that a node has not computed its layers, so that pipelines and expert calls avoid it for a while."""
         self.times.missed(peer, self._clock.current_time())
         logger.info("avoiding pipelines through %s for a while", peer)
-        self._left_out.add(peer)
+        self._routing.health.node_failed(peer, perf_counter())
 
     async def run(self) -> None:
         """Fail calls that are overdue or lost, until cancelled."""

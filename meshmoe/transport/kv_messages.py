@@ -74,6 +74,8 @@ class KvData(CallMessage, frozen=True, tag="kv_data"):
 
     decoding: bool = False
     """Whether the sender is generating tokens, so that standby copies should slow down."""
+    computing: bool = False
+    """Whether it computes for any request, which slows them down less. Older nodes leave this out."""
 
 
 class KvPull(CallMessage, frozen=True, tag="kv_pull"):

@@ -215,8 +215,9 @@ def test_a_parameter_without_effect_is_accepted_by_position_and_by_name():
 
 
 def test_a_backends_released_route_attributes_are_those_of_its_table():
-    from meshmoe.engine.backends.base import Backend
     from meshmoe.engine.routes import RouteTable
+
+    from meshmoe.engine.backends.base import Backend
 
     with mock.patch.object(Backend, "__abstractmethods__", frozenset()):
         backend = Backend(None, None, None, None, None)

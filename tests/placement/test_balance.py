@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshmoe.gossip.messages import Grouping
 from meshmoe.placement.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
 from meshmoe.placement.router import Router
 from tests.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
@@ -58,6 +59,31 @@ def test_a_spare_route_computes_the_output_head_if_that_costs_it_less_than_it_sa
     router = Router("a", WHOLE)
     router.update(mesh, holding(WHOLE, WHOLE), [])
     assert router.remote_head_rows == {("b",) * 8: rows}
+
+
+def leading(held, *, always=False):
+    """Return the router of a node that leads a group of all nodes."""
+    mesh = mesh_with(*[machine(1.0)] * len(held), rate_bytes_per_s=1e9, exchange=(40e-6, 1e-9))
+    mesh = replace(mesh, always_grouped=frozenset(mesh.nodes if always else ()))
+    router = Router("a", WHOLE)
+    router.update(mesh, held, [Grouping((), 1 << 30, members=mesh.nodes, begin=0, end=8)])
+    return router
+
+
+def test_a_group_decodes_while_its_members_are_a_pipeline_for_long_prompts_and_copies_for_bursts():
+    router = leading(holding(WHOLE, WHOLE, WHOLE, WHOLE))
+    assert list(router.speeds) == [("a",) * 8]
+    assert [nodes[0] for nodes in router.ungrouped_speeds] == list("abcd")
+    assert router.speeds[("a",) * 8].token_s < router.ungrouped_speeds[("a",) * 8].token_s
+    assert "".join(router.routes.prefill.nodes) == "aabbccdd" and router.prefill_bypasses_group
+
+
+def test_a_group_is_not_bypassed_if_it_is_forced_or_its_members_share_each_layer():
+    halves = holding(WHOLE, WHOLE)
+    halves[0, :, :16] = False
+    halves[1, :, 16:] = False
+    for router in (leading(halves), leading(holding(WHOLE, WHOLE), always=True)):
+        assert not router.ungrouped_speeds and not router.prefill_bypasses_group
 
 
 def test_noise_does_not_change_a_spare_route():

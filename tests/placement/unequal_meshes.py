@@ -13,11 +13,13 @@ def machine(share, bytes_per_s=10e9, disk_bytes_per_s=1e9):
     return Machine(int(share * MODEL.total_bytes), 1 / bytes_per_s, 1 / disk_bytes_per_s)
 
 
-def mesh_with(*machines, prompt_tokens=8192, rate_bytes_per_s=125e6, model=MODEL):
+def mesh_with(*machines, prompt_tokens=8192, rate_bytes_per_s=125e6, model=MODEL, exchange=None):
     graph = nx.complete_graph("abcd"[: len(machines)])
     nx.set_node_attributes(graph, dict(zip(graph, machines, strict=True)), "box")
     nx.set_edge_attributes(graph, 0.3e-3, "rtt_s")
     nx.set_edge_attributes(graph, rate_bytes_per_s, "rate_bytes_per_s")
+    if exchange is not None:
+        nx.set_edge_attributes(graph, exchange, "exchange")
     return mesh_of(model, graph, prompt_rows=prompt_tokens / 256)
 
 

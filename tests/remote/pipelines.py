@@ -13,9 +13,8 @@ def slow(*families):
 
 def run_pipelines(node, pipelines):
     """From now on the test says which layers peers compute for a node, and not the plan."""
-    _fix(node.worker.client, "_pipelines", pipelines)
     prefill = vars(node.worker.engine.backend).get("fixed_routes", {}).get("prefill")  # from `run_prefill_route`
-    fix_routes(node, offers={}, prefill=prefill)
+    fix_routes(node, usual=tuple(pipelines), offers={}, ungrouped={}, prefill=prefill)
 
 
 def run_prefill_route(node, route):
@@ -35,9 +34,3 @@ def fix_routes(node, **fields):
     routes = property(lambda _: vars(backend)["routes"], store)
     backend.__class__ = type("Told", (type(backend),), {"routes": routes})
     backend.routes = backend.routes
-
-
-def _fix(owner, attribute, value):
-    """Give an attribute a value that later assignments do not change."""
-    always = property(lambda _: value, lambda *_: None)
-    owner.__class__ = type("Told", (type(owner),), {attribute: always})

@@ -15,19 +15,22 @@ from meshmoe.engine.backends.native.group import Leader, StepGain
 from meshmoe.engine.backends.native.group_trial import StepTimes
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
+from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.routing.choice import Reason
 from meshmoe.engine.scheduler.kv_transfers import TAIL_TOKENS
 from meshmoe.engine.speculative import OFF, DraftMode
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.drivers.group import driver as group_driver
 from meshmoe.node.drivers.group import timing
 from meshmoe.node.drivers.group.leading import Leading
+from meshmoe.placement.balance import RouteOffer, RouteSpeed
 from meshmoe.remote import group_links
 from meshmoe.transport.messages import LayerRange
 from tests.remote.groups import formed, led, passes, run
 from tests.remote.kv.conftest import patient  # noqa: F401
 from tests.remote.kv.support import ENDLESS, LONG, SHORT, ask, expected, full_blocks, long_model, until
-from tests.remote.pipelines import run_pipelines
+from tests.remote.pipelines import fix_routes, run_pipelines
 
 slow = pytest.mark.slow
 
@@ -50,6 +53,76 @@ def either_model(request, tmp_path_factory):
 
 def kept(node):
     return len(node.worker.engine._layer_server.sequences)
+
+
+def reasons(node):
+    return [[route.reason for route in request.routes] for request in node.status().placement.requests]
+
+
+def on_b(node, begin=0):
+    return ((LayerRange(NodeId("b"), begin, len(node.worker.model.sizes.moe)),),)
+
+
+async def regrouped(node):
+    """Wait until the node's only request has moved to its group. It is paused, so it may not have started there."""
+    running = node.worker.engine._running
+    await until(lambda: len(running) == 1 and (not running[0].running or running[0].followers))
+
+
+@pytest.mark.slow_after(1)
+def test_a_burst_uses_the_members_as_copies_and_the_last_request_returns_to_the_group(
+    tmp_path, either_model, monkeypatch
+):
+    monkeypatch.setattr(Leader, "_shares", lambda leader: [1000] * len(leader.members))
+    prompts = [SHORT[at:] for at in range(4)]
+
+    async def case(_, a, b):
+        await formed(a, b)
+        alone = RouteOffer(RouteSpeed(0.01, 0.1, 0.1))
+        fix_routes(a, offers={(): RouteOffer(RouteSpeed(0.01, 0.06, 0.1))}, ungrouped={(): alone, on_b(a): alone})
+        engine = a.worker.engine
+        is_spread = trio.Event()
+
+        async def further(prompt):
+            assert (await ask(a, prompt, ENDLESS, is_spread.wait)).tokens == await expected(
+                either_model, prompt, ENDLESS
+            )
+
+        async def burst():
+            assert engine._running[0].followers
+            async with trio.open_nursery() as nursery:
+                for prompt in prompts[1:]:
+                    nursery.start_soon(further, prompt)
+                await until(lambda: len(engine._running) == 4 and all(one.decoding for one in engine._running))
+                assert sorted(one.route.queue for one in engine._running) == [(), (), on_b(a), on_b(a)]
+                assert not any(one.followers for one in engine._running)
+                is_spread.set()
+            await regrouped(a)
+
+        answer = await ask(a, prompts[0], ENDLESS, burst)
+        assert answer.tokens == await expected(either_model, prompts[0], ENDLESS)
+        assert [Reason.SPLIT.value] in reasons(a)
+        assert answer.stats.expert_calls_remote > answer.stats.expert_calls_local / 3  # It ended in the group.
+        assert not a.status().groups.failures
+        await until(lambda: not kept(b))
+
+    run(tmp_path, either_model, case)
+
+
+@pytest.mark.slow_after(1)
+def test_a_long_prompt_takes_a_pipeline_through_the_members_and_decodes_in_the_group(tmp_path, either_model):
+    async def case(_, a, b):
+        await formed(a, b)
+        route = PrefillRoute(on_b(a, 2), lambda tokens, usual_tokens: 2.0 * usual_tokens - tokens - 500)
+        fix_routes(a, prefill=route, prefill_bypasses_group=True, prefill_decodes_slowly=False)
+        answer = await ask(a, LONG, ENDLESS, lambda: regrouped(a))
+        assert answer.tokens == await expected(either_model, LONG, ENDLESS)
+        assert answer.stats.recomputed_tokens <= TAIL_TOKENS and not answer.stats.retries
+        await until(lambda: reasons(a))
+        assert reasons(a) == [[Reason.LONG_PROMPT.value, Reason.USUAL.value]]
+        await until(lambda: not kept(b))
+
+    run(tmp_path, either_model, case)
 
 
 def test_two_nodes_form_a_group_that_serves_both(tmp_path, model, monkeypatch):

@@ -14,6 +14,7 @@ import trio
 from meshmoe.core.config import LinkShape
 from meshmoe.core.messages import Lane
 from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.routing.health import RouteHealth
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.emulation.links import open_impaired_transport
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -196,7 +197,7 @@ def test_a_request_survives_a_message_lost_on_any_hop(tmp_path, model, monkeypat
                 handlers = receiver.network.messenger._handlers
                 handler, handlers[kind] = handlers[kind], lose
                 monkeypatch.setattr("meshmoe.remote.progress.SILENCE_S", 600.0)
-                home.worker.client._left_out.clear()
+                home.worker.engine.backend.health = RouteHealth()
                 with trio.fail_after(30):
                     assert await written(home, prompt, GREEDY) == expected
                 handlers[kind] = handler
@@ -360,7 +361,7 @@ def test_what_is_not_an_answer_costs_time_and_no_token(tmp_path, model):
 
     async def case(asker, holder, layers):
         (expected,) = await written_alone(model, [prompt], [GREEDY])
-        client, calls = asker.worker.client, 0
+        calls = 0
         for what, answer in ODD.items():
 
             def called(parcel, decoded, answer=answer):
@@ -373,7 +374,7 @@ def test_what_is_not_an_answer_costs_time_and_no_token(tmp_path, model):
                 holder.network.messenger.post("asker", Lane.DATA, message, data, tensor=tensor)
 
             holder.network.messenger.on(PipelineCall, called)
-            client._left_out.clear()
+            asker.worker.engine.backend.health = RouteHealth()
             before = calls
             assert await written(asker, prompt, GREEDY) == expected, what
             assert calls == before + 1, f"{what}: it is left alone for a while then"

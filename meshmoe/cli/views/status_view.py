@@ -49,6 +49,7 @@ from meshmoe.node.status.schema import (
     ServingStatus,
     without_join_token,
 )
+from meshmoe.node.status.weights import RouteStatus
 
 _PREDICTION_ERROR_MAX = 0.25
 """A prediction that is further than this share from the measured speed gets an explanation."""
@@ -137,6 +138,7 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
     if status.placement is not None:
         yield from _plan(status.placement, status.serving.decode_tokens_per_s)
         yield from _contributions(status.placement, status.peers)
+        yield from _routes(status.placement)
     for peer in status.peers:
         if peer.switch_off_note:
             yield "If off", f"{peer.node}: {peer.switch_off_note}", ""
@@ -220,6 +222,19 @@ def _plan(placement: PlacementStatus, measured_tokens_per_s: float) -> Iterator[
             " earlier tests of each machine's speed, and leaves out speculative decoding"
         )
     yield "Plan", text, ""
+
+
+def _routes(placement: PlacementStatus) -> Iterator[_Detail]:
+    """Say where the latest requests have run, and why."""
+    for request in placement.requests:
+        routes = "; then ".join(f"{_route(route)}, because {route.reason}" for route in request.routes)
+        yield "Routes", f"a prompt of {plural(request.prompt_tokens, 'token')} ran {routes}", ""
+
+
+def _route(route: RouteStatus) -> str:
+    stages = ", ".join(f"layers {begin}-{end - 1} on {node}" for node, begin, end in route.ranges)
+    group = f" in a group with {', '.join(route.followers)}" if route.followers else ""
+    return (f"with {stages}" if stages else "on this node") + group
 
 
 def _contributions(placement: PlacementStatus, peers: Sequence[PeerStatus]) -> Iterator[_Detail]:

@@ -2,22 +2,89 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
-from meshmoe.engine.kvcache.remote import RoutedPrefix
+from meshmoe.core.errors import CapacityError
+from meshmoe.engine.kvcache.remote import PrefillRoute, Route, RoutedPrefix
+from meshmoe.engine.routing.choice import Choice
+from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.scheduler.in_flight import Flight, StepsInFlight
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
+from meshmoe.transport.messages import LayerRange
 
 _CHUNKING = "meshmoe.engine.scheduler.chunking"
 """That module imports the request's, so it cannot be imported while the request's class is being extended."""
 
 
 class ReleasedRequest:
-    """Presents the states of a request's ``transfer`` and ``flight`` as attributes that released programs use."""
+    """Presents a request's ``route``, ``transfer`` and ``flight`` as released programs use them."""
 
     transfer: TransferState
     flight: StepsInFlight
+    route: Choice
+    needs: Needs
+    pipelines: Route
+
+    def best_route(self) -> Route:
+        """Return the pipelines that the request would use if it started now."""
+        return self.route.now.pipelines
+
+    def decode_route(self) -> Route:
+        """Return the pipelines for its decode steps."""
+        return self.route.decode.pipelines
+
+    def prefill_route(self: Any) -> PrefillRoute | None:
+        """Return the route for long prompts, if there is one that the request can use."""
+        route: PrefillRoute | None = self._backend.routes.prefill
+        if route is None or self.pipeline_failures or route.pipelines == self.decode_route():
+            return None
+        return route if self.can_take(route.pipelines) else None
+
+    def can_take(self, route: Route) -> bool:
+        """See `Needs.can_take`."""
+        return self.needs.can_take(route)
+
+    def has_room(self, route: Route | None = None) -> bool:
+        """Return whether the KV caches of a route, by default its own, can hold its tokens."""
+        return self.needs.has_room(self.pipelines if route is None else route)
+
+    def no_room_error(self) -> CapacityError:
+        """See `Needs.no_room_error`."""
+        return self.needs.no_room_error()
+
+    def followers_on(self, route: Route) -> tuple[LayerRange, ...]:
+        """See `Needs.followers_on`."""
+        return self.needs.followers_on(route)
+
+    @property
+    def spare_route(self) -> Route | None:
+        """The route of its queue, unless that is the usual one. Only a request without a queue may be given one."""
+        return self.route.queue if self.route.is_spare else None
+
+    @spare_route.setter
+    def spare_route(self: Any, route: Route | None) -> None:
+        queue = self._backend.pipelines if route is None else route
+        self.route = replace(self.route, queue=queue, is_spare=route is not None)
+
+    @property
+    def expected_cached_tokens(self) -> int:
+        """How much of its prompt its queue had been given before."""
+        return self.route.cached_tokens
+
+    @expected_cached_tokens.setter
+    def expected_cached_tokens(self, tokens: int) -> None:
+        self.route = replace(self.route, cached_tokens=tokens)
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether it is on a spare route, unless a program has assigned this. It has no effect."""
+        return bool(vars(self).get("is_spread", self.route.is_spare))
+
+    @is_spread.setter
+    def is_spread(self, is_spread: bool) -> None:
+        vars(self)["is_spread"] = is_spread
 
     @property
     def planned_rows(self: Any) -> int | None:

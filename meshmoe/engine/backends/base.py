@@ -25,8 +25,9 @@ from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from itertools import accumulate, groupby
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 import torch
@@ -55,7 +56,8 @@ from meshmoe.engine.remote_interface import (
     RemoteExperts,
     RemoteLayers,
 )
-from meshmoe.engine.routes import RouteTable
+from meshmoe.engine.routing.health import RouteHealth
+from meshmoe.engine.routing.table import RouteTable
 from meshmoe.engine.runtime.job import Job, Wakeup
 from meshmoe.engine.speculative import DraftLengths, DraftMode, DraftModel
 from meshmoe.native.gpu import GpuUse
@@ -512,6 +514,14 @@ class StepRelay(Protocol):
         """Forget all prepared sequences, because their KV cache is gone."""
 
 
+@runtime_checkable
+class SharesRoutes(Protocol):
+    """A `RemoteLayers` that reports failed nodes."""
+
+    def share_routes(self, backend: Backend) -> None:
+        """Use this backend's ``routes`` and ``health`` from now on."""
+
+
 class Backend(ABC):
     """Runs a model on the CPU or on GPUs. The scheduler and the mesh use only this interface.
 
@@ -538,10 +548,10 @@ class Backend(ABC):
         draft_model: The small model that drafts for it, if the node has one.
         draft_lengths: The measurements that decide which tokens are drafted.
         draft_warning: Why it cannot use a draft source that the node has; empty if it can.
-        remote_layers: Runs layer ranges on peers. None if all layers run on this node.
         remote_cache: Copies KV blocks between nodes. None without peers, or without prefix caching.
         remote_releases: Frees sequences on peers if there is no ``remote_cache``, which otherwise does that.
         routes: What route planning has found.
+        health: The record of failed routes. Any thread may add to it.
         tokens_max_before: The highest `tokens_max` of the last minutes.
         peer_groups: For each peer that leads a group, its followers with the group's layers.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
@@ -572,18 +582,31 @@ class Backend(ABC):
         self.draft_model: DraftModel | None = None
         self.draft_lengths = DraftLengths()
         self.draft_warning = ""
-        self.remote_layers: RemoteLayers | None = None
+        self._remote_layers: RemoteLayers | None = None
         self.remote_cache: RemoteCache | None = None
         self.remote_releases: RemoteReleases | None = None
         self.relay: StepRelay | None = None
         self.direct: DirectCaller | None = None
         self.peer_groups: Mapping[NodeId, tuple[LayerRange, ...]] = {}
         self.routes = RouteTable()
+        self.health = RouteHealth()
         self.tokens_max_before = 0
         self.pauses = 1
         self.gpu_warning = ""
         self.steps_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self.on_wait: list[Callable[[], None]] = []
+
+    @property
+    def remote_layers(self) -> RemoteLayers | None:
+        """Runs layer ranges on peers. None if all layers run on this node."""
+        return self._remote_layers
+
+    @remote_layers.setter
+    def remote_layers(self, peers: RemoteLayers | None) -> None:
+        self._remote_layers = peers
+        self.routes = replace(self.routes, usual=() if peers is None else tuple(peers.pipelines))
+        if isinstance(peers, SharesRoutes):
+            peers.share_routes(self)
 
     @property
     def tokens_max(self) -> int:
@@ -608,6 +631,10 @@ class Backend(ABC):
     def measuring(self) -> AbstractContextManager[None]:
         """Return a context for passes that serve no request. The layers that they load do not stay in RAM."""
         return nullcontext()
+
+    def tokens_max_here(self, layers: int, rows: int) -> int:
+        """Return the longest sequence for which this node can hold a mask of layers. Safe on any thread."""
+        return self.blocks.tokens_max(layers, rows)
 
     def tokens_max_on_peers(self, ranges: Iterable[LayerRange], rows: int = ROWS_MAX) -> float:
         """Return the longest sequence that peers can hold for these layers, in steps of ``rows``. Safe on any thread.
@@ -649,8 +676,8 @@ class Backend(ABC):
 
     @property
     def pipelines(self) -> tuple[Pipeline, ...]:
-        """The pipelines that new sequences use."""
-        return () if self.remote_layers is None else tuple(self.remote_layers.pipelines)
+        """The usual route."""
+        return self.routes.usual
 
     def is_remote(self, route: Sequence[Pipeline]) -> bool:
         """Return whether peers compute all layers of a route."""
@@ -661,6 +688,10 @@ class Backend(ABC):
 
         With ``sequence``, this node's own group counts only if none of its members was left out. Safe on any thread.
         """
+        return self.peer_followers(route)
+
+    def peer_followers(self, route: Sequence[Pipeline]) -> tuple[LayerRange, ...]:
+        """Like `followers`, but only for the groups that peers lead."""
         stages = (layers for pipeline in route for layers in pipeline)
         return tuple(part for one in stages for part in within(self.peer_groups.get(one.node, ()), one.begin, one.end))
 

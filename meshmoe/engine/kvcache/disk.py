@@ -18,7 +18,7 @@ import os
 import shutil
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import reduce
 from operator import or_
@@ -39,6 +39,11 @@ _log = logging.getLogger(__name__)
 
 TOGETHER = 16
 """The number of blocks copied out of the pool per job."""
+
+_BUSY_SHARE = 0.1
+"""The share of the time that writing may take while the node computes. It needs a core, and often the GIL."""
+
+_BUSY_LOOK_S = 0.05
 
 _TEXTS_MAX = 8
 """Maximum number of sequences waiting to be written."""
@@ -65,7 +70,11 @@ class KvDisk(NamedTuple):
 
 
 class KvFiles:
-    """Saves and restores a pool's published blocks. `note` and `restore` run on the compute thread, `run` on trio."""
+    """Saves and restores a pool's published blocks. `note` and `restore` run on the compute thread, `run` on trio.
+
+    Attributes:
+        is_busy: Returns whether the node computes for a request, so that writing must yield.
+    """
 
     def __init__(self, disk: KvDisk, arithmetic: str, pool: BlockPool, compute: ComputeThread) -> None:
         """Index the existing files.
@@ -85,6 +94,7 @@ class KvFiles:
         """The layers in each file of this model, by the block's name and whether it is a state."""
         self._used_bytes = 0
         self._has_warned = False
+        self.is_busy: Callable[[], bool] = lambda: False
         for path in disk.directory.glob("*/*"):
             with suppress(OSError):
                 if path.suffix == _PARTIAL:  # Left by a process that was killed while writing.
@@ -229,9 +239,12 @@ class KvFiles:
         lacking = [(name, layers) for name, layers in unsaved.items() if layers]
         for begin in range(0, len(lacking), TOGETHER):
             blocks = await self._compute.run(Priority.PREFILL, _own_pages, pool, lacking[begin : begin + TOGETHER])
+            began_s = trio.current_time()
             for name, pages in blocks.items():
                 if pages and not await trio.to_thread.run_sync(self._write, name, state, pages, used_ns[name]):
                     return
+            if begin + TOGETHER < len(lacking):
+                await self._yield_to_requests(trio.current_time() - began_s)
         if lacking:
             self._has_warned = False
         files = {
@@ -240,6 +253,12 @@ class KvFiles:
             for layers in self._masks.get((name, state), ())
         }
         await trio.to_thread.run_sync(self._touch, files)
+
+    async def _yield_to_requests(self, took_s: float) -> None:
+        """Pause in proportion to the time that some blocks took to write, or until the node is idle."""
+        with trio.move_on_after(took_s * (1 / _BUSY_SHARE - 1)):
+            while self.is_busy():  # noqa: ASYNC110 - no event marks the end of all work
+                await trio.sleep(_BUSY_LOOK_S)
 
     def _make_room(self, size_bytes: int, used_ns: int) -> bool:
         """Delete files last used before ``used_ns`` if that makes ``size_bytes`` fit. Returns whether they fit."""

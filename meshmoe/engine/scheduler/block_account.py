@@ -90,9 +90,9 @@ class BlockAccount:
         self._is_probing = True  # Returning the prefix's blocks must not make the workers wake each other forever.
         try:
             request.start()
-            if not request.has_room():
+            if not request.needs.has_room(request.pipelines):
                 request.restart()
-                request.failure = request.failure or request.no_room_error()
+                request.failure = request.failure or request.needs.no_room_error()
                 self._wake()
                 return False
             # Each older request that decodes keeps one block in hand, or the newcomer would soon be preempted.
@@ -115,7 +115,8 @@ class BlockAccount:
         sequence = request.sequence
         sequence.slide()
         while needed := sequence.lacking(tokens):
-            if not request.busy and not request.has_room():  # It has outgrown its route, or a cache has shrunk.
+            # It may have outgrown its route, or a cache may have shrunk.
+            if not request.busy and not request.needs.has_room(request.pipelines):
                 request.restart()
                 request.transfer.discard_fetched()
                 self._wake()

@@ -13,8 +13,8 @@ For a long prompt, this gives:
 
 - On a CPU alone: 64 rows until a chunk has been timed. Then as many as take 0.5 s per layer and at most 30 s in all,
   up to 2,048. If the router has chosen a size, the limit is that size or 256, whichever is larger.
-- While other requests decode: as many as take one decode step's time per layer, and at least 8. In a pipeline, no more
-  than 128.
+- While other requests decode: 256 rows, if a layer of those takes at most 0.1 s, and otherwise as many as do. More if a
+  layer still takes less than a decode step, and at least 8. In a pipeline, no more than 128.
 - In a pipeline with a GPU: the router's size, a power of two from 128 to 4,096 that all of its nodes accept.
 
 A *large* chunk must let short prompts and decode steps go first. The home node goes by `StepBudget.small_rows`, and
@@ -35,6 +35,11 @@ from meshmoe.placement.cost.inputs import CHUNK_LAYER_S, CPU_CHUNK_ROWS_MAX
 
 _CHUNK_BESIDE_S = 0.004
 """Seconds that one layer of a prefill chunk may take while requests decode, if a decode step is faster than this."""
+
+_PAUSE_S = 0.1
+_ROWS_EFFICIENT = 256
+"""A response may pause this long for one layer of a chunk of up to so many rows. A chunk of a few dozen rows reads
+most experts too, so with those, more requests would give fewer tokens."""
 
 CHUNK_ALONE_S = 30.0
 """Seconds that a whole prefill chunk may take when nothing decodes. Its client sees no progress meanwhile."""
@@ -62,7 +67,8 @@ class ChunkRows:
     A chunk's time is not proportional to its size: a few rows load nearly as many weights as many rows do, and late
     rows of a long prompt attend to everything before them. The estimate converges anyway. If n rows take ``a + b * n``,
     repeatedly dividing the budget by the average time per row approaches the n that fills the budget. Chunks are short
-    while requests decode and long otherwise, so the two cases have separate averages.
+    while requests decode and long otherwise, so the two cases have separate averages. The long ones' is the first
+    estimate for the short ones.
     """
 
     def __init__(self) -> None:
@@ -75,7 +81,7 @@ class ChunkRows:
 
         ``seconds`` is for all of this node's layers, and ``beside`` is whether other requests decode during the chunk.
         """
-        row_s = self._row_s.get(beside)
+        row_s = self._row_s.get(beside, self._row_s.get(False))
         least = _ROWS_MIN if beside else _ROWS_MIN_ALONE
         return least if row_s is None else max(least, min(self.rows_max, int(seconds / row_s)))
 
@@ -132,8 +138,9 @@ def step_budget(
     """
     times.rows_max = backend.rows_max
     if beside:
-        layer_s = max(_CHUNK_BESIDE_S, decode_s)
-        return StepBudget(times.within(backend.pauses * layer_s, True), math.inf)
+        unnoticed_rows = times.within(backend.pauses * max(_CHUNK_BESIDE_S, decode_s), True)
+        efficient_rows = min(_ROWS_EFFICIENT, times.within(backend.pauses * _PAUSE_S, True))
+        return StepBudget(max(unnoticed_rows, efficient_rows), math.inf)
     may_be_large = not overtakes and backend.pauses > 1
     small_rows = _small_rows(times, has_gpu=backend.gpu is not None) if may_be_large else math.inf
     if backend.is_remote(route):  # This node's times say nothing about such a route.

@@ -1,12 +1,12 @@
-"""Decides when the KV cache of this node's requests moves between nodes. `RemoteCache` does the copying.
+"""Moves each request's KV cache to its route. It chooses no route, and `RemoteCache` does the copying.
 
 - Before a request prefills, the nodes of its route fetch the longest prefix that exists in the mesh. The request waits
   for that, and other requests do not. The same happens when it starts again after a failure.
 - When the route changes, the new nodes fetch the request's blocks while it keeps running on the old route. It then
   switches, and recomputes only the tokens after the last full block or snapshot. A follower that has joined a
   group on the route, or has lost the request's KV cache, is filled in the same way.
-- A long prompt may take a route of its own, if that saves more than copying its cached prefix takes.
-  The nodes of the usual route fetch its blocks while it is prefilled, and it then changes its route as above.
+- A long prompt takes a route of its own only if that saves more than copying its cached prefix takes. So the decode
+  route is asked for the prefix first, and the route is chosen again after each answer.
 - A long request is copied to standby nodes in the background. If its pipeline fails before that, only the lost layers
   are recomputed (`meshmoe.engine.scheduler.repair`).
 """
@@ -26,9 +26,11 @@ from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, LONG_BLOCKS, block_name
 from meshmoe.engine.kvcache.remote import RemoteCache, Route, RoutedPrefix, local_layers
 from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
+from meshmoe.engine.routing.choice import Reason, Stages
 from meshmoe.engine.runtime.thread import ComputeThread
 from meshmoe.engine.scheduler.repair import plan_repair
 from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.route_queues import RouteQueues
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
 from meshmoe.transport.base import next_beat
 
@@ -40,7 +42,7 @@ TAIL_TOKENS = 2 * SNAPSHOT_TOKENS
 
 _RETRY_S = 2.0
 RETRY_S_MAX = 60.0
-"""How long a request waits before it tries the same route again. The time doubles with each attempt."""
+"""How long a request waits before it copies its KV cache to the same route again. The time doubles each time."""
 
 _ESTIMATE_S_MIN = 2e-4
 """The least prefill time per token that is assumed without a measurement. Estimates are too low for small models."""
@@ -61,7 +63,13 @@ _log = logging.getLogger(__name__)
 
 
 class KvTransfers:
-    """Connects the scheduler to a `RemoteCache`. Without one, it does nothing."""
+    """Connects the scheduler to a `RemoteCache`. Without one, it does nothing.
+
+    Attributes:
+        queues: Chooses the routes. The step planner assigns it.
+    """
+
+    queues: RouteQueues
 
     def __init__(
         self, backend: Backend, compute: ComputeThread, nursery: trio.Nursery, wake: Callable[[], None]
@@ -95,21 +103,48 @@ class KvTransfers:
         """Return whether a request may start to prefill. If not, it is waiting for its prefix to be fetched."""
         remote = self._backend.remote_cache
         state = request.transfer
+        if state.phase is Phase.FETCHING:
+            return False
         if state.phase is Phase.FETCHED and self._cached_blocks(request, state.known_blocks) > state.known_blocks:
             state.discard_fetched()  # While it was queued, an earlier request has prefilled more of its prefix.
-        fetched = state.fetched
-        if fetched is not None and not request.has_room(fetched.pipelines) and request.has_room(request.best_route()):
+        self.queues.reroute(request)
+        if state.fetched is not None and state.fetched.pipelines != request.wanted().pipelines:
             state.discard_fetched()
+            self.queues.reroute(request)
         if remote is None or state.phase is Phase.FETCHED:
             return True
-        if state.phase is not Phase.FETCHING:
-            wanted = request.wanted()
-            may_gain = remote.is_worth_asking(wanted, self.token_s) or _may_prefill_apart(remote, request, wanted)
-            if not may_gain and request.has_room(wanted.pipelines):
-                return True
-            state.fetch(wanted)
-            self._compute.job_loop.post(lambda: state.fetch_wanted.set())
+        wanted = request.wanted(request.route.decode)
+        may_gain = request.route.reason is Reason.LONG_PROMPT or remote.is_worth_asking(wanted, self.token_s)
+        if not may_gain and request.needs.has_room(wanted.pipelines):
+            return True
+        self._fetch(state, wanted)
         return False
+
+    def _fetch(self, state: TransferState, wanted: RoutedPrefix) -> None:
+        state.fetch(wanted)
+        self._compute.job_loop.post(lambda: state.fetch_wanted.set())
+
+    def _gathered(self, request: Request, found: RoutedPrefix) -> None:
+        """Choose a request's route now that more is known. It may start once that route has been asked too."""
+        state = request.transfer
+        state.gathered = {**state.gathered, found.pipelines: found}
+        self.queues.review()
+        self.queues.reroute(request)
+        self._wake()
+        for stages in (request.route.decode, request.route.now):
+            wanted = request.wanted(stages)
+            if wanted.pipelines not in state.gathered:
+                self._fetch(state, wanted)
+                return
+        found = state.gathered[wanted.pipelines]
+        state.found(found, self._cached_blocks(request, len(found.prefix.digests)))
+        if state.repair is not None and len(found.prefix.digests) * BLOCK_TOKENS not in state.repair.tokens:
+            state.cancel_repair()  # As a rule, another node had the lost layers after all.
+
+    def _take_news(self, taken: trio.Event) -> None:
+        self.queues.take_all_news()
+        self._compute.job_loop.post(taken.set)
+        self._wake()
 
     def uncached_tokens(self, request: Request) -> int:
         """Estimate how many tokens a waiting request has to prefill, from what this node has in memory or on disk."""
@@ -150,13 +185,15 @@ class KvTransfers:
         # Without a remote cache, nothing tells how much of a prefix the peers still have.
         request.restart(alone=forgotten and (remote is None or request.pipeline_failures > _FORGOTTEN_MAX))
         state.discard_fetched()
-        if has_standby and request.has_room(()):
+        state.has_standby = has_standby
+        self.queues.review()
+        self.queues.reroute(request)
+        if request.route.reason is Reason.STANDBY:
             # The request continues here at once, and moves to the next route while it runs.
             wanted = request.wanted()
-            state.found(replace(wanted, pipelines=(), followers=()), len(wanted.prefix.digests))
-        if request.pipelines and not forgotten:  # Returning to a route that still fails would pause the stream again.
-            avoided = {request.pipelines: (perf_counter() + RETRY_S_MAX, RETRY_S_MAX)}
-            self._compute.job_loop.post(state.routes_tried.update, avoided)
+            state.found(wanted, len(wanted.prefix.digests))
+        else:
+            state.has_standby = False
 
     # -- on the trio thread ------------------------------------------------------------------------------------------
 
@@ -176,79 +213,53 @@ class KvTransfers:
                 while True:
                     await state.fetch_wanted.wait()
                     state.fetch_wanted = trio.Event()
-                    wanted = state.prefix
-                    assert wanted is not None
-                    if not request.has_room(wanted.pipelines):
-                        wanted = replace(wanted, pipelines=await _route_with_room(request), followers=())
-                    blocks = await remote.gather(wanted, self.token_s)
-                    here = remote.cached_here(wanted.prefix) if wanted.followers and not wanted.pipelines else 0
-                    if (here - blocks) * BLOCK_TOKENS > TAIL_TOKENS:  # Leaving a follower out beats recomputing.
-                        wanted = replace(wanted, followers=())
-                        blocks = here
-                    apart = await self._gather_apart(remote, request, wanted, blocks)
-                    found = apart or wanted.first(blocks)
-                    self._compute.job_loop.tell(partial(self._gathered, request, apart=apart is not None), found)
+                    assert state.prefix is not None
+                    found = await self._gather(remote, request, state.prefix)
+                    self._compute.job_loop.tell(partial(self._gathered, request), found)
 
-    async def _gather_apart(
-        self, remote: RemoteCache, request: Request, wanted: RoutedPrefix, blocks: int
-    ) -> RoutedPrefix | None:
-        """Return a prompt's start on the route for long prompts, or None if it is faster on the usual route.
-
-        ``blocks`` is how much of the ``wanted`` prefix the usual route has cached.
-        """
-        route = request.prefill_route()
-        usual_tokens = len(request.emitter.ids) - blocks * BLOCK_TOKENS
-        if route is None or (saved_s := route.saved_s(usual_tokens, usual_tokens)) <= 0:
-            return None
-        there = replace(wanted, pipelines=route.pipelines, followers=request.followers_on(route.pipelines))
-        # Copying the cached prefix there must not take longer than the route saves.
-        copied = await remote.gather(there, min(self.token_s, saved_s / max(1, blocks * BLOCK_TOKENS)))
-        tokens = len(request.emitter.ids) - copied * BLOCK_TOKENS
-        return there.first(copied) if route.saved_s(tokens, usual_tokens) > 0 else None
-
-    def _gathered(self, request: Request, found: RoutedPrefix, *, apart: bool) -> None:
-        """On the compute thread."""
-        state = request.transfer
-        state.prefills_apart = apart
-        state.found(found, self._cached_blocks(request, len(found.prefix.digests)))
-        if state.repair is not None and len(found.prefix.digests) * BLOCK_TOKENS not in state.repair.tokens:
-            state.cancel_repair()  # As a rule, another node had the lost layers after all.
-        self._wake()
+    async def _gather(self, remote: RemoteCache, request: Request, wanted: RoutedPrefix) -> RoutedPrefix:
+        """Return the part of a prefix that the nodes of its route have, or can fetch in time."""
+        if not request.needs.has_room(wanted.pipelines):
+            wanted = await _with_room(request, wanted)
+        route = request.route
+        token_s = self.token_s
+        usual = request.transfer.gathered.get(route.decode.pipelines)
+        if route.reason is Reason.LONG_PROMPT and usual is not None:
+            # Copying the cached prefix there must not take longer than the route saves.
+            token_s = min(token_s, route.saved_s / max(1, len(usual.prefix.digests) * BLOCK_TOKENS))
+        blocks = await remote.gather(wanted, token_s)
+        here = remote.cached_here(wanted.prefix) if wanted.followers and not wanted.pipelines else 0
+        if (here - blocks) * BLOCK_TOKENS > TAIL_TOKENS:  # Leaving a follower out beats recomputing.
+            return replace(wanted, followers=()).first(here)
+        return wanted.first(blocks)
 
     async def _follow_route(self, remote: RemoteCache, request: Request) -> None:
         state = request.transfer
         copied = None
+        retries: dict[Stages, tuple[float, float]] = {}  # When the next copy may begin, and the wait after that.
         while True:
             await next_beat(LOOK_S)
-            if state.prefills_apart and (context := state.published) not in (None, copied):
-                copied = context
-                await _copy_ahead(remote, request)
-            route = request.best_route()
+            if self.queues.has_news():
+                taken = trio.Event()
+                self._compute.job_loop.tell(self._take_news, taken)
+                await taken.wait()
             context = state.published
-            next_s, wait_s = state.routes_tried.get(route, (0.0, _RETRY_S))
-            is_due = state.phase is not Phase.MOVING and perf_counter() >= next_s
-            if context is None or _is_on(request, context, route) or not is_due or not request.has_room(route):
+            if context is None or state.repair is not None or state.phase is Phase.MOVING:
                 continue
-            if await self._copy_to(remote, request, route):
-                _log.info("a request moves to another route, with its KV cache")
+            route = request.route
+            is_brief = route.reason is Reason.LONG_PROMPT and self._backend.routes.prefill_decodes_slowly
+            if is_brief and context != copied:
+                copied = context
+                await remote.gather(_on(context, route.decode), None)
+            stages = request.route.now
+            next_s, wait_s = retries.get(stages, (0.0, _RETRY_S))
+            if _is_on(context, stages) or perf_counter() < next_s or not request.needs.has_room(stages.pipelines):
+                continue
+            if await _copy_to(remote, request, stages):
+                _log.info("a request moves to another route, with its KV cache: %s", request.route.reason.value)
                 self._compute.job_loop.tell(TransferState.move, state)
                 self._wake()
-            state.routes_tried[route] = perf_counter() + wait_s, min(RETRY_S_MAX, 2 * wait_s)
-
-    async def _copy_to(self, remote: RemoteCache, request: Request, route: Route) -> bool:
-        """Copy a growing context to a route until only a short tail is missing. Returns whether that succeeded."""
-        copied = -1
-        while (context := request.transfer.published) is not None and route == request.best_route():
-            if _is_on(request, context, route):
-                break
-            if copied >= 0 and _missing_tokens(context, copied) <= TAIL_TOKENS:
-                return True
-            wanted = replace(context, pipelines=route, followers=request.followers_on(route))
-            before = copied
-            copied = await remote.gather(wanted, None)
-            if copied <= before:
-                break
-        return False
+            retries[stages] = perf_counter() + wait_s, min(RETRY_S_MAX, 2 * wait_s)
 
     async def _protect_when_long(self, remote: RemoteCache, request: Request) -> None:
         try:
@@ -275,33 +286,42 @@ class KvTransfers:
             self._finished.remove(scope)
 
 
-async def _route_with_room(request: Request) -> Route:
-    """Return a request's best route, once its KV caches can hold the request or `_ROOM_WAIT_S` have passed."""
+async def _with_room(request: Request, wanted: RoutedPrefix) -> RoutedPrefix:
+    """Return a prefix on a request's decode route, once that can hold the request or `_ROOM_WAIT_S` have passed."""
+
+    def pipelines() -> Route:
+        route = request.route.decode.pipelines
+        repair = request.transfer.repair
+        return route if repair is None else repair.within(route)
+
     with trio.move_on_after(_ROOM_WAIT_S):
-        while not request.has_room(request.best_route()):
+        while not request.needs.has_room(pipelines()):
             await next_beat(LOOK_S)
-    return request.best_route()
+    return _on(wanted, Stages(pipelines()))
 
 
-def _may_prefill_apart(remote: RemoteCache, request: Request, wanted: RoutedPrefix) -> bool:
-    """Return whether the part of a prompt that this node has not cached is faster on the route for long prompts."""
-    route = request.prefill_route()
-    if route is None:
-        return False
-    tokens = len(request.emitter.ids) - remote.cached_here(wanted.prefix) * BLOCK_TOKENS
-    return route.saved_s(tokens, tokens) > 0
+async def _copy_to(remote: RemoteCache, request: Request, stages: Stages) -> bool:
+    """Copy a growing context to a route until only a short tail is missing. Returns whether that succeeded."""
+    copied = -1
+    while (context := request.transfer.published) is not None and stages == request.route.now:
+        if _is_on(context, stages):
+            break
+        if copied >= 0 and _missing_tokens(context, copied) <= TAIL_TOKENS:
+            return True
+        before = copied
+        copied = await remote.gather(_on(context, stages), None)
+        if copied <= before:
+            break
+    return False
 
 
-async def _copy_ahead(remote: RemoteCache, request: Request) -> None:
-    """Copy the blocks that a prompt has so far to the route on which it will decode."""
-    if (context := request.transfer.published) is not None:
-        route = request.decode_route()
-        await remote.gather(replace(context, pipelines=route, followers=request.followers_on(route)), None)
+def _on(context: RoutedPrefix, stages: Stages) -> RoutedPrefix:
+    return replace(context, pipelines=stages.pipelines, followers=stages.followers)
 
 
-def _is_on(request: Request, context: RoutedPrefix, route: Route) -> bool:
+def _is_on(context: RoutedPrefix, stages: Stages) -> bool:
     """Return whether all nodes of a route, including the followers of its groups, take part in a request."""
-    return context.pipelines == route and set(context.followers) >= set(request.followers_on(route))
+    return context.pipelines == stages.pipelines and set(context.followers) >= set(stages.followers)
 
 
 def _is_long(context: RoutedPrefix | None) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from itertools import chain, repeat
 from math import prod
 from time import perf_counter
@@ -13,15 +12,17 @@ import numpy as np
 import trio
 from torch import Tensor
 
-from meshmoe.core.errors import CapacityError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats, PromptProgressEvent
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, Row
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix
-from meshmoe.engine.kvcache.remote import PrefillRoute, Route, RoutedPrefix, layers_by_node, local_layers
+from meshmoe.engine.kvcache.remote import RoutedPrefix, layers_by_node
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import Pipeline
+from meshmoe.engine.routing.choice import Choice as RouteChoice
+from meshmoe.engine.routing.choice import Stages
+from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.sampling.grammar import Constraint
 from meshmoe.engine.sampling.sampler import Choice
 from meshmoe.engine.scheduler.drafter import Drafter
@@ -31,9 +32,6 @@ from meshmoe.engine.scheduler.run_ahead import Pace
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
 from meshmoe.engine.speculative import DraftLengths
 from meshmoe.transport.messages import LayerRange
-
-_PIPELINE_FAILURES_MAX = 8
-"""After this many pipeline failures with no token in between, a sequence stops using pipelines."""
 
 
 class Request:
@@ -45,10 +43,9 @@ class Request:
         stats: Timings and counters.
         arrived_s: The ``perf_counter()`` time of admission.
         sequence: The request's KV cache.
+        route: Where it should run. Only `meshmoe.engine.scheduler.route_queues` assigns it, and any thread may read it.
         pipelines: The layer ranges that peers compute. They stay fixed until the request starts again.
-        spare_route: The route of its queue, unless that is the usual one; see `meshmoe.engine.scheduler.route_queues`.
-        expected_cached_tokens: How much of its prompt its queue had been given before.
-        is_spread: Whether spare routes were in use at its arrival. A route for long prompts would share their nodes.
+        bypasses_group: Whether this node computes its layers without its group, until it starts again.
         followers: The followers of the groups on its route, as long as all of them have its KV cache.
         transfer: Where it stands with fetching, repairing and moving its KV cache.
         computed: The most tokens that its KV cache has held.
@@ -89,10 +86,9 @@ class Request:
         self.cancelled = False
         self.done = trio.Event()
         self.failure: Exception | None = None
+        self.route = RouteChoice()
         self.pipelines: tuple[Pipeline, ...] = ()
-        self.spare_route: Route | None = None
-        self.expected_cached_tokens = 0
-        self.is_spread = False
+        self.bypasses_group = False
         self.followers: tuple[LayerRange, ...] = ()
         self.transfer = TransferState()
         self.computed = 0
@@ -113,6 +109,8 @@ class Request:
             for place, row in zip(one.places, one.look.rows, strict=True)
         }
         """Image embeddings, by their index in the prompt."""
+        width = max((row.shape[0] for row in self._image_rows.values()), default=0)
+        self._image_layers = max(0, width // backend.sizes.hidden - 1)
         self.whole_images = [range(one.places[0], one.places[-1] + 1) for one in asked.images if one.whole]
         self._digests: list[bytes] = []
         self._alone = False
@@ -139,12 +137,12 @@ class Request:
     @property
     def unprefilled(self) -> int:
         """The number of tokens that are not in its KV cache yet. Until it runs, this is an estimate."""
-        return len(self.emitter.ids) - (self.sequence.length if self.running else self.expected_cached_tokens)
+        return len(self.emitter.ids) - (self.sequence.length if self.running else self.route.cached_tokens)
 
     @property
     def nodes(self) -> object:
         """Is equal for requests that the same nodes compute, which can therefore share a step."""
-        return self.pipelines, self.followers, self.layers
+        return self.pipelines, self.followers, self.layers, self.bypasses_group
 
     @property
     def peer_layers(self) -> dict[NodeId, int]:
@@ -206,83 +204,38 @@ class Request:
         """Whether its prompt has image rows, or the rotary positions that go with them."""
         return bool(self._image_rows) or self._asked.positions is not None
 
-    def best_route(self) -> Route:
-        """Return the pipelines that the request would use if it started now. Safe on any thread."""
-        apart = self.prefill_route() if self.transfer.prefills_apart else None
-        return self.decode_route() if apart is None else apart.pipelines
-
-    def prefill_route(self) -> PrefillRoute | None:
-        """Return the route for long prompts, if there is one that the request can use. Safe on any thread."""
-        route = self._backend.routes.prefill
-        if route is None or self.pipeline_failures or self.transfer.repair is not None or self._alone:
-            return None
-        is_usable = not self.is_spread and self.can_take(route.pipelines)
-        return route if is_usable and route.pipelines != self.decode_route() else None
-
-    def decode_route(self) -> Route:
-        """Return the pipelines for its decode steps, and for a short prompt. Safe on any thread."""
-        # If pipelines keep failing, fall back to remote calls for individual experts.
-        failed = self.pipeline_failures > _PIPELINE_FAILURES_MAX
-        spare = self.spare_route
-        if spare is not None and not self.has_room(spare):
-            spare = None
-        route = () if failed else self._usable_part(self._backend.pipelines if spare is None else spare)
-        repair = self.transfer.repair
-        return route if repair is None else repair.within(route)
-
-    def can_take(self, route: Route) -> bool:
-        """Return whether it can use all pipelines of a route, and has room for its other layers. Safe on any thread."""
-        return len(self._usable_part(route)) == len(route) and self._foreseen_tokens <= self._tokens_max_here(route)
-
-    def has_room(self, route: Route | None = None) -> bool:
-        """Return whether the KV caches of a route, by default its own, can hold its tokens. Safe on any thread."""
-        route = self.pipelines if route is None else route
-        on_peers = self._backend.tokens_max_on_peers(chain(*route))
-        return len(self.emitter.ids) <= min(self._tokens_max_here(route), on_peers)
-
-    def no_room_error(self) -> CapacityError:
-        """Return the error for a request that does not fit on any route."""
-        tokens = len(self.emitter.ids)
-        if tokens > self._backend.tokens_max:
-            return CapacityError(
-                f"this request has {tokens} tokens, but the machines that are running now have a KV cache for only "
-                f"{self._backend.tokens_max}; start the missing ones (see `meshmoe status`), or shorten the request"
-            )
-        return CapacityError(
-            f"this request has {tokens} tokens, but it cannot be divided among the machines, and this one alone has a "
-            f"KV cache for {self._tokens_max_here(())}; shorten the request, or leave its images out"
-        )
-
     @property
-    def _foreseen_tokens(self) -> int:
-        """Its length a little later. It leaves a node before that is full, so that its KV cache can move meanwhile."""
-        return len(self.emitter.ids) + min(self.emitter.room, ROWS_MAX)
-
-    def _tokens_max_here(self, route: Route) -> int:
+    def needs(self) -> Needs:
+        """What it requires of a route. Safe on any thread."""
+        backend = self._backend
         repair = self.transfer.repair
-        layers = local_layers(route) & (ALL_LAYERS if repair is None else repair.mask)
-        return self._backend.blocks.tokens_max(layers, max([ROWS_MAX, *map(len, self.whole_images)]))
+        tokens = len(self.emitter.ids)
+        return Needs(
+            backend,
+            tokens,
+            self.emitter.room,
+            ALL_LAYERS if repair is None else repair.mask,
+            whole_image_rows=max(map(len, self.whole_images), default=0),
+            image_layers=self._image_layers,
+            is_one_chunk=(backend.chunk(0, len(self._asked.prompt_ids), tokens) or 0) > ROWS_MAX,
+        )
 
     def digests(self) -> list[bytes]:
         """Return the digests of the full blocks of its prompt and its output so far."""
         return block_digests(self.emitter.ids, self._digests, self._asked.cache_salt)
 
-    def followers_on(self, route: Route) -> tuple[LayerRange, ...]:
-        """Return the followers that need its KV cache on a route, if all of them can hold it. Safe on any thread."""
-        followers = () if self.whole_images or self.transfer.repair is not None else self._backend.followers(route)
-        return followers if self._fits_on(followers) else ()
-
-    def wanted(self) -> RoutedPrefix:
-        """Return the longest prefix that the request could start from, on the best route."""
+    def wanted(self, stages: Stages | None = None) -> RoutedPrefix:
+        """Return the longest prefix that the request could start from, on some stages or else on its route."""
+        pipelines, followers = stages or self.route.now
         ids = self.emitter.ids
         # The last token is always computed, because its logits are needed.
         usable = 0 if self._alone else (len(ids) - 1) // BLOCK_TOKENS
         digests = self.digests()[:usable]
         prefix = Prefix(self._switch is not None and len(ids) > self._switch, digests)
-        wanted = RoutedPrefix(prefix, self.best_route(), followers=())
-        if (repair := self.transfer.repair) is not None:
-            return replace(wanted, layers=repair.mask).first(repair.tokens.stop // BLOCK_TOKENS)
-        return replace(wanted, followers=self.followers_on(wanted.pipelines))
+        if (repair := self.transfer.repair) is None:
+            return RoutedPrefix(prefix, pipelines, followers=followers)
+        wanted = RoutedPrefix(prefix, repair.within(pipelines), repair.mask, followers=())
+        return wanted.first(repair.tokens.stop // BLOCK_TOKENS)
 
     def start(self) -> None:
         """Start or restart prefill, reusing any cached prefix."""
@@ -293,6 +246,9 @@ class Request:
         self.pipelines = context.pipelines
         self._layers = context.layers
         self.followers = context.followers
+        self.bypasses_group = False
+        if self.route.bypasses_group:
+            self.leave_group()
         self.sequence = self._backend.sequence(prefix.long, self.pipelines, self._layers)
         if self._asked.positions is not None:
             self.sequence.set_positions(0, self._asked.positions)
@@ -306,32 +262,12 @@ class Request:
             self.transfer.cancel_repair()
             self.start()
 
-    def _usable_part(self, route: Route) -> Route:
-        """Return those pipelines of a route that this request can use together. A peer may be in several of them."""
-        usable: Route = ()
-        for pipeline in route:
-            if self._can_use(pipeline) and self._fits_on([*chain(*usable), *pipeline]):
-                usable += (pipeline,)
-        return usable
-
-    def _can_use(self, pipeline: Pipeline) -> bool:
-        """Whether this request can use a pipeline, if its peers have room.
-
-        Pipeline chunks may split an image, which rules out bidirectional attention. Also, only the node with the first
-        layer receives the image features that are added after the early layers (DeepStack). And peers refuse a
-        prompt that the backend must prefill in one large chunk.
-        """
-        if (self._backend.chunk(0, len(self._asked.prompt_ids), len(self.emitter.ids)) or 0) > ROWS_MAX:
-            return False
-        wide = max((row.shape[0] for row in self._image_rows.values()), default=0) // self._backend.sizes.hidden
-        return not self.whole_images and not any(0 < layers.begin < wide - 1 for layers in pipeline)
-
-    def _fits_on(self, ranges: Sequence[LayerRange]) -> bool:
-        """Whether the KV cache of each of these peers can hold this request, for a while or for longer than here."""
-        tokens_max = self._backend.tokens_max_on_peers(ranges)
-        if self._foreseen_tokens <= tokens_max:
-            return True
-        return len(self.emitter.ids) <= tokens_max and self._tokens_max_here(()) < tokens_max
+    def leave_group(self) -> None:
+        """Continue without this node's group. Its leader has the whole KV cache, so nothing has to move."""
+        self.bypasses_group = True
+        self._followed.update(self.followers)
+        of_peers = self._backend.peer_followers(self.pipelines)
+        self.followers = tuple(one for one in self.followers if one in of_peers)
 
     def restart(self, *, alone: bool = False) -> None:
         """Release the KV cache so that prefill starts again. With ``alone``, it bypasses the prefix cache."""
@@ -362,7 +298,10 @@ class Request:
         self.computed = max(self.computed, sequence.length)
         self.digests()
         sequence.publish_new()
-        followers = self._backend.followers(self.pipelines, sequence)
+        if self.bypasses_group:
+            followers = self._backend.peer_followers(self.pipelines)
+        else:
+            followers = self._backend.followers(self.pipelines, sequence)
         self._followed.update(self.followers, followers)
         if followers != self.followers:
             self.followers = ()
@@ -467,7 +406,6 @@ class Request:
             self._note_hidden(hidden)
         if logits:
             self._alone = False
-            self.transfer.prefills_apart = False
             self.sequence.archive()
             return self._write([self.emitter.sampler.choose(logits[0])])
         if not self._asked.progress or self.stats.completion_tokens:

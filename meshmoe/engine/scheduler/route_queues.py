@@ -1,168 +1,291 @@
-"""Spreads a node's requests over its routes. `meshmoe.placement.balance` makes the choice.
+"""Gives each request its route, and a queue to each route. `meshmoe.engine.routing.choice` makes the choice.
 
-A *queue* has the requests of one route. The routes share no node, so the scheduler batches each queue by itself, and
-all of them compute at once. Wherever its layers run, a request is sampled and streamed by this node.
+A *queue* has the requests of one offered route. Those routes share no node, so the scheduler batches each queue by
+itself, and all of them compute at once. Wherever its layers run, a request is sampled and streamed by this node.
 
-A request stays in its queue, unless that route fails or is withdrawn, or a clearly faster one falls idle. It then joins
-the usual queue, and its KV cache follows as after any change of route (`meshmoe.engine.scheduler.kv_transfers`). When
-the usual route becomes a spare one during a burst, its requests stay on it.
+This is the only module that assigns `Request.route`. If a request's KV cache is elsewhere by then,
+`meshmoe.engine.scheduler.kv_transfers` moves it.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
 from time import perf_counter
+from typing import NamedTuple
 
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import Route
+from meshmoe.engine.routing.choice import Choice, History, Loads, Reason, choose, splits_group
+from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.scheduler.chunking import ChunkRows
 from meshmoe.engine.scheduler.request import Request
-from meshmoe.placement.balance import Balancer, RouteLoad, RouteOffer
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.placement.balance import Balancer, RouteLoad
 
-_AVOIDED_S = 60.0
-"""How long a spare route gets no requests after it has failed one."""
+_RECORDS_KEPT = 5
+
+_NOTHING = Avoided()
+_IDLE = Loads()
 
 
 class RouteQueue:
-    """The requests of one route, and the times of its steps.
+    """The requests of one offered route.
 
     Attributes:
-        route: A spare route, or None for the usual one.
+        route: That route.
         requests: Its requests, oldest first.
-        chunk_rows: Sizes its prefill chunks.
+        chunk_rows: Sizes the prefill chunks on that route.
         decode_s: The time that this node computes in one of its decode steps; 0 before the first.
     """
 
-    def __init__(self, route: Route | None) -> None:
+    def __init__(self, route: Route, chunk_rows: ChunkRows | None = None) -> None:
         self.route = route
         self.requests: list[Request] = []
-        self.chunk_rows = ChunkRows()
+        self.chunk_rows = chunk_rows or ChunkRows()
         self.decode_s = 0.0
+
+    def decoded(self, took_s: float) -> None:
+        """Record this node's time for a decode step."""
+        self.decode_s += (took_s - self.decode_s) / (8 if self.decode_s else 1)
 
     @property
     def load(self) -> RouteLoad:
         """The work that is left."""
-        prompts = (request for request in self.requests if not request.decoding)
-        return RouteLoad(len(self.requests), sum(request.unprefilled for request in prompts))
+        return RouteLoad(len(self.requests), sum(map(_prompt_tokens, self.requests)))
+
+
+class RouteRecord(NamedTuple):
+    """The routes on which a request has computed, in order, and the length of its prompt."""
+
+    prompt_tokens: int
+    choices: tuple[Choice, ...]
 
 
 class RouteQueues:
     """A scheduler's queues. They belong to the compute thread.
 
     Attributes:
-        usual: The queue of the usual route.
+        records: The routes of the latest requests that have ended. Any thread may copy it.
     """
 
     def __init__(self, backend: Backend, requests: Sequence[Request]) -> None:
         """``requests`` is the scheduler's own list, oldest first."""
         self._backend = backend
         self._requests = requests
-        self.usual = RouteQueue(None)
-        self._spares: dict[Route, RouteQueue] = {}
+        self._queues: dict[Route, RouteQueue] = {}
+        """Those that have requests."""
+        self._chunk_rows: dict[Route, ChunkRows] = {}
         self._balancer = Balancer[Route](BLOCK_TOKENS)
-        self._offers: Mapping[Route, RouteOffer] = {}
-        self._usual_route: Route = ()
-        """The usual route when those offers were made."""
-        self._avoided_until_s: dict[Route, float] = {}
+        self._table = backend.routes
+        self._avoided = Avoided()
+        self._caches = self._describe_caches()
+        self._is_split = False
+        self._is_due = False
+        """Whether all routes must be chosen again."""
+        self._due_tokens: dict[Request, int] = {}
+        """For each request, the length at which its route is chosen again."""
+        self._used: dict[Request, list[Choice]] = {}
+        self.records: deque[RouteRecord] = deque(maxlen=_RECORDS_KEPT)
+
+    # -- queues and their times --------------------------------------------------------------------------------------
 
     @property
     def is_spread(self) -> bool:
         """Whether any request is on a spare route."""
-        return bool(self._spares) and any(queue.requests for queue in self._spares.values())
+        return len(self._queues) > (self._table.usual in self._queues)
 
     def in_use(self) -> list[RouteQueue]:
         """Return the queues that have requests. This node's own route is last, so peers get their work first."""
-        queues = [queue for queue in (*reversed(self._spares.values()), self.usual) if queue.requests]
-        return sorted(queues, key=lambda queue: not self._route_of(queue))
+        queues = list(self._queues.values())
+        if len(queues) > 1:
+            queues.sort(key=lambda queue: (not queue.route, queue.route == self._table.usual))
+        return queues
 
     def of(self, request: Request) -> RouteQueue:
         """Return a request's queue."""
-        return self.usual if request.spare_route is None else self._spares.get(request.spare_route, self.usual)
+        return self._queues[request.route.queue]
+
+    def chunk_rows(self, route: Route) -> ChunkRows:
+        """Return the measured times of a route's chunks. They end with it, because they say nothing about another."""
+        return self._chunk_rows.setdefault(route, ChunkRows())
 
     def prefill_s(self, queue: RouteQueue) -> float:
         """Predict the time for a queue's remaining prompts. It is infinite if its route is not offered."""
-        offer = self._offers.get(self._route_of(queue))
+        offer = self._table.offered(bypasses_group=self._is_split).get(queue.route)
         return math.inf if offer is None else queue.load.prompt_tokens * offer.speed.prefill_s
 
+    # -- the events that call for a choice ---------------------------------------------------------------------------
+
     def assign(self, request: Request) -> None:
-        """Choose the queue of a request that has just been added to the scheduler's list."""
-        self._take_offers()
-        if len(self._offers) > 1:
-            usable = {route: offer for route, offer in self._offers.items() if self._is_usable(route, request)}
-            loads = {self._route_of(queue): queue.load for queue in (self.usual, *self._spares.values())}
-            digests = request.digests()
-            response_tokens = min(request.emitter.room, self._backend.routes.response_tokens)
-            choice = self._balancer.choose(usable, loads, digests, len(request.emitter.ids), response_tokens)
-            if choice.route != self._usual_route:
-                request.spare_route = choice.route
-                self._spares.setdefault(choice.route, RouteQueue(choice.route))
-            request.expected_cached_tokens = choice.cached_tokens
-            request.is_spread = any(one.spare_route is not None for one in self._requests)
-            self._balancer.keep_only(self._offers)
-            self._balancer.remember(choice.route, digests)
-        self.of(request).requests.append(request)
+        """Choose the first route of a request that has just been added to the scheduler's list."""
+        self._take_news()
+        self._review_split()
+        self._route(request, None, self._loads())
+
+    def reroute(self, request: Request) -> None:
+        """Choose a request's route again by what is known about its KV cache. Only `review` changes its queue."""
+        if request in self._due_tokens:
+            self._route(request, request.route, self._loads())
+
+    def fail(self, request: Request) -> None:
+        """Record that a request's pipeline has failed. Its route is chosen again before it starts."""
+        health = self._backend.health
+        for route in (request.pipelines, request.route.queue if request.route.is_spare else ()):
+            if route:
+                health.route_failed(route, perf_counter())
 
     def remove(self, request: Request) -> None:
         """Take out a request that has ended, and remember where its conversation can continue."""
-        queue = self.of(request)
-        queue.requests.remove(request)
-        if len(self._offers) > 1:
+        self._leave_queue(request)
+        del self._due_tokens[request]
+        self._is_due = self._is_due or self._table.has_peers
+        if used := self._used.pop(request, None):
+            self.records.append(RouteRecord(request.stats.prompt_tokens, tuple(used)))
+        if self._table.width > 1:
             is_computed = request.stats.completion_tokens > 0
-            self._balancer.remember(self._route_of(queue), request.digests(), is_computed=is_computed)
+            self._balancer.remember(request.route.queue, request.digests(), is_computed=is_computed)
 
-    def fail(self, request: Request) -> None:
-        """Move a request whose pipeline has failed to the usual queue."""
-        if request.spare_route is not None:
-            self._avoided_until_s[request.spare_route] = perf_counter() + _AVOIDED_S
-            self._recall(request)
+    def clear(self) -> None:
+        """Forget all requests. Any thread may call this once no worker is running."""
+        self._queues = {}
+        self._due_tokens = {}
+        self._used = {}
 
     def review(self) -> None:
-        """Follow the router's offers, and give an idle usual queue a request from a clearly slower one."""
-        self._take_offers()
-        if self.usual.requests or not self._spares:
+        """Choose the routes again whose grounds have changed. This runs before every step, and is quick otherwise."""
+        self._take_news()
+        if self._is_due:
+            self._is_due = False
+            self._review_split()
+            due = list(self._due_tokens)
+        else:
+            due = [one for one, tokens in self._due_tokens.items() if len(one.emitter.ids) >= tokens]
+        loads = None
+        for request in due:
+            before = request.route
+            loads = loads or self._loads()
+            self._route(request, before, loads)
+            if (before.queue, before.reason) != (request.route.queue, request.route.reason):
+                loads = None
+
+    def has_news(self) -> bool:
+        """Return whether the mesh has changed in a way that only `take_all_news` notices. Safe on any thread."""
+        is_same = self._backend.routes is self._table and self._describe_caches() == self._caches
+        return not is_same or self._avoided_now() != self._avoided
+
+    def take_all_news(self) -> None:
+        """Like `review`, but also follow changes of the KV caches and the groups."""
+        self._caches = self._describe_caches()
+        self._is_due = True
+        self.review()
+
+    def note_step(self, request: Request) -> None:
+        """Record for `records` that a request has computed a prompt chunk, as it does first on every route."""
+        used = self._used.setdefault(request, [])
+        is_new = not used or used[-1].now != request.route.now
+        if is_new and request.route.now.pipelines == request.pipelines and len(used) < _RECORDS_KEPT:
+            used.append(request.route)
+
+    # -- choosing ----------------------------------------------------------------------------------------------------
+
+    def _describe_caches(self) -> object:
+        backend = self._backend
+        return backend.blocks.budget_bytes, backend.followers(()), backend.peer_groups
+
+    def _avoided_now(self) -> Avoided:
+        health = self._backend.health
+        return _NOTHING if health.is_clean else health.avoided(perf_counter())
+
+    def _take_news(self) -> None:
+        table = self._backend.routes
+        avoided = self._avoided_now()
+        if table is self._table and avoided == self._avoided:
             return
-        usual = self._offers[self._usual_route]
-        if usual.others.requests:
+        self._table = table
+        self._avoided = avoided
+        self._is_due = True
+        in_use = {request.pipelines for request in self._requests}
+        self._chunk_rows = {route: one for route, one in self._chunk_rows.items() if route in table or route in in_use}
+        self._balancer.keep_only({**table.offers, **table.ungrouped})
+
+    def _review_split(self) -> None:
+        """Decide whether the followers serve as copies. When they begin to, they share the group's requests."""
+        was_split = self._is_split
+        prompts = list(map(_prompt_tokens, self._requests)) if self._table.ungrouped else []
+        self._is_split = splits_group(self._table, prompts, is_split=was_split)
+        if self._is_split == was_split:
             return
-        for queue in self.in_use():
-            token_s = self._offers[self._route_of(queue)].speed.token_s
-            if SETTINGS.peer_speed_trust * token_s > usual.speed.token_s and queue.requests[0].decoding:
-                self._recall(queue.requests[0])
-                return
+        self._is_due = True
+        if self._is_split:
+            grouped = [request for request in self._due_tokens if not request.route.is_spare]
+            for request in grouped:
+                self._leave_queue(request)
+            for request in grouped:
+                self._route(request, None, self._loads())
 
-    def _is_usable(self, route: Route, request: Request) -> bool:
-        if route == self._usual_route:
-            return True
-        return request.can_take(route) and perf_counter() >= self._avoided_until_s.get(route, 0.0)
+    def _loads(self) -> Loads:
+        if not self._table.has_peers:
+            return _IDLE
+        queues = {route: queue.load for route, queue in self._queues.items()}
+        lends_followers = any(_borrows_followers(request.route) for request in self._due_tokens)
+        return Loads(queues, self._balancer, self._is_split, lends_followers)
 
-    def _take_offers(self) -> None:
-        """Empty the queues of withdrawn routes. A burst stays on a usual route that has become a spare one."""
-        offers = self._backend.routes.offers
-        if offers is self._offers:
-            return
-        before = self._usual_route
-        self._offers = offers
-        self._usual_route, *spares = offers or [self._backend.pipelines]
-        if before in spares and self.is_spread:
-            queue = self._spares.setdefault(before, RouteQueue(before))
-            for request in [one for one in self.usual.requests if one.can_take(before)]:
-                self.usual.requests.remove(request)
-                request.spare_route = before
-                queue.requests.append(request)
-        for route in [route for route in self._spares if route not in spares]:
-            for request in self._spares[route].requests.copy():
-                self._recall(request)
-            del self._spares[route]
-            self._avoided_until_s.pop(route, None)
+    def _route(self, request: Request, before: Choice | None, loads: Loads) -> None:
+        """Choose and assign a request's route. Without a choice from ``before``, it must be in no queue."""
+        table = self._table
+        if loads.lends_followers and _borrows_followers(request.route):
+            others = (one for one in self._due_tokens if one is not request)
+            loads = replace(loads, lends_followers=any(_borrows_followers(one.route) for one in others))
+        # A repair computes only some layers, on the route on which the request will then continue with all.
+        needs = replace(request.needs, layers=ALL_LAYERS)
+        choice = choose(table, needs, self._history(request, before), loads, self._avoided)
+        if before is None or choice.queue != before.queue:
+            if before is not None:
+                self._leave_queue(request)
+            self._join_queue(request, choice.queue)
+        if before is None and table.width > 1:
+            self._balancer.remember(choice.queue, request.digests())
+        if _borrows_followers(choice) != _borrows_followers(request.route):
+            self._is_due = True
+        request.route = choice
+        if choice.bypasses_group:
+            request.leave_group()
+        is_settled = request.decoding and not request.transfer.has_standby
+        self._due_tokens[request] = len(request.emitter.ids) + (BLOCK_TOKENS if is_settled else 1)
 
-    def _route_of(self, queue: RouteQueue) -> Route:
-        return self._usual_route if queue.route is None else queue.route
+    def _history(self, request: Request, before: Choice | None) -> History:
+        state = request.transfer
+        is_new = request not in self._due_tokens
+        return History(
+            before=before,
+            digests=request.digests() if is_new and self._table.width > 1 else (),
+            computed_tokens=0 if is_new else len(request.emitter.ids) - request.unprefilled,
+            running_on=None if state.published is None else request.pipelines,
+            is_decoding=request.decoding,
+            cached_tokens={route: len(one.prefix.digests) * BLOCK_TOKENS for route, one in state.gathered.items()},
+            failures=request.pipeline_failures,
+            has_standby=state.has_standby,
+        )
 
-    def _recall(self, request: Request) -> None:
-        self.of(request).requests.remove(request)
-        request.spare_route = None
-        self.usual.requests.append(request)
-        self.usual.requests.sort(key=self._requests.index)
+    def _join_queue(self, request: Request, route: Route) -> None:
+        queue = self._queues.setdefault(route, RouteQueue(route, self.chunk_rows(route)))
+        queue.requests.append(request)
+        if request is not self._requests[-1]:
+            queue.requests.sort(key=self._requests.index)
+
+    def _leave_queue(self, request: Request) -> None:
+        queue = self.of(request)
+        queue.requests.remove(request)
+        if not queue.requests:
+            del self._queues[queue.route]
+
+
+def _prompt_tokens(request: Request) -> int:
+    return 0 if request.decoding else request.unprefilled
+
+
+def _borrows_followers(choice: Choice) -> bool:
+    return choice.reason is Reason.LONG_PROMPT and choice.bypasses_group

@@ -45,7 +45,7 @@ from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.in_flight import Flight
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import Request
-from meshmoe.engine.scheduler.route_queues import RouteQueues
+from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.engine.scheduler.stall_watch import Activity, StallWatch
 from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
 from meshmoe.engine.scheduler.step_planner import WORKERS, StepPlanner
@@ -200,13 +200,16 @@ class Scheduler:
             if len(step.requests) == 1 or isinstance(error, BatchAbandonedError | PipelineError):
                 raise
         else:
-            queue = self._steps.queues.of(step.requests[0])
+            queues = self._steps.queues
             if step.chunks:
-                queue.chunk_rows.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
+                times = queues.chunk_rows(step.requests[0].pipelines)
+                times.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
                 self._transfers.prefilled(sum(step.chunks), whole.began_s)
                 self._account.reconsider()
+                for request in step.requests:
+                    queues.note_step(request)
             else:
-                queue.decode_s += (batch.computed_s - queue.decode_s) / 8
+                queues.of(step.requests[0]).decoded(batch.computed_s)
             yield whole
             return
         for request, length in zip(step.requests, lengths, strict=True):
@@ -238,6 +241,7 @@ class Scheduler:
         pipelines = requests[0].pipelines
         if pipelines:  # Deliver events first: the step may begin by waiting for peers.
             self._compute.job_loop.flush()
+        batch.alone = any(request.bypasses_group for request in requests)
         batch.wants_all_hidden = any(request.drafter.reads_prompt for request in requests)
         found = batch.execute(list(chain.from_iterable(rows)), pipelines, requests[0].layers)
         self.stalls.passes += 1
@@ -301,7 +305,8 @@ class Scheduler:
         if events:
             self._compute.job_loop.defer(_deliver, events)
         step = output.step
-        if output.rows == 1 and not step.chunks and not step.ahead and step.requests[0].spare_route is None:
+        first = step.requests[0]
+        if output.rows == 1 and not (step.chunks or step.ahead or first.route.is_spare or first.bypasses_group):
             self._backend.steps_s.append((perf_counter() - output.began_s) / passes)
 
     def _may_multi_step(self, output: _Output) -> bool:
@@ -403,11 +408,10 @@ class Scheduler:
         """
         self._arrivals.append(request)
         self._serving += 1
-        routes = len(self._backend.routes.offers)
-        has_peers = bool(self._backend.pipelines) or self._backend.routes.prefill is not None or routes > 1
+        table = self._backend.routes
         count = min(WORKERS, self._serving)
-        if has_peers:  # A further request may need a worker that overtakes large chunks.
-            count = WORKERS * max(1, min(routes, self._serving)) + (self._serving > 1)
+        if table.has_peers:  # A further request may need a worker that overtakes large chunks.
+            count = WORKERS * min(table.width, self._serving) + (self._serving > 1)
         # A new list, because the compute thread may be reading the old one.
         self._steps.workers = self._steps.workers + [Worker() for _ in range(count - len(self._steps.workers))]
         for worker in self._steps.workers[:count]:
@@ -438,6 +442,11 @@ class Scheduler:
                 raise failure
             finally:
                 del failure, request
+
+    @property
+    def recent_routes(self) -> list[RouteRecord]:
+        """The routes of the latest requests, oldest first. Safe on any thread."""
+        return list(self._steps.queues.records.copy())
 
     def wake_workers(self) -> None:
         """Wake the workers to check for new work. Safe on any thread."""
@@ -474,7 +483,7 @@ class Scheduler:
                     request.failure = request.failure or ComputeError("the node is stopping; try another node")
                     request.done.set()
                 if self._requests:
-                    self._steps.queues = RouteQueues(self._backend, self._requests)
+                    self._steps.queues.clear()
                 self._requests.clear()
                 self._arrivals.clear()
 

@@ -80,6 +80,7 @@ class StepPlanner:
         self._has_other_work = has_other_work
         self.workers = [Worker() for _ in range(WORKERS)]
         self.queues = RouteQueues(backend, requests)
+        transfers.queues = self.queues
         self.stage_times = StageTimes()
 
     def next_step(self) -> ScheduledStep | None:
@@ -133,8 +134,12 @@ class StepPlanner:
         prefills = sum(worker.prefills for worker in self.workers if worker.queue is queue)
         if beside and prefills >= _PREFILLS_BESIDE_MAX:
             return None
-        route = self._backend.pipelines if queue.route is None else queue.route
-        budget = step_budget(self._backend, route, queue.chunk_rows, queue.decode_s, beside=beside, overtakes=overtakes)
+        prompts = (request for request in queue.requests if not request.decoding)
+        routes = {request.pipelines if request.running else request.route.now.pipelines for request in prompts}
+        budget = min(
+            step_budget(self._backend, route, times, queue.decode_s, beside=beside, overtakes=overtakes)
+            for route, times in zip(routes, map(self.queues.chunk_rows, routes), strict=True)
+        )
         chunks = self._prefill.chunks(
             budget.rows, beside=beside, among=queue.requests, overtakes=overtakes, small_rows=budget.small_rows
         )

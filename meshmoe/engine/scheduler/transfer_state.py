@@ -34,7 +34,7 @@ class Phase(Enum):
 
 
 class TransferState:
-    """One request's KV transfers. Only the compute thread changes it, except for the last two attributes.
+    """One request's KV transfers. Only the compute thread changes it, except for the last attribute.
 
     Attributes:
         phase: Its state.
@@ -42,11 +42,10 @@ class TransferState:
         published: Its blocks in the prefix cache, and their route; None until it runs. Any thread may read it.
         known_blocks: How many blocks of its prefix this node had when it became FETCHED.
         cached_blocks: How many blocks of its prefix have been seen on this node while it waited for admission.
-        prefills_apart: Whether its prompt takes the route for long prompts, until that is prefilled.
+        gathered: The prefix on each route that has been asked for it since the request was last NEW.
+        has_standby: Whether its pipeline has failed, and it starts from a copy of its KV cache on this node.
         repair: The lost layers that it is recomputing, if any. A repair passes through the same states.
         fetch_wanted: Set when it becomes FETCHING. It belongs to the trio thread.
-        routes_tried: For each route, the ``perf_counter()`` time from which it may move there, and the next wait. It
-            belongs to the trio thread.
     """
 
     def __init__(self) -> None:
@@ -55,10 +54,10 @@ class TransferState:
         self.published: RoutedPrefix | None = None
         self.known_blocks = 0
         self.cached_blocks = 0
-        self.prefills_apart = False
+        self.gathered: dict[Route, RoutedPrefix] = {}
+        self.has_standby = False
         self.repair: Repair | None = None
         self.fetch_wanted = trio.Event()
-        self.routes_tried: dict[Route, tuple[float, float]] = {}
 
     @property
     def fetched(self) -> RoutedPrefix | None:
@@ -79,6 +78,7 @@ class TransferState:
     def publish(self, context: RoutedPrefix) -> None:
         """Record the request's blocks after a step."""
         self.published = context
+        self.has_standby = False
         if self.phase is not Phase.MOVING:
             self.phase = Phase.RUNNING
 
@@ -93,14 +93,17 @@ class TransferState:
             self.cached_blocks = 0
         self.published = None
         if self.phase in (Phase.RUNNING, Phase.MOVING):
-            self.phase = Phase.NEW
-            self.prefills_apart = False
+            self._renew()
 
     def discard_fetched(self) -> None:
         """Look for a prefix again, because the fetched one is of no use."""
         if self.phase is Phase.FETCHED:
-            self.phase = Phase.NEW
-            self.prefills_apart = False
+            self._renew()
+
+    def _renew(self) -> None:
+        self.phase = Phase.NEW
+        self.gathered = {}
+        self.has_standby = False
 
     def cancel_repair(self) -> None:
         """Give up the repair and the prefix that was fetched for it."""

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
-from meshmoe.engine.routes import RouteTable
+from meshmoe.engine.routing.table import RouteTable
 from meshmoe.gossip.messages import ExchangeLink
 from meshmoe.lab.sim.parts import MeshPart
 from meshmoe.lab.sim.process import Process
@@ -77,10 +77,9 @@ class Drivers:
         engine: Any = _Engine(host, model, self._began_to_lead)
         placement: Any = _Placement(host, peers)
         links: Any = _Links(host, link, running, self._withdrew)
-        client: Any = SimpleNamespace(take_pipelines=lambda _: None)
         self._leading = Leading(peers, engine, placement, links, links, links, lambda: None)
         self._leading.budget = _Unlimited(engine.is_computing)
-        self.routes = PipelineRoutes(placement, engine, client)
+        self.routes = PipelineRoutes(placement, engine)
         self.routes.budget = self._leading.budget
 
     @property

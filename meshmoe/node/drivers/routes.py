@@ -15,7 +15,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.remote_interface import Pipeline
-from meshmoe.engine.routes import RouteTable
+from meshmoe.engine.routing.table import RouteTable
 from meshmoe.gossip.messages import MISS_PERCENT_MAX, RoutedWork
 from meshmoe.node.drivers.pass_budget import PassBudget
 from meshmoe.node.drivers.placement import PlacementDriver
@@ -23,7 +23,6 @@ from meshmoe.placement.balance import RouteLoad, RouteOffer, RouteSpeed
 from meshmoe.placement.cost.inputs import MeshCosts
 from meshmoe.placement.observer import ROUTE_REFRESH_S
 from meshmoe.placement.router import Router, Routes
-from meshmoe.remote.client import Client
 from meshmoe.transport.messages import LayerRange
 
 logger = logging.getLogger("meshmoe.node.instance.pipeline_routes")
@@ -56,12 +55,11 @@ class PipelineRoutes:
         miss_percent: What paging has cost the decode steps, in percent of the cost model's estimate.
     """
 
-    def __init__(self, placement: PlacementDriver, engine: Engine, client: Client) -> None:
-        """Start without a route. ``client`` receives the pipelines, which say which layers other nodes compute."""
+    def __init__(self, placement: PlacementDriver, engine: Engine) -> None:
+        """Start without a route."""
         self._placement = placement
         self._peers = placement.peers
         self._backend = engine.backend
-        self._client = client
         tied = engine.model.native.tied if engine.model.native else ()
         self.router = Router(self._peers.node, engine.backend.sizes.moe, tied)
         self.budget = PassBudget(engine.is_computing)
@@ -77,7 +75,7 @@ class PipelineRoutes:
         while True:
             await self.update()
             self._remember_context()
-            self._backend.routes = replace(self._backend.routes, offers=self._offers())
+            self._backend.routes = self._with_offers(self._backend.routes)
             with trio.move_on_after(ROUTE_REFRESH_S):
                 await self._peers.wait_changed()
             await trio.sleep(_INTERVAL_S_MIN)
@@ -110,13 +108,11 @@ class PipelineRoutes:
         backend.tokens_max_before = max(self._contexts_seen_s)
 
     def _apply(self, before: Routes, routes: Routes, table: RouteTable) -> None:
-        decode = self._pipelines(routes.decode)
         if routes.decode != before.decode:
             self._backend.steps_s.clear()
-            self._client.take_pipelines(decode)
         self._backend.routes = table
         if not self._placement.is_moving:  # Meanwhile, the routes change with nearly every layer that arrives.
-            self._log(decode, None if table.prefill is None else table.prefill.pipelines)
+            self._log(table.usual, None if table.prefill is None else table.prefill.pipelines)
 
     def _table(self, mesh: MeshCosts, *, is_measured: bool) -> RouteTable:
         """Describe the router's choice to the engine. Its speeds count only once this node's own ``is_measured``."""
@@ -124,12 +120,15 @@ class PipelineRoutes:
         prefill = router.routes.prefill
         infos = {name: view.info for name, view in self._peers.serving().items() if view.info is not None}
         table = replace(
-            self._backend.routes,
-            offers=self._offers(),
+            self._with_offers(self._backend.routes),
+            usual=self._pipelines(router.routes.decode),
             prefill=None if prefill is None else PrefillRoute(self._pipelines(prefill.nodes), prefill.saved_s),
+            prefill_bypasses_group=router.prefill_bypasses_group,
+            prefill_decodes_slowly=router.prefill_decodes_slowly,
             chunk_rows={self._pipelines(nodes): choice.rows for nodes, choice in router.chunks.items()},
             compute_bound=set(map(self._pipelines, router.compute_bound)),
             remote_head_rows={self._pipelines(nodes): rows for nodes, rows in router.remote_head_rows.items()},
+            head_s=router.head_s,
             link_s=router.routes.link_s,
             peer_tokens_max={name: info.kv_tokens_max for name, info in infos.items() if info.kv_tokens_max},
             peer_kv_bytes={name: info.kv_blocks_bytes for name, info in infos.items() if info.kv_blocks_bytes},
@@ -140,9 +139,15 @@ class PipelineRoutes:
         token_s = router.speeds[router.routes.decode].prefill_s if is_measured else table.prefill_token_s
         return replace(table, response_tokens=mesh.prefill.response_tokens, prefill_token_s=token_s)
 
-    def _offers(self) -> dict[Route, RouteOffer]:
+    def _with_offers(self, table: RouteTable) -> RouteTable:
+        """Return a table with the router's speeds, and with the work that other nodes have published."""
+        router = self.router
         loads = (view.load for view in self._peers.serving().values() if view.load is not None)
-        return route_offers(self._peers.node, self.router.speeds, [work for load in loads for work in load.routed])
+        others = [work for load in loads for work in load.routed]
+        ungrouped = _offers(self._peers.node, router.ungrouped_speeds, others)
+        offers = _offers(self._peers.node, router.speeds, others)
+        is_compared = len(offers) > 1 or ungrouped or router.prefill_bypasses_group
+        return replace(table, offers=offers if is_compared else {}, ungrouped=ungrouped)
 
     def _log(self, decode: tuple[Pipeline, ...], prefill: tuple[Pipeline, ...] | None) -> None:
         """Log the routes that have changed. ``prefill`` is None if long prompts have no route of their own."""
@@ -199,6 +204,12 @@ def route_offers(
     home: NodeId, speeds: Mapping[tuple[NodeId, ...], RouteSpeed], others: Iterable[RoutedWork]
 ) -> dict[Route, RouteOffer]:
     """Return `RouteTable.offers`, given `Router.speeds` and the work that other nodes have published."""
+    return _offers(home, speeds, others) if len(speeds) > 1 else {}
+
+
+def _offers(
+    home: NodeId, speeds: Mapping[tuple[NodeId, ...], RouteSpeed], others: Iterable[RoutedWork]
+) -> dict[Route, RouteOffer]:
     loads = defaultdict[str, RouteLoad](RouteLoad)
     for work in others:
         before = loads[work.node]
@@ -207,7 +218,7 @@ def route_offers(
     for nodes, speed in speeds.items():
         busiest = RouteLoad._make(map(max, zip(*(loads[node] for node in set(nodes)), strict=True)))
         offers[pipelines_of(home, nodes)] = RouteOffer(speed, busiest)
-    return offers if len(offers) > 1 else {}
+    return offers
 
 
 def _described(pipelines: Sequence[Pipeline]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator
+from functools import partial
 
 import trio
 
@@ -25,6 +26,9 @@ _HANDOVER_TIMEOUT_S = 60.0
 
 _LOOK_S = 0.1
 
+_BETWEEN_CHUNKS_S = 0.5
+"""For so long after a peer's step, this node counts as computing, because the next chunk may be on its way."""
+
 
 class KvSharing:
     """A node's part in the exchange of KV blocks. It implements `meshmoe.remote.kv.link.KvPeers`."""
@@ -39,7 +43,14 @@ class KvSharing:
         store = KvStore(engine.backend.blocks, engine.compute)
         rates = network.peers.rates
         self._link = KvLink(
-            network.messenger, network.calls, self, store, engine.is_decoding, rates, network.pacer.queue
+            network.messenger,
+            network.calls,
+            self,
+            store,
+            engine.is_decoding,
+            rates,
+            network.pacer.queue,
+            computing=partial(engine.is_computing, within_s=_BETWEEN_CHUNKS_S),
         )
         offers = mode in ("on", "offer")
         receives = mode in ("on", "receive")

@@ -114,6 +114,32 @@ class ExchangeStatus(msgspec.Struct, kw_only=True):
     cost_s: float
 
 
+class RouteStatus(msgspec.Struct, kw_only=True):
+    """A route on which a request has run.
+
+    Attributes:
+        ranges: The layers that peers computed in a pipeline, as ``[node, first layer, one past the last]``.
+        followers: The nodes that computed along with a group's leader.
+        reason: Why the request ran there.
+    """
+
+    ranges: list[tuple[str, int, int]]
+    followers: list[str]
+    reason: str
+
+
+class RequestRoutes(msgspec.Struct, kw_only=True):
+    """The routes of one request.
+
+    Attributes:
+        prompt_tokens: The length of its prompt.
+        routes: Its routes, in the order in which it took them.
+    """
+
+    prompt_tokens: int
+    routes: list[RouteStatus]
+
+
 class PlacementStatus(msgspec.Struct, kw_only=True):
     """The state of placement on this node.
 
@@ -127,6 +153,7 @@ class PlacementStatus(msgspec.Struct, kw_only=True):
         expected_ms: Predicted time per token for this node's requests with the current placement; 0 until known.
         first_token_s: Their predicted time to the first token after a prompt of 8,000 tokens; None until known.
         tokens_per_s: Their predicted decode speed on an idle mesh; None until known.
+        requests: Where this node's last five requests have run, and why; oldest first.
     """
 
     rule: str
@@ -138,6 +165,7 @@ class PlacementStatus(msgspec.Struct, kw_only=True):
     expected_ms: float = 0.0
     first_token_s: float | None = None
     tokens_per_s: float | None = None
+    requests: list[RequestRoutes] = []
 
 
 class TransferStatus(msgspec.Struct, kw_only=True):

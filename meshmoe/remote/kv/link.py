@@ -58,6 +58,7 @@ class KvLink:
         basis: The digest of this node's weights and arithmetic.
         formats: The format of KV blocks, and that of recurrent states. Index it with ``state``.
         decoding: Returns whether this node is generating tokens, for itself or for a peer.
+        computing: Returns whether it computes for any request, in prefill too.
         rates: The node's table of the bandwidth to each peer.
         pacer: The node's queue of background transfers.
         counts: ``sent_bytes``, ``received_bytes`` and ``rejected`` since the node started.
@@ -72,6 +73,8 @@ class KvLink:
         decoding: Callable[[], bool],
         rates: LinkRates | None = None,
         pacer: BackgroundPacer | None = None,
+        *,
+        computing: Callable[[], bool] = lambda: False,
     ) -> None:
         self.pacer = pacer or BackgroundPacer()
         self.rates = rates or LinkRates()
@@ -79,6 +82,7 @@ class KvLink:
         self.peers = peers
         self.store = store
         self.decoding = decoding
+        self.computing = computing
         self._calls = calls
         self.basis = calls.basis
         self.formats = [RecordFormat(self.basis.hex(), store.layout(state=one), state=one) for one in (False, True)]

@@ -52,6 +52,9 @@ _RATE_KEPT_S = 30.0
 DECODE_SHARE = 0.03
 """The share of the time that standby copies may take while either end decodes. They run beside every long request."""
 
+_PREFILL_SHARE = 0.1
+"""The same while either end prefills. That keeps up with a CPU, and a GPU recomputes quickly what is missing."""
+
 _LOOK_S = 0.05
 
 
@@ -102,6 +105,7 @@ class Puller:
         self.link = link
         self._receives = receives
         self.source_decoding = False
+        self._source_computing = False
         self.coming: dict[tuple[bool, bytes], int] = {}
 
     async def pull(self, want: Want) -> KvProblem:
@@ -152,7 +156,14 @@ class Puller:
 
     def standby_share(self) -> float:
         """Return the share of the time that standby copies may take now."""
-        return DECODE_SHARE if self.source_decoding or self.link.decoding() else 1.0
+        if self.source_decoding or self.link.decoding():
+            return DECODE_SHARE
+        return max(DECODE_SHARE, _PREFILL_SHARE) if self._source_computing or self.link.computing() else 1.0
+
+    def note_source(self, reply: KvData) -> None:
+        """Record what the source of a piece is busy with."""
+        self.source_decoding = reply.decoding
+        self._source_computing = reply.computing
 
     def rate(self, peer: NodeId) -> float:
         """Return the recent bandwidth from a peer in bytes/s, or infinity if it is unknown."""
@@ -341,7 +352,7 @@ class _Pull:
                 reply, frames = await link.call(peer, Lane.BULK, read, KvData)
             except PeerError as error:
                 raise _SourceError(peer, str(error)) from None
-            self._puller.source_decoding = reply.decoding
+            self._puller.note_source(reply)
         if not frames:
             raise _SourceError(peer, f"{peer} no longer has them", evicted=True)
         if len(frames) != 1 or len(frames[0]) != length:

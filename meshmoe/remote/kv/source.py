@@ -60,7 +60,7 @@ class KvSource:
         try:
             with trio.move_on_after(STALL_S):
                 piece = await self._piece(read)
-                reply = KvData(id=read.id, decoding=link.decoding())
+                reply = KvData(id=read.id, decoding=link.decoding(), computing=link.computing())
                 await link.messenger.send(peer, Lane.BULK, reply, *([piece] if piece else []))
                 link.counts["sent_bytes"] += len(piece)
         except MeshmoeError as error:

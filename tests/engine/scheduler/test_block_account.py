@@ -16,6 +16,8 @@ class Prompt:
     """A request whose tokens take one byte each. Its prefix is the number of tokens that are cached."""
 
     decoding = False
+    pipelines = ()
+    needs = SimpleNamespace(has_room=lambda _route: True)
 
     def __init__(self, tokens):
         self.tokens = tokens
@@ -30,9 +32,6 @@ class Prompt:
 
     def restart(self):
         self.running = False
-
-    def has_room(self):
-        return True
 
 
 def ask(index):

@@ -12,6 +12,8 @@ import trio
 from meshmoe.core.errors import OverloadedError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.engine import EngineLimits
+from meshmoe.engine.routing.choice import History, Loads, choose
+from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.scheduler import stall_watch
 from meshmoe.engine.scheduler.block_account import BlockAccount
@@ -162,12 +164,13 @@ def test_a_request_that_fits_here_has_room_on_its_route_whatever_the_peers_can_h
         backend = scheduler._backend
         for peers, blocks in product(["bb", "bc"], range(1, 12)):
             route = ((LayerRange(NodeId(peers[0]), 0, 1),), (LayerRange(NodeId(peers[1]), 2, 3),))
-            monkeypatch.setattr(type(backend), "pipelines", route)
             budgets = dict.fromkeys(peers, blocks * load_kind("full attention").plain.native.block_bytes)
-            backend.routes = replace(backend.routes, peer_kv_bytes=budgets)
-            assert request.has_room(request.best_route()), (peers, blocks)
-            assert request.can_take(route) == (request.best_route() == route)
-            used[peers, blocks] = len(request.best_route())
+            backend.routes = replace(backend.routes, usual=route, peer_kv_bytes=budgets)
+            chosen = choose(backend.routes, request.needs, History(), Loads(), Avoided()).now.pipelines
+            assert request.needs.has_room(chosen), (peers, blocks)
+            assert request.needs.can_take(route) == (chosen == route)
+            used[peers, blocks] = len(chosen)
+        backend.routes = replace(backend.routes, usual=())
         monkeypatch.undo()
         await serve(scheduler, request)
 

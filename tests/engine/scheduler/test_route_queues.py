@@ -18,6 +18,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
+from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.runtime import job as job_module
 from meshmoe.engine.scheduler import step_planner
 from meshmoe.engine.scheduler.scheduler import Scheduler
@@ -45,7 +46,7 @@ def tokens(seed, count):
     return tuple(Random(seed).choices(range(3, 259), k=count))
 
 
-def offer_routes(home, layers_s, row_share, moves_kv):
+def offer_routes(home, layers_s, row_share, moves_kv, with_prefill_route):
     """Give the home node the routes that the router finds for machines of these speeds."""
     backend = home.engine.backend
     layers = len(backend.sizes.moe)
@@ -59,9 +60,12 @@ def offer_routes(home, layers_s, row_share, moves_kv):
     nx.set_edge_attributes(graph, 125e6, "rate_bytes_per_s")
     router = Router(home.node, backend.sizes.moe)
     router.update(mesh_of(model, graph), np.ones((len(graph), layers, 32), bool), [])
+    prefill = router.routes.prefill if with_prefill_route else None
     backend.routes = replace(
         backend.routes,
         offers=route_offers(home.node, router.speeds, []),
+        prefill=prefill and PrefillRoute(pipelines_of(home.node, prefill.nodes), prefill.saved_s),
+        prefill_decodes_slowly=router.prefill_decodes_slowly,
         chunk_rows={pipelines_of(home.node, nodes): choice.rows for nodes, choice in router.chunks.items()},
         compute_bound={pipelines_of(home.node, nodes) for nodes in router.compute_bound},
     )
@@ -69,7 +73,7 @@ def offer_routes(home, layers_s, row_share, moves_kv):
 
 @pytest.fixture
 def on_a_mesh(monkeypatch):
-    def run(case, slower=(1,), device=CPU, kind="full attention", moves_kv=True):
+    def run(case, slower=(1,), device=CPU, kind="full attention", moves_kv=True, with_prefill_route=False):
         """Return the result of ``case(home engine, mesh)`` on nodes that take so many times as long as the device."""
         layer_s, row_share = device
         monkeypatch.setattr(simulated, "_ROW_SHARE", row_share)
@@ -88,7 +92,7 @@ def on_a_mesh(monkeypatch):
                 nursery.start_soon(network.run)
                 for name, own_s in layers_s.items():
                     await nursery.start(simulated.Node(mesh, replace(machine, name=name, layer_s=own_s)).run)
-                offer_routes(mesh.members["n0"], layers_s, row_share, moves_kv)
+                offer_routes(mesh.members["n0"], layers_s, row_share, moves_kv, with_prefill_route)
                 with trio.fail_after(5000):
                     result = await case(mesh.members["n0"].engine, mesh)
                 nursery.cancel_scope.cancel()
@@ -149,6 +153,38 @@ def test_a_spare_routes_last_node_computes_the_same_logits(on_a_mesh, monkeypatc
     _, found = on_a_mesh(case, [1, 1])
     assert found == expected
     assert sum(sent) >= 16 if peer in ("willing", "older") else 0 < sum(sent) < 8
+
+
+def test_a_long_prompt_uses_every_node_that_holds_the_model_and_decodes_at_home(on_a_mesh):
+    async def case(engine, mesh):
+        found = await burst_of(1, 1500, 16)(engine, mesh)
+        return *found, [choice.now.pipelines for choice in engine.recent_routes[-1].choices]
+
+    alone_s, expected, _ = on_a_mesh(case)
+    together_s, found, (prefill, decode) = on_a_mesh(case, [1, 1, 1], with_prefill_route=True)
+    assert found == expected
+    assert [layers.node for layers in prefill[0]] == ["n1", "n2"] and not decode
+    assert alone_s / together_s >= 2.0
+
+
+def test_the_chunk_times_of_a_remote_route_do_not_size_the_chunks_here(on_a_mesh):
+    async def case(engine, mesh):
+        backend = engine.backend
+        backend.routes = replace(backend.routes, offers={}, usual=pipelines_of("n0", ["n1"] * len(backend.sizes.moe)))
+        times_s = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(note_tokens, engine, times_s, 1000)
+            await trio.sleep(1)
+            await complete(engine, tokens(0, 600), max_tokens=1)  # These chunks take this node no time at all.
+            backend.routes = replace(backend.routes, usual=())
+            await trio.sleep(3)
+            times_s.clear()
+            await complete(engine, tokens(2, 1500), max_tokens=1)
+            times_s.append(trio.current_time())
+            nursery.cancel_scope.cancel()
+        return max(later - earlier for earlier, later in pairwise(times_s))
+
+    assert on_a_mesh(case, [1, 1], FAST_CPU) < 0.2
 
 
 def test_requests_that_share_a_cached_prefix_are_spread_too(on_a_mesh):

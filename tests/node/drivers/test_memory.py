@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.system import system
 from meshmoe.engine.kvcache.pool import BlockPool
-from meshmoe.engine.routes import RouteTable
+from meshmoe.engine.routing.table import RouteTable
 from meshmoe.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
 from meshmoe.node.drivers.memory import MemoryDriver, release_buffers
 from meshmoe.transport.messages import LayerRange

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from meshmoe.engine.routes import RouteTable
+from meshmoe.engine.routing.table import RouteTable
 from meshmoe.node.drivers import routes
 from meshmoe.node.drivers.routes import PipelineRoutes
 from meshmoe.transport.messages import LayerRange
@@ -10,18 +10,18 @@ from meshmoe.transport.messages import LayerRange
 
 def test_a_route_is_logged_once_and_only_after_the_weights_have_stopped_moving(caplog):
     caplog.set_level("DEBUG", routes.logger.name)
-    taken = []
     placement = SimpleNamespace(peers=SimpleNamespace(node="a", serving=dict), is_moving=True)
     backend = SimpleNamespace(sizes=SimpleNamespace(moe=[True] * 3), steps_s=[])
     engine = SimpleNamespace(backend=backend, model=SimpleNamespace(native=None), is_computing=bool)
-    driver = PipelineRoutes(placement, engine, SimpleNamespace(take_pipelines=taken.append))
+    driver = PipelineRoutes(placement, engine)
 
     def change(before, after):
-        driver._apply(SimpleNamespace(decode=before), SimpleNamespace(decode=after), RouteTable())
+        table = RouteTable(usual=routes.pipelines_of("a", after))
+        driver._apply(SimpleNamespace(decode=before), SimpleNamespace(decode=after), table)
 
     change("aaa", "aab")
     change("aab", "abb")
-    assert taken == [((LayerRange("b", begin, 3),),) for begin in (2, 1)]
+    assert backend.routes.usual == ((LayerRange("b", 1, 3),),)
     assert not caplog.messages
 
     placement.is_moving = False

@@ -16,6 +16,7 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache import state as recurrent
 from meshmoe.engine.kvcache.pages import PageStore
 from meshmoe.engine.kvcache.pool import BlockPool
+from meshmoe.engine.routing.choice import Reason
 from meshmoe.engine.scheduler import layer_server
 from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences
@@ -40,13 +41,11 @@ def requests_in(engine: Engine, workspace: object) -> list[Request]:
 
 def prefill_route_stage(request: Request) -> str:
     """Return how far a request is on its way over the route for long prompts, or an empty string if it is not."""
-    route = request.prefill_route()
-    if route is None:
+    route = request._backend.routes.prefill
+    if route is None or route.pipelines == request.route.decode.pipelines:
         return ""
-    if request.transfer.phase is Phase.FETCHING:
-        return "choosing the prefill route"
-    if request.transfer.prefills_apart:
-        return "on the prefill route"
+    if request.route.reason is Reason.LONG_PROMPT:
+        return "choosing the prefill route" if request.transfer.phase is Phase.FETCHING else "on the prefill route"
     if request.running and request.stats.completion_tokens and request.pipelines == route.pipelines:
         return "leaving the prefill route"
     return ""
@@ -187,7 +186,7 @@ def watching_calls(counts: Counter[str], fail: Callable[[str], None]) -> Iterato
 
     def prefill_rows(request: Request, _: int) -> None:
         count("repair steps", request.transfer.repair is not None)
-        count("steps on a prefill route", request.transfer.prefills_apart)
+        count("steps on a prefill route", request.route.reason is Reason.LONG_PROMPT)
 
     def restart(request: Request, **_: object) -> None:
         if request.transfer.phase is Phase.MOVING:

@@ -233,14 +233,14 @@ class Faults:
             places[:] = [self._rng.choice(peers)] * len(places)
         route = _route(node.node, places)
         self._say(f"route of {node.node}: {' '.join(places)}")
-        node.client.take_pipelines(route)
         hops = sum(len(pipeline) + 1 for pipeline in route)
         backend = node.engine.backend
         offers = self._draw_offers(node, places)
         backend.routes = replace(
             backend.routes,
+            usual=route,
             link_s=hops * 1.5 * self._mesh.network.latency_s,
-            chunk_rows={backend.pipelines: lambda _: GPU_ROWS_MAX} if self._rng.random() < 0.1 else {},
+            chunk_rows={route: lambda _: GPU_ROWS_MAX} if self._rng.random() < 0.1 else {},
             compute_bound={route} if self._rng.random() < 0.5 else (),
             offers=offers,
             remote_head_rows={one: self._rng.choice((0, 2, 16)) for one in (route, *offers)},

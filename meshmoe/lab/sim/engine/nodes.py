@@ -262,7 +262,7 @@ class Node:
     def _share_kv(self) -> KvLink:
         engine = self.engine
         store = KvStore(engine.backend.blocks, engine.compute)
-        link = KvLink(self._messenger, self.calls, self, store, engine.is_decoding)
+        link = KvLink(self._messenger, self.calls, self, store, engine.is_decoding, computing=engine.is_computing)
         self.kv_counts = link.counts
         if engine.model.native is not None:
             shares = self.machine.shares_kv

@@ -1,0 +1,81 @@
+"""The candidates for a request's route. `meshmoe.node.drivers.routes` builds the table, and `choice` picks from it.
+
+- The *usual* route decodes a single request fastest.
+- *Spare* routes share no node with it or with each other, and take the further requests of a burst.
+- The *prefill* route is the fastest for a long prompt, as a rule a pipeline through all nodes that have its layers.
+
+If this node leads a group, the usual route computes with it. The followers are then candidates only while this node
+*bypasses* its group: as spare routes in ``ungrouped``, or as stages of the prefill route.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+
+from meshmoe.core.ids import NodeId
+from meshmoe.engine.kvcache.remote import PrefillRoute, Route
+from meshmoe.placement.balance import RouteOffer
+from meshmoe.placement.cost.inputs import RESPONSE_TOKENS
+
+
+@dataclass(frozen=True, kw_only=True)
+class RouteTable:
+    """The routes of a node's requests. It is replaced whole, so any thread may read it. The default is a lone node's.
+
+    Attributes:
+        usual: The usual route.
+        offers: The speed and load of the usual route, and then of each spare route. It may be empty if there is
+            nothing to compare the usual route with.
+        ungrouped: The same while this node bypasses its group; empty if that frees no further route.
+        prefill: The route for long prompts, if they have one of their own.
+        prefill_bypasses_group: Whether that route uses this node's followers as stages.
+        prefill_decodes_slowly: Whether a response should leave that route at once, so that its KV cache must be copied
+            while the prompt is still being prefilled.
+        chunk_rows: For each planned route, a function from a prompt's uncached tokens to the size of its chunks.
+        compute_bound: The planned routes whose chunks wait only for CPUs, and so may shrink if they take too long.
+        remote_head_rows: For spare routes, the most rows of a step for which their last node computes the output head.
+        head_s: The time that this node takes for the output head of a decode step.
+        link_s: The estimated time that a decode step spends on the links of the usual route.
+        prefill_token_s: An estimate of the prefill time per token, until requests have shown it. By default a CPU's.
+        response_tokens: The expected length of a response.
+        peer_tokens_max: The longest sequence with all layers that fits on each peer that has published it.
+        peer_kv_bytes: The budget for KV blocks of those peers that spend it only on the layers that they compute.
+        gpu_shares: For each MoE layer, the share of its experts that the routes expect on this node's GPUs.
+    """
+
+    usual: Route = ()
+    offers: Mapping[Route, RouteOffer] = field(default_factory=dict)
+    ungrouped: Mapping[Route, RouteOffer] = field(default_factory=dict)
+    prefill: PrefillRoute | None = None
+    prefill_bypasses_group: bool = False
+    prefill_decodes_slowly: bool = True
+    chunk_rows: Mapping[Route, Callable[[int], int]] = field(default_factory=dict)
+    compute_bound: Collection[Route] = ()
+    remote_head_rows: Mapping[Route, int] = field(default_factory=dict)
+    head_s: float = 0.0
+    link_s: float = 0.0
+    prefill_token_s: float = 0.01
+    response_tokens: float = RESPONSE_TOKENS
+    peer_tokens_max: Mapping[NodeId, int] = field(default_factory=dict)
+    peer_kv_bytes: Mapping[NodeId, int] = field(default_factory=dict)
+    gpu_shares: tuple[float, ...] = ()
+
+    @property
+    def width(self) -> int:
+        """The most routes that can compute at the same time."""
+        return max(1, len(self.offers), len(self.ungrouped))
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether any candidate is a pipeline."""
+        return bool(self.usual) or self.prefill is not None or self.width > 1
+
+    def offered(self, *, bypasses_group: bool) -> Mapping[Route, RouteOffer]:
+        """Return the routes among which requests are spread. They include the usual one, unless there are none."""
+        offers = self.ungrouped if bypasses_group and self.ungrouped else self.offers
+        return offers if self.usual in offers else {}
+
+    def __contains__(self, route: Route) -> bool:
+        is_for_prompts = self.prefill is not None and route == self.prefill.pipelines
+        return route == self.usual or route in self.offers or route in self.ungrouped or is_for_prompts
