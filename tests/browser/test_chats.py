@@ -10,6 +10,7 @@ import pytest
 from playwright.sync_api import expect
 
 from meshmoe.cli.chat.files import read_messages
+from tests.api.documents.make_files import CHINESE, FILES
 from tests.browser.support import chat_of, send, url_of
 
 HOSTILE = "<img src=x onerror=alert(1)><script>alert(2)</script>"
@@ -115,8 +116,6 @@ def test_text_files_are_read_as_people_save_them(opened, tmp_path):
         page = opened(url_of(served))
         refused = {
             b"\x7fELF\0\0": "not plain text",
-            b"%PDF-1.7 text": "not plain text",
-            "Привет".encode("cp1251"): "save it as a UTF-8",
             b"": "is empty",
             b"x" * (5 << 20): "larger than 4 MiB",
         }
@@ -286,3 +285,41 @@ def test_a_long_chat_opens_whole(url, opened):
     store_chat(page, [{"text": f"Question {number}", "answer": answer} for number in range(150)])
     expect(page.locator(".formula")).to_have_count(450)
     expect(page.locator(".answer").last).to_be_in_viewport()
+
+
+def sent_file(page):
+    """Send the attached file, and return the text that the model has got of it."""
+    answered(page, "Why?")
+    return page.locator(".file pre").last.text_content()
+
+
+@pytest.mark.slow
+def test_a_legacy_file_is_read_in_the_browsers_code_page_or_in_the_chosen_one(opened, tmp_path):
+    czech = "Děkuji, máte čas ve středu?"
+    with chat_of("Yes.", path=tmp_path) as served:
+        page = opened(url_of(served), locale="cs-CZ")
+        attach(page, "dopis.txt", czech.encode("cp1250"))
+        expect(page.locator("#notice")).to_contain_text("dopis.txt is in an older encoding")
+        assert sent_file(page) == czech
+
+        page = opened(url_of(served), locale="en-US")
+        attach(page, "a.txt", "Привет".encode("cp1251"))
+        choice = page.get_by_label("Encoding of a.txt")
+        expect(choice).to_have_value("")
+        assert not page.locator("#chat-form").evaluate("form => form.checkValidity()")
+        choice.select_option(label="Cyrillic: Привет")
+        assert sent_file(page) == "Привет"
+
+
+@pytest.mark.slow
+def test_pdf_and_word_files_are_attached_as_their_text(opened, tmp_path):
+    with chat_of("Yes.", path=tmp_path) as served:
+        served.service.context_tokens = 4096
+        page = opened(url_of(served))
+        for name in ("chromium.pdf", "libreoffice.docx"):
+            attach(page, name, (FILES / name).read_bytes())
+            assert CHINESE in sent_file(page)
+        assert served.service.prompt().count(CHINESE) == 2
+        attach(page, "a.pdf", (FILES / "encrypted.pdf").read_bytes())
+        expect(page.locator("#notice")).to_have_text("a.pdf is encrypted: save a copy without the password.")
+        assert "400" in opened.problems.pop()

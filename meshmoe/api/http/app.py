@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import cache, partial
 from hashlib import sha256
+from html.entities import html5
 from importlib import resources
 from importlib.resources.abc import Traversable
 from typing import Any, NamedTuple
@@ -47,6 +48,7 @@ from meshmoe.api.admin.mesh import (
 )
 from meshmoe.api.admin.metrics import metrics
 from meshmoe.api.anthropic import count_tokens, messages
+from meshmoe.api.document_text import DocumentBody, extract_text
 from meshmoe.api.embeddings import EmbeddingsBody, RerankBody, embeddings, ollama_embed, ollama_embeddings, rerank
 from meshmoe.api.errors import ErrorAnswer, JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
@@ -174,6 +176,10 @@ def _files() -> dict[str, _File]:
                 found[prefix + entry.name] = _File(content, media_type, sha256(content).hexdigest()[:16])
 
     read(resources.files("meshmoe.api").joinpath("page_files"), "")
+    # The page's security policy forbids the browser's own parser, which could decode these too.
+    entities = {name.removesuffix(";"): text for name, text in html5.items() if name.endswith(";")}
+    module = b"export default " + msgspec.json.encode(entities)
+    found["entities.js"] = _File(module, _TYPES["js"], sha256(module).hexdigest()[:16])
     return found
 
 
@@ -219,6 +225,7 @@ def description() -> dict[str, Any]:
         EmbeddingsBody,
         RerankBody,
         InfillBody,
+        DocumentBody,
         NewTokenBody,
         ExpelBody,
         ForgetBody,
@@ -256,6 +263,7 @@ def description() -> dict[str, Any]:
         "/v1/embeddings": {"post": operation("Create embeddings", _OBJECT, of[EmbeddingsBody])},
         "/v1/rerank": {"post": operation("Rank documents by their relevance to a query", _OBJECT, of[RerankBody])},
         "/infill": {"post": operation("Complete code between a prefix and a suffix", _OBJECT, of[InfillBody])},
+        "/v1/documents/text": {"post": operation("Extract the text of a PDF or Word file", _OBJECT, of[DocumentBody])},
         "/mesh/status": {"get": operation("Get the status of this node and its mesh", of[NodeStatus])},
         "/mesh/history": {"get": operation("Get recent performance samples", _list(of[HistorySample]))},
         "/mesh/models": {"get": operation("List the downloaded and the recommended models", _OBJECT)},
@@ -316,6 +324,7 @@ _ROUTES = [
     model_route("/v1/embeddings", embeddings, is_queued=True),
     *(model_route(path, rerank, is_queued=True) for path in ("/v1/rerank", "/v2/rerank", "/rerank")),
     model_route("/infill", infill),
+    Route("/v1/documents/text", extract_text, methods=["POST"]),
     model_route("/v1/messages", messages),
     model_route("/v1/messages/count_tokens", count_tokens),
     Route("/api/version", ollama_models.version),

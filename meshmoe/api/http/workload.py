@@ -82,7 +82,8 @@ def workload_of(path: str, body: bytes, *, is_vector: bool, follows_urls: bool) 
     parts = _blocks(b"".join(map(memoryview, [*preamble, content])))
     limit = _limit(path, fields)
     prompt = Prompt.of(parts, int(min(limit, RESPONSE_TOKENS)))
-    return Workload(prompt, math.inf if may_have_images else 2 * len(body) + _TEMPLATE_TOKENS_MAX + limit)
+    is_unbounded = may_have_images or any(word in body for word in (b"base64", b"file_data"))  # Files are compressed.
+    return Workload(prompt, math.inf if is_unbounded else 2 * len(body) + _TEMPLATE_TOKENS_MAX + limit)
 
 
 def _blocks(prompt: bytes) -> list[memoryview]:

@@ -1,12 +1,14 @@
-// The images and text files that go with the next message. An image is a data URL, and a file is {name, text}.
+// The images and files that go with the next message. An image is a data URL, and a file is {name, text}.
 
+import { decodings, unicodeText } from "./encodings.js";
+import { ask, post, reason } from "./feed.js";
 import { button, element, size } from "./format.js";
 
 const TEXT_BYTES_MAX = 4 << 20; // about a million tokens
-const IMAGE_BYTES_MAX = 32 << 20; // the node takes 64 MiB in a request, and base64 adds a third
+const BINARY_BYTES_MAX = 32 << 20; // the node takes 64 MiB in a request, and base64 adds a third
 
 export class Attachments {
-  /** `onChange` is called after a file is added or removed, and `onProblem` with the reason why one is refused. */
+  /** `onChange` is called after a file is added or removed, and `onProblem` with what the user should know about one. */
   constructor(container, onChange, onProblem) {
     Object.assign(this, { container, onChange, onProblem, images: [], files: [], takesImages: false });
     this.reading = Promise.resolve();
@@ -24,15 +26,41 @@ export class Attachments {
 
   async read(file) {
     const isImage = file.type.startsWith("image/") && file.type !== "image/svg+xml";
-    const limit = isImage ? IMAGE_BYTES_MAX : TEXT_BYTES_MAX;
     if (isImage && !this.takesImages) throw new Error("is an image, and this model reads only text.");
+    const head = await file.slice(0, 5).arrayBuffer().catch(unreadable);
+    const isDocument = /^(%PDF-|PK\x03\x04|ÐÏ\x11à)/.test(String.fromCharCode(...new Uint8Array(head))) || /\.pdf$/i.test(file.name);
+    const limit = isImage || isDocument ? BINARY_BYTES_MAX : TEXT_BYTES_MAX;
     if (file.size > limit) throw new Error(`is larger than ${size(limit)}: attach a part of it.`);
-    const content = await (isImage ? dataUrl(file) : file.arrayBuffer()).catch(() => {
-      throw new Error("cannot be read: attach a file, not a folder.");
-    });
-    if (isImage) this.images.push(content);
-    else this.files.push({ name: file.name, text: decode(new Uint8Array(content)) });
+    if (isImage) this.images.push(await dataUrl(file).catch(unreadable));
+    else if (isDocument) this.files.push({ name: file.name, text: await this.documentText(file) });
+    else this.addText(file.name, new Uint8Array(await file.arrayBuffer().catch(unreadable)));
     this.show();
+  }
+
+  /** Have the node extract the text of a PDF or Word file. */
+  async documentText(file) {
+    const body = { filename: "", file_data: await dataUrl(file).catch(unreadable) };
+    const waiting = element("span", { text: `Reading ${file.name}…`, className: "muted", attributes: { role: "status" } });
+    this.container.append(waiting);
+    try {
+      return (await (await ask("v1/documents/text", post(body))).json()).text;
+    } catch (error) {
+      throw new Error(error.code === "invalid_file" ? `${error.message}.` : `cannot be read: ${reason(error)}.`, { cause: error });
+    } finally {
+      waiting.remove();
+    }
+  }
+
+  /** Add a text file. Nothing in a legacy file says what its encoding is, so the user chooses among the readings. */
+  addText(name, bytes) {
+    const text = unicodeText(bytes);
+    if (text !== null) {
+      this.files.push({ name, text });
+      return;
+    }
+    const readings = decodings(bytes);
+    this.files.push({ name, text: readings.find(({ isLikely }) => isLikely)?.text, readings });
+    this.onProblem(`${name} is in an older encoding: choose the reading that looks right, or save it as a UTF-8 text file.`);
   }
 
   /** Return the attachments, and start anew. */
@@ -40,7 +68,7 @@ export class Attachments {
     const { images, files } = this;
     Object.assign(this, { images: [], files: [] });
     this.show();
-    return { images, files };
+    return { images, files: files.map(({ name, text }) => ({ name, text })) };
   }
 
   show() {
@@ -55,7 +83,7 @@ export class Attachments {
     };
     this.container.replaceChildren(
       ...this.images.map((url, i) => removable(this.images, i, `image ${i + 1}`, imageOf(url))),
-      ...this.files.map(({ name }, i) => removable(this.files, i, name, name)),
+      ...this.files.flatMap((file, i) => [removable(this.files, i, file.name, file.name), ...(file.readings ? [chooser(file)] : [])]),
     );
     this.onChange();
   }
@@ -84,20 +112,15 @@ function dataUrl(file) {
   });
 }
 
-/** Decode a text as editors save it: in UTF-8, in UTF-16 with a byte order mark, or in Windows' Western code page. */
-function decode(bytes) {
-  const marked = { "255,254": "utf-16le", "254,255": "utf-16be" }[bytes.subarray(0, 2).join()];
-  let text;
-  try {
-    text = new TextDecoder(marked ?? "utf-8", { fatal: true }).decode(bytes);
-  } catch {
-    text = new TextDecoder("windows-1252").decode(bytes);
-    // Western languages have few other letters in a row. Cyrillic or Chinese text would become nonsense.
-    if (/[^\0-\x7f]{4}/.test(text)) text = "\0";
-  }
-  if (text.startsWith("%PDF-") || /[\0-\x06\x10-\x19]/.test(text)) {
-    throw new Error("is not plain text: save it as a UTF-8 text file, or paste its text.");
-  }
-  if (!text.trim()) throw new Error("is empty.");
-  return text.replace(/\r\n?/g, "\n");
+function unreadable() {
+  throw new Error("cannot be read: attach a file, not a folder.");
+}
+
+/** Offer the readings of a file. The form cannot be sent until one is chosen. */
+function chooser(file) {
+  const made = element("select", { className: "encoding", attributes: { required: "", "aria-label": `Encoding of ${file.name}` } });
+  made.append(new Option("Choose its encoding", ""), ...file.readings.map(({ label, sample }, i) => new Option(`${label}: ${sample}`, i)));
+  made.selectedIndex = 1 + file.readings.findIndex(({ text }) => text === file.text);
+  made.addEventListener("change", () => { file.text = file.readings[made.selectedIndex - 1]?.text; });
+  return made;
 }

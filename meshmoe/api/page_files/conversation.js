@@ -91,7 +91,7 @@ export class Conversation {
       exchange.cut &&= !isFull;
     } catch (error) {
       const stopped = error.name === "AbortError";
-      const isFull = /context (length )?is \d+ tokens|KV cache holds/.test(error.message) && this.exchanges.length > 1;
+      const isFull = error.code === "context_length_exceeded" && this.exchanges.length > 1;
       view.end(stopped ? "stopped" : reason(error) + (isFull ? "; or choose New chat" : ""), !stopped);
     }
     await this.save(false, true);
@@ -110,7 +110,7 @@ export class Conversation {
     for await (const data of events(response)) {
       if (data === "[DONE]") return;
       const chunk = JSON.parse(data);
-      if (chunk.error) throw new Error(chunk.error.message);
+      if (chunk.error) throw Object.assign(new Error(chunk.error.message), { code: chunk.error.code });
       yield chunk;
     }
     throw new Error("the node ended the stream before the answer was complete");

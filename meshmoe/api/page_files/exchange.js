@@ -10,6 +10,7 @@ export class Exchange {
     this.exchange = exchange;
     const chatting = exchange.mode === "chat";
     this.reasoning = element("div", { className: "thought", attributes: { dir: "auto" } });
+    this.thoughts = new Markdown(this.reasoning);
     this.summary = element("summary", { text: "Reasoning" });
     this.fold = element("details", { className: "reasoning", children: [this.summary, this.reasoning] });
     this.fold.hidden = true;
@@ -34,6 +35,7 @@ export class Exchange {
     }
     container.append(...this.parts);
     this.show(exchange.answer, exchange.reasoning);
+    this.thoughts.end();
     this.markdown?.end();
     this.showNote();
   }
@@ -90,7 +92,7 @@ export class Exchange {
   show(answer, reasoning) {
     if (reasoning) {
       this.fold.hidden = false;
-      this.reasoning.append(reasoning);
+      this.thoughts.append(reasoning);
     }
     if (!answer) return;
     if (this.markdown) this.markdown.append(answer);
@@ -102,6 +104,7 @@ export class Exchange {
     this.exchange.failed = failed;
     this.exchange.cut ||= Boolean(note);
     this.summary.textContent = "Reasoning";
+    this.thoughts.end();
     this.markdown?.end();
     this.showNote();
   }
@@ -137,5 +140,5 @@ function sentMessage({ text, images = [], files = [] }) {
 }
 
 function reportLine(report) {
-  return `${report.completion_tokens} tokens · ${report.tokens_per_s.toFixed(1)} tokens/s`;
+  return `${report.completion_tokens} ${report.completion_tokens === 1 ? "token" : "tokens"} · ${report.tokens_per_s.toFixed(1)} tokens/s`;
 }

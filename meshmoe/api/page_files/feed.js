@@ -17,6 +17,7 @@ export async function ask(path, options = {}) {
     const body = await response.json().catch(() => null);
     const error = new Error(errorIn(body) ?? `the node answers with HTTP ${response.status}`);
     error.status = response.status;
+    error.code = body?.error?.code;
     throw error;
   }
   return response;

@@ -2,6 +2,7 @@
 // the output is never interpreted. Nothing is loaded from other hosts: images become links.
 
 import { DIALECT } from "./dialect.js";
+import ENTITIES from "./entities.js"; // the node makes it from the table of the HTML standard
 import { button, copyText, element } from "./format.js";
 import { MATH, formula } from "./math.js";
 import hljs from "./vendor/highlight.min.js";
@@ -11,7 +12,6 @@ import { Marked } from "./vendor/marked.esm.js";
 const DEPTH_MAX = 30;
 const COLORED_CHARS_MAX = 30_000; // longer code would take too long, because it is colored again at each frame while it grows
 const marked = new Marked(cjkFriendly(), MATH, DIALECT);
-const ENTITIES = { amp: "&", lt: "<", gt: ">", quot: '"', apos: "'", nbsp: "\u00a0", ndash: "–", mdash: "—", hellip: "…", times: "×" };
 
 /** Streamed Markdown in `container`. Only its end is parsed again, which preserves the scroll position and selection. */
 export class Markdown {

@@ -1,4 +1,4 @@
-"""Turns a chat into the token ids of a prompt: prepares its images, applies the template, and truncates the history."""
+"""Turns a chat into the token ids of a prompt: reads its files and images, applies the template, and truncates."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from meshmoe.api.errors import context_exceeded, wrong
+from meshmoe.api.prompt.attached_files import with_file_texts
 from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage, settled
 from meshmoe.api.prompt.chat_template import ChatImages, Prompt, last_user_message, render_chat
 from meshmoe.api.prompt.content import ContentPart, images_in
@@ -51,6 +52,7 @@ async def encode_chat(
         body = replace(body, messages=_with_defaults(service, encoder, body.messages))
     new = last_user_message(body.messages)
     repeated = new is not None and encoder.refusals.were_sent_before(body.messages[new].content)
+    body = replace(body, messages=await with_file_texts(body.messages, None if repeated else new))
     images = _ImageLoader(service, body.messages, None if repeated else new, follows_urls=encoder.follows_urls)
     if context:
         before = [ChatMessage("user", "?"), ChatMessage("assistant", _PREVIOUS_ANSWER)]

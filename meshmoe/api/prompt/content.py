@@ -245,7 +245,7 @@ def _texts(value: Any) -> list[str | ContentPart | None]:
     if value.get("type") == "text" and isinstance(value.get("data"), str):
         found.append(value["data"])
     elif value.get("file_data") and isinstance(value["file_data"], str):
-        found.append(_text_file(value["file_data"]))
+        found.append(text_file(value["file_data"]))
     elif any(_is_set(value.get(name)) for name in _PAYLOADS):
         found.append(None)
     return found or [None]
@@ -276,11 +276,22 @@ def _is_set(value: Any) -> bool:
     return bool(value)
 
 
-def _text_file(data: str) -> str | None:
-    """Decode a file given as base64 or as a data URL. Returns None if it is not a text file."""
+def file_bytes(data: str) -> bytes | None:
+    """Decode a file given as base64 or as a data URL. Returns None if it is neither."""
     try:
-        decoded = base64.b64decode(data.rpartition(",")[2])
-        text = decode_text(decoded)
+        return base64.b64decode(data.rpartition(",")[2])
     except ValueError:
         return None
-    return None if decoded.startswith(b"%PDF") or "\0" in text else text
+
+
+def text_file(data: str) -> str | None:
+    """Decode a text file in Unicode, or in the charset that its data URL names. Returns None for any other file."""
+    decoded = file_bytes(data)
+    charset = re.search(r";\s*charset=\"?([\w-]+)", data.partition(",")[0][:200], re.IGNORECASE)
+    if decoded is None or decoded.startswith(b"%PDF"):
+        return None
+    try:
+        text = decode_text(decoded if charset is None else decoded.decode(charset[1]).encode())
+    except (ValueError, LookupError):
+        return None
+    return None if "\0" in text else text

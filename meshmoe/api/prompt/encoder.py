@@ -120,7 +120,7 @@ class PromptEncoder:
         context = self._service.context_tokens
         token_chars_max = self._shared.token_chars_max
         if length_chars > context * token_chars_max:
-            why = f"each of at most {token_chars_max} characters; the {param} has {length_chars} characters"
+            why = f"each of at most {token_chars_max} characters; {_subject(param)} {length_chars} characters"
             raise context_exceeded(param, context, why)
 
     def check_ids(self, token_ids: list[int]) -> tuple[int, ...]:
@@ -148,7 +148,7 @@ class PromptEncoder:
         if length >= context:
             is_limited = getattr(self._service, "context_is_limited", False)
             advice = ", or give the node a larger --context (for a local model, more memory)" if is_limited else ""
-            why = f"the {param} has {length} tokens: shorten it by at least {length - context + 1}{advice}"
+            why = f"{_subject(param)} {length} tokens: shorten it by at least {length - context + 1}{advice}"
             raise context_exceeded(param, context, f"of which at least 1 is for the answer; {why}")
 
     def _not_empty(self, token_ids: tuple[int, ...]) -> tuple[int, ...]:
@@ -160,3 +160,8 @@ class PromptEncoder:
         if start is None:
             raise RequestError("the prompt is empty, and this model has no token to begin with", param="prompt")
         return (int(start),)
+
+
+def _subject(param: str) -> str:
+    """Begin a sentence about the length of a request's field."""
+    return "the conversation has" if param == "messages" else f"the {param} has"

@@ -1,0 +1,107 @@
+"""Replaces the PDF and Word files in a chat's messages by their text."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import trio
+from msgspec.structs import replace
+
+from meshmoe.api.documents.extraction import UnreadableFileError, document_text
+from meshmoe.api.documents.reader import CHARS_MAX, is_document
+from meshmoe.api.errors import wrong
+from meshmoe.api.prompt.chat_body import ChatMessage
+from meshmoe.api.prompt.content import ContentPart, file_bytes, text_file
+
+_FILES_MAX = 256
+_TOTAL_CHARS_MAX = 4 * CHARS_MAX
+_NAME_CHARS_MAX = 200
+
+_ADVICE = "is not UTF-8 text: save it as UTF-8, or name its encoding, as in text/plain;charset=windows-1250"
+
+
+async def with_file_texts(messages: Sequence[ChatMessage], new: int | None) -> list[ChatMessage]:
+    """Return the messages with a text in place of each file.
+
+    Args:
+        messages: The chat.
+        new: The index of the message that the user has just written. An unreadable file in it fails the request.
+            Elsewhere a note replaces the file, so that the conversation can continue.
+
+    Raises:
+        RequestError: A file of the new message cannot be read, or the chat has too many files.
+        OverloadedError: The machine is too busy to read a file.
+    """
+    files = _Files()
+    converted = []
+    for index, message in enumerate(messages):
+        if isinstance(message.content, list):
+            content = await files.converted(message.content, f"messages[{index}].content", is_new=index == new)
+            converted.append(replace(message, content=content))
+        else:
+            converted.append(message)
+    return converted
+
+
+class _Files:
+    """The files of one chat."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._chars = 0
+
+    async def converted(self, value: Any, where: str, *, is_new: bool) -> Any:
+        """Convert a part or a list of parts. Documents and the results of tools may have further ones as content."""
+        if isinstance(value, list):
+            return [await self.converted(part, where, is_new=is_new) for part in value]
+        if not isinstance(value, dict):
+            return value
+        if (encoded := _encoded_file(value)) is None:
+            if not isinstance(value.get("content"), list | dict):
+                return value
+            return {**value, "content": await self.converted(value["content"], where, is_new=is_new)}
+        inner = value["file"] if isinstance(value.get("file"), dict) else value
+        name = value.get("title") or inner.get("filename")
+        try:
+            text = await self._text(encoded, where)
+        except UnreadableFileError as error:
+            problem = f"{str(name or 'the file')[:_NAME_CHARS_MAX]} {error}"
+            if is_new:
+                raise wrong(where, problem, "invalid_file") from None
+            return {"type": "document", "content": f"[{problem}]"}
+        if text is None:
+            return value
+        return {"type": "document", "title": name, "context": value.get("context"), "content": text}
+
+    async def _text(self, encoded: str, where: str) -> str | None:
+        """Return a file's text. None if it is of another kind, such as an image."""
+        data = await trio.to_thread.run_sync(file_bytes, encoded)
+        if data is None:
+            return None
+        if not is_document(data):
+            text = await trio.to_thread.run_sync(text_file, encoded)
+            if text is None and b"\0" not in data and not data.startswith(b"\xff\xd8"):
+                raise UnreadableFileError(_ADVICE)
+            return text
+        self._count += 1
+        if self._count > _FILES_MAX or self._chars > _TOTAL_CHARS_MAX:
+            raise wrong(where, f"a chat may have {_FILES_MAX} files with {_TOTAL_CHARS_MAX:,} characters: send fewer")
+        text = await document_text(data)
+        self._chars += len(text)
+        return text
+
+
+def _encoded_file(part: ContentPart) -> str | None:
+    """Return the file that a part carries in any API's way, as base64 or a data URL. Images do not count."""
+    source = part.get("source")
+    if part.get("type") == "document" and isinstance(source, dict) and source.get("type") == "base64":
+        found = f"data:{source.get('media_type')};base64,{source.get('data')}"
+    else:
+        inner = part["file"] if isinstance(part.get("file"), dict) else part
+        image = part["image_url"].get("url") if isinstance(part.get("image_url"), dict) else part.get("image_url")
+        # Clients that were written for Gemini send a PDF as an image.
+        urls = [url for url in (inner.get("file_url"), image) if str(url)[:20] == "data:application/pdf"]
+        found = inner.get("file_data") or next(iter(urls), "")
+    is_file = isinstance(found, str) and bool(found) and found[:11].lower() != "data:image/"
+    return found if is_file else None

@@ -1,0 +1,169 @@
+"""PDF and Word files in the chat APIs: their text, and the files that are refused."""
+
+from __future__ import annotations
+
+import base64
+import io
+import zipfile
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+
+import psutil
+import pytest
+from PIL import Image
+
+from meshmoe.api.documents import extraction
+from tests.api.chatting import ChattingService
+from tests.api.documents.make_files import CHINESE, FILES, LEFT, RIGHT, TABLE, TITLE
+from tests.api.serving import Served
+
+PARTS = {
+    "/v1/messages": lambda data: {
+        "type": "document",
+        "title": "a.pdf",
+        "source": {"type": "base64", "media_type": "application/pdf", "data": data},
+    },
+    "/v1/chat/completions": lambda data: {"type": "file", "file": {"filename": "a.pdf", "file_data": data}},
+    "/v1/responses": lambda data: {
+        "type": "input_file",
+        "filename": "a.pdf",
+        "file_data": f"data:application/pdf;base64,{data}",
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    with Served(ChattingService("Yes."), tmp_path_factory.mktemp("api") / "m.sock") as running:
+        yield running
+
+
+def encoded(data):
+    return base64.b64encode(data).decode()
+
+
+def extract(served, data):
+    with served.client() as client:
+        return client.post("/v1/documents/text", json={"filename": "a.pdf", "file_data": encoded(data)}, timeout=300)
+
+
+def chat(served, path, part, *later):
+    messages = [{"role": "user", "content": [part, {"type": "text", "text": "Well?"}]}, *later]
+    with served.client() as client:
+        return client.post(path, json={"input" if path == "/v1/responses" else "messages": messages}, timeout=300)
+
+
+def pdf_of(content, filters=b""):
+    """Return a PDF of one page with this content stream."""
+    font = b"/Resources<</Font<</F<</Type/Font/Subtype/Type1/BaseFont/Helvetica>>>>>>"
+    objects = [
+        b"<</Type/Catalog/Pages 2 0 R>>",
+        b"<</Type/Pages/Kids[3 0 R]/Count 1>>",
+        b"<</Type/Page/Parent 2 0 R/MediaBox[0 0 600 800]/Contents 4 0 R%s>>" % font,
+        b"<</Length %d/Filter[%s]>>stream\n%s\nendstream" % (len(content), filters, content),
+    ]
+    body = b"".join(b"%d 0 obj\n%s\nendobj\n" % numbered for numbered in enumerate(objects, 1))
+    return b"%PDF-1.4\n" + body + b"trailer<</Root 1 0 R>>\n%%EOF"
+
+
+def pdf_bomb():
+    """Return a PDF of a few kilobytes, whose page unpacks to 4 GiB."""
+    packer = zlib.compressobj()
+    first = packer.compress(b" " * (1 << 20)) + packer.flush(zlib.Z_FULL_FLUSH)
+    further = packer.compress(b" " * (1 << 20)) + packer.flush(zlib.Z_FULL_FLUSH)
+    return pdf_of(zlib.compress(first + further * 4095), b"/FlateDecode/FlateDecode")
+
+
+def word_of(body, **parts):
+    """Return a Word file with this markup as its body, and with further parts."""
+    root = '<w:{0} xmlns:w="http://schemas.openxmlformats.org/wordprocessingml/2006/main">{1}</w:{0}>'
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+        for name, markup in {"document": f"<w:body>{body}</w:body>", **parts}.items():
+            archive.writestr(f"word/{name}.xml", root.format(name, markup))
+    return file.getvalue()
+
+
+def scan():
+    file = io.BytesIO()
+    Image.new("L", (40, 40)).save(file, "PDF")
+    return file.getvalue()
+
+
+@pytest.mark.parametrize("name", ["libreoffice.pdf", "libreoffice.docx", "chromium.pdf", "reportlab.pdf"])
+def test_columns_a_table_and_chinese_come_in_reading_order(served, name):
+    text = extract(served, (FILES / name).read_bytes()).json()["text"].replace("|", " ").replace("#", "")
+    rows = [" ".join(row) for row in TABLE]
+    assert text.split() == " ".join([TITLE, LEFT, RIGHT, *rows, CHINESE]).split()
+    assert set(rows) <= {" ".join(line.split()) for line in text.splitlines()}
+
+
+def test_a_filled_form_has_its_values_and_an_empty_page_a_note(served):
+    text = extract(served, (FILES / "form.pdf").read_bytes()).json()["text"]
+    assert " ".join(text.split()).startswith("[Page 1] Name: Ada Lovelace [Page 2] [This page has no text.")
+
+
+def test_a_word_file_has_its_insertions_and_footnotes_but_not_its_deletions(served):
+    runs = "<w:ins><w:r><w:t>new</w:t></w:r></w:ins><w:del><w:r><w:delText>old</w:delText></w:r></w:del>"
+    body = f'<w:p>{runs}<w:r><w:footnoteReference w:id="1"/></w:r></w:p>'
+    note = '<w:footnote w:id="1"><w:p><w:r><w:t>Source</w:t></w:r></w:p></w:footnote>'
+    assert extract(served, word_of(body, footnotes=note)).json()["text"] == "new^[1]\n\n1. Source"
+
+
+@pytest.mark.parametrize("path", PARTS)
+def test_every_api_reads_a_file_once_and_refuses_a_bad_one_only_while_it_is_new(served, path, monkeypatch):
+    part = PARTS[path](encoded(pdf_of(b"BT /F 12 Tf 50 700 Td (It is so.) Tj ET")))
+    assert chat(served, path, part).status_code == 200
+    assert "user\na.pdf\nIt is so.\n" in served.service.prompt()
+    locked = PARTS[path](encoded((FILES / "encrypted.pdf").read_bytes()))
+    refused = chat(served, path, locked)
+    assert (refused.status_code, "a.pdf is encrypted" in refused.text) == (400, True)
+
+    monkeypatch.setattr(extraction, "_read_in_process", None)
+    later = [{"role": "assistant", "content": "No."}, {"role": "user", "content": [part]}]
+    assert chat(served, path, locked, *later).status_code == 200
+    assert ("[a.pdf is encrypted" in served.service.prompt(), "It is so." in served.service.prompt()) == (True, True)
+
+
+def test_a_legacy_text_file_needs_its_charset(served):
+    data = encoded("Děkuji".encode("cp1250"))
+    path = "/v1/chat/completions"
+    assert "a.pdf is not UTF-8 text" in chat(served, path, PARTS[path](data)).text
+    assert chat(served, path, PARTS[path](f"data:text/plain;charset=windows-1250;base64,{data}")).status_code == 200
+    assert "Děkuji" in served.service.prompt()
+
+
+REFUSED = {
+    "may be a scan": scan,
+    "is damaged": lambda: (FILES / "chromium.pdf").read_bytes()[:3000],
+    "is damaged, or": lambda: (FILES / "libreoffice.docx").read_bytes()[:3000],
+    "has an old Office format": lambda: b"\xd0\xcf\x11\xe0" + bytes(600),
+    "is neither a PDF nor": lambda: b"Hello",
+    "is too long": lambda: word_of(" " * (40 << 20)),
+}
+
+
+@pytest.mark.slow_after(2)
+@pytest.mark.parametrize("words", REFUSED)
+def test_a_file_without_usable_text_is_refused_with_the_reason(served, words):
+    error = extract(served, REFUSED[words]()).json()["error"]
+    assert (error["code"], words in error["message"]) == ("invalid_file", True), error
+
+
+@pytest.mark.slow
+def test_a_small_file_that_expands_to_gigabytes_is_refused_while_other_requests_go_on(served):
+    bomb = pdf_bomb()
+    assert len(bomb) < 20_000
+    with ThreadPoolExecutor() as threads:
+        refusal = threads.submit(extract, served, bomb)
+        while not refusal.done():
+            assert chat(served, "/v1/messages", {"type": "text", "text": "Hi"}).status_code == 200
+    assert "a.pdf takes more than 512 MiB of memory to read" in refusal.result().text
+    assert not [child for child in psutil.Process().children() if "reader.py" in " ".join(child.cmdline())]
+
+
+@pytest.mark.slow
+def test_a_file_that_takes_too_long_is_refused(served, monkeypatch):
+    monkeypatch.setattr(extraction, "_CPU_S_MAX", 0.0)
+    endless = word_of("<w:p><w:r><w:t>a</w:t></w:r></w:p>" * 500_000)
+    assert "a.pdf takes more than 0 s to read" in extract(served, endless).text
