@@ -8,7 +8,7 @@ ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 # A test that hangs prints its threads' stacks and fails.
 DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
-.PHONY: demo test test-late ablation test-replicas test-agents test-windows test-vulkan test-soak slow lint types check release-check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize sanitize-cpu gpu card chaos wheels clean help
+.PHONY: demo test test-late ablation test-replicas test-agents test-windows test-vulkan test-soak slow lint lint-page types check release-check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize sanitize-cpu gpu card chaos wheels clean help
 
 help:           ## Show this list
 	@grep -E '^[a-z-]+: .*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | sort
@@ -66,6 +66,11 @@ test-soak: .venv/dev  ## Run the tests that take minutes each
 lint: .venv/dev  ## Check formatting, style and import layers
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports
 	@git ls-files '*.c' '*.h' | xargs $(BIN)/clang-format --dry-run -Werror
+
+OXLINT := .venv/oxlint-1.100.0
+lint-page: .venv/dev  ## Lint the web page's JavaScript with oxlint, which this installs with npm
+	@test -d $(OXLINT)/node_modules/oxlint || npm install --silent --ignore-scripts --prefix $(OXLINT) oxlint@$(OXLINT:.venv/oxlint-%=%)
+	@$(OXLINT)/node_modules/.bin/oxlint --deny-warnings meshmoe/api/page_files
 
 types: .venv/dev  ## Check types with mypy in strict mode
 	@$(BIN)/mypy

@@ -25,6 +25,7 @@ from tests.chance import seed_draws
 from tests.late_loop import late_loops
 from tests.skips import is_expected
 from tests.time_limit import TimeLimit
+from tests.worker_crashes import WorkerCrashes
 
 TESTS = Path(__file__).parent
 
@@ -76,6 +77,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[_TIME_LIMIT] = TimeLimit(config)
     config.pluginmanager.register(config.stash[_TIME_LIMIT])
+    config.pluginmanager.register(WorkerCrashes())
 
 
 @pytest.hookimpl(wrapper=True)

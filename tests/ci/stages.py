@@ -66,6 +66,7 @@ _WINDOWS_SOURCES = (
     "meshmoe/native/packed_files.py",
     "meshmoe/native/source/group/exchange.h",
     "meshmoe/native/source/system.h",
+    "meshmoe/transport/splice.py",
     "tests/system",
 )
 _AGENT_SOURCES = (
@@ -81,6 +82,7 @@ _AGENT_SOURCES = (
 )
 _VULKAN_SOURCES = (
     ".ci/vulkan",
+    "meshmoe/engine/backends/native/gpu_blocks.py",
     "meshmoe/native/gpu.py",
     "meshmoe/native/gpu_probe.py",
     "meshmoe/native/kernels",
@@ -98,6 +100,7 @@ def all_stages(seed, *, is_release):
     sanitizers = f"SEED={seed} MARKERS='slow or not slow' MUTATIONS=20000" if is_release else ""
     return [
         Stage("lint", "make lint"),
+        Stage("lint-page", "make lint-page"),
         Stage("test", "make test", counts_tests=True),
         Stage("late", f"make test-late SEED={seed}"),
         Stage("sim-engine", f"make sim-engine SEED={seed} {simulation}"),
