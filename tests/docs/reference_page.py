@@ -140,11 +140,24 @@ def gpu_names() -> Iterator[str]:
 
 
 def unsupported_fields() -> Iterator[str]:
-    """Yield the paragraphs that list the fields which no OpenAI endpoint supports."""
+    """Yield the paragraphs that list the refused, the ignored and the alternative fields of requests."""
     supported = {name for body in (ChatBody, CompletionBody, ResponsesBody) for name in body.__struct_fields__}
     yield "## Unsupported request fields"
     yield "The [API](api.md#request-fields) refuses another endpoint's fields and these, unless they are switched off:"
     yield ", ".join(f"`{name}`" for name in sorted(_REFUSED.keys() - supported)) + "."
+    yield "## Ignored request fields"
+    yield (
+        "These do not change the output: `user`, `metadata`, `verbosity`, `service_tier`, `prediction`, `include` "
+        "(except logprobs), `context_management`, `prompt_cache_key`, `prompt_cache_options`, "
+        "`prompt_cache_retention`, `safety_identifier`, `access_programs`, `background_options`, `image` (the options "
+        "of `/v1/responses`), `cache_prompt` and `priority`."
+    )
+    yield "## Reasoning switches"
+    yield (
+        "Besides `reasoning_effort`, every chat API takes `reasoning.effort`, `reasoning.enabled`, `think`, "
+        "`thinking`, `enable_thinking` and `disable_thinking`, and a true or false `thinking` or `enable_thinking` "
+        "inside `extra_body`."
+    )
 
 
 def reference() -> str:

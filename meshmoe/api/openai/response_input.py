@@ -356,7 +356,7 @@ def _messages(instructions: str | None, items: list[Item], tool_changes: dict[in
             end_turn()
             messages.append(ChatMessage("system", notice))
     end_turn()
-    if not messages:
+    if items and not messages:
         raise wrong("input", "it has no message")
     return messages
 
