@@ -51,6 +51,7 @@ os.environ.setdefault("MESHMOE_GPU_SELF_TEST", "off")  # it takes seconds on an 
 # The developer's own settings, and the models of their Ollama, must not reach any test or its child processes.
 os.environ["MESHMOE_SETTINGS"] = os.devnull
 os.environ["OLLAMA_MODELS"] = os.devnull
+os.environ["MESHMOE_OLLAMA_REGISTRY"] = "off"
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in what a script starts in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -50,13 +50,13 @@ async def tags(request: Request) -> JsonResponse:
     local = await local_models(request)
     if service.status().model is None:  # `ollama list` crashes on a model without a digest
         service.require_ready()
-    names = (service.model_name, *service.model_aliases)
+    names = (registry_of(request).listed_name(service.model_name), *service.model_aliases)
     mesh = _mesh_model(service)
     with suppress(MeshmoeError):  # the model is still loading
         mesh["capabilities"] = _capabilities("generate", _mesh_card(service, model_of(request)))
     models = [{**mesh, "name": name, "model": name} for name in names]
     deadline_s = trio.current_time() + _CARDS_S_MAX
-    models += [_local_model(model) | await _known_capabilities(request, model, deadline_s) for model in local]
+    models += [_local_model(request, model) | await _known_capabilities(request, model, deadline_s) for model in local]
     return JsonResponse({"models": models})
 
 
@@ -77,11 +77,13 @@ async def running(request: Request) -> JsonResponse:
     service: Node = request.app.state.service
     local = [model for model in await local_models(request) if model.memory_bytes]
     service.require_ready()
-    models = [{**_mesh_model(service), "expires_at": NEVER, "size_vram": 0, "context_length": service.context_tokens}]
+    name = registry_of(request).listed_name(service.model_name)
+    mesh = _mesh_model(service) | {"name": name, "model": name}
+    models = [{**mesh, "expires_at": NEVER, "size_vram": 0, "context_length": service.context_tokens}]
     for model in local:
         expires = NEVER if model.expires_s is None else format_time(model.expires_s)
         loaded = {"size": model.memory_bytes, "size_vram": 0, "context_length": model.context_tokens}
-        models.append({**_local_model(model), "expires_at": expires, **loaded})
+        models.append({**_local_model(request, model), "expires_at": expires, **loaded})
     return JsonResponse({"models": models})
 
 
@@ -92,8 +94,8 @@ def _mesh_model(service: Node) -> dict[str, Any]:
     return _entry(service.model_name, service.started_s, size_bytes, model.digest, model.family)
 
 
-def _local_model(model: LocalModelStatus) -> dict[str, Any]:
-    return _entry(model.name, model.modified_s, model.size_bytes, model.stamp)
+def _local_model(request: Request, model: LocalModelStatus) -> dict[str, Any]:
+    return _entry(registry_of(request).listed_name(model.name), model.modified_s, model.size_bytes, model.stamp)
 
 
 def _entry(name: str, modified_s: float, size_bytes: int, digest: str, family: str = "") -> dict[str, Any]:

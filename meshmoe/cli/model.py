@@ -29,8 +29,8 @@ from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.unit_names import TRUNK_NAME
 from meshmoe.node.models.matching import is_among
 from meshmoe.node.models.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
-from meshmoe.node.models.places import is_short_name, needs_download, repository_of
-from meshmoe.node.models.recommended import full_name
+from meshmoe.node.models.places import is_short_name, needs_download
+from meshmoe.node.models.recommended import name_to_pull
 from meshmoe.node.paths import model_name, name_of_store, read_data_file, shipped_names
 from meshmoe.node.status.schema import NodeStatus
 
@@ -124,8 +124,9 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
     status = None
     with suppress(MeshmoeError):  # the description does not depend on a node
         status = _status(socket_path)
-    if directory is not None and needs_download(directory):
-        found, needs = _describe_on_hub(repository_of(full_name(directory)), status)
+    is_served = status is not None and status.model is not None and is_among(directory or "", [status.model.name])
+    if directory is not None and not is_served and needs_download(directory):
+        found, needs = _describe_on_hub(str(name_to_pull(directory)), status)
     else:
         path = _named_or_served(directory, socket_path)
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up

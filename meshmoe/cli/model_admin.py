@@ -20,7 +20,7 @@ from meshmoe.core.files import PACKED
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.native.packed_cache import PackedModel
-from meshmoe.node.models.finding import DIGEST_CHARS
+from meshmoe.node.models.finding import DIGEST_CHARS, revision_note
 from meshmoe.node.models.places import downloads, find_in_ollama, find_named, is_short_name
 from meshmoe.node.paths import MODELS, cache_dirs, data_dir, name_of_store, state_dirs, stores_of
 from meshmoe.node.status.schema import SwitchStatus
@@ -71,7 +71,7 @@ def use(name: str, socket_path: Path, force: bool) -> None:
                 raise unusable from None
         else:
             return
-    path = fetched(model, console)
+    path = fetched(model, console, asked=name)
     assert path is not None
     _switch(client, {"path": str(path.absolute()), "force": force}, console)
 
@@ -119,6 +119,10 @@ def remove(name: str, state: Path | None, force: bool = False) -> None:
     except RequestError as error:
         if _remove_packed(name):
             return
+        if error.code == "model_not_found" and (found := find_named(name)) is not None and found.place == "lm studio":
+            raise RequestError(
+                f"{found.name} belongs to LM Studio, whose files meshmoe never changes: delete it there"
+            ) from None
         if error.code == "model_not_found" and (found := find_in_ollama(name.strip())) is not None:
             raise RequestError(
                 f"{found.name} belongs to Ollama, whose files meshmoe never changes: delete it with `ollama rm`; "
@@ -161,6 +165,7 @@ class Folder(msgspec.Struct):
         name: The model's name, or ``model`` if that is not known.
         can_be_freed: Whether it can be deleted now.
         advice: How to delete it, or what prevents that.
+        revision: Which revision it is, if this machine has several of the model.
     """
 
     model: str
@@ -170,6 +175,7 @@ class Folder(msgspec.Struct):
     name: str = ""
     can_be_freed: bool = False
     advice: str = ""
+    revision: str = ""
 
 
 @click.command("list")
@@ -192,7 +198,7 @@ def show_list(as_json: bool) -> None:
     wide = max(len(folder.name) for folder in found)
     for folder in found:
         click.echo(f"{folder.kind:8} {folder.name:{wide}} {format_size(folder.size_bytes):>10}  {folder.directory}")
-        click.echo(f"{'':8} {folder.advice}")
+        click.echo(f"{'':8} {'; '.join(filter(None, (folder.revision, folder.advice)))}")
     total = format_size(folders_bytes(found))
     free = format_size(folders_bytes(folder for folder in found if folder.can_be_freed))
     click.echo(f"{total} in all, of which {free} can be freed now; `meshmoe disk` shows the caches too")
@@ -206,7 +212,9 @@ def folders() -> Iterator[Folder]:
     for path in dict.fromkeys(copy.directory for copy in copies):
         is_unique = {copy.directory for copy in copies if path.name in copy.aliases} <= {path}
         word = path.name if is_unique else next(copy.name for copy in copies if copy.directory == path)
-        yield _removable(Folder(path.name, "fetched", directory_bytes(path), str(path), path.name), word)
+        folder = Folder(path.name, "fetched", directory_bytes(path), str(path), path.name)
+        folder.revision = revision_note(next(copy for copy in copies if copy.directory == path), copies)
+        yield _removable(folder, word)
     for path in [store for state in state_dirs() for store in stores_of(state) if store.is_dir()]:
         digest = path.name[:DIGEST_CHARS]
         yield _removable(Folder(digest, "peers", directory_bytes(path), str(path), name_of_store(path) or digest))

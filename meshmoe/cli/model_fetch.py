@@ -32,7 +32,7 @@ from meshmoe.cli.options import PATH
 from meshmoe.cli.progress import ANSWERS
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.core.config import Capacity, parse_capacity, parse_profile
-from meshmoe.core.errors import CheckpointError, ConfigError, WireError
+from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError, WireError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.system import system
@@ -41,12 +41,14 @@ from meshmoe.model.hub.local import is_unfinished, origin_of
 from meshmoe.model.hub.names import AmbiguousModelError, HubName, parse_hub_name
 from meshmoe.model.hub.ownership import adopt, require_ours
 from meshmoe.model.store.unit_names import ORIGIN_FILE, STORE_FILES
+from meshmoe.node.models.matching import best_match
 from meshmoe.node.models.places import (
     fetched_into,
     find_named,
     is_short_name,
     keep_as_revision,
     needs_download,
+    note_pulled,
     notes_in,
     own_pointer,
     place_beside,
@@ -55,9 +57,10 @@ from meshmoe.node.models.places import (
     repository_of,
     require_mounted,
     stock_for,
+    unknown_name,
     warn_unsure,
 )
-from meshmoe.node.models.recommended import recommended_model
+from meshmoe.node.models.recommended import name_to_pull, recommended_model
 from meshmoe.node.paths import read_data_file
 from meshmoe.node.settings import capacity_of, default_node_name
 
@@ -103,11 +106,12 @@ def fetch(
     as_json: bool = False,
     **selection: Any,
 ) -> None:
-    """Download or update a model from the Hugging Face hub.
+    """Download or update a model from the Hugging Face hub or from Ollama's library.
 
-    NAME is a recommended model such as gemma4:26b, OWNER/NAME, OWNER/NAME:TAG for one of several GGUF models, or the
-    URL of a model's page or file. Only the files that a node uses are downloaded, and an interrupted download resumes.
-    $HF_ENDPOINT selects another hub, and $HF_TOKEN supplies an access token.
+    NAME is a recommended model such as gemma4:26b, a name from Ollama's library, OWNER/NAME, OWNER/NAME:TAG for one of
+    several GGUF models, or the URL of a model's page or file. Only the files that a node uses are downloaded, and an
+    interrupted download resumes. $HF_ENDPOINT selects another hub, $HF_TOKEN supplies an access token, and
+    $MESHMOE_OLLAMA_REGISTRY selects a mirror of Ollama's registry.
 
     With --part, --capacity, --profile or --trunk-only, only those weights are kept. Without --manifest, the other
     weights are still downloaded once to compute their digests.
@@ -121,9 +125,8 @@ def fetch(
     """
     checked_settings(join_parameters())  # a misspelled `storage` would fill the wrong disk
     choose = _choice(**selection)
-    if is_short_name(name := name.strip()):
-        name = _on_hub(name)
-    name = _with_revision(repository_of(name), revision)
+    asked = name.strip()
+    name = _with_revision(repository_of(asked if "/" in asked else _on_hub(asked)), revision)
     directory = target or place_for(name)
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     if choose is not None and as_json:
@@ -145,6 +148,7 @@ def fetch(
                 with suppress(OSError):  # a misspelled name leaves no empty directory behind
                     directory.rmdir()
             raise
+        note_pulled(asked, path if path.is_dir() else path.parent)
         from meshmoe.model.embedding.description import ROUTES
         from meshmoe.model.embedding.files import kind_of
 
@@ -160,17 +164,24 @@ def fetch(
 
 
 def _on_hub(short_name: str) -> str:
-    """Return the full name of a model that was downloaded before, or of a recommended one. Raises `CheckpointError`."""
-    found = find_named(short_name)
-    if found is not None and "/" in found.name:
-        return found.name
+    """Return the full name of a recommended model, of an earlier download, or else in Ollama's library.
+
+    Raises:
+        CheckpointError: The text cannot be a model's name.
+    """
     if (model := recommended_model(short_name)) is not None:
         return model.hub_name
+    found = find_named(short_name)
+    is_from_hub = found is not None and "/" in found.name
+    if found is not None and is_from_hub and best_match(short_name, [[found.name, *found.aliases]], is_strict=True):
+        return found.name
+    if (name := name_to_pull(short_name)) is not None:
+        return str(name)
     from meshmoe.node.models.choosing import what_fits  # too slow to import for a name that is known
 
     raise CheckpointError(
-        f"{short_name!r} is not the name of a model on Hugging Face: write OWNER/NAME, such as {ANSWERS[0]}, or a "
-        f"recommended name; {what_fits()}. Others from Ollama's library work once `ollama pull` has downloaded them"
+        f"{short_name!r} is not the name of a model: write OWNER/NAME on Hugging Face, such as {ANSWERS[0]}, a name "
+        f"from Ollama's library, or a recommended name; {what_fits()}"
     )
 
 
@@ -316,10 +327,12 @@ def _remember_unfinished(name: str, directory: Path) -> None:
             remember(name, directory)
 
 
-def fetched(model: Path | str | None, console: Console, note: Callable[[str], None] = lambda _: None) -> Path | None:
+def fetched(
+    model: Path | str | None, console: Console, note: Callable[[str], None] = lambda _: None, *, asked: str = ""
+) -> Path | None:
     """Turn a value of `MODEL_OR_NAME` into a path, downloading the model first if the value is a name.
 
-    ``note`` receives a description of the download as it advances.
+    ``note`` receives a description of the download as it advances. ``asked`` is the name as the user wrote it.
 
     Raises:
         CheckpointError: The model is not supported, or cannot be downloaded now.
@@ -335,15 +348,19 @@ def fetched(model: Path | str | None, console: Console, note: Callable[[str], No
     progress = ProgressBars(console, lambda amount: note(f"downloading {model}: {amount}"))
     lock_directory(directory, progress, lambda: progress.say(f"another process is downloading {model}: waiting"))
     try:
-        return fetched_into(directory, model) or _fetch_whole(model, None, directory, progress)
+        path = fetched_into(directory, model) or _fetch_whole(model, None, directory, progress)
     except CheckpointError as error:
         has_answered = (directory / ORIGIN_FILE).exists()
+        with suppress(OSError):  # a misspelled name leaves no empty directory behind
+            directory.rmdir()
+        if isinstance(error, UnknownModelError) and is_short_name(asked) and not recommended_model(asked):
+            raise unknown_name(asked, "or in Ollama's library") from None
         if has_answered or (copy := find_named(model)) is None:
             raise
         warn_unsure(copy, error)
-        with suppress(OSError):
-            directory.rmdir()
         return copy.path
+    note_pulled(asked, directory)
+    return path
 
 
 def _fetch_parts(

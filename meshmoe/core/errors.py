@@ -36,6 +36,10 @@ class CheckpointError(MeshmoeError):
     exit_code = 3
 
 
+class UnknownModelError(CheckpointError):
+    """A hub or a registry has no model of this name."""
+
+
 class CapacityError(MeshmoeError):
     """A node or the whole mesh has too little memory or disk space."""
 

@@ -25,6 +25,7 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import decode_text
 from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.chat_formats import format_of, own_template
+from meshmoe.model.chat_formats.modelfile import apply_template, modelfile_in
 from meshmoe.model.config_file import brief, in_utf8, require_json
 
 _LLAMA3_TOKENS = {128_006: "<|start_header_id|>", 128_009: "<|eot_id|>"}
@@ -85,6 +86,8 @@ def load_tokenizer(directory: Path) -> Any:
         _repair_early_llama3(tokenizer)
         if not tokenizer.chat_template and (name := format_of(tokenizer)) is not None:
             tokenizer.chat_template = own_template(name, tokenizer, config)
+        if (modelfile := modelfile_in(tokenizer)) is not None:
+            apply_template(modelfile, tokenizer)
     return tokenizer
 
 

@@ -13,6 +13,7 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.node.cluster.network import Network
+from meshmoe.node.models.modelfile_defaults import pulled_defaults
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService
@@ -144,7 +145,9 @@ class ServedModel:
     @_Assignable
     def sampling(self) -> Mapping[str, float]:
         """The default sampling parameters: the node's, and otherwise those that the model recommends."""
-        return {**self._loaded().engine.model.sampling, **self.defaults.sampling}
+        model = self._loaded().engine.model
+        pulled = pulled_defaults(model.tokenizer) or RequestDefaults()
+        return {**model.sampling, **pulled.sampling, **self.defaults.sampling}
 
     @property
     def unused_bytes(self) -> int:

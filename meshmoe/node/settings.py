@@ -93,6 +93,7 @@ class NodeSettings:
         models_dir: The directory of downloaded models, which requests may name; None to offer none of them.
         local_models: The paths of further models that requests may name.
         ollama_dirs: The directories of Ollama's downloads, which requests may name too.
+        lm_studio_dirs: The same for LM Studio.
         offers_hub_cache: Whether requests may name the language models in Hugging Face's cache.
         local_memory_bytes: The memory that is reserved for local models. None lets them use what is free, and 0 turns
             them off.
@@ -147,6 +148,7 @@ class NodeSettings:
     models_dir: Path | None = None
     local_models: tuple[Path, ...] = ()
     ollama_dirs: tuple[Path, ...] = ()
+    lm_studio_dirs: tuple[Path, ...] = ()
     offers_hub_cache: bool = False
     local_memory_bytes: int | None = None
     keep_alive_s: float = 300.0

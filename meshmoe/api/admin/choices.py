@@ -20,12 +20,13 @@ from meshmoe.api.pulling import may_change_models
 from meshmoe.core.errors import RequestError
 from meshmoe.core.system import system
 from meshmoe.model.hub.local import weight_files
+from meshmoe.model.hub.names import USUAL
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.local.catalog import Catalog
 from meshmoe.node.models.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
-from meshmoe.node.models.matching import NAME_CHARS_MAX, best_match, is_among
+from meshmoe.node.models.matching import NAME_CHARS_MAX, is_among
 from meshmoe.node.models.mesh_fit import running_fit, shared_options
-from meshmoe.node.models.recommended import RECOMMENDED, RecommendedModel
+from meshmoe.node.models.recommended import RECOMMENDED, RecommendedModel, recommended_as
 from meshmoe.node.status.schema import NodeStatus
 
 _OUTLINES_MAX = 256
@@ -151,14 +152,23 @@ async def list_choices(request: Request) -> JsonResponse:
         recommended = next((model for model in RECOMMENDED if is_among(model.hub_name, mesh_names)), None)
         models.append(_choice(served.name, "served", served.trunk_bytes + served.expert_bytes_total, recommended))
     on_disk = await request.app.state.choices.on_disk(request)
-    by_hub_name = {model.hub_name.lower(): model for model in RECOMMENDED}
+    # After an update, the mesh serves NAME@COMMIT, and NAME is the new revision.
+    updated = {name.partition("@")[0] for name in on_disk if "@" in name and is_among(name, mesh_names)}
     for name, files in sorted(on_disk.items()):
-        if not is_among(name, mesh_names):
-            models.append(_choice(name, "downloaded", files.size_bytes, by_hub_name.get(name.lower())))
+        if name in updated or not is_among(name, mesh_names):
+            choice = _choice(name, "downloaded", files.size_bytes, recommended_as(name))
+            if (pulled_as := registry_of(request).listed_name(name)) != name:
+                choice.short_name = pulled_as
+            if name in updated:
+                choice.description = "Newer than the revision in use"
+            models.append(choice)
     models += [
         _choice(model.hub_name, "missing", round(1e9 * model.download_gb), model)
         for model in RECOMMENDED
-        if best_match(model.hub_name, [[*mesh_names, *on_disk]]) is None
+        if not any(
+            is_among(name, [*mesh_names, *on_disk])
+            for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}")
+        )
     ]
     return JsonResponse({"models": models, "may_change": may_change_models(request)})
 

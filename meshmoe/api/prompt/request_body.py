@@ -20,6 +20,7 @@ from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.engine.generation import LOGIT_BIAS_MAX, STOP_STRINGS_MAX, TEMPERATURE_MIN, SamplingParams
 from meshmoe.engine.speculative import DraftMode, parse_draft_mode
 from meshmoe.node.models.matching import best_match, is_default, not_found
+from meshmoe.node.models.modelfile_defaults import pulled_defaults
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.settings import RequestDefaults
 
@@ -149,19 +150,23 @@ def defaults_of(request: Request) -> RequestDefaults:
     return state_of(request).defaults or own
 
 
+def _model_defaults(model: ServedModel) -> RequestDefaults:
+    return pulled_defaults(model.tokenizer) or getattr(model, "defaults", RequestDefaults())
+
+
 def system_prompt_of(request: Request, model: ServedModel) -> str:
     """Return the system prompt for a chat that has none: the node's, or else the model's own."""
-    return defaults_of(request).system_prompt or getattr(model, "defaults", RequestDefaults()).system_prompt
+    return defaults_of(request).system_prompt or _model_defaults(model).system_prompt
 
 
 def model_stops(model: ServedModel) -> tuple[str, ...]:
     """Return the stop strings that end all of a model's responses."""
-    return getattr(model, "defaults", RequestDefaults()).stops
+    return _model_defaults(model).stops
 
 
 def model_messages(model: ServedModel) -> tuple[tuple[str, str], ...]:
     """Return the role and the content of the messages that begin all of a model's chats."""
-    return getattr(model, "defaults", RequestDefaults()).messages
+    return _model_defaults(model).messages
 
 
 def require_model(service: ServedModel, name: str | None) -> None:

@@ -23,12 +23,14 @@ from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.hub.local import weight_files
 from meshmoe.model.hub.ollama import REPLACEMENTS, read_modelfile
+from meshmoe.node.models.finding import revision_note
 from meshmoe.node.models.places import find_in_ollama, list_copies
 from meshmoe.node.status.schema import NodeStatus
 
 _SOURCES = {
     "fetched": "downloaded",
     "ollama": "Ollama's download",
+    "lm studio": "LM Studio's download",
     "served": "your own files",
     "hub cache": "Hugging Face's cache",
     "peers": "copied from the mesh",
@@ -42,20 +44,23 @@ class _Listed(NamedTuple):
     size_bytes: int
     where: str
     path: Path | None = None
+    full_name: str = ""
+    revision: str = ""
 
 
 @click.command()
 @click.argument("name")
 @click.pass_context
 def pull(context: click.Context, name: str) -> None:
-    """Download or update a model from Hugging Face.
+    """Download or update a model from Hugging Face or from Ollama's library.
 
-    NAME is a recommended model, OWNER/NAME, or OWNER/NAME:TAG for one of several GGUF models. Ollama's library cannot
-    be downloaded from, but a model that Ollama has on this machine works under its name. `meshmoe model fetch` has more
+    NAME is a recommended model, any other name from Ollama's library, OWNER/NAME on Hugging Face, or OWNER/NAME:TAG for
+    one of several GGUF models. A model that Ollama has on this machine is used as it is. `meshmoe model fetch` has more
     options.
 
     \b
       meshmoe pull qwen3.5:4b
+      meshmoe pull llama3.2:1b
       meshmoe pull ibm-granite/granite-3.1-1b-a400m-instruct
       meshmoe pull hf.co/unsloth/Qwen3-4B-GGUF:Q4_K_M
     """
@@ -82,7 +87,11 @@ def list_models(socket_path: Path) -> None:
     models = _on_this_machine()
     with suppress(NoNodeError):
         models = _with_mesh(models, _status(socket_path))
-    _print([{"NAME": one.name, "SIZE": format_size(one.size_bytes), "WHERE": one.where} for one in models])
+    _print([{"NAME": one.name, "SIZE": format_size(one.size_bytes), "WHERE": _where(one)} for one in models])
+
+
+def _where(model: _Listed) -> str:
+    return f"{model.where}, {model.revision}" if model.revision else model.where
 
 
 def _on_this_machine() -> list[_Listed]:
@@ -92,12 +101,15 @@ def _on_this_machine() -> list[_Listed]:
     for place, where in _SOURCES.items():
         earlier = {one.path for one in found}  # one place may have several names for a file, which are all listed
         for copy in (copy for copy in copies if copy.place == place):
-            is_repeated = any((one.name, one.where) == (copy.name, where) for one in found)
+            is_repeated = any((one.full_name, one.where) == (copy.name, where) for one in found)
             is_bundled = place != "bundled" and copy.name in bundled
             with suppress(OSError):  # it has just been deleted
                 if copy.path.resolve() not in earlier and not is_repeated and not is_bundled:
                     note = _ollama_note(copy.name, copy.path) if place == "ollama" else ""
-                    found.append(_Listed(copy.name, _size_bytes(copy.path), where + note, copy.path.resolve()))
+                    size_bytes = _size_bytes(copy.path)
+                    revision = revision_note(copy, copies)
+                    path = copy.path.resolve()
+                    found.append(_Listed(copy.listed_name, size_bytes, where + note, path, copy.name, revision))
     return found
 
 
@@ -119,12 +131,12 @@ def _with_mesh(models: list[_Listed], status: NodeStatus) -> list[_Listed]:
     """Put the mesh's model first, and add the local models that only a node knows of."""
     if (served := status.model) is not None:
         path = Path(served.path).resolve()
-        name = next((one.name for one in models if one.path in (path, path.parent)), served.name)
-        mesh = _Listed(name, served.trunk_bytes + served.expert_bytes_total, "served by the mesh")
-        models = [mesh, *(one for one in models if one.name != name)]
+        own = next((one for one in models if one.path in (path, path.parent)), _Listed(served.name, 0, ""))
+        mesh = own._replace(size_bytes=served.trunk_bytes + served.expert_bytes_total, where="served by the mesh")
+        models = [mesh, *(one for one in models if one.name != mesh.name)]
     holders: dict[tuple[str, int], list[str]] = {}
     for local in status.local_models:
-        if all(one.name != local.name for one in models):
+        if all(local.name not in (one.name, one.full_name) for one in models):
             holders.setdefault((local.name, local.size_bytes), []).append(local.node)
     return models + [_Listed(*model, f"on {in_words(nodes)}") for model, nodes in holders.items()]
 
@@ -134,16 +146,20 @@ def _with_mesh(models: list[_Listed], status: NodeStatus) -> list[_Listed]:
 def ps(socket_path: Path) -> None:
     """List the models that are loaded, and the nodes that run them."""
     status = _status(socket_path)
+    pulled = [copy for copy in list_copies() if copy.pulled_as]
     rows = []
     if (served := status.model) is not None:
+        path = Path(served.path).resolve()
+        name = next((copy.pulled_as for copy in pulled if copy.path in (path, path.parent)), served.name)
         nodes = [peer.node for peer in status.peers if peer.state == "alive" and (peer.experts_held or peer.is_self)]
         until = "`meshmoe model use`" if status.serving.ready else "not serving yet"
         size_bytes = served.trunk_bytes + served.expert_bytes_total
-        rows.append(_running(served.name, size_bytes, served.context_tokens, nodes or [status.node], until))
+        rows.append(_running(name, size_bytes, served.context_tokens, nodes or [status.node], until))
     for local in status.local_models:
         if local.memory_bytes:
             until = _until(local.expires_s)
-            rows.append(_running(local.name, local.memory_bytes, local.context_tokens, [local.node], until))
+            name = next((copy.pulled_as for copy in pulled if copy.name == local.name), local.name)
+            rows.append(_running(name, local.memory_bytes, local.context_tokens, [local.node], until))
     if rows:
         _print(rows)
     else:

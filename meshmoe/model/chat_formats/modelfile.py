@@ -21,6 +21,9 @@ _log = logging.getLogger(__name__)
 REPEAT_LAST_N_DEFAULT = 64
 """The number of recent tokens to which Ollama applies its penalties."""
 
+_KEY = "ollama_modelfile"
+"""The key in tokenizer_config.json under which a pulled model has its Modelfile."""
+
 _Share = Annotated[float, Meta(ge=0, le=1)]
 _Penalty = Annotated[float, Meta(ge=-2, le=2)]
 
@@ -47,6 +50,25 @@ class _Message(msgspec.Struct):
     content: str = ""
 
 
+def keep_modelfile(modelfile: Modelfile, tokenizer: Any) -> None:
+    """Make a Modelfile part of a tokenizer's files, which the model's digest covers and which peers receive.
+
+    Raises:
+        CheckpointError: Its parameters or messages are invalid.
+    """
+    sampling_of(modelfile)
+    messages_of(modelfile)
+    tokenizer.init_kwargs[_KEY] = list(modelfile)
+
+
+def modelfile_in(tokenizer: Any) -> Modelfile | None:
+    """Return what `keep_modelfile` has stored, or None. Raises `CheckpointError` if that is damaged."""
+    try:
+        return msgspec.convert(getattr(tokenizer, "init_kwargs", {}).get(_KEY), Modelfile | None)
+    except msgspec.ValidationError as error:
+        raise CheckpointError(f"tokenizer_config.json has an invalid {_KEY} ({error}): pull the model again") from None
+
+
 def messages_of(modelfile: Modelfile) -> tuple[tuple[str, str], ...]:
     """Return the role and the content of each ``MESSAGE``. Raises `CheckpointError`."""
     messages = _decode(modelfile, "messages", list[_Message], "[]")
@@ -66,7 +88,7 @@ def sampling_of(modelfile: Modelfile) -> dict[str, float]:
 
 
 def stops_of(modelfile: Modelfile, tokenizer: Any) -> tuple[str, ...]:
-    """Return the stop strings, for a tokenizer that `apply_template` has not changed yet. Raises `CheckpointError`.
+    """Return the stop strings. Raises `CheckpointError`.
 
     They belong to the Modelfile's template. A GGUF file that has its own template gets none, because they might be part
     of a response in that format.

@@ -26,6 +26,7 @@ from meshmoe.core.checksums import generated_directory
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import gguf_files, is_gguf, raise_write_error
 from meshmoe.core.units import format_size
+from meshmoe.model.chat_formats.modelfile import keep_modelfile
 from meshmoe.model.config_file import brief
 from meshmoe.model.formats.tensors import BLOCKS, GGUF_FP8, TensorFiles, TensorPlace, TensorSpec, refuse_pointer
 from meshmoe.model.gguf import ollama
@@ -41,6 +42,7 @@ from meshmoe.model.hub.names import (
     shards_of,
     stem_of,
 )
+from meshmoe.model.hub.ollama import modelfile_beside
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import digest_of
 from meshmoe.native.matrix import GGUF_BLOCKS
@@ -361,6 +363,8 @@ def small_files_of(files: GgufFiles, cache_dir: Path) -> Path:
     """
     first = files.paths[0]
     prints = repr((_FORMAT, transformers.__version__, str(first.resolve()), fingerprint(list(files.paths))))
+    if (modelfile := modelfile_beside(first)) is not None:
+        prints += repr(modelfile)
     directory = cache_dir / "gguf" / digest_of(prints.encode()).hex()
     restore_small_files(files, directory)
     return directory
@@ -387,7 +391,10 @@ def _write(files: GgufFiles, directory: Path) -> None:
     _put(directory / "config.json", config)
     _put(directory / "generation_config.json", _generation(data, config))
     try:
-        tokenizer_of(data, first).save_pretrained(directory)
+        tokenizer = tokenizer_of(data, first)
+        if (modelfile := modelfile_beside(first)) is not None:
+            keep_modelfile(modelfile, tokenizer)
+        tokenizer.save_pretrained(directory)
     except CheckpointError:
         raise
     except Exception as error:  # the libraries raise many kinds of errors for a damaged vocabulary

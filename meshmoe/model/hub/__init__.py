@@ -1,4 +1,4 @@
-"""Downloads whole or partial models from a Hugging Face hub.
+"""Downloads whole or partial models from a Hugging Face hub, or from Ollama's registry.
 
 - A name that matches several models is rejected with a list of the candidates.
 - A complete copy of the named revision (by default ``main``) on disk or in the hub's cache (``~/.cache/huggingface``)

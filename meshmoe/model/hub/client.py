@@ -19,7 +19,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -41,7 +41,8 @@ from huggingface_hub import (
 from huggingface_hub.utils import build_hf_headers, parse_ratelimit_headers  # type: ignore[attr-defined]  # not listed
 from huggingface_hub.utils import logging as library_log
 
-from meshmoe.core.errors import CheckpointError, ConfigError
+from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
+from meshmoe.model.hub.names import LIBRARY_HOST
 
 logger = logging.getLogger(__name__)
 
@@ -197,7 +198,7 @@ def translate_errors(name: str) -> Iterator[None]:
     except errors.GatedRepoError:
         raise CheckpointError(f"{name} is gated: accept its terms on its page, then {_ACCESS_ADVICE}") from None
     except errors.RepositoryNotFoundError:
-        raise CheckpointError(
+        raise UnknownModelError(
             f"there is no model {name} on the hub, or it is private: if so, {_ACCESS_ADVICE}"
         ) from None
     except errors.RevisionNotFoundError:
@@ -206,7 +207,7 @@ def translate_errors(name: str) -> Iterator[None]:
         raise CheckpointError(f"{name!r} is not the name of a model: write it like Qwen/Qwen3-30B-A3B") from None
     except (errors.HfHubHTTPError, errors.LocalEntryNotFoundError, errors.FileMetadataError, httpx2.HTTPError) as error:
         answer = getattr(error, "response", None)
-        if answer is not None and answer.status_code in (401, 403):
+        if answer is not None and answer.status_code in (401, 403) and not name.startswith(f"{LIBRARY_HOST}/"):
             if get_token():
                 raise CheckpointError(f"the hub denies this token access to {name}: {_ACCESS_ADVICE}") from None
             reported = " ".join((getattr(error, "server_message", None) or answer.reason_phrase).split())[:200]
@@ -217,7 +218,8 @@ def translate_errors(name: str) -> Iterator[None]:
         if wait_s is not None:
             reason = f"the hub asks to come back in {wait_s / 60:.0f} minutes"
         elif isinstance(error, httpx2.ConnectError):
-            reason = f"{constants.ENDPOINT} cannot be reached ({error})"
+            server = "Ollama's registry" if name.startswith(f"{LIBRARY_HOST}/") else constants.ENDPOINT
+            reason = f"{server} cannot be reached ({error})"
         else:
             reason = " ".join(str(error).split())[:200]
         raise CheckpointError(f"{name} cannot be fetched now: {reason}: run the command again to resume") from None
@@ -240,8 +242,18 @@ class RangeReader:
         copies: Local files with the content of the hub's, or its beginning. `read_into` uses them where it can.
     """
 
-    def __init__(self, name: str, commit: str, stop: threading.Event | None = None) -> None:
-        """Create a reader of ``owner/name``, fixed to one ``commit``. It makes no requests once ``stop`` is set."""
+    def __init__(
+        self,
+        name: str,
+        commit: str,
+        stop: threading.Event | None = None,
+        locations: Mapping[str, tuple[str, int]] | None = None,
+    ) -> None:
+        """Create a reader of ``owner/name``, fixed to one ``commit``. It makes no requests once ``stop`` is set.
+
+        ``locations`` has the URL and the size in bytes of files that are not on the hub, and so never get its token.
+        """
+        self._locations = locations or {}
         self.name = name
         self.commit = commit
         self.copies: dict[str, Path] = {}
@@ -347,7 +359,8 @@ class RangeReader:
     def _open(self, file: str, source: _Source, begin: int, end: int) -> Iterator[httpx2.Response]:
         """Request the bytes from ``begin`` to ``end``. The server may send the whole file instead."""
         hosts = {str(httpx2.URL(url).join("/")) for url in (source.url, source.location)}
-        headers = build_hf_headers() if len(hosts) == 1 else {}  # never send the token to another host
+        is_on_hub = len(hosts) == 1 and file not in self._locations
+        headers = build_hf_headers() if is_on_hub else {}  # never send the token to another host
         headers |= {"Range": f"bytes={begin}-{end - 1}", "Accept-Encoding": "identity"}
         with get_session().stream("GET", source.location, headers=headers, timeout=_TIMEOUT_S) as answer:
             answer.raise_for_status()
@@ -358,6 +371,9 @@ class RangeReader:
             yield answer
 
     def _source(self, file: str) -> _Source:
+        if file in self._locations:
+            url, size_bytes = self._locations[file]
+            return _Source(url, url, size_bytes)
         with self._lock:
             known = self._sources.get(file)
         if known is None:

@@ -57,7 +57,7 @@ class _Follower(RangeReader):
 
     def __init__(self, model: HubModel, directory: Path, heads: Path, progress: Progress) -> None:
         """``heads`` is an empty directory for sparse files with the headers of the weight files."""
-        super().__init__(model.name, model.commit)
+        super().__init__(model.name, model.commit, locations=model.locations)
         self._model = model
         self._directory = directory
         self._heads = heads

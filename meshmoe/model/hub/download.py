@@ -1,4 +1,4 @@
-"""Downloads a whole model from a hub.
+"""Downloads a whole model from a Hugging Face hub or from Ollama's registry.
 
 The configuration comes first, so that an unsupported model is refused before gigabytes are transferred. After that,
 only the files that a node uses are downloaded, since repositories often hold the same weights in several formats.
@@ -58,6 +58,7 @@ from meshmoe.model.hub.names import (
     stem_of,
 )
 from meshmoe.model.hub.names import USUAL as USUAL
+from meshmoe.model.hub.registry import look_up_in_registry
 from meshmoe.model.hub.remote import ASKED_MAX, SMALL_FILES, HubFile, HubModel, hiding_path, write_heads
 from meshmoe.model.hub.reuse import Stock
 from meshmoe.model.store.unit_names import ORIGIN_FILE
@@ -100,6 +101,9 @@ def look_up(name: str, revision: str | None, directory: Path, stock: Stock | Non
     if revision and wanted.revision not in ("", revision):
         raise ConfigError(f"--revision {revision} contradicts the revision in {name}: give only one")
     with translate_errors(wanted.repository):
+        if wanted.is_in_library:
+            found = look_up_in_registry(replace(wanted, revision=revision or wanted.revision))
+            return replace(found, requested=str(wanted), stock=stock or Stock())
         info = HfApi().model_info(wanted.repository, revision=revision or wanted.revision or None, files_metadata=True)
         files = {
             file.rfilename: HubFile(
@@ -361,7 +365,7 @@ def _download(
     missing_bytes = sum(file.size_bytes for file in missing) - begun_bytes
     instead = "" if work == directory else ", or delete the old revision, which is kept until the new one is complete"
     require_disk_space(model.name, directory, missing_bytes, instead)
-    reader = RangeReader(model.name, model.commit)
+    reader = model.reader()
     small = [file for file in missing if file.name in SMALL_FILES]
     large = sorted((file for file in missing if file not in small), key=lambda file: file in model.files)
     with summed("fetching", model.size_bytes, progress) as advance:
@@ -448,7 +452,7 @@ def _check_gguf_heads(
     except CheckpointError:
         if not resumed:
             raise
-        _open_heads(model, RangeReader(model.name, model.commit), work)
+        _open_heads(model, model.reader(), work)
         for part in resumed:  # the hub's headers are good, so a power cut has damaged ours
             advance(-part.stat().st_size)
             system.remove(part)

@@ -52,6 +52,9 @@ WRITTEN_FILE = ".written"
 
 JOURNAL_FILE = ".commit"
 
+PULLED_FILE = ".pulled-as"
+"""Holds the recommended model's short name with which a download was requested. Lists show that name."""
+
 
 class _Index(msgspec.Struct):
     weight_map: dict[str, str]
@@ -241,6 +244,13 @@ def origin_of(directory: Path) -> HubName | None:
     with suppress(OSError, ValueError, CheckpointError):
         return parse_hub_name((directory / ORIGIN_FILE).read_text("utf-8"))
     return None
+
+
+def pulled_as(directory: Path) -> str:
+    """Return the content of a directory's `PULLED_FILE`, or an empty string."""
+    with suppress(OSError, ValueError):
+        return (directory / PULLED_FILE).read_text("utf-8").strip()
+    return ""
 
 
 def is_download(model: Path) -> bool:

@@ -55,6 +55,15 @@ _MMPROJ_FORMATS = ("bf16", "f16", "fp16", "f32", "fp32")
 
 _LISTED_MAX = 40
 
+LIBRARY_HOST = "ollama.com"
+"""Stands in the place of the owner in the full name of a model from Ollama's registry: ``ollama.com/llama3.2:1b``."""
+
+_LIBRARY_WORD = r"\w[\w.-]{0,79}"
+_LIBRARY_NAME = re.compile(rf"((?:[\w-]{{1,80}}/)?{_LIBRARY_WORD})(?::({_LIBRARY_WORD}))?(?:@(\w+))?/?", re.ASCII)
+_LIBRARY_PREFIX = re.compile(
+    r"(?:https?://)?(?:(?:www\.)?ollama\.com|registry\.ollama\.ai)/(?:library/)?", re.IGNORECASE
+)
+
 
 class AmbiguousModelError(CheckpointError):
     """A name fits several sets of files. The message lists them."""
@@ -79,6 +88,11 @@ class HubName:
         revision = f"@{self.revision}" if self.revision else ""
         return self.repository + tag + revision
 
+    @property
+    def is_in_library(self) -> bool:
+        """Whether the model is in Ollama's registry. Its tag then names one model, and an empty one is ``latest``."""
+        return self.repository.startswith(f"{LIBRARY_HOST}/")
+
 
 def parse_hub_name(text: str) -> HubName | None:
     """Parse a model's name, or the URL of its page or of one of its files. Returns None for anything else.
@@ -87,10 +101,32 @@ def parse_hub_name(text: str) -> HubName | None:
         CheckpointError: The text is a URL, but not that of a model.
     """
     text = text.strip()
+    if prefix := _LIBRARY_PREFIX.match(text):
+        if (name := _parse_library_name(text[prefix.end() :])) is None:
+            raise CheckpointError(f"{text} is not the URL of a model: give its name, such as llama3.2:1b")
+        return name
     if _URL.match(text):
         return _parse_url(text)
     match = _NAME.fullmatch(text)
     return None if match is None else _hub_name(match[1], match[2] or "", match[3] or "")
+
+
+def library_name(text: str) -> HubName | None:
+    """Read a name without an owner as one from Ollama's library. Returns None if it cannot be one."""
+    return None if "/" in text or text.lower().endswith(".gguf") else _parse_library_name(text.strip())
+
+
+def _parse_library_name(text: str) -> HubName | None:
+    match = _LIBRARY_NAME.fullmatch(text)
+    if match is None:
+        return None
+    tag = match[2] or ""
+    return HubName(f"{LIBRARY_HOST}/{match[1].lower()}", "" if tag.lower() == "latest" else tag, match[3] or "")
+
+
+def short_name_of(name: HubName) -> str:
+    """Write a name as users do. One from Ollama's own library needs no host, unlike those of its users."""
+    return str(name).removeprefix(f"{LIBRARY_HOST}/") if name.repository.count("/") == 1 else str(name)
 
 
 def _hub_name(repository: str, tag: str, revision: str) -> HubName:

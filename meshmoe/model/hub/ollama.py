@@ -19,15 +19,25 @@ from typing import NamedTuple
 import msgspec
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.core.files import at_home, path_setting
+from meshmoe.core.files import at_home, decode_text, path_setting
+from meshmoe.model.hub.local import origin_of
+from meshmoe.model.hub.names import HubName, short_name_of
 
 logger = logging.getLogger(__name__)
 
 _DEFAULT_DIRS = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
 """Where Ollama keeps its models when the user runs it, and when its Linux service does."""
 
+REGISTRY_VARIABLE = "MESHMOE_OLLAMA_REGISTRY"
+"""Has the URL of a mirror of Ollama's registry, or ``off``."""
+
 _LIBRARY_HOSTS = ("registry.ollama.ai", "ollama.com")
-_MANIFEST_BYTES_MAX = 1 << 20
+
+SMALL_BYTES_MAX = 1 << 20
+"""The largest manifest, and the largest layer of a Modelfile."""
+
+MODELFILE_LAYERS = ("template", "system", "params", "messages")
+"""The kinds of layers that `Modelfile` has, in its order."""
 
 _DAMAGED = (OSError, ValueError, RecursionError, msgspec.MsgspecError)
 """What reading a missing or damaged file raises."""
@@ -85,6 +95,11 @@ class Modelfile(NamedTuple):
     messages: str = ""
 
 
+def is_registry_off() -> bool:
+    """Return whether the user has turned Ollama's registry off, so that none of its names is looked up."""
+    return os.environ.get(REGISTRY_VARIABLE, "").strip().lower() == "off"
+
+
 def ollama_dirs() -> tuple[Path, ...]:
     """Return where to look: in the setting ``ollama-models``, or else ``$OLLAMA_MODELS``, or else the usual places."""
     if (chosen := path_setting("ollama-models")) is not None:
@@ -132,13 +147,39 @@ def read_modelfile(name: str, weights: Path) -> Modelfile:
         manifests = _by_weights(path, directory)
         manifest = manifests.get(weights) or next(iter(manifests.values()), None) or _read_manifest(path)
         layers = {layer.media_type.rpartition(".")[2]: layer for layer in manifest.layers or ()}
-        texts = [_text_of(layers.get(kind), directory) for kind in ("template", "system", "params", "messages")]
+        texts = [_text_of(layers.get(kind), directory) for kind in MODELFILE_LAYERS]
         config = _Config()
         with suppress(FileNotFoundError):
             config = msgspec.json.decode(_text_of(manifest.config, directory) or "{}", type=_Config)
     except _DAMAGED as error:
         raise CheckpointError(f"Ollama's {name} is damaged ({error}): run `ollama pull {name}`") from None
     return Modelfile(name, config.model_family, config.renderer, *texts)
+
+
+def modelfile_beside(weights: Path) -> Modelfile | None:
+    """Read the layers that were pulled from the registry with a GGUF file. Returns None for any other file.
+
+    They are the files ``STEM.template``, ``STEM.config`` and so on, which the user may edit or delete.
+
+    Raises:
+        CheckpointError: One of them is damaged.
+    """
+    paths = [weights.with_suffix(f".{kind}") for kind in ("config", *MODELFILE_LAYERS)]
+    origin = origin_of(weights.parent)
+    if origin is None or not origin.is_in_library or not any(path.exists() for path in paths):
+        return None
+    try:
+        config_text, *texts = (decode_text(_read_small(path)) if path.exists() else "" for path in paths)
+        config = msgspec.json.decode(config_text or "{}", type=_Config)
+    except _DAMAGED as error:
+        raise CheckpointError(f"a file beside {weights} is damaged ({error}): delete it, and pull again") from None
+    name = short_name_of(HubName(origin.repository, origin.tag))
+    return Modelfile(name, config.model_family, config.renderer, *texts)
+
+
+def runner_rank(runner: str) -> int:
+    """Return the place of a manifest in the order of preference, given its runner."""
+    return _RUNNER_RANKS.get(runner, len(_RUNNER_RANKS))
 
 
 def _text_of(layer: _Layer | None, directory: Path) -> str:
@@ -155,7 +196,7 @@ def _blob(digest: str, directory: Path) -> Path:
 
 
 def _read_small(path: Path) -> bytes:
-    if path.stat().st_size > _MANIFEST_BYTES_MAX or not path.is_file():
+    if path.stat().st_size > SMALL_BYTES_MAX or not path.is_file():
         raise ValueError(f"{path.name[:80]!r} is not a small file")
     return path.read_bytes()
 
@@ -188,7 +229,7 @@ def _by_weights(path: Path, directory: Path) -> dict[Path, _Manifest]:
     """Return the usable manifests of a name by their GGUF files, with the preferred one first."""
     named = _read_manifest(path)
     manifests = [named]
-    for variant in sorted(named.manifests or (), key=lambda one: _RUNNER_RANKS.get(one.runner, len(_RUNNER_RANKS))):
+    for variant in sorted(named.manifests or (), key=lambda one: runner_rank(one.runner)):
         with suppress(*_DAMAGED):  # a pull gets the files of only one runner
             manifests.append(_read_manifest(_blob(variant.digest, directory)))
     found: dict[Path, _Manifest] = {}

@@ -44,7 +44,7 @@ from meshmoe.core.system import system
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.directory import kind_of_directory
 from meshmoe.model.embedding.files import require_generator
-from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_client
+from meshmoe.model.hub.client import translate_errors, use_patient_client
 from meshmoe.model.hub.download import (
     Progress,
     fetch_one,
@@ -122,7 +122,7 @@ def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collec
     require_generator(kind_of_directory(work), model.name)
     stop = threading.Event()
     use_patient_client(stop)
-    reader = RangeReader(model.name, model.commit, stop)
+    reader = model.reader(stop)
     with translate_errors(model.name):
         for file in model.files:
             path = work / file.local

@@ -54,12 +54,14 @@ class HubFile:
         size_bytes: Its size. If the hub's listing omits it, `look_up` requests it separately.
         digest: In hex, the SHA-256 of a large file or git's SHA-1 of a small one. Empty if the hub reports none.
         saved_as: Its local name, if that has to differ from its name on the hub.
+        url: Where it is, if that is not a Hugging Face hub.
     """
 
     name: str
     size_bytes: int
     digest: str
     saved_as: str = ""
+    url: str = ""
 
     @property
     def local(self) -> str:
@@ -81,6 +83,7 @@ class HubModel:
         requested: The name that the user gave, in the form of `HubName`.
         mtp: The multi-token prediction layer of a GGUF model, if that is a file of its own.
         stock: The files on this machine that may stand in for downloads.
+        extras: The chat template, the parameters and the license that Ollama's registry keeps beside a GGUF model.
     """
 
     name: str
@@ -92,6 +95,7 @@ class HubModel:
     requested: str = ""
     mtp: HubFile | None = None
     stock: Stock = field(default_factory=Stock, compare=False)
+    extras: tuple[HubFile, ...] = ()
 
     @property
     def origin(self) -> str:
@@ -100,8 +104,17 @@ class HubModel:
 
     @property
     def all_files(self) -> tuple[HubFile, ...]:
-        """The model's files, its vision encoder and its multi-token prediction layer."""
-        return (*self.files, *filter(None, (self.mmproj, self.mtp)))
+        """The model's files, its vision encoder, its multi-token prediction layer and its extras."""
+        return (*self.files, *filter(None, (self.mmproj, self.mtp)), *self.extras)
+
+    @property
+    def locations(self) -> dict[str, tuple[str, int]]:
+        """The URL and the size in bytes of each file that has its own URL, for `RangeReader`."""
+        return {file.name: (file.url, file.size_bytes) for file in self.all_files if file.url}
+
+    def reader(self, stop: threading.Event | None = None) -> RangeReader:
+        """Return a reader of its files."""
+        return RangeReader(self.name, self.commit, stop, self.locations)
 
     @property
     def size_bytes(self) -> int:

@@ -40,6 +40,7 @@ class CatalogEntry:
         stamp: 16 hex digits that change when its files do. It is not a digest of their contents.
         is_ollamas: Whether Ollama has downloaded it. It has Ollama's name then.
         is_cached: Whether it is in Hugging Face's cache.
+        is_lm_studios: Whether LM Studio has downloaded it.
     """
 
     name: str
@@ -50,13 +51,17 @@ class CatalogEntry:
     stamp: str
     is_ollamas: bool = False
     is_cached: bool = False
+    is_lm_studios: bool = False
 
 
 class Catalog:
     """Finds complete models on disk: downloads in ``models_dir`` unless that is None, and the paths in ``own``.
 
     Other programs' models come last, and are left out if their names already select one of the others: those in Hugging
-    Face's cache if ``has_hub_cache`` is set, and Ollama's in ``ollama_dirs``.
+    Face's cache if ``has_hub_cache`` is set, Ollama's in ``ollama_dirs``, and LM Studio's in ``lm_studio_dirs``.
+
+    Attributes:
+        pulled_as: The short names of the downloads that have one, by their full names, as of the latest scan.
     """
 
     def __init__(
@@ -66,7 +71,10 @@ class Catalog:
         ollama_dirs: Sequence[Path] = (),
         *,
         has_hub_cache: bool = False,
+        lm_studio_dirs: Sequence[Path] = (),
     ) -> None:
+        self.pulled_as: dict[str, str] = {}
+        self._lm_studio_dirs = lm_studio_dirs
         self._has_hub_cache = has_hub_cache
         self._models_dir = models_dir
         self._own = own
@@ -78,13 +86,19 @@ class Catalog:
     def of_node(cls, settings: NodeSettings) -> Catalog:
         """Return a catalog of all places in which a node with these settings looks for models."""
         return cls(
-            settings.models_dir, settings.local_models, settings.ollama_dirs, has_hub_cache=settings.offers_hub_cache
+            settings.models_dir,
+            settings.local_models,
+            settings.ollama_dirs,
+            has_hub_cache=settings.offers_hub_cache,
+            lm_studio_dirs=settings.lm_studio_dirs,
         )
 
     def scan(self) -> dict[str, CatalogEntry]:
         """Return the models by name. Blocks on the disk, and leaves out what cannot be read."""
-        copies = copies_in(self._models_dir, (), cache.folders() if self._has_hub_cache else (), self._ollama_dirs)
+        cached = cache.folders() if self._has_hub_cache else ()
+        copies = copies_in(self._models_dir, (), cached, self._ollama_dirs, self._lm_studio_dirs)
         copies = [copy for copy in copies if copy.is_complete]
+        self.pulled_as = {copy.name: copy.pulled_as for copy in copies if copy.pulled_as}
         fetched: dict[str, Path] = {}
         for copy in copies:
             if copy.place == "fetched":
@@ -100,7 +114,7 @@ class Catalog:
                 continue
             if (other := found.setdefault(entry.name, entry)) is not entry:
                 self._warn_once(f"{path} is not offered as a local model, because {other.path} has its name: rename it")
-        for place in ("hub cache", "ollama"):
+        for place in ("hub cache", "ollama", "lm studio"):
             found |= self._of_other_program([copy for copy in copies if copy.place == place], list(found))
         self._known = found
         return found
@@ -108,15 +122,20 @@ class Catalog:
     def _of_other_program(self, copies: Sequence[Copy], taken: list[str]) -> dict[str, CatalogEntry]:
         found = {}
         for copy in copies:
-            is_ollamas = copy.place == "ollama"
+            is_cached = copy.place == "hub cache"
             try:
                 if best_match(copy.name, [taken]) is not None:
                     continue
-                entry = self._entry(copy.name, model_path(copy.path)) if is_ollamas or _is_current(copy) else None
-                if entry is not None and (is_ollamas or _is_language_model(entry)):
-                    found[copy.name] = replace(entry, is_ollamas=is_ollamas, is_cached=not is_ollamas)
+                entry = None if is_cached and not _is_current(copy) else self._entry(copy.name, model_path(copy.path))
+                if entry is not None and _is_language_model(entry):
+                    found[copy.name] = replace(
+                        entry,
+                        is_ollamas=copy.place == "ollama",
+                        is_cached=is_cached,
+                        is_lm_studios=copy.place == "lm studio",
+                    )
             except Exception as error:  # no file, however damaged, may stop the node
-                owner = "Ollama's" if is_ollamas else "the cached"
+                owner = {"ollama": "Ollama's", "lm studio": "LM Studio's"}.get(copy.place, "the cached")
                 self._warn_once(f"{owner} {copy.name} is not offered as a local model: {error}")
         return found
 

@@ -16,12 +16,12 @@ from contextlib import suppress
 import msgspec
 import trio
 
-from meshmoe.core.errors import MeshmoeError
-from meshmoe.model.hub.names import HubName, parse_hub_name
+from meshmoe.core.errors import CheckpointError, MeshmoeError
+from meshmoe.model.hub.names import HubName
 from meshmoe.node.models.matching import NAME_CHARS_MAX, without_host
-from meshmoe.node.models.recommended import full_name
+from meshmoe.node.models.recommended import name_to_pull
 
-_NAME = re.compile(r"(?!.*\.\.)[\w.-]+/[\w.-]+(?:[:@][\w./:@-]+)?", re.ASCII)
+_NAME = re.compile(r"(?!.*(?:\.\.|//))(?:[\w.-]+/){0,2}[\w.-]+(?:[:@][\w./:@-]+)?", re.ASCII)
 
 
 class DownloadProgress(msgspec.Struct, frozen=True):
@@ -33,12 +33,15 @@ class DownloadProgress(msgspec.Struct, frozen=True):
 
 
 def pullable_name(text: str) -> HubName | None:
-    """Parse ``[hf.co/]OWNER/NAME[:TAG][@REVISION]`` or a recommended name. Returns None for anything else."""
-    name = without_host(full_name(text))
-    return parse_hub_name(name) if len(name) <= NAME_CHARS_MAX and _NAME.fullmatch(name) else None
+    """Parse ``[hf.co/]OWNER/NAME[:TAG][@REVISION]`` or a name of Ollama's. Returns None for anything else."""
+    name = without_host(text)
+    with suppress(CheckpointError):
+        if len(name) <= NAME_CHARS_MAX and _NAME.fullmatch(name):
+            return name_to_pull(name)
+    return None
 
 
-async def download(name: HubName, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
+async def download(name: HubName | str, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
     """Download or update a model. Cancelling ends the child process.
 
     Raises:

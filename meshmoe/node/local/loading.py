@@ -17,7 +17,7 @@ from meshmoe.engine.engine import STATES_MIN, Engine, EngineLimits, open_engine
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.runtime.thread import ComputeError
-from meshmoe.model.chat_formats.modelfile import apply_template, messages_of, sampling_of, stops_of
+from meshmoe.model.chat_formats.modelfile import apply_template
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.files import open_embedding_model
 from meshmoe.model.hub.local import is_download
@@ -31,6 +31,7 @@ from meshmoe.model.vision.mmproj import find_mmproj
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.gpus import on_gpus_with_room
+from meshmoe.node.models.modelfile_defaults import defaults_in, pulled_defaults
 from meshmoe.node.models.removal import mark_in_use, note_custody
 from meshmoe.node.models.source import open_checkpoint
 from meshmoe.node.paths import PACKED
@@ -89,11 +90,10 @@ def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
 def _apply_modelfile(entry: CatalogEntry, tokenizer: Any) -> RequestDefaults:
     """Give one of Ollama's models its chat format, and return its own defaults. Raises `CheckpointError`."""
     if not entry.is_ollamas:
-        return RequestDefaults()
+        return pulled_defaults(tokenizer) or RequestDefaults()
     modelfile = read_modelfile(entry.name, entry.path)
-    stops = stops_of(modelfile, tokenizer)
     apply_template(modelfile, tokenizer)
-    return RequestDefaults(modelfile.system, None, sampling_of(modelfile), stops, messages_of(modelfile))
+    return defaults_in(modelfile, tokenizer)
 
 
 class Reserve(Protocol):

@@ -174,6 +174,13 @@ class ModelRegistry:
         names += filter(None, [source.hub_name, cached_repository(Path(path))])
         return names + [name for name, entry in self._scanned.items() if _is_same_model(entry.path, self._resolved[1])]
 
+    def listed_name(self, name: str) -> str:
+        """Return the short name with which this machine pulled a model, or else the model's own name."""
+        names = self.mesh_names() if name == self.mesh.model_name else [name]
+        if any("@" in one and one in self._scanned for one in names):  # the short name means an update of it now
+            return name
+        return next(filter(None, map(self._catalog.pulled_as.get, names)), name)
+
     def _own(self) -> dict[str, CatalogEntry]:
         """Return this node's local models. No download of the mesh's model is one of them, by any program."""
         taken = [DEFAULT_NAME, *self.mesh_names()]

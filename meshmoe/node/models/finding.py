@@ -22,6 +22,7 @@ from typing import Literal, NamedTuple, get_args
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.model.hub.names import (
     COMMIT_CHARS_MIN,
+    USUAL,
     AmbiguousModelError,
     HubName,
     choose_gguf,
@@ -32,10 +33,10 @@ from meshmoe.model.hub.names import (
 )
 from meshmoe.node.models.history import KnownModel, ModelHistory
 from meshmoe.node.models.matching import best_match
-from meshmoe.node.models.recommended import full_name, recommended_model
+from meshmoe.node.models.recommended import full_name, recommended_as, recommended_model
 from meshmoe.switching.records import ModelRef
 
-Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "peers"]
+Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "lm studio", "peers"]
 """Where a copy is, in falling precedence. ``served`` are the user's own files, and ``peers`` came from a mesh."""
 
 DIGEST_CHARS = 16
@@ -63,6 +64,7 @@ class Copy:
         pointer: The pointer from a download's name to its directory, if there is one.
         state: For weights from peers, the state directory of the node that received them.
         is_superseded: In Hugging Face's cache, whether no branch is at its commit while the main branch is at another.
+        pulled_as: The short name with which a download was requested, if it was.
     """
 
     place: Place
@@ -79,6 +81,12 @@ class Copy:
     pointer: Path | None = None
     state: Path | None = None
     is_superseded: bool = False
+    pulled_as: str = ""
+
+    @property
+    def listed_name(self) -> str:
+        """The name that the user knows it by, and that selects it."""
+        return self.pulled_as or self.name
 
     @property
     def hub_name(self) -> HubName | None:
@@ -95,26 +103,27 @@ def find(text: str, copies: Sequence[Copy]) -> Copy | None:
     """
     name = parse_hub_name(text)
     if name is None:
-        own = _by_short_name(text, [copy for copy in copies if copy.is_complete])
         model = recommended_model(text)
+        own = _by_short_name(text, [copy for copy in copies if copy.is_complete], is_strict=model is not None)
         return own if own is not None or model is None else find(model.hub_name, copies)
     found = list(_by_hub_name(name, text.strip().lower(), copies))
     found = found or list(_superseded(name, copies))
     return min(found, key=lambda copy: (bool(copy.unsure), copy.name.lower() != str(name).lower()), default=None)
 
 
-def _by_short_name(text: str, copies: Sequence[Copy]) -> Copy | None:
+def _by_short_name(text: str, copies: Sequence[Copy], *, is_strict: bool = False) -> Copy | None:
     """Match a name without an owner by the API's rules. Not every file of Ollama's is supported, so downloads win."""
     groups = []
     for place in get_args(Place):
         here = [copy for copy in reversed(copies) if copy.place == place]
         groups.append({copy.name: copy for copy in here if "@" in text or "@" not in copy.name})
         groups.append({alias: copy for copy in here for alias in copy.aliases})
-    if (match := best_match(text, groups)) is None:
+    if (match := best_match(text, groups, is_strict=is_strict)) is None:
         return None
     found = groups[match[0]][match[1]]
     if found.place == "ollama":
-        return _by_short_name(text, [copy for copy in copies if copy.place == "fetched"]) or found
+        downloads = [copy for copy in copies if copy.place == "fetched"]
+        return _by_short_name(text, downloads, is_strict=is_strict) or found
     return found
 
 
@@ -126,12 +135,20 @@ def _by_hub_name(name: HubName, text: str, copies: Sequence[Copy]) -> Iterator[C
                 yield copy
             elif name.tag and copy.name.lower() == f"hf.co/{name}".lower():
                 yield replace(copy, unsure=("mmproj",))
+        elif copy.place == "lm studio":
+            if copy.name.lower() == str(name).lower() or _is_default_file(copy, name):
+                yield copy
         elif copy.place == "fetched" and copy.is_complete and _is_revision(copy, name):
             if (found := _in_download(copy, name.tag)) is not None:
                 is_downloaded = True
                 yield found
         elif copy.place == "hub cache" and not is_downloaded and _is_revision(copy, name):
             yield from _in_snapshot(copy, name)
+
+
+def _is_default_file(copy: Copy, name: HubName) -> bool:
+    """Return whether one of LM Studio's files is the one that a name without a tag would download."""
+    return not name.tag and copy.name.lower() == f"{name}:{USUAL[0]}".lower()
 
 
 def _superseded(name: HubName, copies: Sequence[Copy]) -> Iterator[Copy]:
@@ -158,6 +175,8 @@ def _in_download(copy: Copy, tag: str) -> Copy | None:
     assert copy.hub_name is not None
     if copy.hub_name.tag.lower() == tag.lower():
         return copy
+    if copy.hub_name.is_in_library:
+        return None
     return copy if copy.ggufs and _is_exact(tag, copy.ggufs[0]) else None
 
 
@@ -188,6 +207,21 @@ def of_repository(name: HubName, copies: Sequence[Copy]) -> list[Copy]:
     """Return all copies from a name's repository, whatever their tags and revisions, even unfinished ones."""
     from_hub = [copy for copy in copies if copy.place in ("fetched", "hub cache")]
     return [one for one in from_hub if one.hub_name and one.hub_name.repository.lower() == name.repository.lower()]
+
+
+def revision_note(copy: Copy, copies: Sequence[Copy]) -> str:
+    """Say which revision a download is, or nothing if this machine has no other revision of its model."""
+    name = copy.hub_name
+    if copy.place != "fetched" or name is None:
+        return ""
+    same = [one for one in of_repository(name, copies) if one.place == "fetched" and one.is_complete]
+    if len({one.directory for one in same if one.hub_name and one.hub_name.tag.lower() == name.tag.lower()}) < 2:
+        return ""
+    commit = copy.origin.revision[:12] if copy.origin is not None else ""
+    if name.revision:
+        is_commit = commit.startswith(name.revision[:12])
+        return f"earlier revision {commit}" if is_commit else f"revision {name.revision}"
+    return f"latest revision {commit}".strip()
 
 
 # -- the model of an earlier run ---------------------------------------------------------------------------------------
@@ -225,7 +259,7 @@ def paths_of(known: KnownModel, copies: Sequence[Copy]) -> list[Path]:
 def candidates_for(known: KnownModel, copies: Sequence[Copy]) -> list[Path]:
     """Return `paths_of` a model, and then other copies with its names. Only their digests show which are the same."""
     found = paths_of(known, copies)
-    public = [copy for copy in copies if copy.place in ("fetched", "hub cache", "ollama")]
+    public = [copy for copy in copies if copy.place in ("fetched", "hub cache", "ollama", "lm studio")]
     for text in filter(None, (known.ref.hub_name, known.ref.name)):
         with suppress(CheckpointError, RequestError):
             if (copy := find(text, public)) is not None:
@@ -351,7 +385,11 @@ def _is_called(copy: Copy, text: str) -> bool:
         return True
     names = {name.lower() for name in (copy.name, *copy.aliases)}
     if copy.hub_name is not None:
-        full = {str(copy.hub_name).lower(), copy.hub_name.repository.lower()}
+        full = {str(copy.hub_name).lower()}
+        if not copy.hub_name.is_in_library and not (recommended_model(text) or recommended_as(text)):
+            full.add(copy.hub_name.repository.lower())
         names |= full | {name.partition("/")[2] for name in full}
+        if copy.hub_name.is_in_library and recommended_model(text) is not None:
+            return False
     texts = (str(parse_hub_name(text) or text), full_name(text))
     return any(one.lower().removesuffix(":latest") in names for one in texts)

@@ -13,8 +13,7 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.core.files import at_home, gguf_files, model_path, write_whole
-from meshmoe.model.hub.names import parse_hub_name
-from meshmoe.node.models.recommended import full_name
+from meshmoe.node.models.recommended import name_to_pull
 from meshmoe.switching.records import Ledger, ModelRef
 
 logger = logging.getLogger("meshmoe.node.model_history")
@@ -58,7 +57,7 @@ class KnownModel(msgspec.Struct, frozen=True):
             return False
         if text.strip().lower() == self.ref.name.lower():
             return True
-        on_hub = parse_hub_name(full_name(text))
+        on_hub = name_to_pull(text)
         return on_hub is not None and str(on_hub).lower() == self.ref.hub_name.lower()
 
 

@@ -3,7 +3,8 @@
 Letter case does not matter, and neither do Ollama's ``hf.co/`` prefix and ``:latest`` suffix. The owner and the tag may
 be left out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``. As a last
 resort, a name is read as the short name of a recommended model, or as one from Ollama's library, where ``qwen3:4b``
-means ``Qwen3-4B`` in any format.
+means ``Qwen3-4B`` in any format. A recommended name never means another quantization than its own, and the tag of a
+model that was pulled from Ollama's registry cannot be left out, because there it chooses the model's size.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 
 from meshmoe.core.errors import RequestError
-from meshmoe.model.hub.names import listed
-from meshmoe.node.models.recommended import full_name, recommended_model
+from meshmoe.model.hub.names import LIBRARY_HOST, USUAL, library_name, listed, quantization_of
+from meshmoe.model.hub.ollama import is_registry_off
+from meshmoe.node.models.recommended import RecommendedModel, full_name, recommended_model
 
 DEFAULT_NAME = "default"
 """Always means the mesh's model, as does an empty name."""
@@ -22,6 +24,8 @@ DEFAULT_NAME = "default"
 NAME_CHARS_MAX = 200
 
 _HOST = re.compile(r"\A(?:https?://)?(?:hf\.co|huggingface\.co)/", re.IGNORECASE)
+
+_LIBRARY_PREFIX = re.compile(r"\A(?:https?://)?(?:ollama\.com|registry\.ollama\.ai)/(?:library/)?")
 
 _OLLAMA_LIBRARY = {
     "all-minilm": "all-minilm-l6-v2",
@@ -46,13 +50,17 @@ def without_host(name: str) -> str:
 
 def _normalized(name: str) -> str:
     """Return the form in which names are compared."""
-    return without_host(name).lower().removesuffix(":latest")
+    plain = without_host(name).lower().removesuffix(":latest")
+    return _LIBRARY_PREFIX.sub(f"{LIBRARY_HOST}/", plain)
 
 
 @lru_cache(maxsize=1024)
 def _forms(name: str) -> tuple[str, ...]:
     """Return the ways to write a model's name, most specific first."""
     whole = _normalized(name)
+    if whole.startswith(f"{LIBRARY_HOST}/"):
+        short = whole.removeprefix(f"{LIBRARY_HOST}/")
+        return whole, short, short, short, short
     repository = re.split("[:@]", whole)[0]
     owner, slash, _ = repository.partition("/")
     start = len(owner) + 1 if slash else 0
@@ -69,10 +77,11 @@ def is_among(name: str, names: Iterable[str]) -> bool:
     return _normalized(name) in map(_normalized, names)
 
 
-def best_match(asked: str, groups: Sequence[Collection[str]]) -> tuple[int, str] | None:
+def best_match(asked: str, groups: Sequence[Collection[str]], *, is_strict: bool = False) -> tuple[int, str] | None:
     """Select a model. The closest match wins, and among equally close ones the earliest group.
 
-    ``groups`` has the names of the mesh's model, followed by groups with one name for each model.
+    ``groups`` has the names of the mesh's model, followed by groups with one name for each model. With
+    ``is_strict``, a name from Ollama's library does not stand for a similar model from Hugging Face.
 
     Returns:
         The index of the group and the name in it, or None if no name matches.
@@ -83,7 +92,13 @@ def best_match(asked: str, groups: Sequence[Collection[str]]) -> tuple[int, str]
     whole = _normalized(asked)
     in_ollama = _OLLAMA_LIBRARY.get(whole, whole.replace(":", "-"))
     # Each attempt compares with one of the `_forms`.
-    attempts = [(0, whole), (1, whole), (2, whole), (3, whole), (0, _normalized(full_name(whole))), (4, in_ollama)]
+    attempts = [(0, whole), (1, whole), (0, _normalized(full_name(whole)))]
+    if (model := recommended_model(whole)) is not None:
+        groups = [[name for name in names if _may_be(model, name)] for names in groups]
+    if model is None or not is_strict:
+        attempts += [(2, whole), (3, whole)]
+    if not is_strict:
+        attempts.append((4, in_ollama))
     for level, wanted in attempts:
         for index, names in enumerate(groups):
             found = [name for name in names if _forms(name)[level] == wanted]
@@ -98,10 +113,21 @@ def best_match(asked: str, groups: Sequence[Collection[str]]) -> tuple[int, str]
     return None
 
 
+def _may_be(model: RecommendedModel, name: str) -> bool:
+    """Return False if a name shows that it is not a recommended model: by its quantization, or by its registry."""
+    whole = _normalized(name)
+    own = model.hub_name.partition(":")[2].lower()
+    stated = quantization_of(whole.partition("@")[0].rpartition("/")[2].replace(":", "-")).removesuffix("-gguf")
+    is_same = not stated or stated.removeprefix("ud-") in ([own.removeprefix("ud-")] if own else map(str.lower, USUAL))
+    return is_same and not whole.startswith(f"{LIBRARY_HOST}/")
+
+
 def not_found(asked: str, mesh_name: str, others: Collection[str] = ()) -> RequestError:
     """Build the error for a name that matches no model."""
     also = f", and its nodes have {listed(others)}" if others else ""
     advice = "download another with `meshmoe model fetch OWNER/NAME`"
+    if library_name(asked) is not None and not is_registry_off():
+        advice += f", or one of Ollama's library with `meshmoe pull {asked.strip()}`"
     if (model := recommended_model(asked)) is not None:
         advice = f"download it ({model.download}) with `meshmoe pull {model.name}`"
     return RequestError(

@@ -1,8 +1,8 @@
 """Lists the models on this machine for `meshmoe.node.models.finding`, and chooses the directory for a download.
 
 The places are meshmoe's downloads (in the data directory, in ``storage``, or wherever ``--to`` has put them), Hugging
-Face's cache, Ollama's store, and the files that nodes have served or received. A download describes itself, so it is
-found after a move. This module does not import torch.
+Face's cache, Ollama's and LM Studio's stores, and the files that nodes have served or received. A download describes
+itself, so it is found after a move. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -14,25 +14,27 @@ import re
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from urllib.parse import quote, unquote
 
 import msgspec
 
-from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError
+from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, UnknownModelError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.hub import cache, local, ownership
-from meshmoe.model.hub.names import AmbiguousModelError, HubName, listed, parse_hub_name, stem_of
+from meshmoe.model.hub.lm_studio import lm_studio_dirs, lm_studio_models
+from meshmoe.model.hub.names import AmbiguousModelError, HubName, listed, parse_hub_name, short_name_of, stem_of
 from meshmoe.model.hub.ollama import ollama_dirs, ollama_models
 from meshmoe.model.hub.reuse import Stock
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
 from meshmoe.node.models.finding import DIGEST_CHARS, Copy, find, of_repository
 from meshmoe.node.models.history import read_history
 from meshmoe.node.models.matching import NAME_CHARS_MAX
-from meshmoe.node.models.recommended import recommended_model
+from meshmoe.node.models.recommended import name_to_pull, recommended_as, recommended_model
 from meshmoe.node.paths import (
     MODELS,
     data_dir,
@@ -76,13 +78,18 @@ def list_copies(state: Path | None = None) -> list[Copy]:
     with suppress(ConfigError):  # a user without a home directory has no downloads
         models = data_dir() / MODELS
     states = list(dict.fromkeys(path.resolve() for path in (state, *state_dirs()) if path is not None))
-    return [Copy("bundled", bundled.name, bundled, bundled), *copies_in(models, states, cache.folders(), ollama_dirs())]
+    found = copies_in(models, states, cache.folders(), ollama_dirs(), lm_studio_dirs())
+    return [Copy("bundled", bundled.name, bundled, bundled), *found]
 
 
 def copies_in(
-    models: Path | None, states: Sequence[Path], cached: Sequence[Path], ollama: Sequence[Path]
+    models: Path | None,
+    states: Sequence[Path],
+    cached: Sequence[Path],
+    ollama: Sequence[Path],
+    lm_studio: Sequence[Path] = (),
 ) -> list[Copy]:
-    """List the models in some places: downloads, state directories, folders of Hugging Face's cache, and Ollama's."""
+    """List the models in some places: downloads, state directories, Hugging Face's cache, Ollama's, LM Studio's."""
     found = [] if models is None else downloads(models)
     for one in states:
         with suppress(OSError):
@@ -90,7 +97,10 @@ def copies_in(
     for folder in cached:
         with suppress(OSError):
             found += _of_cache(folder)
-    return found + [Copy("ollama", name, path, path.parent) for name, path in ollama_models(ollama).items()]
+    found += [Copy("ollama", name, path, path.parent) for name, path in ollama_models(ollama).items()]
+    for name, path in lm_studio_models(lm_studio).items():
+        found.append(Copy("lm studio", name, path, path if path.is_dir() else path.parent))
+    return found
 
 
 def downloads(models: Path) -> list[Copy]:
@@ -161,7 +171,24 @@ def _download(name: HubName, directory: Path, pointer: Path | None) -> Copy:
         ggufs=tuple(file for file in files if file.lower().endswith(".gguf")),
         digests=frozenset(note.digest for note in notes_in(directory)),
         pointer=pointer,
+        pulled_as=_pulled_as(name, directory),
     )
+
+
+def _pulled_as(name: HubName, directory: Path) -> str:
+    """Return the short name that a download is listed under, provided that this name selects it."""
+    if name.is_in_library:
+        short = short_name_of(name if name.tag or name.revision else replace(name, tag="latest"))
+        return "" if recommended_model(short) else short
+    model = recommended_as(str(name))
+    return model.name if model is not None and local.pulled_as(directory) == model.name else ""
+
+
+def note_pulled(text: str, directory: Path) -> None:
+    """Have lists show a download under the recommended model's name ``text``. Any other text changes nothing."""
+    if (model := recommended_model(text)) is not None:
+        with suppress(OSError):
+            (directory / local.PULLED_FILE).write_text(model.name, "utf-8")
 
 
 def _of_node(state: Path) -> Iterator[Copy]:
@@ -216,7 +243,9 @@ def stock_for(directory: Path) -> Stock:
     In a directory of the user's choice they are copied, because the user may go on to change them.
     """
     files = [blob for ollama in ollama_dirs() for blob in ollama.glob("blobs/sha256-*")]
-    for place in dict.fromkeys(one.directory for one in list_copies() if one.place in ("fetched", "hub cache")):
+    for place in dict.fromkeys(
+        one.directory for one in list_copies() if one.place in ("fetched", "hub cache", "lm studio")
+    ):
         files += [place / name for name in local.visible_files(place)] if local.is_snapshot(place) else place.glob("*")
         if place != directory.resolve():  # an update may have been staged there before a mesh began to need the place
             files += place.glob(f"{local.STAGING}/[!.]*")
@@ -301,8 +330,8 @@ def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
         if name is None or name.tag or cache.is_offline():
             raise
         return str(name)  # the hub may have the default quantization, which is not among those in the cache
-    if found is None and name is None and (model := recommended_model(named)) is not None:
-        name = parse_hub_name(model.hub_name)
+    if found is None and name is None and (recommended_model(named) or not cache.is_offline()):
+        name = name_to_pull(named)
     if found is not None and found.unsure and not unless_unsure:
         if not cache.is_offline():
             return str(name or found.name)
@@ -325,14 +354,16 @@ def warn_unsure(copy: Copy, why: object) -> None:
     logger.warning("using %s without %s, which the hub may have: %s", copy.path, " and ".join(copy.unsure), why)
 
 
-def unknown_name(text: str) -> CheckpointError:
-    """Build the error for a short name that `find` does not know, such as one from Ollama's library."""
+def unknown_name(text: str, elsewhere: str = "") -> CheckpointError:
+    """Build the error for a short name that `find` does not know. ``elsewhere`` says where else it is missing."""
     from meshmoe.node.models.choosing import what_fits  # too slow to import for a name that is known
 
     names = {copy.name for copy in list_copies() if copy.is_complete}
-    return CheckpointError(
-        f"no model named {text[:NAME_CHARS_MAX]!r} is on this machine: give a path, one of {listed(names)}, or a model "
-        f"to download, by its OWNER/NAME on Hugging Face or a recommended name; {what_fits()}"
+    where = f"on this machine {elsewhere}".strip()
+    return UnknownModelError(
+        f"no model named {text[:NAME_CHARS_MAX]!r} is {where}: give a path, one of {listed(names)}, or a model "
+        f"to download, by its OWNER/NAME on Hugging Face, its name in Ollama's library or a recommended name; "
+        f"{what_fits()}"
     )
 
 
@@ -374,11 +405,14 @@ def place_for(named: str) -> Path:
     if own := [copy for copy in copies if copy.name.lower() == str(name).lower()]:
         return min(own, key=lambda copy: not copy.is_complete).directory
     owner, _, short = name.repository.rpartition("/")
+    owner = owner.replace("/", "-")
     words = [stem_of(name.tag)] if name.tag.lower().endswith(".gguf") else [short, name.tag]
     plain = re.sub(r"[^\w.-]+", "-", "-".join(filter(None, [*words, name.revision])))
     taken = {*map(system.read_pointer, (data_dir() / MODELS).glob("*/*")), *(copy.directory for copy in copies)}
     taken.discard(system.read_pointer(_pointer_of(name)))
-    for place in (models / plain, models / f"{owner}-{plain}"):
+    # A directory's name selects its model too, so it must not be a short name that means another one.
+    is_misleading = name.is_in_library and (short_name_of(name) == str(name) or recommended_model(plain) is not None)
+    for place in (models / plain, models / f"{owner}-{plain}")[is_misleading:]:
         if place.resolve() not in taken:
             return place
     return models / f"{owner}-{plain}-{hashlib.sha256(str(name).encode()).hexdigest()[:8]}"

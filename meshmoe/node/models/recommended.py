@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from meshmoe.model.hub.names import HubName, library_name, parse_hub_name
+from meshmoe.model.hub.ollama import is_registry_off
+
 
 @dataclass(frozen=True, slots=True)
 class RecommendedModel:
@@ -52,6 +55,20 @@ def recommended_model(name: str) -> RecommendedModel | None:
     """Return the model that a short name stands for, in any letter case and with or without ``:latest``."""
     wanted = name.strip().lower().removesuffix(":latest")
     return next((model for model in RECOMMENDED if model.name == wanted), None)
+
+
+def recommended_as(hub_name: str) -> RecommendedModel | None:
+    """Return the model that has exactly this name on Hugging Face, in any letter case."""
+    return next((model for model in RECOMMENDED if model.hub_name.lower() == hub_name.lower()), None)
+
+
+def name_to_pull(text: str) -> HubName | None:
+    """Return what a name downloads: a recommended model, one on Hugging Face, or else one of Ollama's library.
+
+    Raises:
+        CheckpointError: The text is a URL, but not that of a model.
+    """
+    return parse_hub_name(full_name(text)) or (None if is_registry_off() else library_name(text))
 
 
 def full_name(name: str) -> str:

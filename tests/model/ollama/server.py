@@ -1,4 +1,4 @@
-"""Runs conda-forge's Ollama on loopback. It only converts local checkpoints, and never contacts its registry."""
+"""Runs conda-forge's Ollama on loopback. It converts local checkpoints, and never contacts the real registry."""
 
 import subprocess
 import time

@@ -76,7 +76,7 @@ def test_a_name_that_fits_several_models_is_refused_with_them(asked, listed):
         *((text, "None") for text in ("https://example.com/Org/Name", "registry.ollama.ai/library/llama3", "a/b c")),
     ],
 )
-def test_only_names_on_the_hub_can_be_pulled(text, expected):
+def test_only_names_on_the_hub_and_in_ollamas_registry_can_be_pulled(text, expected):
     assert str(pullable_name(text)) == expected
 
 
