@@ -2,11 +2,11 @@
 
 - A pull runs ``meshmoe model fetch`` on the node that receives it, with that node's ``$HF_ENDPOINT`` and ``$HF_TOKEN``.
   It runs no code from the repository.
-- Only ``[hf.co/]OWNER/NAME[:TAG][@REVISION]`` and the recommended models can be downloaded. Other names from Ollama's
-  library, such as ``llama3.2``, and other hosts are refused.
-- Over TCP, both routes need the API key, or ``--allow-pull`` and a client on loopback.
+- ``[hf.co/]OWNER/NAME[:TAG][@REVISION]``, the recommended models and those of Ollama's registry can be downloaded.
+  Other hosts are refused.
+- Over TCP, both routes need the API key, the owner's key, or ``--allow-pull`` and a client on loopback.
 - A delete unloads the model, and then does what ``meshmoe model rm`` does. It is refused for the mesh's model, for
-  another node's model, for a ``--local-model`` or one of Ollama's, and while the model is answering requests.
+  another node's model, for a ``--local-model`` or another program's, and while it is answering requests.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, 
 from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.model.hub.names import HubName
 from meshmoe.node.local.download import DownloadProgress, download, pullable_name
+from meshmoe.node.local.registry import ModelRegistry, Selection
 from meshmoe.node.models.matching import NAME_CHARS_MAX, is_among
-from meshmoe.node.models.recommended import recommended_model
+from meshmoe.node.models.recommended import full_name, recommended_as, recommended_model
 from meshmoe.node.models.removal import remove_model
 from meshmoe.node.settings import NodeSettings
 
@@ -62,28 +63,39 @@ async def pull(request: Request) -> ASGIApp:
         if name is None or not registry.mesh.model_name:
             raise
         selection = None  # the node that has the model is unavailable, so this one needs its own copy
-    if name is None or (selection is not None and selection.is_mesh_model):
+    if name is None or (selection is not None and _needs_no_download(body.named, name, selection, registry)):
         return JsonResponse(_SUCCESS)
-    is_available = selection is not None and (
-        is_among(str(name), [selection.name]) or recommended_model(body.named) is not None
-    )
+    is_available = selection is not None and is_among(str(name), [selection.name])
     try:
         settings = _require_permission(request, "download")
     except RequestError:
-        if is_available:
+        if is_available or (selection is not None and "/" not in body.named):
             return JsonResponse(_SUCCESS)
         raise
     if settings.models_dir is None or settings.local_memory_bytes == 0:
         advice = "pull on another node, or run `meshmoe pull` on its machine"
         raise RequestError(f"this node runs no local models: {advice}", http_status=409)
     if selection is not None and is_available:
-        if selection.entry is not None and selection.entry.is_ollamas and recommended_model(body.named) is not None:
-            return JsonResponse(_SUCCESS)
         name = pullable_name(selection.name) or name  # its spelling, so that no second copy is made
+    model = recommended_model(body.named)
+    wanted = str(name) if model is None else model.name  # which lists then show
     if body.stream is False:
-        await _pull(request, name, _ignore)
+        await _pull(request, wanted, _ignore)
         return JsonResponse(_SUCCESS)
-    return _PullStream(request, name)
+    return _PullStream(request, wanted)
+
+
+def _needs_no_download(asked: str, name: HubName, selection: Selection, registry: ModelRegistry) -> bool:
+    """Return whether a pull of ``name`` is satisfied by the model that its text already selects."""
+    names = registry.mesh_names() if selection.is_mesh_model else [selection.name]
+    if is_among(str(name), names):
+        return selection.is_mesh_model  # any other download is updated
+    if is_among(asked, names):  # Ollama's own download, or a name that the user has given to a model
+        return True
+    if recommended_as(str(name)) is not None:
+        return False
+    is_other_tag = any(is_among(asked, [one.partition(":")[0]]) and ":" in one for one in names)
+    return not is_other_tag if name.is_in_library else selection.is_mesh_model
 
 
 async def _ignore(_progress: DownloadProgress) -> None:
@@ -92,32 +104,33 @@ async def _ignore(_progress: DownloadProgress) -> None:
 
 def _not_on_hub(name: str) -> RequestError:
     return RequestError(
-        f"the model {name[:NAME_CHARS_MAX]!r} does not exist here, and only Hugging Face models can be pulled: write "
-        "hf.co/OWNER/NAME[:TAG], such as hf.co/unsloth/Qwen3-4B-GGUF:Q4_K_M",
+        f"the model {name[:NAME_CHARS_MAX]!r} does not exist here, and cannot be pulled: give a name from Ollama's "
+        "library, or hf.co/OWNER/NAME[:TAG], such as hf.co/unsloth/Qwen3-4B-GGUF:Q4_K_M",
         param="model",
         code="model_not_found",
         http_status=404,
     )
 
 
-async def _pull(request: Request, name: HubName, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
+async def _pull(request: Request, name: str, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
     downloads: set[str] = request.app.state.downloads
-    if str(name).lower() in downloads:
+    key = full_name(name).lower()
+    if key in downloads:
         raise RequestError(f"{name} is being downloaded already: wait for that pull to end", http_status=409)
     if len(downloads) >= _DOWNLOADS_MAX:
         raise OverloadedError(f"{_DOWNLOADS_MAX} models are being downloaded already: try again when one is complete")
-    downloads.add(str(name).lower())
+    downloads.add(key)
     try:
         await while_wanted(request, partial(download, name, report))
     finally:
-        downloads.remove(str(name).lower())
+        downloads.remove(key)
     await registry_of(request).refresh()
 
 
 class _PullStream:
     """The ASGI response that downloads a model and streams the progress."""
 
-    def __init__(self, request: Request, name: HubName) -> None:
+    def __init__(self, request: Request, name: str) -> None:
         self._request = request
         self._name = name
         self._latest: dict[str, Any] = {"status": "pulling manifest"}
@@ -161,12 +174,18 @@ async def delete(request: Request) -> Response:
         raise RequestError("model is missing", param="model", code="missing_required_parameter")
     settings = _require_permission(request, "delete")
     selection = await registry.select(name)
-    if selection.is_mesh_model:
+    wanted = pullable_name(name)
+    is_exact = wanted is None or is_among(str(wanted), [selection.name]) or is_among(name, [selection.name])
+    if wanted is not None and recommended_as(str(wanted)) is not None and not is_exact:
+        why = f"is only similar to {name}: give its own name to delete it"
+    elif selection.is_mesh_model:
         why = "is the mesh's model: switch to another with `meshmoe model use` first"
     elif selection.entry is None:
         why = f"is on node {selection.peers[0]}: delete it there"
     elif selection.entry.is_ollamas:
         why = "belongs to Ollama, whose files meshmoe never changes: delete it there"
+    elif selection.entry.is_lm_studios:
+        why = "belongs to LM Studio, whose files meshmoe never changes: delete it there"
     elif selection.entry.is_cached:
         why = "is in Hugging Face's cache, whose files meshmoe never changes: delete it with `hf cache rm`"
     elif "/" not in selection.name:  # a downloaded model has an owner
@@ -183,13 +202,15 @@ async def delete(request: Request) -> Response:
 def may_change_models(request: Request) -> bool:
     """Return whether a request may download, delete or switch models.
 
-    That is so on the local socket, with the API key, and on loopback with ``--allow-pull``.
+    That is so on the local socket, with the API key or the owner's, and on loopback with ``--allow-pull``.
     """
     host = registry_of(request).host
     if host is None:
         return False
     # On a node with a key, the middleware lets no request over TCP reach these routes without it.
     if not request.scope["state"]["over_tcp"] or request.app.state.has_api_key:
+        return True
+    if request.app.state.owner.is_owner(request.headers):
         return True
     peer = ip_address(request.scope["client"][0].partition("%")[0])
     return host.settings.allow_pull and (getattr(peer, "ipv4_mapped", None) or peer).is_loopback

@@ -39,6 +39,7 @@ from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
 from meshmoe.core.units import parse_keep_alive_s, parse_memory_size, parse_size, parse_tokens
 from meshmoe.engine.speculative import parse_draft_mode
+from meshmoe.model.hub.lm_studio import lm_studio_dirs
 from meshmoe.model.hub.ollama import ollama_dirs
 from meshmoe.node.cluster.addresses import everywhere, is_here_only
 from meshmoe.node.models.finding import Flags, Start, choose_model
@@ -182,6 +183,7 @@ def join(  # noqa: D103 - the help text stands above
         defaults=RequestDefaults(system_prompt or "", reasoning, sampling),
         models_dir=_models_dir(),
         ollama_dirs=ollama_dirs(),
+        lm_studio_dirs=lm_studio_dirs(),
         offers_hub_cache=True,
         local_memory_bytes=local_memory_bytes,
         keep_alive_s=parse_keep_alive_s(keep_alive),
@@ -194,7 +196,7 @@ def join(  # noqa: D103 - the help text stands above
     if links is not None:
         settings = _on_emulated_links(settings, links)
     if is_dry_run():  # only the hosts can be checked, because a running node may hold the ports
-        _check_ports(settings.http and (settings.http[0], 0), (settings.listen[0], 0))
+        check_ports(settings.http and (settings.http[0], 0), (settings.listen[0], 0))
         return settings, named
     if discovery is None:
         discovery = not is_here_only(settings.listen[0])
@@ -224,7 +226,7 @@ def join(  # noqa: D103 - the help text stands above
             own_key_pair(state)  # report an unwritable directory now, before the slow import of torch
         if model is not None and start.follows is not None:
             log_following(model, start.follows)
-        settings = dataclasses.replace(settings, model=fetched(named, log.console(), note))
+        settings = dataclasses.replace(settings, model=fetched(named, log.console(), note, asked=model or ""))
         if start.model is not None and start.is_optional:
             settings = _with_model_if_available(settings, start.model, log.console(), note)
         if draft_model is not None:
@@ -324,10 +326,11 @@ def check_places(settings: NodeSettings) -> None:
         ConfigError: A port or the socket is in use or cannot be bound.
     """
     with listening_unix_socket(settings.socket_path):
-        _check_ports(settings.http, settings.listen)
+        check_ports(settings.http, settings.listen)
 
 
-def _check_ports(http: tuple[str, int] | None, listen: tuple[str, int | None]) -> None:
+def check_ports(http: tuple[str, int] | None, listen: tuple[str, int | None]) -> None:
+    """Bind and release the ports of ``--http`` and ``--listen``. Raises `ConfigError`."""
     import zmq
 
     from meshmoe.transport.zmq_options import DEFAULT_KNOBS, bind_lanes

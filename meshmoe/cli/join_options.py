@@ -205,7 +205,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "--allow-pull",
             is_flag=True,
             help="Let clients of a loopback --http address download, delete and switch models without an API key, as "
-            "the web page and `ollama pull` do.",
+            "`ollama pull` does. A page from `meshmoe open` may always do that.",
         ),
         socket_option,
     ),

@@ -37,8 +37,9 @@ class _Lazy(NamedTuple):
 
 _SECTIONS = {
     "Everyday commands": {
+        "run": _Lazy("meshmoe.cli.run", "run", "Chat with a model, or complete a prompt."),
+        "open": _Lazy("meshmoe.cli.page", "open_page", "Open the web page in your browser."),
         "join": _Lazy("meshmoe.cli.join", "join", "Start a node, which creates a mesh or joins one."),
-        "run": _Lazy("meshmoe.cli.run", "run", "Complete a prompt, or chat with the model."),
         "launch": _Lazy("meshmoe.cli.launch.command", "launch", "Start a coding agent with this node's model."),
         "status": _Lazy("meshmoe.cli.status", "status", "Show the mesh's health, model, nodes and speed."),
         "leave": _Lazy("meshmoe.cli.node", "leave", "Hand this node's weights over to other nodes, then stop it."),
@@ -47,9 +48,9 @@ _SECTIONS = {
         ),
     },
     "Models": {
-        "pull": _Lazy("meshmoe.cli.manage.models", "pull", "Download a model from Hugging Face."),
+        "pull": _Lazy("meshmoe.cli.manage.models", "pull", "Download a model from Hugging Face or Ollama."),
         "list": _Lazy(
-            "meshmoe.cli.manage.models", "list_models", "List the models, including those that Ollama has downloaded."
+            "meshmoe.cli.manage.models", "list_models", "List the models, including Ollama's and LM Studio's."
         ),
         "ps": _Lazy("meshmoe.cli.manage.models", "ps", "List the models that are loaded."),
         "show": _Lazy("meshmoe.cli.manage.models", "show", "Describe a model, and say whether it fits."),
@@ -91,11 +92,11 @@ _HELP = """Run an LLM that is too large for one machine on several of them.
 Each machine runs one node, and the nodes form a mesh without a head node. Mixture-of-Experts and dense models work.
 
 \b
-  meshmoe join                           start a mesh, and choose its model
-  meshmoe join --model OWNER/NAME        start one with a Hugging Face model
+  meshmoe run qwen3.5:4b                 download a model, and chat
+  meshmoe open                           chat in your browser
+  meshmoe join                           run a node in the foreground
   meshmoe join --peer mm1-kZKt...        add a machine, with a join token
   meshmoe run                            chat with the mesh's model
-  meshmoe run qwen3.5:4b                 download another model, and chat
   meshmoe run --chat "What is a mesh?"   ask one question
   meshmoe run "telescope: an"            complete a prompt
   meshmoe status                         show health, nodes and speed
@@ -129,6 +130,12 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the subcommand. For one of Ollama's, the error names the equivalent."""
+        if args[0] == "help" and not ctx.resilient_parsing:  # `meshmoe help model use` is `meshmoe model use --help`
+            words = [word for word in args[1:] if word != "help" and not word.startswith("-")]
+            if not words:
+                click.echo(ctx.get_help())
+                ctx.exit()
+            args = [*words, "--help"]
         if args[0] in _OLLAMA_COMMANDS and not ctx.resilient_parsing:
             ctx.fail(f"No such command {args[0]!r}. {_OLLAMA_COMMANDS[args[0]]}")
         return super().resolve_command(ctx, args)

@@ -99,7 +99,7 @@ async def show_progress(node: Node, console: Console) -> None:
     """Show the node's progress until cancelled."""
     import trio
 
-    with _showing(console) as show:
+    with showing(console) as show:
         while True:
             status = node.status()
             show(steps(status))
@@ -152,7 +152,7 @@ async def _show_batch(node: Node, console: Console, loading: LoadingProgress) ->
     console.print(f"{what}; requests are served meanwhile", soft_wrap=True)
     began_bytes = loading.done_bytes
     busy_s = trio.current_time()
-    with _showing(console) as show:
+    with showing(console) as show:
         while trio.current_time() - busy_s < _SETTLED_S:
             done_bytes = loading.done_bytes - began_bytes
             total_bytes = done_bytes + loading.left_bytes
@@ -184,7 +184,7 @@ def _holdings_note(status: NodeStatus) -> str:
 
 
 @contextmanager
-def _showing(console: Console) -> Iterator[Callable[[list[Step]], None]]:
+def showing(console: Console) -> Iterator[Callable[[list[Step]], None]]:
     """Yield a function that shows the current steps, in place of the earlier ones."""
     from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 

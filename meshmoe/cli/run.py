@@ -18,19 +18,23 @@ from meshmoe.cli.chat.conversation import Conversation
 from meshmoe.cli.chat.files import load_chat
 from meshmoe.cli.chat.input import stdin_errors
 from meshmoe.cli.chat.models import (
+    AS_PROMPT,
     Client,
+    advising,
     available_name,
     chosen_model,
     describe,
     hint_at_base_model,
     introduce,
     is_model_name,
+    may_be_model,
     may_be_name,
     require_model,
 )
 from meshmoe.cli.chat.output import Output, hint, warn
 from meshmoe.cli.client import FailoverClient
 from meshmoe.cli.options import FILE, REASONING, sampling_options, socket_option
+from meshmoe.cli.starting.terminal import can_ask, lacks_node
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import decode_text
 from meshmoe.core.system import system
@@ -39,6 +43,9 @@ from meshmoe.node.models.recommended import recommended_model
 
 _MAX_TOKENS_DEFAULT = 256
 """The default limit for a completion, which has no natural end. Chat replies end by themselves and get no limit."""
+
+_IN_QUOTES = "Put a prompt of several words in quotes"
+_AS_ONE_PROMPT = "To send the words as a prompt, put them in quotes and add `--model default`"
 
 
 @click.command(context_settings={"allow_extra_args": True})
@@ -99,8 +106,10 @@ def run(
 ) -> None:
     """Generate a continuation of PROMPT, or a reply to it with --chat.
 
-    `meshmoe run MODEL PROMPT` asks that model, as Ollama does. In a terminal, it offers to download a recommended
-    model such as qwen3.5:4b, or OWNER/NAME from Hugging Face. A lone PROMPT of such a form needs `--model default`.
+    `meshmoe run MODEL PROMPT` asks that model, as Ollama does. In a terminal, it offers to download the model: a
+    recommended one such as qwen3.5:4b, any other from Ollama's library, or OWNER/NAME from Hugging Face. If this
+    machine has no node, it then starts one in the background, which `meshmoe leave` stops. A PROMPT of one word that
+    could be a model's name needs `--model default`.
 
     If PROMPT is `-`, it is read from standard input unchanged. Otherwise, piped input is placed before PROMPT, unless
     a shell loop is reading that input line by line.
@@ -114,20 +123,35 @@ def run(
     own_socket = None if nodes else socket_path
     piped = None
     saved = None
-    if words := click.get_current_context().args:
+    words = click.get_current_context().args
+    is_message = (
+        chat or file is not None or system_prompt is not None or bool(images) or bool(sampling.get("reasoning"))
+    )
+    is_named = model is None and prompt is not None and _is_name(prompt, is_message and not words, is_interactive)
+    if own_socket is not None and lacks_node(own_socket):
+        from meshmoe.cli.starting.background import start_node  # too slow to import for every prompt
+
+        name = prompt if is_named else model
+        with advising(_AS_ONE_PROMPT if words else AS_PROMPT):
+            start_node(own_socket, None if is_default(name) else name)
+    if words:
         model = _leading_model(client, str(prompt), model, own_socket)
         prompt = " ".join(words)
         chat = True
-    elif model and recommended_model(model) is not None:
+    elif model and (recommended_model(model) is not None or (can_ask() and may_be_model(model))):
         model = require_model(client, model, own_socket)
     elif model:
         model = available_name(client, model) or model
-    elif prompt and is_model_name(prompt) and not (is_interactive and _is_saved_chat(prompt)):
+    elif prompt and is_named:
         model = require_model(client, prompt, own_socket)
         piped = _piped()
-        prompt = "" if piped.strip() or images else None  # as in `cat question.txt | ollama run MODEL`
-        chat = chat or prompt is not None
-        if prompt is None and not is_interactive:
+        if piped.strip() or images:  # as in `cat question.txt | ollama run MODEL`
+            prompt = ""
+            chat = True
+        elif is_interactive:
+            prompt = None
+        elif is_model_name(prompt) or "kind" in describe(client, model).get("meshmoe", {}):
+            # Any other word that happens to name the mesh's model stays a script's prompt.
             raise click.UsageError(f"{model} is a model: add a prompt, or pipe one in")
     elif prompt and may_be_name(prompt) and is_interactive and not as_json:
         if model := chosen_model(client, prompt):
@@ -140,8 +164,7 @@ def run(
     elif prompt and may_be_name(prompt) and (piped := _piped()).strip() and (model := chosen_model(client, prompt)):
         prompt = ""  # as in `cat question.txt | ollama run MODEL`
         chat = True
-    chat = chat or file is not None or system_prompt is not None or bool(images) or bool(sampling.get("reasoning"))
-    chat = chat or (is_interactive and prompt is None)
+    chat = chat or is_message or (is_interactive and prompt is None)
     if prompt is None and (images or not chat):
         raise click.UsageError("Missing argument 'PROMPT'")
     if prompt == "-":
@@ -184,8 +207,11 @@ def run(
         warn("The text was cut off, because the context is full.")
 
 
-def _is_saved_chat(name: str) -> bool:
-    return may_be_name(name) and load_chat(name) is not None
+def _is_name(word: str, is_message: bool, is_interactive: bool) -> bool:
+    """Return whether the first argument is meant as a model's name. A chat message may be any ordinary word."""
+    if is_interactive and may_be_name(word) and load_chat(word) is not None:
+        return False
+    return is_model_name(word) if is_message else may_be_model(word)
 
 
 def _leading_model(client: Client, first: str, flag: str | None, socket_path: Path | None) -> str | None:
@@ -196,12 +222,12 @@ def _leading_model(client: Client, first: str, flag: str | None, socket_path: Pa
     """
     if flag is None and is_default(first):
         return None
-    if flag is None and is_model_name(first):
-        return require_model(client, first, socket_path)
+    if flag is None and (is_model_name(first) or (may_be_model(first) and can_ask())):
+        return require_model(client, first, socket_path, _AS_ONE_PROMPT)
     if flag is None and (model := chosen_model(client, first)) is not None:
         return model
     problem = f"No model is named {first[:80]!r}" if flag is None else "--model names the model already"
-    raise click.UsageError(f"{problem}. Put a prompt of several words in quotes; `meshmoe list` shows the models")
+    raise click.UsageError(f"{problem}. {_IN_QUOTES}; `meshmoe list` shows the models")
 
 
 def _connect(nodes: tuple[str, ...]) -> Client:

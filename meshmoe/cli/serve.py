@@ -8,7 +8,7 @@ import logging
 import signal
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ from rich.console import Console
 from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.logs import Log
+from meshmoe.cli.options import socket_flag
 from meshmoe.cli.progress import (
     better_model,
     first_request,
@@ -30,7 +31,6 @@ from meshmoe.cli.progress import (
 )
 from meshmoe.cli.starting.model_offers import first_model, suggest_after_joins
 from meshmoe.core.errors import CheckpointError, ConfigError, JoinError, NotReadyError
-from meshmoe.core.files import default_socket_path
 from meshmoe.core.messages import Endpoints
 from meshmoe.core.start_phases import describe_start, start_phase
 from meshmoe.core.starting import remove_note
@@ -123,6 +123,7 @@ async def _live_announced(
 
             start_driver()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
+        from meshmoe.api.http.owner import OwnerAccess
         from meshmoe.api.http.server import serve_api
         from meshmoe.node.node import Node
 
@@ -140,6 +141,7 @@ async def _live_announced(
             settings = dataclasses.replace(settings, model=chosen)
     api_scope = trio.CancelScope()
     api_ended = trio.Event()
+    owner = OwnerAccess()
 
     async def api(*, task_status: trio.TaskStatus[ApiAddresses]) -> None:
         with api_scope:
@@ -151,6 +153,7 @@ async def _live_announced(
                 origins=settings.cors_origins,
                 networks=settings.trusted_networks,
                 tls=settings.tls,
+                owner=owner,
                 task_status=task_status,
             )
         api_ended.set()
@@ -173,6 +176,9 @@ async def _live_announced(
     async with trio.open_nursery() as nursery:
         addresses: ApiAddresses = await nursery.start(api)
         remove_note(settings.socket_path)
+        if sys.stderr.isatty():
+            with suppress(ConfigError):  # `meshmoe open` reports it
+                owner.page_url()
         nursery.start_soon(end_reading)
         nursery.start_soon(_handle_signals, node, console, nursery)
         if settings.links_file is not None and system.hangup_signal is not None:
@@ -251,6 +257,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
     console.print(
         f"[bold]{status.node}[/] serves [bold]{status.model.name}[/] on {node.settings.socket_path}", soft_wrap=True
     )
+    where = socket_flag(node.settings.socket_path)
     if http is not None:
         host = endpoints_now(Endpoints(http[0], http[1]), None).host  # a browser cannot open a wildcard address
         scheme = "http" if node.settings.tls is None else "https"
@@ -258,7 +265,8 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         console.print(f"  page: {url}/      API: {url}/v1", markup=False, soft_wrap=True)
     else:
         keep = f"`meshmoe settings set http {_USUAL_HTTP}` keeps that"
-        console.print(f"  web page and API port: off; start with --http {_USUAL_HTTP} ({keep})", soft_wrap=True)
+        console.print(f"  web page: meshmoe open{where}", markup=False, soft_wrap=True)
+        console.print(f"  API port: off; start with --http {_USUAL_HTTP} ({keep})", soft_wrap=True)
     console.print(
         f"  capacity for {status.part}s: {format_size(me.capacity_bytes)} of "
         f"{format_size(status.model.expert_bytes_total)}"
@@ -272,8 +280,6 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
     if status.gpu is not None:
         console.print(f"  GPU: {status.gpu.name}, {format_size(status.gpu.memory_bytes)}", markup=False)
     print_join_command(console, status, node.settings)
-    socket = node.settings.socket_path
-    where = "" if socket == default_socket_path() else f" --socket {system.shell_word(str(socket))}"
     try:
         example = first_request(status.model.name, chats=bool(node.tokenizer.chat_template))
     except NotReadyError:  # the mesh has switched again

@@ -51,13 +51,20 @@ def remove_note(socket_path: Path) -> None:
         system.remove(_path_of(socket_path))
 
 
-def no_node_error(socket_path: Path) -> NoNodeError:
-    """Return the error for a socket at which nothing listens."""
+def starting_activity(socket_path: Path) -> str | None:
+    """Return what a starting node is doing, which may be empty, or None if no node is starting at a socket."""
     with suppress(OSError, msgspec.MsgspecError):
         note = msgspec.json.decode(_path_of(socket_path).read_bytes(), type=_Note)
         if _is_running(note):
-            activity = f" ({note.activity})" if note.activity else ""
-            return NoNodeError(f"this machine's node is still starting{activity}: try again once it serves")
+            return note.activity
+    return None
+
+
+def no_node_error(socket_path: Path) -> NoNodeError:
+    """Return the error for a socket at which nothing listens."""
+    if (activity := starting_activity(socket_path)) is not None:
+        doing = f" ({activity})" if activity else ""
+        return NoNodeError(f"this machine's node is still starting{doing}: try again once it serves")
     return NoNodeError(
         f"no node answers at {socket_path}: start one with `meshmoe join`, or name its socket with --socket"
     )

@@ -75,9 +75,10 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"}
         machine = Machine("laptop", root / "laptop", environment)
         stack.callback(machine.cut_power)
-        machine.type("meshmoe join --http 127.0.0.1:11434 --allow-pull")
-        url = f"http://127.0.0.1:{machine.port}/"
-        page = opened(url)
+        machine.type("meshmoe join")
+        link = machine.type("meshmoe open --print").strip()
+        url = link.partition("#")[0]
+        page = opened(link)
         page.get_by_role("link", name="Choose a chat model").click()
         smallest = card(page, SMALLEST.name)
         expect(smallest).to_contain_text("Fits this mesh")
@@ -114,7 +115,18 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         expect(card(page, SMALLEST.name)).to_contain_text("In use")
         expect(card(page, "edge-12m").locator(".facts")).to_contain_text("Fits this mesh")
 
+        assert "secret" not in page.url
+        for address in (url, link):  # other browsers, without the secret and with the used one
+            other = opened(address)
+            expect(other.locator("#state-text")).to_contain_text("run `meshmoe open`")
+            expect(other.locator("#key-form")).to_be_hidden()
+            other.close()
+        opened.problems[:] = [text for text in opened.problems if not re.search("status of 40[13]", text)]
+        for path in ("api/pull", "mesh/model"):
+            assert httpx.post(url + path, json={"name": SMALLEST.hub_name}).status_code == 401
+
         # The permission covers listed models, but neither paths nor the mesh's membership.
+        key = {"authorization": "Bearer " + page.evaluate("localStorage.getItem('meshmoe-owner')")}
         for path, body in (("mesh/model", {"path": str(repository)}), ("mesh/tokens", {})):
-            assert httpx.post(url + path, json=body).json()["error"]["code"] == "socket_only"
-        assert httpx.post(f"{url}mesh/model", json={"name": str(repository)}).status_code == 404
+            assert httpx.post(url + path, json=body, headers=key).json()["error"]["code"] == "socket_only"
+        assert httpx.post(f"{url}mesh/model", json={"name": str(repository)}, headers=key).status_code == 404

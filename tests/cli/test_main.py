@@ -37,6 +37,12 @@ def test_help_shows_how(invoke: Invoke) -> None:
     assert "  chaos " in rest
 
 
+@pytest.mark.parametrize("words", [(), ("run",), ("ls",), ("model", "use")])
+def test_help_is_a_command_too(invoke: Invoke, words: tuple[str, ...]) -> None:
+    result = invoke("help", *words)
+    assert (result.exit_code, result.stdout) == (0, invoke(*words, "--help").stdout)
+
+
 @pytest.mark.parametrize("command", ["run", "status", "leave"])
 def test_every_command_has_help(invoke: Invoke, command: str) -> None:
     result = invoke(command, "--help")

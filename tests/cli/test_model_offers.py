@@ -91,6 +91,16 @@ def test_a_name_is_never_taken_for_a_prompt(served, invoke, monkeypatch, name, w
     assert words in result.stderr
 
 
+@pytest.mark.parametrize("name", ["medgemma", "orca-mini", "cogito", "yi", "MedGemma", "r1-1776", "summarize"])
+def test_a_lone_word_that_names_no_model_is_refused_unless_it_is_a_message(served, invoke, monkeypatch, name):
+    monkeypatch.setenv("MESHMOE_OLLAMA_REGISTRY", "never asked by a script")
+    result = invoke("run", name)
+    assert (result.exit_code, served.service.requests) == (2, [])
+    assert f"`meshmoe pull {name}`" in result.stderr
+    assert invoke("run", name, "--model", "default", "--max-tokens", "1").exit_code == 0
+    assert "No model is named" not in invoke("run", name, "--chat", "--max-tokens", "1").stderr
+
+
 def test_a_name_can_be_sent_as_a_prompt(served, invoke):
     assert invoke("run", "--model", "default", "and/or", "--max-tokens", "1").exit_code == 0
 
@@ -120,7 +130,7 @@ def first_model(tmp_path, monkeypatch, free_gib, typed, disk_gb=1000, device="cp
     monkeypatch.setattr(model_offers, "can_ask", lambda: True)
     monkeypatch.setattr("meshmoe.node.offers.memory", lambda: SimpleNamespace(available_bytes=free_gib * GIB))
     monkeypatch.setattr(model_offers.shutil, "disk_usage", lambda _: SimpleNamespace(free=disk_gb * 1e9))
-    monkeypatch.setattr(model_offers, "fetched", lambda model, *_: model)
+    monkeypatch.setattr(model_offers, "fetched", lambda model, *_, **__: model)
     monkeypatch.setattr(system, "wait_readable", lambda *_: typed is not None)
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
     chosen = node_settings(tmp_path, "a", None, 1.0, capacity=None, device=device)

@@ -474,15 +474,15 @@ def test_what_is_piped_beside_a_prompt_comes_before_it(served: Served, tmp_path:
     with (tmp_path / "lines").open() as lines:
         assert start("run", "--chat", "Add.", "--max-tokens", "1", stdin=lines).wait(60) == 0
     for flags, text in ((["--chat"], b"A diff\n"), ([], b"Once "), (["--chat"], b"")):
-        process = start("run", "say", "--max-tokens", "1", *flags, stdin=subprocess.PIPE)
+        process = start("run", "Say", "--max-tokens", "1", *flags, stdin=subprocess.PIPE)
         assert process.communicate(text, timeout=60)[1] == b""
-    asked = ["User: 1\n2\n\nAdd.", "User: A diff\n\nsay", "Once say", "User: say"]
+    asked = ["User: 1\n2\n\nAdd.", "User: A diff\n\nSay", "Once Say", "User: Say"]
     assert [prompt.removesuffix("\nAssistant:") for prompt in prompts(served)] == asked
 
 
 @pytest.mark.slow
 def test_a_pipe_into_which_nobody_writes(served: Served, tmp_path: Path) -> None:
-    process = start("run", "say", "--max-tokens", "1", stdin=subprocess.PIPE)
+    process = start("run", "Say", "--max-tokens", "1", stdin=subprocess.PIPE)
     assert process.wait(60) == 0
     assert process.stderr is not None
     assert b"nothing arrived on standard input" in process.stderr.read()
@@ -490,9 +490,9 @@ def test_a_pipe_into_which_nobody_writes(served: Served, tmp_path: Path) -> None
     (tmp_path / "lines").write_text("1\n2\n")
     with (tmp_path / "lines").open("rb", buffering=0) as lines:
         lines.read(2)
-        assert start("run", "say", "--max-tokens", "1", stdin=lines).wait(60) == 0
+        assert start("run", "Say", "--max-tokens", "1", stdin=lines).wait(60) == 0
         assert lines.read() == b"2\n"
-    assert prompts(served) == ["say", "say"]
+    assert prompts(served) == ["Say", "Say"]
 
 
 @pytest.mark.slow
@@ -500,7 +500,7 @@ def test_a_pipe_into_which_nobody_writes(served: Served, tmp_path: Path) -> None
     ("script", "asked"),
     [
         ("printf '1\\n2\\n' | while read n; do %s run $n --max-tokens 1; done", ["1", "2"]),
-        ("printf '1\\n' | { %s run say --max-tokens 1; }", ["1\nsay"]),
+        ("printf '1\\n' | { %s run Say --max-tokens 1; }", ["1\nSay"]),
     ],
 )
 def test_lines_of_a_shells_loop_over_a_pipe(served: Served, script: str, asked: list[str]) -> None:

@@ -54,6 +54,7 @@ from meshmoe.api.errors import ErrorAnswer, JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
 from meshmoe.api.http.lan import Network
 from meshmoe.api.http.middleware import Gate
+from meshmoe.api.http.owner import SESSION_PATH, OwnerAccess, new_link, new_session
 from meshmoe.api.http.vector_queue import VectorQueue
 from meshmoe.api.infill import InfillBody, infill
 from meshmoe.api.openai.chat import chat_completions
@@ -76,6 +77,7 @@ def build_app(
     api_key: str | None = None,
     origins: Collection[str] = (),
     networks: Collection[Network] = (),
+    owner: OwnerAccess | None = None,
 ) -> ASGIApp:
     """Build the ASGI application of one node.
 
@@ -86,6 +88,7 @@ def build_app(
         api_key: The key that requests over TCP must carry, if any.
         origins: Origins of web pages that may use the API.
         networks: Networks whose machines may use the inference routes without the key.
+        owner: Recognizes the machine's owner.
     """
     _files()  # load them now, before an upgrade can replace them on disk
     app = Starlette(
@@ -99,6 +102,7 @@ def build_app(
     app.state.responses = ResponseStore()
     app.state.has_api_key = api_key is not None
     app.state.api_key = api_key
+    app.state.owner = owner or OwnerAccess()
     app.state.vector_queue = VectorQueue()
     app.state.downloads = set()
     app.state.choices = ModelChoices()
@@ -106,7 +110,7 @@ def build_app(
     # Anything that implements `ServedModel` can be served too, without local models.
     app.state.models = getattr(service, "models", None) or ModelRegistry(service)
     app.state.models.handler = partial(serve_forwarded, app)
-    gate = Gate(app, api_key, origins, networks)
+    gate = Gate(app, api_key, origins, networks, app.state.owner)
     if not origins:
         return gate
     # CORS goes outside the gate so that a page can read why it was refused, and because preflights carry no key.
@@ -339,6 +343,8 @@ _ROUTES = [
     model_route("/api/embeddings", ollama_embeddings, is_queued=True),
     Route("/mesh/status", mesh_status),
     Route("/mesh/address", mesh_address),
+    Route("/mesh/page", new_link, methods=["POST"]),
+    Route(SESSION_PATH, new_session, methods=["POST"]),
     Route("/mesh/fallbacks", mesh_fallbacks),
     Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
     Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),

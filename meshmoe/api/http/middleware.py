@@ -7,6 +7,8 @@
   it. The Unix socket needs no such check: browsers cannot open one, and its file mode controls access.
 - A machine in a trusted network needs no key for inference. It is recognized by the connection's address, never by a
   header. Origin is checked as above, and Host must be an address or a private name, which rules out DNS rebinding too.
+- The key that `meshmoe.api.http.owner` gives to the machine's owner counts as an API key. On the page's own port, it is
+  the only one, and Host and Origin are checked as well.
 - The whole body is read here, with a size limit and a deadline. This also keeps hypercorn's queue of body chunks empty.
   Otherwise a handler that responds without reading the body would leave the connection stuck.
 - Any error that the application did not handle ends here, as one line in the log.
@@ -27,16 +29,20 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.http.lan import Network, is_inference_path, is_private_name, is_trusted, peer_address
 from meshmoe.api.http.listeners import is_loopback_name
+from meshmoe.api.http.owner import SESSION_PATH, OwnerAccess, keys_in
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 
 BODY_BYTES_MAX = 64 << 20
 """Large, because a client resends all images of a conversation with each message."""
 
+_OPEN_BODY_BYTES_MAX = 1024
+"""The limit for the routes that anybody can reach."""
+
 BODY_READ_S_MAX = 30.0
 DISCARD_S_MAX = 5.0
 
-_OPEN_PATHS = frozenset({"/health", "/"})
-"""Served without a key: the health check, and the web page, which then asks the user for the key."""
+_OPEN_PATHS = frozenset({"/health", "/", SESSION_PATH})
+"""Served without a key: the health check, and the web page, which then asks the user for the key or has a secret."""
 
 _OPEN_PREFIX = "/page/"
 """The web page's static files, which are the same on every node."""
@@ -60,6 +66,7 @@ class Gate:
         api_key: The key that requests over TCP must carry, or None if no key is needed.
         origins: Origins of web pages that may send requests without a key, as `parse_origin` returns them.
         networks: Networks whose machines may use the inference routes without the key.
+        owner: Recognizes the machine's owner.
     """
 
     def __init__(
@@ -68,7 +75,9 @@ class Gate:
         api_key: str | None = None,
         origins: Collection[str] = (),
         networks: Collection[Network] = (),
+        owner: OwnerAccess | None = None,
     ) -> None:
+        self._owner = owner or OwnerAccess()
         self._app = app
         self._api_key = api_key
         self._origins = origins
@@ -123,6 +132,14 @@ class Gate:
         """Check a request that came over TCP. Raises `RequestError`."""
         headers = Headers(scope=scope)
         path = scope["path"]
+        if scope["state"].get("on_page_port"):
+            _check_browser_headers(headers, opens_page=path == "/")
+            if not self._owner.is_owner(headers) and (path == "/health" or not _is_open(path)):
+                what = "this port is only for the machine's owner: run `meshmoe open` there"
+                raise RequestError(what, code="owner_only", http_status=401)
+            return
+        if self._owner.is_owner(headers):
+            return
         trusted = bool(self._networks) and is_trusted(scope["client"][0], self._networks)
         if self._api_key is not None:
             try:
@@ -211,7 +228,8 @@ async def _read_body(scope: Scope, receive: Receive) -> bytes:
     if (encoding := headers.get("content-encoding", "identity")).lower() != "identity":
         raise RequestError(f"the body is compressed ({encoding}): send it uncompressed", http_status=415)
     declared = headers.get("content-length", "0")
-    too_large = declared.isdecimal() and int(declared) > BODY_BYTES_MAX
+    bytes_max = _OPEN_BODY_BYTES_MAX if _is_open(scope["path"]) else BODY_BYTES_MAX
+    too_large = declared.isdecimal() and int(declared) > bytes_max
     body = bytearray()
     with trio.move_on_after(BODY_READ_S_MAX):
         while not too_large:
@@ -219,11 +237,11 @@ async def _read_body(scope: Scope, receive: Receive) -> bytes:
             if message["type"] == "http.disconnect":
                 raise ClientGoneError
             body += message.get("body", b"")
-            too_large = len(body) > BODY_BYTES_MAX
+            too_large = len(body) > bytes_max
             if not (too_large or message.get("more_body", False)):
                 return bytes(body)
     if too_large:
-        what = f"the body is larger than {BODY_BYTES_MAX >> 20} MiB"
+        what = f"the body is larger than {f'{bytes_max >> 20} MiB' if bytes_max >> 20 else f'{bytes_max} bytes'}"
         raise RequestError(what, code="body_too_large", http_status=413)
     raise RequestError(
         f"the body did not arrive within {BODY_READ_S_MAX:.0f} s", code="request_timeout", http_status=408
@@ -249,15 +267,18 @@ async def _refuse(error: RequestError, scope: Scope, receive: Receive, send: Sen
         message = await receive()
 
 
+def _is_open(path: str) -> bool:
+    return path in _OPEN_PATHS or path.startswith(_OPEN_PREFIX)
+
+
 def _check_api_key(key: str, path: str, headers: Headers) -> None:
     """Refuse a request that does not carry the key.
 
     Raises:
         RequestError: 401, as OpenAI's clients expect it.
     """
-    scheme, _, bearer = headers.get("authorization", "").partition(" ")
-    given = [headers.get("x-api-key", ""), bearer if scheme.lower() == "bearer" else ""]  # Anthropic's clients, others
-    good = any(hmac.compare_digest(each.strip().encode(), key.encode()) for each in given)
-    if not good and path not in _OPEN_PATHS and not path.startswith(_OPEN_PREFIX):
+    given = keys_in(headers)
+    good = any(hmac.compare_digest(each.encode(), key.encode()) for each in given)
+    if not good and not _is_open(path):
         what = "the API key is wrong" if any(given) else "no API key was given"
         raise RequestError(f"{what}: send `Authorization: Bearer KEY`", code="invalid_api_key", http_status=401)

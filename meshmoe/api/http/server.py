@@ -37,15 +37,20 @@ from meshmoe.api.http.app import build_app
 from meshmoe.api.http.lan import Network
 from meshmoe.api.http.listeners import listen_http, listening_unix_socket
 from meshmoe.api.http.local_handshake import admit
+from meshmoe.api.http.owner import OwnerAccess, listen_for_page
 from meshmoe.core.errors import ConfigError, RequestError, cause
-from meshmoe.core.local_socket import find_port, uses_port
+from meshmoe.core.local_socket import LOOPBACK, find_port, uses_port
 from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
+from meshmoe.gossip.messages import ApiAccess
 from meshmoe.node.node import Node
+from meshmoe.node.status.fallbacks import local_url
 from meshmoe.transport.base import next_beat
 
 CONNECTIONS_MAX = 16_384
 """The most connections. They also take at most half of the files that the process may open."""
+
+_PAGE_CONNECTIONS_MAX = 256
 
 KEEP_ALIVE_S = 75.0
 """How long to wait for the next request on a connection, and for the complete headers of any request."""
@@ -89,6 +94,7 @@ async def serve_api(
     origins: Collection[str] = (),
     networks: Collection[Network] = (),
     tls: ssl.SSLContext | None = None,
+    owner: OwnerAccess | None = None,
     task_status: trio.TaskStatus[ApiAddresses] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve the API until cancelled.
@@ -105,6 +111,7 @@ async def serve_api(
         origins: Origins of web pages that may use the API (CORS).
         networks: Networks whose machines may use the inference routes without the key.
         tls: Makes the TCP listener speak HTTPS.
+        owner: Lets the caller open the page's own port, which is otherwise opened when ``meshmoe open`` asks for it.
         task_status: Receives the addresses once they are open.
 
     Raises:
@@ -120,9 +127,14 @@ async def serve_api(
             http_address = port.getsockname()[:2]
         if isinstance(service, Node):
             announce_api(service, socket_path, http_address, api_key, networks, has_tls=tls is not None)
-        server = _Server(service, api_key, origins, networks)
+        owner = owner or OwnerAccess()
+        if http_address is not None:
+            owner.url = local_url(ApiAccess(host=http_address[0], port=http_address[1], has_tls=tls is not None))
+        server = _Server(service, api_key, origins, networks, owner)
         async with trio.open_nursery() as nursery:
             handlers = await nursery.start(server.host_handlers)
+            state_dir = service.settings.state_dir if isinstance(service, Node) else None
+            owner.open_port = partial(server.open_page_port, state_dir, nursery, handlers)
             nursery.start_soon(server.feed.run)
             nursery.start_soon(server.keep_socket, socket_path, handlers)
             try:
@@ -132,6 +144,7 @@ async def serve_api(
                     nursery.start_soon(partial(trio.serve_listeners, handle, listeners, handler_nursery=handlers))
                 await server.serve_local(local, socket_path, handlers)
             finally:
+                owner.open_port = None
                 server.stopping.set()
 
 
@@ -139,11 +152,16 @@ class _Server:
     """The connections, and what they share."""
 
     def __init__(
-        self, service: Node, api_key: str | None, origins: Collection[str], networks: Collection[Network]
+        self,
+        service: Node,
+        api_key: str | None,
+        origins: Collection[str],
+        networks: Collection[Network],
+        owner: OwnerAccess | None = None,
     ) -> None:
         self.stopping = trio.Event()
         self.feed = StatusFeed(service)
-        app = build_app(service, self.feed, self.stopping, api_key, origins, networks)
+        app = build_app(service, self.feed, self.stopping, api_key, origins, networks, owner)
         self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # the two libraries type ASGI messages differently
         self._config = Config()
         self._config.accesslog = None
@@ -178,6 +196,13 @@ class _Server:
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
         await trio.serve_listeners(handle, [listener], handler_nursery=handlers)
 
+    def open_page_port(self, state_dir: Path | None, nursery: trio.Nursery, handlers: trio.Nursery) -> str:
+        """Serve the page on a loopback port of its own, and return its URL. Raises `ConfigError`."""
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(listen_for_page(state_dir)))
+        handle = partial(self.handle, on_page_port=True)
+        nursery.start_soon(partial(trio.serve_listeners, handle, [listener], handler_nursery=handlers))
+        return f"http://{LOOPBACK}:{listener.socket.getsockname()[1]}"
+
     async def keep_socket(self, path: Path, handlers: trio.Nursery) -> None:
         """Recreate the socket whenever its file is deleted. systemd empties runtime directories at the last logout."""
         while True:
@@ -198,12 +223,23 @@ class _Server:
         nursery.cancel_scope.cancel()
 
     async def handle(
-        self, stream: trio.SocketStream, *, is_local: bool = False, tls: ssl.SSLContext | None = None
+        self,
+        stream: trio.SocketStream,
+        *,
+        is_local: bool = False,
+        tls: ssl.SSLContext | None = None,
+        on_page_port: bool = False,
     ) -> None:
         """Serve one connection. ``is_local`` says that it came through the socket, and so from this user."""
         connection = Connection(stream, is_local=is_local, tls=tls)
-        if len(self._connections) >= min(CONNECTIONS_MAX, self._descriptors_max // 2):
-            idle = next((connection for connection, server in self._connections.items() if not server.answering), None)
+        connection.on_page_port = on_page_port
+        rivals = self._connections
+        connections_max = min(CONNECTIONS_MAX, self._descriptors_max // 2)
+        if on_page_port:  # any user can connect there, and must not crowd out the socket's clients
+            rivals = {other: server for other, server in rivals.items() if other.on_page_port}
+            connections_max = min(_PAGE_CONNECTIONS_MAX, connections_max // 2)
+        if len(rivals) >= connections_max:
+            idle = next((connection for connection, server in rivals.items() if not server.answering), None)
             if idle is None:
                 with trio.move_on_after(1), suppress(trio.BrokenResourceError):
                     await connection.send_all(_FULL)
@@ -251,6 +287,7 @@ class Connection:
         is_tcp: Whether that is a TCP socket.
         is_encrypted: Whether it uses TLS.
         is_local: Whether the client is a program of this user on this machine.
+        on_page_port: Whether it came through the page's own port, where only the machine's owner is served.
         gone: Set once the client can no longer be answered: it has closed, does not read, or was cut off.
     """
 
@@ -262,6 +299,7 @@ class Connection:
         self.socket = stream.socket
         self.is_tcp = self.socket.family in (socket.AF_INET, socket.AF_INET6)
         self.is_local = is_local or not self.is_tcp
+        self.on_page_port = False
         self.gone = trio.Event()
 
     async def send_all(self, data: bytes) -> None:
@@ -348,7 +386,8 @@ class Http1Server(TCPServer):
     """Serves one connection until it is closed."""
 
     def __init__(self, app: ASGIWrapper, config: Config, context: WorkerContext, connection: Connection) -> None:
-        state = {"over_tcp": not connection.is_local, "connection": connection}  # requests find this in their scope
+        # Requests find this in their scope.
+        state = {"over_tcp": not connection.is_local, "on_page_port": connection.on_page_port, "connection": connection}
         super().__init__(app, config, context, state, connection)  # type: ignore[arg-type]  # typed as TLS needlessly
         self._connection = connection
 

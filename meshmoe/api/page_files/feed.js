@@ -2,15 +2,31 @@
 
 const STATUS_MS_MAX = 30_000;
 
-let key = sessionStorage.getItem("meshmoe-key") ?? "";
+// An API key is for one tab. The owner's key ends with the node's process, so all tabs may share it.
+const API_KEY = "meshmoe-key", OWNERS_KEY = "meshmoe-owner";
+
+let redeeming = null;
 
 export function setKey(value) {
-  key = value;
-  sessionStorage.setItem("meshmoe-key", value);
+  sessionStorage.setItem(API_KEY, value);
+}
+
+/** Exchange the secret of a link from `meshmoe open` for a key, and take it out of the address. Requests wait for that. */
+export function redeemSecret() {
+  const secret = location.hash.match(/^#secret=([\w-]+)$/)?.[1];
+  if (!secret) return;
+  history.replaceState(null, "", "#chat");
+  redeeming = fetch("mesh/session", post({ secret })).then(async (response) => {
+    if (!response.ok) return; // the next request says what to do, unless this browser has a key already
+    localStorage.setItem(OWNERS_KEY, (await response.json()).key);
+    sessionStorage.removeItem(API_KEY);
+  }).catch(() => {});
 }
 
 /** Fetch a path from the node. On failure, throws an Error with the node's message. */
 export async function ask(path, options = {}) {
+  await redeeming;
+  const key = sessionStorage.getItem(API_KEY) ?? localStorage.getItem(OWNERS_KEY);
   const headers = { ...options.headers, ...(key ? { authorization: `Bearer ${key}` } : {}) };
   const response = await fetch(path, { ...options, headers });
   if (!response.ok) {

@@ -3,7 +3,7 @@
 // The addresses are #chat for a new conversation, #chat/ID, #models and #mesh.
 
 import { Chat } from "./chat.js";
-import { follow, reason, setKey } from "./feed.js";
+import { follow, reason, redeemSecret, setKey } from "./feed.js";
 import { History } from "./history.js";
 import { showMesh } from "./mesh.js";
 import { Models } from "./models.js";
@@ -17,6 +17,8 @@ const viewNow = () => VIEWS.find((name) => location.hash === `#${name}`) ?? "cha
 let latest = null;
 let served = null; // the digest of the model that the chat has adapted to
 let isRouted = false; // false while the address names a conversation that is still being loaded
+
+redeemSecret();
 
 const chats = new History(find("chats"), () => [...chat.held]);
 const chat = new Chat(document, showAddress);
@@ -87,10 +89,13 @@ follow({
   lost: (error) => {
     latest = null;
     setState(reason(error), "bad");
-    find("key-form").hidden = error.status !== 401;
+    find("key-form").hidden = error.status !== 401 || error.code === "owner_only";
   },
 });
-addEventListener("hashchange", () => route());
+addEventListener("hashchange", () => {
+  redeemSecret();
+  route();
+});
 route(true);
 
 find("menu").addEventListener("click", ({ currentTarget: menu }) => { menu.ariaExpanded = String(menu.ariaExpanded !== "true"); });

@@ -37,7 +37,7 @@ export class Models {
       const { models, may_change: mayChange } = await (await ask("mesh/models")).json();
       if (round !== this.round) return;
       this.note.textContent = mayChange ? "" : "This page may not download or switch models, so it shows the commands to run on the "
-        + "node's machine. To allow it on that machine, run “meshmoe settings set allow-pull true” and restart the node.";
+        + "node's machine. A page that you open there with “meshmoe open” may do both.";
       this.arrange(models, mayChange);
       for (const model of models) { // one at a time, because the node reads each model's headers and plans for it
         await this.cards.get(model.name).estimate();
@@ -160,7 +160,7 @@ class Card {
   }
 
   async pull() {
-    for await (const line of this.stream("api/pull", { model: this.model.name })) {
+    for await (const line of this.stream("api/pull", { model: this.model.short_name || this.model.name })) {
       if (line.status === "success") return;
       if (line.total) this.showStep("Downloading", line.completed, line.total);
       else this.showStep(line.status === "pulling manifest" ? "Starting the download" : "Checking the files");

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote
@@ -12,11 +13,11 @@ from urllib.parse import quote
 import msgspec
 
 from meshmoe.cli.chat.output import hint
-from meshmoe.core.errors import ConfigError, NoNodeError, NotReadyError, RequestError
+from meshmoe.core.errors import ConfigError, NoNodeError, NotReadyError, RequestError, UnknownModelError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
 from meshmoe.node.models.matching import NAME_CHARS_MAX, is_default
-from meshmoe.node.models.recommended import full_name, recommended_model
+from meshmoe.node.models.recommended import name_to_pull, recommended_model
 
 _FAMILIES = (
     "all-minilm|bge|codegemma|codellama|codestral|deepseek|devstral|dolphin|embeddinggemma|gemma|glm|gpt|granite|"
@@ -35,6 +36,12 @@ _MODEL_NAME = re.compile(
     """,
     re.ASCII | re.IGNORECASE | re.VERBOSE,
 )
+
+
+_ORDINARY_WORD = re.compile(r"[A-Z][a-z]*|[a-z]|hello|hey|hi|test|[^a-zA-Z]*|.*[.:]")
+"""Matches the lone words that are prompts: a sentence's first word, a greeting, a number, or one with punctuation."""
+
+AS_PROMPT = "To send it as a prompt, add `--model default`"
 
 
 class Client(Protocol):
@@ -81,10 +88,16 @@ def is_model_name(prompt: str) -> bool:
     return len(prompt) <= 2 * NAME_CHARS_MAX and not is_default(prompt) and _MODEL_NAME.fullmatch(prompt) is not None
 
 
-def require_model(client: Client, name: str, socket_path: Path | None) -> str:
+def may_be_model(word: str) -> bool:
+    """Return whether a word may name a model that is not here. Ollama's library has names such as ``cogito``."""
+    return is_model_name(word) or (may_be_name(word) and word.isascii() and not _ORDINARY_WORD.fullmatch(word))
+
+
+def require_model(client: Client, name: str, socket_path: Path | None, otherwise: str = AS_PROMPT) -> str:
     """Return the API's name for a model. On a terminal, one that is missing is downloaded if the user agrees.
 
-    ``socket_path`` is that of this machine's node, or None if the client talks to other nodes.
+    ``socket_path`` is that of this machine's node, or None if the client talks to other nodes. ``otherwise`` is the
+    advice for a user who did not mean a model.
 
     Raises:
         MeshmoeError: No node has the model. The message says how to get it, or else which models fit.
@@ -99,7 +112,6 @@ def require_model(client: Client, name: str, socket_path: Path | None) -> str:
         can_ask,
         offer_download,
     )
-    from meshmoe.model.hub.names import parse_hub_name
     from meshmoe.node.models.choosing import what_fits
     from meshmoe.node.status.schema import NodeStatus
 
@@ -107,22 +119,39 @@ def require_model(client: Client, name: str, socket_path: Path | None) -> str:
     if socket_path is not None:
         status = msgspec.json.decode(client.get("/mesh/status"), type=NodeStatus)
     if os.path.lexists(at_home(name)):
-        raise ConfigError(f"{name} is a path, not a model's name: serve it with `meshmoe model use {word}`")
+        served = status and status.model
+        if served and at_home(name).resolve() in (Path(served.path).resolve(), Path(served.path).resolve().parent):
+            return served.name
+        raise ConfigError(
+            f"{name} is a path, not a model's name: serve it with `meshmoe model use {word}`. {otherwise}"
+        )
     model = recommended_model(name)
-    if model is None and parse_hub_name(name) is None:
+    wanted = name_to_pull(name)
+    where = "" if socket_path else " on a node's machine"
+    is_asking = status is not None and can_ask()
+    if wanted is None or (wanted.is_in_library and not is_asking):
+        pull = "" if wanted is None else f" If Ollama's library has it, `meshmoe pull {word}`{where} downloads it."
         fitting = "" if status is None else f" or a recommended model; {what_fits(status)}"
         raise ConfigError(
-            f"No model is named {name[:NAME_CHARS_MAX]!r}. Give one from `meshmoe list`, OWNER/NAME on Hugging Face"
-            f"{fitting}. To send it as a prompt, add `--model default`"
+            f"No model is named {name[:NAME_CHARS_MAX]!r}.{pull} Give one from `meshmoe list`, OWNER/NAME on Hugging "
+            f"Face{fitting}. {otherwise}"
         )
-    if status is None or socket_path is None or not can_ask():
+    if status is None or socket_path is None or not is_asking:
         size = "" if model is None else f" ({model.download})"
-        where = "" if socket_path else " on a node's machine"
-        prompt = "; to send it as a prompt, add `--model default`" if model is None else ""
+        prompt = f". {otherwise}" if model is None else ""
         raise ConfigError(f"{name} is not downloaded: get it{size} with `meshmoe pull {word}`{where}{prompt}")
-    offer_download(name, status, socket_path)
-    on_hub = str(parse_hub_name(full_name(name)))
-    return chosen_model(client, on_hub) or on_hub
+    with advising(otherwise):
+        offer_download(name, status, socket_path)
+    return chosen_model(client, str(wanted)) or str(wanted)
+
+
+@contextmanager
+def advising(otherwise: str) -> Iterator[None]:
+    """Add advice to the error for a name that no hub knows, as the user may not have meant a model."""
+    try:
+        yield
+    except UnknownModelError as error:
+        raise ConfigError(f"{error}. {otherwise}") from None
 
 
 def chosen_model(client: Client, prompt: str) -> str | None:

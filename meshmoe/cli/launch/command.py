@@ -16,19 +16,24 @@ from urllib.parse import quote
 import click
 import msgspec
 
+from meshmoe.cli.chat.models import require_model
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.launch.agents import AGENTS, Agent, Settings, Target
 from meshmoe.cli.launch.policies import require_no_policy
 from meshmoe.cli.launch.shells import command_line, posix_commands, powershell_commands
 from meshmoe.cli.options import socket_option
+from meshmoe.cli.page import new_link
+from meshmoe.cli.starting.terminal import can_ask, lacks_node
 from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
 from meshmoe.core.system import system
+from meshmoe.node.models.matching import is_default
 
 _HELP = """Start a coding agent with this node's model.
 
 The agent gets the node's address, the model's name and abilities, and limits that fit its context. These override any
 other provider that it is set up for, and none of your files are changed. Further arguments go to the agent; put them
-after -- if this command has an option of the same name.
+after -- if this command has an option of the same name. In a terminal, this machine's node is started in the
+background if it does not run.
 
 \b
   meshmoe launch claude                     start Claude Code
@@ -61,7 +66,13 @@ def launch(
     if not only_print and program is None:
         raise ConfigError(f"{agent.title} is not installed, or {name} is not in $PATH: run `{agent.install}`")
     require_no_policy(name)
-    target = _find_target(NodeClient(socket_path), model, url)
+    if lacks_node(socket_path):
+        from meshmoe.cli.starting.background import start_node
+
+        start_node(socket_path, None if is_default(model) else model)
+    if model is not None and can_ask():
+        model = require_model(NodeClient(socket_path), model, socket_path, "Omit --model to use the mesh's")
+    target = _find_target(NodeClient(socket_path), model, url, may_open_port=can_ask() and not only_print)
     _require_fit(agent, target)
     if only_print or program is None:
         shown = target if target.api_key == _ANY_KEY else replace(target, api_key=_HIDDEN_KEY)
@@ -70,14 +81,21 @@ def launch(
     return _run(Path(program), *_with_overrides(agent.configure(target), arguments))
 
 
-def _find_target(client: NodeClient, model: str | None, url: str | None) -> Target:
-    """Ask the node about its HTTP port and a model. Raises `MeshmoeError`."""
+def _find_target(client: NodeClient, model: str | None, url: str | None, *, may_open_port: bool = False) -> Target:
+    """Ask the node about its HTTP port and a model. Raises `MeshmoeError`.
+
+    With ``may_open_port``, a node without ``--http`` gives the page's port, and a key that lasts until it stops.
+    """
     if url is not None and not url.startswith(("http://", "https://")):
         raise ConfigError(f"--url {url!r} is not a URL: write it like http://127.0.0.1:11434")
     try:
         address = msgspec.json.decode(client.get("/mesh/address"))
     except RequestError:
         raise ConfigError("the running node is of an older version: restart it") from None
+    if not address["url"] and may_open_port:
+        link = new_link(client)
+        with client.post("/mesh/session", {"secret": link.secret}) as lines:
+            address = {"url": link.url, "api_key": msgspec.json.decode("".join(lines))["key"]}
     if not address["url"]:
         raise ConfigError("the node has no HTTP port, which agents need: restart it with --http 127.0.0.1:11434")
     listed = msgspec.json.decode(client.get(f"/v1/models/{quote(model or 'default')}"))

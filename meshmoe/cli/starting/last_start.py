@@ -21,7 +21,7 @@ from meshmoe.node.paths import state_dirs
 
 _FILE = "flags.json"
 
-_NOT_RECORDED = ("model", "peer", "new-mesh", "state", "verbose")
+_NOT_RECORDED = ("model", "peer", "new-mesh", "state", "verbose", "log-format")
 """The node remembers its model and its mesh, and a join token must not be stored. The rest is meant for one start."""
 
 _Flags = dict[str, list[str]]

@@ -19,15 +19,16 @@ from rich.console import Console
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.model_fetch import fetched
 from meshmoe.cli.options import MODEL_OR_NAME
+from meshmoe.cli.starting.terminal import can_ask as can_ask
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.system import system
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.node.models.choosing import better_than_served, fit_of, outline_of, suggestions
+from meshmoe.node.models.choosing import better_than_served, fit_of, outline_of, suggestions, what_fits
 from meshmoe.node.models.history import read_history
 from meshmoe.node.models.mesh_fit import machine_fit, offers_of
 from meshmoe.node.models.places import needs_download
-from meshmoe.node.models.recommended import RecommendedModel, recommended_model
+from meshmoe.node.models.recommended import RecommendedModel, name_to_pull, recommended_model
 from meshmoe.node.paths import CUSTODY_FILE, download_dirs, was_member
 from meshmoe.node.settings import NodeSettings
 
@@ -40,11 +41,6 @@ _ANSWER_S = 120.0
 
 _LOOK_S = 3.0
 """How often a node looks for machines that have joined."""
-
-
-def can_ask() -> bool:
-    """Return whether a user can see a question and answer it."""
-    return sys.stdin.isatty() and sys.stderr.isatty() and system.is_in_foreground(0)
 
 
 # -- a first start -----------------------------------------------------------------------------------------------------
@@ -72,7 +68,8 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
     choices = {found[0].name: f"{_cost(found[0])}; the best that fits this machine", **choices}
     choices[bundled_model_dir().name] = "no download; a test model that cannot answer questions"
     note("it asks which model to serve")
-    path = fetched(_choose(choices), console, note)
+    asked, model = _choose(choices)
+    path = fetched(model, console, note, asked=asked)
     note("")
     return None if path == bundled_model_dir() else path
 
@@ -96,8 +93,12 @@ def _cost(model: RecommendedModel) -> str:
     return f"{model.download} to download" if needs_download(model.name) else "already downloaded"
 
 
-def _choose(choices: dict[str, str]) -> Path | str:
-    """Ask for one of some described names, of which the first is the default and the last needs no download."""
+def _choose(choices: dict[str, str]) -> tuple[str, Path | str]:
+    """Ask for one of some described names, of which the first is the default and the last needs no download.
+
+    Returns:
+        The name, and its value as a `MODEL_OR_NAME`.
+    """
     names = list(choices)
     click.echo("This machine starts a new mesh. Which model should it serve?", err=True)
     for number, (name, description) in enumerate(choices.items(), 1):
@@ -108,17 +109,44 @@ def _choose(choices: dict[str, str]) -> Path | str:
         click.echo("Number, or any model's name [1]: ", err=True, nl=False)
         if not system.wait_readable(0, _ANSWER_S):
             click.echo(f"\nNo answer, so it serves {names[-1]}. `meshmoe model use {names[0]}` switches.", err=True)
-            return bundled_model_dir()
+            return names[-1], bundled_model_dir()
         line = sys.stdin.readline()
         if not line:
             raise click.Abort
         try:
-            return MODEL_OR_NAME.convert(answers.get(line.strip().lower(), line), None, None)
+            name = answers.get(line.strip().lower(), line.strip())
+            if name.isdigit():
+                raise ConfigError(f"Type a number from 1 to {len(names)}.")
+            return name, MODEL_OR_NAME.convert(name, None, None)
         except MeshmoeError as error:
-            click.echo(f"Type a number from 1 to {len(names)}." if line.strip().isdigit() else str(error), err=True)
+            click.echo(str(error), err=True)
 
 
 # -- a name that is not downloaded -------------------------------------------------------------------------------------
+
+
+def confirm_download(name: str, settings: NodeSettings, console: Console) -> None:
+    """Ask whether to download the model of a node that will start alone.
+
+    Raises:
+        MeshmoeError: The user has declined, or there is no such model.
+    """
+    if not needs_download(name):  # at most a small part of it is missing
+        return
+    model = recommended_model(name)
+    size = _size_on_hub(name, console) if model is None else model.download
+    fit = None if model is None else fit_of(model)
+    if model is not None and fit is not None and not fit.fits:  # only now are the GPUs worth their slow imports
+        fit = machine_fit(outline_of(model).needs, _own_offer(settings))
+    fits = fit is None or fit.fits
+    if not fits:
+        click.echo(f"Until you add a machine, {name} {fit}; {what_fits()}.", err=True)
+    _confirm(f"{name} is not on this machine. Download it ({size})?", name, default=fits)
+
+
+def _confirm(question: str, name: str, *, default: bool) -> None:
+    if not click.confirm(question, default=default, err=True):
+        raise ConfigError(f"{name} was not downloaded: `meshmoe pull {system.shell_word(name)}` does that")
 
 
 def offer_download(name: str, status: NodeStatus, socket_path: Path) -> None:
@@ -136,25 +164,24 @@ def offer_download(name: str, status: NodeStatus, socket_path: Path) -> None:
         if not (fit := fit_of(model, status)).fits:
             raise ConfigError(f"{name} {fit}: add a machine, or download it anyway with `meshmoe pull {name}`")
         question = f"{name} fits only as the mesh's model. Download it ({size}), and switch to it?"
-    if not click.confirm(question, default=not needs_mesh, err=True):
-        raise ConfigError(f"{name} was not downloaded: `meshmoe pull {system.shell_word(name)}` does that")
+    _confirm(question, name, default=not needs_mesh)
     if needs_mesh:
         from meshmoe.cli.model_admin import use
 
         click.get_current_context().invoke(use, name=name, socket_path=socket_path)
     else:
-        fetched(MODEL_OR_NAME.convert(name, None, None), console)
+        fetched(MODEL_OR_NAME.convert(name, None, None), console, asked=name)
 
 
 def _size_on_hub(name: str, console: Console) -> str:
-    with console.status(f"looking up {name} on the hub"):
+    with console.status(f"looking up {name}"):
         import_torch()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
         from meshmoe.model.hub.download import look_up
 
         cache_dir().mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".info-", dir=cache_dir(), ignore_cleanup_errors=True) as directory:
-            size_bytes = look_up(name, None, Path(directory)).size_bytes
+            size_bytes = look_up(str(name_to_pull(name)), None, Path(directory)).size_bytes
     return f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.0f} MB"
 
 

@@ -441,6 +441,24 @@ class System(ABC):
     ) -> subprocess.Popen[bytes]:
         """Start a process that Ctrl-C does not reach. Except on macOS, it dies with this one."""
 
+    def start_daemon(
+        self, command: Sequence[str], log: IO[bytes], environment: Mapping[str, str]
+    ) -> subprocess.Popen[bytes]:
+        """Start a process that outlives this one and its terminal, in a directory that is never unmounted."""
+        return subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            env=environment,
+            cwd=Path.cwd().anchor,
+            start_new_session=True,
+            creationflags=self._daemon_flags(),
+        )
+
+    def _daemon_flags(self) -> int:
+        return 0
+
     @abstractmethod
     def prepare_child(self) -> None:
         """Give a process that was forked in another way the properties that `start_child` gives."""

@@ -397,6 +397,9 @@ class Windows(System):
             win32.AssignProcessToJobObject(_job_of_children(), process)
         return child
 
+    def _daemon_flags(self) -> int:
+        return subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.CREATE_NO_WINDOW
+
     def prepare_child(self) -> None:
         """Do nothing, because Windows cannot fork."""
 

@@ -1,0 +1,72 @@
+"""``meshmoe open``: opens the node's web page in a browser, as the machine's owner."""
+
+from __future__ import annotations
+
+import html
+import os
+import webbrowser
+from contextlib import suppress
+from pathlib import Path
+
+import click
+import msgspec
+
+from meshmoe.cli.client import NodeClient
+from meshmoe.cli.options import socket_option
+from meshmoe.cli.starting.terminal import lacks_node
+from meshmoe.core.errors import ConfigError, MeshmoeError, RequestError
+from meshmoe.core.files import is_private, private_dir, write_whole
+from meshmoe.core.system import system
+
+
+class Link(msgspec.Struct):
+    """The response of ``POST /mesh/page``."""
+
+    url: str
+    secret: str
+
+
+@click.command("open")
+@click.option("--print", "only_print", is_flag=True, help="Print the link instead of opening a browser.")
+@socket_option
+def open_page(only_print: bool, socket_path: Path) -> None:
+    """Open the web page in your browser, to chat, download models and switch between them.
+
+    The link has a secret that works once, within five minutes. That browser then has access until the node stops. In a
+    terminal, this machine's node is started if it does not run.
+    """
+    if lacks_node(socket_path):
+        from meshmoe.cli.starting.background import start_node
+
+        start_node(socket_path)
+    link = new_link(NodeClient(socket_path))
+    address = f"{link.url}/#secret={link.secret}"
+    if not only_print:
+        is_opened = _open_in_browser(address)
+        click.echo("If no browser shows the page, open this link:" if is_opened else "Open this link:", err=True)
+    click.echo(address)
+
+
+def new_link(client: NodeClient) -> Link:
+    """Ask a node for its page's address and a secret. Raises `MeshmoeError`."""
+    try:
+        with client.post("/mesh/page") as lines:
+            return msgspec.json.decode("".join(lines), type=Link)
+    except RequestError as error:
+        if error.code == "unknown_url":
+            raise ConfigError("the running node is of an older version: restart it") from None
+        raise
+
+
+def _open_in_browser(address: str) -> bool:
+    """Open an address through a private file that redirects to it, because all users can read command lines."""
+    if system.name == "Linux" and not any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"))):
+        return False  # a text browser cannot run the page
+    file = private_dir() / "open-page.html"
+    content = f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(address)}"><title>meshmoe</title>'
+    with suppress(OSError, MeshmoeError, webbrowser.Error):
+        system.make_private_directory(file.parent)
+        if is_private(file.parent):
+            write_whole(file, content.encode(), 0o600)
+            return webbrowser.open(file.as_uri())
+    return False
