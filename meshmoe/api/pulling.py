@@ -73,7 +73,7 @@ async def pull(request: Request) -> ASGIApp:
             return JsonResponse(_SUCCESS)
         raise
     if settings.models_dir is None or settings.local_memory_bytes == 0:
-        advice = "pull on another node, or run `meshmoe pull` on its machine"
+        advice = "pull on another node, or run `meshmoe pull NAME` on its machine"
         raise RequestError(f"this node runs no local models: {advice}", http_status=409)
     if selection is not None and is_available:
         name = pullable_name(selection.name) or name  # its spelling, so that no second copy is made
@@ -179,7 +179,7 @@ async def delete(request: Request) -> Response:
     if wanted is not None and recommended_as(str(wanted)) is not None and not is_exact:
         why = f"is only similar to {name}: give its own name to delete it"
     elif selection.is_mesh_model:
-        why = "is the mesh's model: switch to another with `meshmoe model use` first"
+        why = "is the mesh's model: switch to another with `meshmoe model use NAME` first"
     elif selection.entry is None:
         why = f"is on node {selection.peers[0]}: delete it there"
     elif selection.entry.is_ollamas:
@@ -223,10 +223,10 @@ def _require_permission(request: Request, verb: str) -> NodeSettings:
         raise RequestError(f"this server cannot {verb} models", http_status=409)
     if may_change_models(request):
         return host.settings
+    advice = "run `meshmoe model fetch NAME`" if verb == "download" else "run `meshmoe model rm NAME`"
     raise RequestError(
-        f"this node does not {verb} models for clients without an API key: run `meshmoe model "
-        f"{'fetch' if verb == 'download' else 'rm'}` on its machine, or start it with --allow-pull to allow clients on "
-        "loopback",
+        f"this node does not {verb} models for clients without an API key: {advice} on its machine, or start it with "
+        "--allow-pull to allow clients on loopback",
         code="pull_not_allowed",
         http_status=403,
     )

@@ -22,6 +22,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from meshmoe.cli.advice import addressed, note_socket
 from meshmoe.core.errors import CapacityError, ConfigError, MeshmoeError, cause
 from meshmoe.core.system import system
 
@@ -42,6 +43,7 @@ _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EROFS)
 def guarded(call: Callable[[], Any]) -> int:
     """Run a command, report any failure, and return the exit code."""
     prepare()
+    note_socket(None)
     try:
         result = call()
         sys.stdout.flush()
@@ -152,7 +154,7 @@ def _is_full_gpu(error: BaseException) -> bool:
 
 
 def _print_error(message: str) -> None:
-    print(f"meshmoe: {' '.join(message.split())}", file=sys.stderr)
+    print(f"meshmoe: {addressed(' '.join(message.split()))}", file=sys.stderr)
 
 
 class _StandardError(io.FileIO):

@@ -83,7 +83,7 @@ _ALIASES = {"ls": "list"}
 _OLLAMA_COMMANDS = {
     "serve": "`meshmoe join --http 127.0.0.1:11434` starts a node, and --model OWNER/NAME chooses its model",
     "create": "Modelfiles are not read: `meshmoe settings set` keeps a system prompt, sampling or a local-model",
-    "cp": "`meshmoe join --served-model-name NAME` gives the mesh's model another name",
+    "cp": "`meshmoe settings set served-model-name NAME` and a restart give the mesh's model another name",
 }
 """Ollama's commands that have no counterpart, with what to do instead."""
 

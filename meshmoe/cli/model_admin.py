@@ -193,7 +193,7 @@ def show_list(as_json: bool) -> None:
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
         return
     if not found:
-        click.echo("no models but the bundled one: download others with `meshmoe model fetch`")
+        click.echo("no models but the bundled one: download others with `meshmoe model fetch NAME`")
         return
     wide = max(len(folder.name) for folder in found)
     for folder in found:

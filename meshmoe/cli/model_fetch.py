@@ -31,9 +31,10 @@ from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.options import PATH
 from meshmoe.cli.progress import ANSWERS
 from meshmoe.cli.settings.schema import checked_settings
+from meshmoe.cli.starting.terminal import can_ask, is_listening
 from meshmoe.core.config import Capacity, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError, WireError
-from meshmoe.core.files import cache_dir
+from meshmoe.core.files import cache_dir, default_socket_path
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
@@ -149,12 +150,21 @@ def fetch(
                     directory.rmdir()
             raise
         note_pulled(asked, path if path.is_dir() else path.parent)
+        from meshmoe.model.checkpoint import is_assistant
         from meshmoe.model.embedding.description import ROUTES
         from meshmoe.model.embedding.files import kind_of
 
         kind = kind_of(path)
         if as_json:
             click.echo(json.dumps({"model": name, "kind": kind, "path": str(path)}))
+        elif is_assistant(path):
+            console.print("add this to the `meshmoe join` of the model that it drafts for:")
+            click.echo(f"--draft-model {system.shell_word(str(path))}")
+        elif kind == "generate" and can_ask():
+            word = system.shell_word(name if revision else asked)
+            console.print(f"chat with it: meshmoe run {word}", markup=False)
+            command = "model use" if is_listening(default_socket_path()) else "join --model"
+            console.print(f"serve it on a mesh: meshmoe {command} {word}", markup=False)
         elif kind == "generate":
             console.print("start a mesh with it:")
             click.echo(f"meshmoe join --model {shlex.quote(str(path))}")
@@ -234,7 +244,9 @@ def _make_directory(directory: Path) -> None:
             problem = f"{place} is a link to {place.readlink()}, which is missing: mount its drive"
         else:
             problem = f"{place} cannot be created: {error.strerror}: fix that"
-        raise CheckpointError(f"{problem}, or choose another directory with `meshmoe model fetch --to`") from error
+        raise CheckpointError(
+            f"{problem}, or choose another directory with `meshmoe model fetch NAME --to DIR`"
+        ) from error
 
 
 class _NeededError(CheckpointError):
@@ -276,8 +288,8 @@ def _require_unneeded(directory: Path) -> None:
 
     if loss := what_depends_on(directory):
         raise _NeededError(
-            f"{loss}, so it is not changed: choose another directory with `meshmoe model fetch --to`, and switch the "
-            "mesh to that with `meshmoe model use`"
+            f"{loss}, so it is not changed: choose another directory with `meshmoe model fetch NAME --to DIR`, and "
+            "switch the mesh to that with `meshmoe model use NAME`"
         )
 
 
@@ -301,7 +313,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
         found = fetch_with_digests(wanted, directory, progress, cache_dir(), partial(_require_unneeded, directory))
     remember(name, directory)
     if found is None:
-        progress.say("complete: an assistant for `meshmoe join --draft-model`")
+        progress.say("complete: an assistant for `meshmoe join --draft-model NAME`")
     elif isinstance(found, EmbeddingModel):
         progress.say(f"complete: {KIND_NAMES[found.kind]} for up to {found.tokens_max} tokens")
     else:

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 
 import click
 
+from meshmoe.cli.advice import note_socket
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import SOCKET_VARIABLE, at_home, default_socket_path, gguf_files, is_gguf, require_whole
-from meshmoe.core.system import system
 
 
 class RenamedOption(click.Option):
@@ -127,15 +127,16 @@ def socket_option(command: Command) -> Command:
         type=PATH,
         envvar=SOCKET_VARIABLE,
         default=default_socket_path,
+        callback=_noted,
         show_default=False,
         metavar="PATH",
         help=f"Unix socket of the node.  [${SOCKET_VARIABLE}; default: meshmoe/meshmoe.sock in $XDG_RUNTIME_DIR]",
     )(command)
 
 
-def socket_flag(socket_path: Path) -> str:
-    """Return what an advised command needs at its end to reach the node at a socket, which is usually nothing."""
-    return "" if socket_path == default_socket_path() else f" --socket {system.shell_word(str(socket_path))}"
+def _noted(_context: click.Context, _option: click.Parameter, socket_path: Path) -> Path:
+    note_socket(socket_path)
+    return socket_path
 
 
 REASONING = click.Choice(["off", "on", "low", "medium", "high"])

@@ -17,9 +17,9 @@ import trio
 from rich.console import Console
 
 from meshmoe.api.http.listeners import is_loopback_name
+from meshmoe.cli.advice import socket_flag
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.logs import Log
-from meshmoe.cli.options import socket_flag
 from meshmoe.cli.progress import (
     better_model,
     first_request,
@@ -168,7 +168,7 @@ async def _live_announced(
 
     async def suggest() -> None:
         await announced.wait()
-        await suggest_after_joins(node.status, console)
+        await suggest_after_joins(node.status, console, socket_flag(settings.socket_path))
 
     announced = trio.Event()
     node = Node(settings, heard=beacon.members if beacon is not None else tuple, before_stop=stop_api)
@@ -287,7 +287,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
     console.print(f"  try it: {example}{where}", markup=False, soft_wrap=True)
     console.print(f"  check it: meshmoe status{where}", markup=False, soft_wrap=True)
     if console.is_terminal and len(status.peers) == 1 and (hint := better_model(status.model.name, status)):
-        console.print(f"  {hint}", markup=False, soft_wrap=True)
+        console.print(f"  {hint}{where}", markup=False, soft_wrap=True)
 
 
 async def _reload_links_on_hangup(node: Node, topology: str, hangup: signal.Signals) -> None:

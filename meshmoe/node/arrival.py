@@ -142,7 +142,8 @@ class Arrival:
             return choice.model.digest
         if self._has_company and last_digest != choice.model.digest:
             logger.warning(
-                "other nodes have joined while %s was missing: `meshmoe model use` switches to it", choice.model.name
+                "other nodes have joined while %s was missing: `meshmoe model use NAME` switches to it",
+                choice.model.name,
             )
         self._switcher.keep_choice(None)
         return last_digest
@@ -290,7 +291,7 @@ class Arrival:
             if self._has_company:
                 raise JoinError(
                     f"this node's mesh serves {wanted.name}, and --model names {own.name}: start without --model and "
-                    "switch the mesh with `meshmoe model use`, or start a new mesh with `meshmoe join --new-mesh`"
+                    "switch the mesh with `meshmoe model use NAME`, or add --new-mesh to start a new mesh"
                 )
             self._switcher.forget_ledger()  # no other member can disagree
             await self._switcher.joined()

@@ -343,7 +343,7 @@ class JoinServer:
         if hello.model_digest is not None and hello.model_digest != welcome.model_digest:
             return "other_model", (
                 f"this mesh serves {welcome.model_name[:80]} ({welcome.model_digest[:12]}), you brought "
-                f"{hello.model_digest[:12]}: join without --model to take the mesh's, which `meshmoe model use` "
+                f"{hello.model_digest[:12]}: join without --model to take the mesh's, which `meshmoe model use NAME` "
                 "changes; or start a new mesh with `meshmoe join --new-mesh`"
             )
         if hello.weights != welcome.weights:

@@ -434,7 +434,7 @@ def test_a_node_that_is_still_downloading_is_not_missing(invoke: Invoke, tmp_pat
             )
         (path,) = tmp_path.glob("later.sock*")
         path.write_text(json.dumps(json.loads(path.read_text()) | {"started_s": 1.0}))  # of a killed process
-        assert "start one with `meshmoe join`" in invoke("status", "--socket", str(socket)).stderr
+        assert "start one with `meshmoe join" in invoke("status", "--socket", str(socket)).stderr
     assert not path.exists()
 
 

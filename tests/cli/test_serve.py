@@ -63,6 +63,7 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
         trusted_networks=(),
         tls=None,
         links_file=None,
+        device="cpu",
     )
     trio.run(serve._live_announced, settings, None, Log("json", verbose=False, node="a"))
     ((enabled, lasting, looked_through),) = seen

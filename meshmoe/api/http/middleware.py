@@ -196,8 +196,8 @@ def _check_browser_headers(
     if "host" in headers and not is_ours and host not in welcome:
         instead = "its address" if from_network else "localhost or 127.0.0.1"
         raise RequestError(
-            f"the Host header {host!r} does not name this machine: use {instead}, or admit that name with "
-            f"`meshmoe join --cors-origin http://{host}`",
+            f"the Host header {host!r} does not name this machine: use {instead}, or restart the node with "
+            f"`--cors-origin http://{host}`",
             code="forbidden_host",
             http_status=403,
         )
@@ -210,8 +210,8 @@ def _check_browser_headers(
     if foreign:
         allowed = origin if origin is not None and "://" in origin else "ORIGIN"
         raise RequestError(
-            f"requests from web pages of other origins are refused (Origin {origin!r}): allow the page with "
-            f"`meshmoe join --cors-origin {allowed}`, or have it send an API key (--api-key-file)",
+            f"requests from web pages of other origins are refused (Origin {origin!r}): restart the node with "
+            f"`--cors-origin {allowed}`, or have the page send an API key (--api-key-file)",
             code="forbidden_origin",
             http_status=403,
         )

@@ -39,7 +39,7 @@ export class HeatMap {
     const coverage = status.coverage;
     if (!coverage) return;
     const lacking = coverage.total - coverage.covered;
-    const words = lacking ? `${lacking} missing` : `${coverage.replicas_mean.toFixed(2)} replicas on average`;
+    const words = lacking ? `${lacking} missing` : `${coverage.replicas_mean.toFixed(2)} copies on average`;
     this.legend.append(element("span", { text: words, className: lacking ? "word-bad" : "muted" }));
   }
 

@@ -91,9 +91,7 @@ def image_file(image: ContentPart, places: Sequence[str] = ()) -> bytes:
 
 
 def _refused() -> RequestError:
-    return RequestError(
-        f"images are not fetched from that URL: {_SEND}, or allow the URL with `meshmoe join --images-from`"
-    )
+    return RequestError(f"images are not fetched from that URL: {_SEND}, or restart the node with `--images-from URL`")
 
 
 def _file(address: str, places: Sequence[str]) -> bytes:

@@ -185,5 +185,5 @@ def hint_at_base_model(name: str) -> None:
     """Say that a model without a chat template will not answer questions."""
     from meshmoe.cli.progress import better_model
 
-    better = better_model(name)
+    better = re.sub("meshmoe .*", r"`\g<0>`", better_model(name) or "")
     hint(f"{name} was trained to continue text, not to answer{f'; {better}' if better else '.'}")

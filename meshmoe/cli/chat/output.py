@@ -13,6 +13,7 @@ from typing import Any
 import click
 import msgspec
 
+from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.wrapping import WordWrapper
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
@@ -29,7 +30,7 @@ def _has_escape_codes(descriptor: int) -> bool:
 
 def hint(text: str) -> None:
     """Print a dim line on standard error."""
-    click.secho(text, dim=True, err=True, color=None if _has_escape_codes(2) else False)
+    click.secho(addressed(text), dim=True, err=True, color=None if _has_escape_codes(2) else False)
 
 
 def warn(text: str) -> None:

@@ -130,7 +130,7 @@ def _require_fit(agent: Agent, target: Target) -> None:
     """Raise `ConfigError` if the agent cannot work with the model."""
     if agent.needs_tools and not target.has_tools:
         raise ConfigError(
-            f"{target.model} cannot call tools, which {agent.title} needs: choose another with `meshmoe model use`"
+            f"{target.model} cannot call tools, which {agent.title} needs: choose another with `meshmoe model use NAME`"
         )
     if target.history_tokens < agent.own_tokens + _WORK_TOKENS_MIN:
         own = f", whose own prompt takes up to {agent.own_tokens:,}" if agent.own_tokens else ""

@@ -19,7 +19,6 @@ from meshmoe.cli.views.status_summary import Row, cell, table
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import require_intact_blob
 from meshmoe.core.ids import in_words
-from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.hub.local import weight_files
 from meshmoe.model.hub.ollama import REPLACEMENTS, read_modelfile
@@ -72,9 +71,6 @@ def pull(context: click.Context, name: str) -> None:
         from meshmoe.cli.model_fetch import fetch
 
         context.invoke(fetch, name=name)
-    if sys.stderr.isatty():
-        word = system.shell_word(name)
-        click.echo(f"on a running node: meshmoe run {word}; on the whole mesh: meshmoe model use {word}", err=True)
 
 
 @click.command("list")
@@ -217,8 +213,8 @@ def _unload(client: NodeClient, name: str) -> str:
     about = describe(client, available_name(client, name) or name)
     if "kind" not in about.get("meshmoe", {}):
         raise ConfigError(
-            f"{about['id']} is the mesh's model, which stays loaded: replace it with `meshmoe model use`, or stop the "
-            "node with `meshmoe leave`"
+            f"{about['id']} is the mesh's model, which stays loaded: replace it with `meshmoe model use NAME`, or stop "
+            "the node with `meshmoe leave`"
         )
     with client.post("/api/generate", {"model": about["id"], "keep_alive": 0}) as lines:
         list(lines)

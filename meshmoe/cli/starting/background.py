@@ -18,11 +18,12 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
+from meshmoe.cli.advice import socket_flag
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join import check_ports, join
 from meshmoe.cli.join_options import dry_run
 from meshmoe.cli.model_fetch import fetched
-from meshmoe.cli.options import MODEL_OR_NAME, socket_flag
+from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.cli.progress import Step, print_join_command, showing, steps
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.model_offers import confirm_download, first_model

@@ -188,8 +188,11 @@ def _size_on_hub(name: str, console: Console) -> str:
 # -- a mesh that has grown ---------------------------------------------------------------------------------------------
 
 
-async def suggest_after_joins(read_status: Callable[[], NodeStatus], console: Console) -> None:
-    """Name a better model whenever one fits after a machine has joined, until cancelled. Each is named only once."""
+async def suggest_after_joins(read_status: Callable[[], NodeStatus], console: Console, flags: str = "") -> None:
+    """Name a better model whenever one fits after a machine has joined, until cancelled. Each is named only once.
+
+    ``flags`` ends the command that switches to it.
+    """
     import trio
 
     nodes_before = 1
@@ -205,4 +208,4 @@ async def suggest_after_joins(read_status: Callable[[], NodeStatus], console: Co
         if model is not None and model not in named:
             named.add(model)
             console.print(f"a better model fits these {len(offers)} nodes ({model.download} to download):")
-            console.print(f"  meshmoe model use {model.name}", style="bold", markup=False)
+            console.print(f"  meshmoe model use {model.name}{flags}", style="bold", markup=False)

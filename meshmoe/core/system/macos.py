@@ -148,7 +148,7 @@ class MacOS(Posix):
         }
         advice = (
             f"start it now with `launchctl bootstrap gui/{os.getuid()} {self.shell_word(str(path))}`. Set options with "
-            "`meshmoe settings set`. From macOS 15 on, that node needs its own Local Network "
+            "`meshmoe settings set KEY VALUE`. From macOS 15 on, that node needs its own Local Network "
             "access, even if a node in Terminal works: allow Python under System Settings > Privacy & Security"
         )
         return LoginItem(path, plistlib.dumps(agent), advice)

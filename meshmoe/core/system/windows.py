@@ -409,7 +409,7 @@ class Windows(System):
         path = roaming / "Microsoft/Windows/Start Menu/Programs/Startup/meshmoe.cmd"
         words = " ".join(map(self.shell_word, command)).replace("%", "%%")
         lines = ["@echo off", "chcp 65001 >nul", f'start "meshmoe" /min {words} %MESHMOE_FLAGS%', ""]
-        advice = "run that file to start it now. Set options with `meshmoe settings set`"
+        advice = "run that file to start it now. Set options with `meshmoe settings set KEY VALUE`"
         return LoginItem(path, "\r\n".join(lines).encode(), advice)
 
     def shell_word(self, text: str) -> str:

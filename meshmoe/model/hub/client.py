@@ -76,7 +76,9 @@ Each attempt waits twice as long as the previous one, up to this limit.
 RANGE_BYTES_MAX = 10 << 30
 """The largest range per request. The servers behind hubs send at most 50 GB in one response."""
 
-_SPACE_ADVICE = ": free some space and run the command again to resume, or delete the download with `meshmoe model rm`"
+_SPACE_ADVICE = (
+    ": free some space and run the command again to resume, or delete the download with `meshmoe model rm NAME`"
+)
 
 _ACCESS_ADVICE = "set $HF_TOKEN to the access token of an account that may read it"
 

@@ -534,6 +534,6 @@ def require_disk_space(name: str, directory: Path, needed_bytes: int, instead: s
     if needed_bytes + _SPARE_BYTES > free_bytes:
         raise CheckpointError(
             f"{name} needs {format_size(max(0, needed_bytes))} more, the disk of {directory} has "
-            f"{format_size(free_bytes)} free: free some space, or choose another disk with `meshmoe model fetch --to`"
-            f"{instead}"
+            f"{format_size(free_bytes)} free: free some space, or choose another disk with "
+            f"`meshmoe model fetch NAME --to DIR`{instead}"
         )

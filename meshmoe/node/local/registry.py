@@ -320,7 +320,8 @@ class ModelRegistry:
                     return match
                 raise RequestError(
                     f"the mesh serves {self.mesh.model_name!r} now, not {known.ref.name!r}: ask for {DEFAULT_NAME!r} "
-                    "to follow every switch, switch with `meshmoe model use`, or serve both with `join --local-model`",
+                    "to follow every switch, switch with `meshmoe model use NAME`, or serve both by restarting with "
+                    "--local-model PATH",
                     param="model",
                     code="model_not_found",
                     http_status=404,

@@ -284,7 +284,7 @@ class Residency:
         free_bytes = memory().available_bytes - FREE_BYTES_MIN - more_bytes
         free_bytes -= sum(getattr(other.model, "unused_bytes", 0) for other in others)
         if self._budget_bytes is None:
-            advice = "free some memory, or reserve it with `meshmoe join --local-memory`"
+            advice = "free some memory, or restart the node with `--local-memory SIZE` to reserve it"
             return free_bytes - self._promised_bytes(), advice
         left_bytes = self._budget_bytes - total_bytes - sum(other.memory_bytes for other in others)
         return min((free_bytes, "free some memory"), (left_bytes, "raise --local-memory"))

@@ -109,7 +109,8 @@ class ModelHistory(msgspec.Struct, frozen=True):
 def log_following(named: str, wanted: ModelRef) -> None:
     """Tell the user that ``--model`` is out of date."""
     logger.warning(
-        "--model names %s, but this mesh has switched to %s: following the mesh (`meshmoe model use` switches back)",
+        "--model names %s, but this mesh has switched to %s: following the mesh "
+        "(`meshmoe model use NAME` switches back)",
         named,
         wanted.name,
     )

@@ -31,7 +31,7 @@ from meshmoe.model.store.unit_names import (
 )
 from meshmoe.native.packed_cache import packed_models
 from meshmoe.node.models.dependents import notes_of, what_depends_on
-from meshmoe.node.models.finding import Copy, removable
+from meshmoe.node.models.finding import DIGEST_CHARS, Copy, removable
 from meshmoe.node.models.places import USERS as USERS
 from meshmoe.node.models.places import Note, list_copies, own_pointer
 from meshmoe.node.paths import NAME_FILE, cache_dirs, download_dirs
@@ -168,7 +168,7 @@ def _lock_unused(directory: Path, locks: ExitStack) -> None:
         except BlockingIOError:
             raise RequestError(
                 f"{directory} is in use by a node or a download: if it is the mesh's model, switch to another with "
-                "`meshmoe model use`; if it is a local model, wait until it is unloaded; if it is a "
+                "`meshmoe model use NAME`; if it is a local model, wait until it is unloaded; if it is a "
                 "--draft-model or a download, stop that process",
                 http_status=409,
             ) from None
@@ -189,9 +189,10 @@ def _find(text: str, node_state: Path | None) -> list[Copy]:
 
 def _require_not_in_custody(copy: Copy) -> None:
     if loss := what_depends_on(copy):
+        word = system.shell_word(copy.directory.name[:DIGEST_CHARS] if copy.place == "peers" else copy.name)
         raise RequestError(
-            f"{loss}: if that mesh is no longer used, delete it with `meshmoe model rm --force`; otherwise start that "
-            "node and switch to another model with `meshmoe model use`",
+            f"{loss}: if that mesh is no longer used, delete it with `meshmoe model rm --force {word}`; otherwise "
+            "start that node and switch to another model with `meshmoe model use NAME`",
             http_status=409,
         )
 

@@ -274,7 +274,7 @@ class SwitchDriver:
             return ""
         return (
             f"the files of {choice.model.name} were missing or damaged at the start: restart the node when they are "
-            "back, or choose a model with `meshmoe model use`"
+            "back, or choose a model with `meshmoe model use NAME`"
         )
 
     async def joined(self) -> None:

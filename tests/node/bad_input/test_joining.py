@@ -120,7 +120,7 @@ def test_another_model(fails: Fails, models: Models, mesh: Mesh) -> None:
     line = fails("--model", models.other, "--peer", mesh.word, code=5)
     assert re.fullmatch(
         rf"{mesh.address} refused: this mesh serves .* \([0-9a-f]{{12}}\), you brought [0-9a-f]{{12}}: join without "
-        r"--model to take the mesh's, which `meshmoe model use` changes; or start a new mesh with "
+        r"--model to take the mesh's, which `meshmoe model use NAME` changes; or start a new mesh with "
         r"`meshmoe join --new-mesh`",
         line,
     )
