@@ -34,7 +34,9 @@ _APART_S_MAX = 1.0
 """Requests arrive together if they do so within this time. A node whose cores all compute is slow to parse them."""
 
 _TOGETHER_TOKENS_MAX = 1024
-"""The most tokens of such prompts for which a response waits. With more, batching gains little beside the prefill."""
+_TOGETHER_PROMPT_MAX = 256
+"""A response waits for so many tokens of such prompts, or for any number of prompts that have at most so many each.
+With longer prompts, batching gains little beside the prefill."""
 
 _SHORT_SHARE = 0.25
 """A higher value lets more prompts overtake, and computes more of a prefix twice if they share it with the long one."""
@@ -85,7 +87,9 @@ class PrefillPlanner:
             return False
         left = [self._tokens_left(request) for request in requests if not request.decoding]
         shortest = min(request.stats.prompt_tokens - request.stats.shared_tokens for request in decoding)
-        return sum(left) <= _TOGETHER_TOKENS_MAX and shortest > _SHORT_SHARE * max(left, default=0)
+        longest = max(left, default=0)
+        is_brief = sum(left) <= _TOGETHER_TOKENS_MAX or longest <= _TOGETHER_PROMPT_MAX
+        return is_brief and shortest > _SHORT_SHARE * longest
 
     def chunks(
         self,

@@ -543,6 +543,12 @@ def test_prompts_that_arrive_together_share_all_decode_steps(on_a_mesh, monkeypa
     assert sizes == [6 // count] * 8 * count
 
 
+def test_so_do_many_short_ones(on_a_mesh, monkeypatch):
+    sizes = decode_batches(monkeypatch)
+    on_a_mesh(arriving([96] * 16, 0.02))
+    assert sizes == [16] * 8
+
+
 def test_they_do_so_although_peers_are_slow_to_look_for_a_prefix(on_a_mesh, monkeypatch):
     async def gather(*_):
         await trio.sleep(next(waits_s))
