@@ -38,12 +38,15 @@ from meshmoe.engine.runtime.thread import ComputeThread
 _log = logging.getLogger(__name__)
 
 TOGETHER = 16
-"""The number of blocks copied out of the pool per job."""
+_TOGETHER_BYTES = 4 << 20
+"""The most blocks that one job copies out of the pool, and about the most bytes. A new request waits for that job."""
 
-_BUSY_SHARE = 0.1
-"""The share of the time that writing may take while the node computes. It needs a core, and often the GIL."""
+_IDLE_S = 0.2
+"""Saving begins once the node has been idle for so long. It takes the compute thread, a core, and often the GIL."""
 
-_BUSY_LOOK_S = 0.05
+_BUSY_WAIT_S = 30.0
+_BUSY_SHARE = 0.03
+"""On a node that has not been idle for so long, saving goes on, but takes only this share of the time."""
 
 _TEXTS_MAX = 8
 """Maximum number of sequences waiting to be written."""
@@ -95,6 +98,8 @@ class KvFiles:
         self._used_bytes = 0
         self._has_warned = False
         self.is_busy: Callable[[], bool] = lambda: False
+        self._busy_until_s = 0.0
+        """The time until which saving waits for a busy node."""
         for path in disk.directory.glob("*/*"):
             with suppress(OSError):
                 if path.suffix == _PARTIAL:  # Left by a process that was killed while writing.
@@ -221,6 +226,8 @@ class KvFiles:
         while True:
             await self._wakeup.wait()
             self._wakeup = trio.Event()
+            self._busy_until_s = trio.current_time() + _BUSY_WAIT_S
+            await self._wait_until_idle()
             while self._queue:
                 digests = self._queue.pop()
                 try:
@@ -237,14 +244,17 @@ class KvFiles:
         used_ns = {name: now_ns - at for at, name in enumerate(names)}
         unsaved = {name: pool.worth_saving(name) & ~self.held(name, state=state) for name in names}
         lacking = [(name, layers) for name, layers in unsaved.items() if layers]
-        for begin in range(0, len(lacking), TOGETHER):
-            blocks = await self._compute.run(Priority.PREFILL, _own_pages, pool, lacking[begin : begin + TOGETHER])
+        together = max(1, min(TOGETHER, _TOGETHER_BYTES // max(1, pool.block_bytes)))
+        for begin in range(0, len(lacking), together):
+            if self.is_busy():
+                await self._wait_until_idle()
             began_s = trio.current_time()
+            blocks = await self._compute.run(Priority.PREFILL, _own_pages, pool, lacking[begin : begin + together])
             for name, pages in blocks.items():
                 if pages and not await trio.to_thread.run_sync(self._write, name, state, pages, used_ns[name]):
                     return
-            if begin + TOGETHER < len(lacking):
-                await self._yield_to_requests(trio.current_time() - began_s)
+            pause_s = min(_BUSY_WAIT_S, (trio.current_time() - began_s) / _BUSY_SHARE)
+            self._busy_until_s = max(self._busy_until_s, began_s + pause_s)
         if lacking:
             self._has_warned = False
         files = {
@@ -254,11 +264,13 @@ class KvFiles:
         }
         await trio.to_thread.run_sync(self._touch, files)
 
-    async def _yield_to_requests(self, took_s: float) -> None:
-        """Pause in proportion to the time that some blocks took to write, or until the node is idle."""
-        with trio.move_on_after(took_s * (1 / _BUSY_SHARE - 1)):
-            while self.is_busy():  # noqa: ASYNC110 - no event marks the end of all work
-                await trio.sleep(_BUSY_LOOK_S)
+    async def _wait_until_idle(self) -> None:
+        """Wait until the node is idle at two looks in a row, or until a busy node's pause is over."""
+        with trio.move_on_at(self._busy_until_s):
+            was_idle = False
+            while (is_busy := self.is_busy()) or not was_idle:
+                was_idle = not is_busy
+                await trio.sleep(_IDLE_S)
 
     def _make_room(self, size_bytes: int, used_ns: int) -> bool:
         """Delete files last used before ``used_ns`` if that makes ``size_bytes`` fit. Returns whether they fit."""
