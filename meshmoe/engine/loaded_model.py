@@ -8,6 +8,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -41,8 +42,8 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import Trunk, load_trunk
 from meshmoe.native.cuda import CudaGpu, compile_ahead, find_compiler, open_gpus
-from meshmoe.native.gpu import PROBE_SOURCE, Device, GpuError, source_of
-from meshmoe.native.library import Kind, ThreadPool
+from meshmoe.native.gpu import PROBE_SOURCE, Device, GpuError, source_of, sources_of_shapes
+from meshmoe.native.library import Kind, LayerTable, ModelTable, ThreadPool
 from meshmoe.native.matrix import Matrix, packed_kind
 from meshmoe.native.packed_files import SIZE_BYTES_MIN, PackedFiles
 from meshmoe.native.vulkan import device as vulkan
@@ -271,15 +272,13 @@ def load_model(
             stored = str(_kept_in(source, source.layers, dtype)).removeprefix("torch.")
             place = files(stored if weights == "published" else weights)
     may_be_native = decode != "generic" and source.family in FAMILIES
-    if may_be_native:
-        _compile_ahead(gpus, source, dtype, rounded)
     trunk_files = place if may_be_native and (map_trunk or gpus) else None
     if trunk_files is not None:
         trunk_files.map_trunk_ahead()
     trunk = load_trunk(source, dtype, lazy=trunk_files is not None)
     layers = bind_experts(trunk.module)
     try:
-        native = _native_model(source, trunk, layers, dtype, weights, decode, kv_cache_type, trunk_files)
+        native = _native_model(source, trunk, layers, dtype, weights, decode, kv_cache_type, trunk_files, gpus)
         if native is None and trunk_files is not None:  # the transformers backend computes with the parameters
             require_ram(source.trunk_bytes - source.table_bytes)
             trunk = load_trunk(source, dtype)
@@ -343,17 +342,26 @@ def load_model(
     )
 
 
-def _compile_ahead(gpus: Sequence[Device], source: WeightSource, dtype: torch.dtype, rounded: Kind | None) -> None:
-    """Begin to compile the self-test's probe and the experts' kernels, which are needed one after the other."""
-    architectures = {gpu.kind for gpu in gpus if isinstance(gpu, CudaGpu)}
-    if not architectures:
+def _compile_ahead(
+    gpus: Sequence[Device],
+    source: WeightSource,
+    dtype: torch.dtype,
+    rounded: Kind | None,
+    model: ModelTable,
+    layers: Sequence[LayerTable],
+) -> None:
+    """Begin to compile the kernels that are known before the trunk is packed."""
+    compiling = [gpu for gpu in gpus if isinstance(gpu, CudaGpu)]
+    if not compiling:
         return
     kinds = set[Kind]()
     for layer in {_form_of(layer): layer for layer in source.layout.layers}.values():
         gate, up, down, *_ = expert_shapes(source, layer.ordinal, _kept_in(source, [layer], dtype))
         kinds.update(packed_kind(matrix.scheme, rounded) for matrix in (gate, up, down) if matrix is not None)
-    for architecture in architectures:
-        compile_ahead([PROBE_SOURCE, *map(source_of, sorted(kinds))], architecture)
+    for gpu in compiling:
+        with contextlib.suppress(GpuError):
+            sources = sources_of_shapes(model, layers, gpu.driver)
+            compile_ahead([*sources, PROBE_SOURCE, *map(source_of, sorted(kinds))], gpu.kind)
 
 
 def _image_token(source: WeightSource, tokenizer: Any) -> int:
@@ -379,12 +387,14 @@ def _native_model(
     decode: Decode,
     kv_cache_type: KvCacheType,
     files: PackedFiles | None,
+    gpus: Sequence[Device],
 ) -> NativeModel | None:
     if decode == "generic":
         return None
     try:
         kept = Kind.Q8_0 if kv_cache_type == "q8_0" else None
-        return NativeModel(trunk.module, layers, dtype, trunk.matrices, _TRUNK_KINDS[weights], kept, files)
+        on_shapes = partial(_compile_ahead, gpus, source, dtype, _EXPERT_KINDS[weights])
+        return NativeModel(trunk.module, layers, dtype, trunk.matrices, _TRUNK_KINDS[weights], kept, files, on_shapes)
     except ValueError as error:
         raise CheckpointError(f"{source.origin}: {error}") from error
     except UnsupportedModelError as error:

@@ -37,7 +37,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from ctypes import CFUNCTYPE, POINTER, Structure, byref, c_float, c_int, c_int32, c_int64, c_size_t, c_uint64, c_void_p
+from ctypes import (
+    CFUNCTYPE,
+    POINTER,
+    Structure,
+    addressof,
+    byref,
+    c_float,
+    c_int,
+    c_int32,
+    c_int64,
+    c_size_t,
+    c_uint64,
+    c_void_p,
+)
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
@@ -430,6 +443,19 @@ def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable
     if len(quantised) > 1:
         names = [f"{name}mixed" for name in _FEW_ROWS]
         yield _Module(_MIXED_AT, names, mixed_source(quantised))
+
+
+def sources_of_shapes(model: ModelTable, layers: Sequence[LayerTable], driver: DriverTable) -> list[str]:
+    """Return those of a trunk's sources that depend only on its shapes, and so are known before it is packed.
+
+    Raises:
+        GpuError: GPUs cannot compute the model.
+    """
+    array = (LayerTable * len(layers))(*layers)
+    sketch = ModelTable.from_buffer_copy(model)
+    sketch.layers = addressof(array)
+    general = (module for module in _trunk_modules(sketch, [], driver) if module.at < len(GENERAL))
+    return [module.source for module in general if module.names != PARTS["DECODE"]]
 
 
 class GpuModel:

@@ -7,7 +7,7 @@ the library lacks, runs on the transformers backend instead.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from ctypes import addressof, byref
 from fractions import Fraction
 from math import sqrt
@@ -94,6 +94,7 @@ class NativeModel:
         rounded: Kind | None = None,
         kv_dtype: Kind | None = None,
         files: PackedFiles | None = None,
+        on_shapes: Callable[[ModelTable, Sequence[LayerTable]], None] | None = None,
     ) -> None:
         """Pack a trunk. Packed weights are removed from its modules.
 
@@ -105,6 +106,7 @@ class NativeModel:
             rounded: The format to quantize float matrices to, if any. Routers, norms and biases are never quantized.
             kv_dtype: ``Q8_0`` to quantize the KV cache; None for float32 in that `dtype`, and otherwise 16-bit codes.
             files: Where to map the packed matrices from, so that `release_pages` frees them; None to keep them in RAM.
+            on_shapes: Called before anything is packed, with tables that have the shapes but no weights.
 
         Raises:
             UnsupportedModelError: The family is unknown, or this model uses something that the library lacks.
@@ -154,8 +156,11 @@ class NativeModel:
         describe(family, config, table, dense=experts[0].kind == "slices")
         self._describe_attention(model, whole=family.whole_norm)
         ordinals = {id(layer.parent): layer for layer in experts}
-        for block in model.layers:  # a dry run finds unsupported parts while the modules still have their weights
-            LayerReader(TrunkShapes(trunk), config, family, self.positions, model).read(block, ordinals)
+        # A dry run finds unsupported parts while the modules still have their weights.
+        dry_run = LayerReader(TrunkShapes(trunk), config, family, self.positions, model)
+        shapes = [dry_run.read(block, ordinals) for block in model.layers]
+        if on_shapes is not None:
+            on_shapes(table, shapes)
         weights = self._weights = TrunkWeights(trunk, quantized, rounded, files)
         reader = LayerReader(weights, config, family, self.positions, model)
         self.layers = (LayerTable * len(model.layers))(*(reader.read(block, ordinals) for block in model.layers))
