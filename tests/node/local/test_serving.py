@@ -177,3 +177,36 @@ async def test_a_hundred_loads_return_their_memory_threads_and_files(tiny, tmp_p
     assert node.models.residency.counts["Org/Small"]["loads"] == 110
     objects, rss_bytes, files, threads = (late - early for early, late in zip(before, now, strict=True))
     assert (objects < 2000, rss_bytes < 20 << 20, files <= 0, threads <= 1) == (True,) * 4, (before, now)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["Org/Small", "Org/Vectors"])
+@in_trio
+async def test_a_copy_that_gets_damaged_fails_over_to_its_own_revision(tiny, tmp_path, name):
+    is_chat = name == "Org/Small"
+    source = tiny(seed=1) if is_chat else make_model(tmp_path / "bert")
+    own, other, _ = [
+        install(source, tmp_path / place, name) for place in ("desk-models", "other-models", "attic-models")
+    ]
+    weights = next(other.glob("*.safetensors"))
+    weights.write_bytes(weights.read_bytes()[:-2] + b"\0\1")
+    async with open_test_mesh(tmp_path) as mesh:
+        nodes = ("desk", "other", "attic")
+        started = [await mesh.add(node, tiny(), 1.0, models_dir=tmp_path / f"{node}-models") for node in nodes]
+        client, *_ = [await client_of(node, mesh) for node in started]
+        desk = started[0]
+        await until(lambda: len(desk.models.status()) == 3)
+
+        async def ask():
+            if is_chat:
+                response = await complete(client, name)
+                return response.headers.get("x-meshmoe-node"), tokens_of(response)
+            response = await client.post("/v1/embeddings", json={"model": name, "input": "a"})
+            return response.headers.get("x-meshmoe-node"), response.json()["data"]
+
+        _, expected = await ask()
+        await until(lambda: desk.models.references.get(name))
+        await desk.models.residency.unload(name)
+        weights = next(own.glob("*.safetensors"))
+        weights.write_bytes(weights.read_bytes()[:-1000])
+        assert [await ask(), await ask()] == [("attic", expected)] * 2
