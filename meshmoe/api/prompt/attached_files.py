@@ -96,7 +96,7 @@ def _encoded_file(part: ContentPart) -> str | None:
     """Return the file that a part carries in any API's way, as base64 or a data URL. Images do not count."""
     source = part.get("source")
     if part.get("type") == "document" and isinstance(source, dict) and source.get("type") == "base64":
-        found = f"data:{source.get('media_type')};base64,{source.get('data')}"
+        found: Any = f"data:{source.get('media_type')};base64,{source.get('data')}"
     else:
         inner = part["file"] if isinstance(part.get("file"), dict) else part
         image = part["image_url"].get("url") if isinstance(part.get("image_url"), dict) else part.get("image_url")

@@ -146,12 +146,15 @@ async def read_request(request: Request, body_type: type[Body]) -> Body:
 
 def defaults_of(request: Request) -> RequestDefaults:
     """Return the defaults of the node that the client talks to, even if a peer answers for it."""
-    own = getattr(request.app.state.service, "defaults", RequestDefaults())  # a program's own service may have none
-    return state_of(request).defaults or own
+    service = request.app.state.service
+    own: RequestDefaults = getattr(service, "defaults", None) or RequestDefaults()  # A program's own may have none.
+    sent = state_of(request).defaults
+    return own if sent is None else sent
 
 
 def _model_defaults(model: ServedModel) -> RequestDefaults:
-    return pulled_defaults(model.tokenizer) or getattr(model, "defaults", RequestDefaults())
+    own: RequestDefaults = getattr(model, "defaults", RequestDefaults())
+    return pulled_defaults(model.tokenizer) or own
 
 
 def system_prompt_of(request: Request, model: ServedModel) -> str:
