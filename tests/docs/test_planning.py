@@ -19,9 +19,9 @@ def test_the_example_is_what_plan_prints(tmp_path, monkeypatch):
     page = (ROOT / "docs" / "planning.md").read_text(encoding="utf-8")
     blocks = dict(re.findall(r"```(toml|text)\n(.*?)```", page, re.DOTALL))
     (tmp_path / "home.toml").write_text(blocks["toml"])
-    replica = full_size(REPLICAS["gpt-oss"], tmp_path)
+    replica = full_size(REPLICAS["gemma-4"], tmp_path)
     monkeypatch.setattr("meshmoe.lab.plan.prediction.on_hub", lambda _: nullcontext(replica))
-    result = CliRunner().invoke(cli, ["plan", str(tmp_path / "home.toml"), "gpt-oss:120b"], env={"COLUMNS": "100"})
+    result = CliRunner().invoke(cli, ["plan", str(tmp_path / "home.toml"), "gemma4:26b"], env={"COLUMNS": "100"})
     sys.stdout.write(result.output)
     assert result.exit_code == 0
     shown = blocks["text"].partition("│")[0]  # the table's rows and the notes follow the cost model, as all figures do

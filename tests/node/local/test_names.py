@@ -73,7 +73,8 @@ def test_a_name_that_fits_several_models_is_refused_with_them(asked, listed):
         ("HF.CO/Org/Name:latest", "Org/Name"),
         ("Org/Name@v1.0", "Org/Name@v1.0"),
         *((text, "None") for text in ("llama3.2", "llama3.2:1b", "", "Org/..", "../Name", "/etc/passwd", "-x/y")),
-        *((text, "None") for text in ("https://example.com/Org/Name", "registry.ollama.ai/library/llama3", "a/b c")),
+        *((text, "None") for text in ("https://example.com/Org/Name", "example.com/library/llama3", "a/b c")),
+        ("registry.ollama.ai/library/llama3", "ollama.com/llama3"),
     ],
 )
 def test_only_names_on_the_hub_and_in_ollamas_registry_can_be_pulled(text, expected):

@@ -90,3 +90,24 @@ async def test_over_tcp_the_disk_changes_only_with_the_key_or_the_flag(
         status,
     )
     assert (downloads, directory.exists()) == ((["Org/Small", "Org/New"], False) if status == 200 else ([], True))
+
+
+@in_trio
+async def test_a_pull_downloads_the_model_that_its_name_means_and_not_a_similar_one(tiny, tmp_path, monkeypatch):
+    models = tmp_path / "data" / "meshmoe" / "models"
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
+    monkeypatch.setenv("MESHMOE_OLLAMA_REGISTRY", "never asked, because nothing is downloaded")
+    install(tiny(seed=1), models, "Qwen/Qwen3.5-4B")
+    install(tiny(seed=2), models, "Org/Qwen3-4B")
+    downloads = []
+
+    async def download(name, _report):
+        downloads.append(name)
+
+    monkeypatch.setattr("meshmoe.api.pulling.download", download)
+    async with open_test_mesh(tmp_path) as mesh:
+        client = await client_of(await mesh.add("a", tiny(), 1.0, models_dir=models), mesh)
+        for name in ("qwen3.5:4b", "llama3.2:1b", "qwen3:4b", "default"):
+            assert (await client.post("/api/pull", json={"model": name, "stream": False})).status_code == 200
+        assert (await client.request("DELETE", "/api/delete", json={"model": "qwen3.5:4b"})).status_code == 409
+    assert downloads == ["qwen3.5:4b", "ollama.com/llama3.2:1b"]
