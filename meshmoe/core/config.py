@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.units import parse_rate, parse_share, parse_size
+from meshmoe.core.units import parse_machine_memory, parse_rate, parse_share, parse_size
 
 
 class Capacity(msgspec.Struct, frozen=True):
@@ -91,7 +91,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     @property
     def memory_bytes(self) -> int | None:
         """``memory`` in bytes."""
-        return None if self.memory is None else parse_size(self.memory)
+        return None if self.memory is None else parse_machine_memory(self.memory)
 
     @property
     def memory_rate_bytes_per_s(self) -> float | None:

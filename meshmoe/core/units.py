@@ -24,6 +24,7 @@ _TOKENS_MIN = 256
 _TOKENS_MAX = 16 << 20
 _PLAIN_BYTES_MIN = (1 << 20) + 1
 """Contexts go up to a million tokens."""
+_MACHINE_BYTES_MIN = 1 << 29
 
 
 def parse_size(text: str) -> int:
@@ -36,6 +37,14 @@ def parse_size(text: str) -> int:
     if match is None or (text.strip().isdecimal() and 0 < int(text) < 1024):  # nobody means five bytes
         raise ConfigError(f"{text!r} is not a size: write it like 512MiB, 1.5GB or 4096")
     return int(float(match[1]) * _PREFIX[(match[2] or "").lower()])
+
+
+def parse_machine_memory(text: str) -> int:
+    """Read the size of a machine's RAM like `parse_size`, but refuse a plain number of megabytes or kilobytes."""
+    if re.fullmatch(r"\s*\d+(\.\d+)?\s*", text) and 1024 <= (number := float(text)) < _MACHINE_BYTES_MIN:
+        meant = f"{text.strip()}{'MiB' if number < 1 << 21 else 'KiB'}"
+        raise ConfigError(f"{text!r} has no unit, and would mean bytes: write it like {meant} or 32GB")
+    return parse_size(text)
 
 
 def parse_memory_size(text: str) -> int:

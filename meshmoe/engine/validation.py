@@ -17,11 +17,11 @@ from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
 def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int, room_tokens_before: int = 0) -> int:
     """Validate a request, and return the maximum number of tokens that it may generate.
 
-    ``room_tokens`` is the KV cache's capacity for a single request, and ``room_tokens_before`` the most that it was.
+    ``room_tokens`` is the KV cache's capacity for a single request, and ``room_tokens_before`` that of the whole mesh.
     A response that outgrows only the former is not cut short. It gets a `CapacityError` unless the capacity returns.
 
     Raises:
-        CapacityError: The prompt would have fitted before. A client must not shorten its conversation for that.
+        CapacityError: The prompt fits only in the whole mesh. A client must not shorten its conversation for that.
         RequestError: The request is invalid for this model.
     """
     check_params(request.sampling, model.vocabulary_size)
@@ -46,7 +46,7 @@ def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: i
     if room_tokens <= len(prompt) < room_tokens_before:
         raise CapacityError(
             f"this prompt has {len(prompt)} tokens, and the mesh's context has shrunk from {room_tokens_before} to "
-            f"{room_tokens}; start any missing machine (see `meshmoe status`), or shorten the prompt"
+            f"{room_tokens} for now; try again once all machines have started and loaded (see `meshmoe status`)"
         )
     if room < 1:
         raise RequestError(

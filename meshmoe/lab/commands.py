@@ -14,6 +14,7 @@ from meshmoe.cli.options import FILE, MODEL, MODEL_OR_NAME, PATH, option, socket
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import at_home, is_gguf
 from meshmoe.core.system import system
+from meshmoe.core.units import parse_tokens
 from meshmoe.lab.chaos.plan import KINDS
 from meshmoe.node.models.recommended import recommended_model
 from meshmoe.node.paths import shipped_names
@@ -58,10 +59,17 @@ def demo(model: Path | str | None, **options: Any) -> None:
     metavar="FILE",
     help="Expert routing recorded for the model with `meshmoe trace`.  [default: edge-12m if it fits, else uniform]",
 )
+@click.option(
+    "--context",
+    metavar="TOKENS",
+    help="Plan for nodes that are started with this --context, such as 128k.  [default: as for `meshmoe join`]",
+)
 @click.option("-v", "--verbose", is_flag=True, help="Add the placement, the groups, and other placement policies.")
 @click.option("--json", "as_json", is_flag=True, help="Print the prediction as JSON.")
 @click.option("--graph", type=FILE, metavar="FILE.svg", help="Draw the placement into this file.")
-def plan(topology: str | None, model: Path | str | None, named: str | None = None, **options: Any) -> None:
+def plan(
+    topology: str | None, model: Path | str | None, named: str | None = None, context: str | None = None, **options: Any
+) -> None:
     """Predict what some machines would do with a model, before you buy or download anything.
 
     MODEL is a path, a recommended model, or OWNER/NAME on Hugging Face, of which only the headers are read. TOPOLOGY is
@@ -91,9 +99,10 @@ def plan(topology: str | None, model: Path | str | None, named: str | None = Non
         raise click.UsageError("give a model, a topology file, or both")
     if topology is None and options["graph"] is not None:
         raise click.UsageError("--graph draws a mesh: give a topology too")
+    context_tokens = None if context is None else parse_tokens(context)
     from meshmoe.lab.plan.prediction import run_plan
 
-    run_plan(topology, model, **options)
+    run_plan(topology, model, context_tokens=context_tokens, **options)
 
 
 def _is_model(text: str) -> bool:

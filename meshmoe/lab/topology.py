@@ -15,7 +15,7 @@ import networkx as nx
 from meshmoe.core.config import LinkShape, parse_capacity, read_toml
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId, node_id
-from meshmoe.core.units import parse_rate, parse_share, parse_size
+from meshmoe.core.units import parse_machine_memory, parse_rate, parse_share
 from meshmoe.lab.plan.gpu_models import parse_gpu
 from meshmoe.node.paths import read_data_file
 
@@ -127,7 +127,7 @@ class TopologyNode(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         if self.threads is not None and self.threads < 1:
             raise ConfigError(f"threads must be at least 1, not {self.threads}")
         if self.ram is not None:
-            parse_size(self.ram)
+            parse_machine_memory(self.ram)
         if self.gpu is not None:
             parse_gpu(self.gpu)
         elif self.gpu_rate is not None and self.profile is None:

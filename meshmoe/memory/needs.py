@@ -71,6 +71,7 @@ class ModelNeeds:
         compact_bytes: All experts as a node without a GPU keeps them if its memory is short.
         head_bytes: The part of the trunk that any node needs for its own requests. None counts all of it.
         context: Its KV cache.
+        gpus_max: How many of a machine's GPUs can compute it: none, one, or with None all of them.
     """
 
     trunk_bytes: int
@@ -79,6 +80,7 @@ class ModelNeeds:
     compact_bytes: int
     head_bytes: int | None = None
     context: ContextNeeds = field(default_factory=ContextNeeds)
+    gpus_max: int | None = None
 
     @property
     def compact_percent(self) -> int:
@@ -106,6 +108,7 @@ class MemoryOffer(msgspec.Struct, frozen=True):
         kv_cache_bytes: ``--kv-cache``.
         maps_trunk: Whether it can leave the trunk of other nodes' layers on its disk.
         vram_bytes: All that its GPUs can hold, in unified memory too; 0 if that is ``gpu_bytes``.
+        largest_gpu_share: The largest GPU's share of that.
     """
 
     free_bytes: ByteCount
@@ -119,6 +122,7 @@ class MemoryOffer(msgspec.Struct, frozen=True):
     kv_cache_bytes: ByteCount | None = None
     maps_trunk: bool = False
     vram_bytes: ByteCount = 0
+    largest_gpu_share: Annotated[float, Meta(gt=0, le=1)] = 1.0
 
     @property
     def usable_bytes(self) -> int:
@@ -135,6 +139,13 @@ class MemoryOffer(msgspec.Struct, frozen=True):
             self, gpu_bytes=max(0, added_bytes), vram_bytes=max(1, vram_bytes), reserved_bytes=reserved_bytes
         )
 
+    def with_largest_gpu(self) -> MemoryOffer:
+        """Return the offer of the same node if it can use only one of its GPUs."""
+        share = self.largest_gpu_share
+        gpu_bytes = self.gpu_bytes and int(share * self.gpu_bytes)
+        vram_bytes = math.ceil(share * self.vram_bytes)
+        return msgspec.structs.replace(self, gpu_bytes=gpu_bytes, vram_bytes=vram_bytes, largest_gpu_share=1.0)
+
     def without_gpus(self) -> MemoryOffer:
         """Return the offer of the same node if it computes on its CPU."""
-        return msgspec.structs.replace(self, gpu_bytes=None, vram_bytes=0)
+        return msgspec.structs.replace(self, gpu_bytes=None, vram_bytes=0, largest_gpu_share=1.0)

@@ -6,19 +6,23 @@ All of these offers are made by `_offer`, so that a check and the start that fol
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 import msgspec
 
 from meshmoe.core.config import Capacity
 from meshmoe.core.resources import memory
+from meshmoe.core.system import system
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.native.backend import NativeBackend
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import GpuRoom, gpu_room
 from meshmoe.engine.engine import EngineLimits, gpu_shares
 from meshmoe.engine.loaded_model import LoadedModel, usable_gpus
 from meshmoe.memory.needs import MemoryOffer
-from meshmoe.native.gpu import GpuError
+from meshmoe.native.gpu import Device, GpuError
+from meshmoe.native.gpu_probe import inexact_operations, is_self_test_off, load_probe
 from meshmoe.node.settings import NodeSettings
 
 
@@ -42,30 +46,50 @@ def memory_offer(
 
 
 def _offer(
-    settings: NodeSettings,
-    free_bytes: int,
-    room: GpuRoom | None,
-    *,
-    model: LoadedModel | None = None,
-    maps_experts: bool = True,
+    settings: NodeSettings, free_bytes: int, model: LoadedModel | None, room: GpuRoom | None, *, maps_experts: bool
 ) -> MemoryOffer:
     """Combine a node's options with its RAM and its GPUs. ``model`` is the one that it has loaded, if any."""
     drafter = None if model is None else model.draft_model
     offer = memory_offer(settings, free_bytes, reserved_bytes=0 if drafter is None else drafter.kv_bytes)
+    return _with_room(offer, room, maps_experts=maps_experts)
+
+
+def _with_room(offer: MemoryOffer, room: GpuRoom | None, *, maps_experts: bool) -> MemoryOffer:
     if room is None:
         return offer
     # Experts without files stay in RAM too.
     return offer.with_gpus(room.vram_bytes, room.added_bytes if maps_experts else min(0, room.added_bytes))
 
 
+def _future_offer(
+    settings: NodeSettings, free_bytes: int, model: LoadedModel | None, room: GpuRoom | None, gpus: Sequence[Device]
+) -> MemoryOffer:
+    """Return the offer for a model that is not known yet, and which may be able to use only one of the ``gpus``."""
+    offer = _offer(settings, free_bytes, model, room, maps_experts=settings.packed_copy != "off")
+    if room is None or len(gpus) < 2:
+        return offer
+    sizes = [gpu.memory_bytes for gpu in gpus]
+    return msgspec.structs.replace(offer, largest_gpu_share=max(sizes) / sum(sizes))
+
+
 def idle_offer(settings: NodeSettings, *, opens_gpus: bool = False) -> MemoryOffer:
     """Return the offer of a node that has no model. Its GPUs count only if it ``opens_gpus``, which blocks."""
+    gpus: Sequence[Device] = ()
     room = None
     if opens_gpus:
         gpus = usable_gpus(settings.device) if isinstance(settings.device, str) else [settings.device]
-        with suppress(GpuError):  # the node reports that when it starts
+        gpus = list(filter(_can_compute, gpus))
+        with suppress(GpuError):
             room = gpu_room(gpus) if gpus else None
-    return _offer(settings, memory().available_bytes, room, maps_experts=settings.packed_copy != "off")
+    return _future_offer(settings, memory().available_bytes, None, room, gpus)
+
+
+def _can_compute(gpu: Device) -> bool:
+    """Return whether a GPU has free memory, and runs a kernel exactly. The node reports why not when it starts."""
+    with suppress(GpuError):
+        load_probe(gpu)
+        return gpu_room([gpu]).vram_bytes > 0 and (is_self_test_off() or not inexact_operations(gpu))
+    return False
 
 
 def first_offer(
@@ -73,21 +97,26 @@ def first_offer(
 ) -> MemoryOffer:
     """Return the offer for a model whose trunk has just been loaded. ``maps`` is whether its experts have files."""
     free_bytes = memory().available_bytes + (model.trunk_ram_bytes if model.maps_trunk else trunk_bytes)
-    offer = _offer(settings, free_bytes, room, model=model, maps_experts=maps)
+    offer = _offer(settings, free_bytes, model, room, maps_experts=maps)
     return msgspec.structs.replace(offer, maps_trunk=model.maps_trunk)
+
+
+def started_offer(offer: MemoryOffer, planned: GpuRoom | None, in_use: GpuRoom | None, *, maps: bool) -> MemoryOffer:
+    """Return a `first_offer` without the GPUs that the engine has failed to start on."""
+    return offer if in_use == planned else _with_room(offer.without_gpus(), in_use, maps_experts=maps)
 
 
 def next_offer(settings: NodeSettings, model: LoadedModel, free_bytes: int, room: GpuRoom | None) -> MemoryOffer:
     """Return the offer for a model that would replace this one. ``free_bytes`` includes what this one has."""
-    return _offer(settings, free_bytes, room, model=model, maps_experts=settings.packed_copy != "off")
+    return _future_offer(settings, free_bytes, model, room, model.gpus)
 
 
 def engine_ram_bytes(model: LoadedModel, backend: Backend, trunk_bytes: int) -> int:
     """Return the RAM that the trunk takes now, and what a GPU with unified memory has taken."""
     if not isinstance(backend, NativeBackend):
         return trunk_bytes
-    if model.maps_trunk:
-        trunk_bytes = model.trunk_ram_bytes + backend.residents.mapped_trunk_bytes
+    if model.maps_trunk:  # Only Linux counts mapped files as used.
+        trunk_bytes = model.trunk_ram_bytes + min(backend.residents.mapped_trunk_bytes, system.mapped_bytes())
     gpu = backend.gpu
     if gpu is None:
         return trunk_bytes
@@ -95,9 +124,44 @@ def engine_ram_bytes(model: LoadedModel, backend: Backend, trunk_bytes: int) -> 
     return trunk_bytes + max(0, on_gpu_bytes - (gpu.memory_bytes - gpu.unified_bytes))
 
 
-def used_gpu_room(model: LoadedModel, limits: EngineLimits) -> GpuRoom | None:
-    """Return the memory of the GPUs that the engine will use. With None, it runs without them, or stops the node."""
-    if model.gpus:
-        with suppress(GpuError):
-            return gpu_room([share.device for share in gpu_shares(model, limits).gpus])
-    return None
+class GpuRooms:
+    """The memory that a model's GPUs have before its engine takes any.
+
+    Attributes:
+        planned: That of the GPUs that the engine will use. With None, it runs without any, or stops the node.
+    """
+
+    def __init__(self, model: LoadedModel, limits: EngineLimits) -> None:
+        self._rooms = list[tuple[Device, GpuRoom]]()
+        self._chosen = list[Device]()
+        if model.gpus:
+            with suppress(GpuError):
+                self._rooms = [(gpu, gpu_room([gpu])) for gpu in model.gpus]
+                self._chosen = [share.device for share in gpu_shares(model, limits).gpus]
+        self.planned = self._room_of(self._chosen)
+
+    def in_use(self, backend: Backend) -> GpuRoom | None:
+        """Return the memory of the GPUs that the engine has started on, which some may have failed to do."""
+        return self._room_of(_gpus_of(backend))
+
+    def working(self, backend: Backend) -> GpuRoom | None:
+        """Return the memory of those, and of the GPUs that only this model does not need."""
+        in_use = _gpus_of(backend)
+        idle = [gpu for gpu, room in self._rooms if room.vram_bytes > 0 and not _is_among(gpu, self._chosen)]
+        return self._room_of([*in_use, *idle]) if in_use else None
+
+    def _room_of(self, gpus: Sequence[Device]) -> GpuRoom | None:
+        rooms = [room for gpu, room in self._rooms if _is_among(gpu, gpus)]
+        if not rooms:
+            return None
+        return GpuRoom(sum(room.vram_bytes for room in rooms), sum(room.added_bytes for room in rooms))
+
+
+def _gpus_of(backend: Backend) -> list[Device]:
+    if isinstance(backend, NativeBackend) and isinstance(backend.residents, GpuResidentExperts):
+        return [layers.device for layers in backend.residents.gpus]
+    return []
+
+
+def _is_among(gpu: Device, gpus: Sequence[Device]) -> bool:
+    return any(gpu is other for other in gpus)

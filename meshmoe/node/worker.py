@@ -33,6 +33,7 @@ from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.peers import Peers
+from meshmoe.node.drivers.context import ContextDriver
 from meshmoe.node.drivers.custody.driver import CustodyDriver
 from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.drivers.custody.spare_experts import SpareExperts
@@ -47,7 +48,7 @@ from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.models.needs import needs_of_loaded, placement_sizes
 from meshmoe.node.models.source import ModelSource
-from meshmoe.node.offers import engine_ram_bytes, first_offer, next_offer, used_gpu_room
+from meshmoe.node.offers import GpuRooms, engine_ram_bytes, first_offer, next_offer, started_offer
 from meshmoe.node.paths import KV_FILES, PACKED, weight_dirs
 from meshmoe.node.rates import MeasuredRates
 from meshmoe.node.readiness import Readiness
@@ -103,7 +104,8 @@ class Worker:
         trunk_bytes: The memory that the trunk takes.
         speeds: The source of all measured speeds.
         memory: Sizes the KV cache.
-        gpu_room: The memory that its GPUs had before it used them.
+        gpu_room: The memory that its working GPUs had before it used any.
+        context: Decides which prompts only have to wait for the mesh.
         rates: How fast this machine computes.
         readiness: Decides whether the mesh has the weights for a request.
     """
@@ -133,6 +135,7 @@ class Worker:
     speeds: SpeedSource = field(default_factory=SpeedSource)
     memory: MemoryDriver | None = None
     gpu_room: GpuRoom | None = None
+    context: ContextDriver | None = None
     rates: MeasuredRates = field(init=False)
     readiness: Readiness = field(init=False)
 
@@ -146,7 +149,8 @@ class Worker:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
-            for part in (*parts, self.groups, self.spares, self.rechecks, self.memory, self.serving.vision):
+            upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.serving.vision
+            for part in (*parts, *upkeep):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self.serving.keep_history)
@@ -268,8 +272,8 @@ async def open_worker(
         expects_requests=settings.http is not None or not settings.peers,
     )
     needs = needs_of_loaded(model)
-    room = used_gpu_room(model, limits)
-    offer = first_offer(settings, model, needs.trunk_bytes, room, maps=maps)
+    rooms = GpuRooms(model, limits)
+    offer = first_offer(settings, model, needs.trunk_bytes, rooms.planned, maps=maps)
     pool = _pool_for(offer, needs, settings, source, model, maps=maps)
     pool.subscribe(network.gossip.publish_change)
     limits = replace(limits, kv_cache_bytes_max=kv_bytes_reserved(offer, needs))
@@ -309,10 +313,9 @@ async def open_worker(
         )
         if maps:
             client.on_lacking = custody.need
-        if engine.backend.gpu is None:
-            offer = offer.without_gpus()
+        offer = started_offer(offer, rooms.planned, rooms.in_use(engine.backend), maps=maps)
         sizing = MemoryDriver(
-            offer, needs, engine, network.peers, lambda: 0 if maps else custody.budget.size_of(custody.wanted)
+            offer, needs, engine, network.peers, lambda: custody.budget.size_of(custody.wanted), can_page=maps
         )
         await sizing.update()
         known = replace(placement_sizes(source.source, model.dtype, model.rounded), needs=needs)
@@ -327,6 +330,9 @@ async def open_worker(
         placement = PlacementDriver(
             settings, network, known, node_run, engine.routing.take, custody.follow, plans, engine.is_computing
         )
+        file_key = f"{source.manifest.model_digest} {settings.context_tokens} {settings.kv_cache_bytes}"
+        context = ContextDriver(engine.backend, sizing.expected_tokens, placement, settings.state_dir, file_key)
+        await context.restore()
         fetch = partial(fetch_encoder, network)
         vision = VisionService(source.source, model, fetch, limits.kv_disk, settings.images_from, settings.image_tokens)
         spares = None
@@ -362,7 +368,8 @@ async def open_worker(
             trunk_bytes=needs.trunk_bytes,
             speeds=speeds,
             memory=sizing,
-            gpu_room=room,
+            gpu_room=rooms.working(engine.backend),
+            context=context,
         )
         network.pacer.should_yield = worker.should_delay
         network.pacer.is_needed = lambda unit: unit.kind == "expert" and unit.expert_id in custody.needs

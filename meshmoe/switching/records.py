@@ -45,7 +45,7 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
         expert_bytes_total: The memory that all its experts take.
         expert_bytes_max: The memory that its largest expert takes.
         compact_percent: See `ModelNeeds`. Older nodes omit it.
-        head_bytes, context: The same.
+        head_bytes, context, gpus_max: The same.
     """
 
     digest: Digest
@@ -60,13 +60,14 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     compact_percent: Annotated[int, Meta(ge=1, le=100)] = 100
     head_bytes: ByteCount | None = None
     context: ContextNeeds = ContextNeeds()
+    gpus_max: Annotated[int, Meta(ge=0, le=1)] | None = None
 
     @property
     def needs(self) -> ModelNeeds:
         """Its sizes, for deciding whether it fits."""
         compact_bytes = max(1, self.expert_bytes_total * self.compact_percent // 100)
         sizes = self.trunk_bytes, self.expert_bytes_total, self.expert_bytes_max, compact_bytes
-        return ModelNeeds(*sizes, self.head_bytes, self.context)
+        return ModelNeeds(*sizes, self.head_bytes, self.context, self.gpus_max)
 
 
 SwitchId = tuple[Generation, NodeName]

@@ -178,6 +178,8 @@ def test_a_first_start_counts_the_memory_of_gpus(tmp_path, monkeypatch, free_gib
 
     gpus = [idle_gpu(size * GIB) for size in vram_gib]
     monkeypatch.setattr("meshmoe.engine.loaded_model._open_gpus", lambda _: gpus)
+    monkeypatch.setenv("MESHMOE_GPU_SELF_TEST", "off")
+    monkeypatch.setattr("meshmoe.node.offers.load_probe", lambda _: 0)  # These GPUs have only sizes.
     assert first_model(tmp_path, monkeypatch, free_gib, "\n", device="auto") == full_name(chosen)
     assert first_model(tmp_path, monkeypatch, 12, "\n", device="cpu") == full_name("qwen3.5:9b")
 

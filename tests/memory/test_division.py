@@ -141,6 +141,24 @@ def test_a_node_that_computes_a_loop_has_room_for_all_of_its_visits():
     assert divide_memory(needs, [machine(12)] * 2).context_tokens >= 64_000
 
 
+def test_a_gpu_of_8_gb_beside_one_of_12_gb_keeps_the_default_context():
+    needs = outline_of(recommended_model("gemma4:26b")).needs
+    assert divide_memory(needs, [with_gpu(10.8, 32)]).context_tokens == 97_784
+    both = divide_memory(needs, [with_gpu(10.8, 32), with_gpu(7.2, 32)])
+    assert both.context_tokens >= CONTEXT_TOKENS_WANTED
+    assert all(node.pooled_share < 1 for node in both.nodes)
+
+
+def test_a_gpu_with_a_small_cache_gets_only_the_layers_for_which_it_holds_the_pipelines_context():
+    laptops = [machine(14)] * 2
+    assert divide_memory(DENSE, laptops).context_tokens >= CONTEXT_TOKENS_WANTED
+    assert divide_memory(DENSE, [with_gpu(5.4)]).context_tokens < 16_384
+    together = divide_memory(DENSE, [with_gpu(5.4), *laptops])
+    gpu = together.nodes[0]
+    assert together.context_tokens >= CONTEXT_TOKENS_WANTED
+    assert 0 < gpu.expert_bytes <= gpu.layers_share * DENSE.expert_bytes < 0.6 * DENSE.expert_bytes
+
+
 def test_gpus_that_each_just_hold_the_weights_are_pooled_for_the_context():
     assert divide_memory(DENSE, [with_gpu(18)]).context_tokens < 40_000
     assert divide_memory(DENSE, [with_gpu(18)] * 2).context_tokens >= CONTEXT_TOKENS_WANTED

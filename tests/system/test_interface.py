@@ -12,6 +12,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
+import numpy as np
 import psutil
 import pytest
 
@@ -116,6 +117,18 @@ def test_an_update_waits_for_a_program_that_reads_the_file_briefly(place):
     write_whole(place / "f", b"new")
     closing.join()
     assert [path.read_bytes() for path in place.iterdir()] == [b"new"]
+
+
+def test_discarded_memory_is_freed_and_can_be_used_again():
+    size_bytes = 128 << 20
+    buffer = np.ones(size_bytes, np.uint8)
+    before_bytes = psutil.Process().memory_info().rss
+    system.discard_memory(buffer.ctypes.data + 1, size_bytes - 2)
+    if system.name != "Windows":  # These tests run under Wine, which has no working set of its own.
+        assert before_bytes - psutil.Process().memory_info().rss > size_bytes // 2
+    assert buffer[0] == buffer[-1] == 1
+    buffer[:] = 2
+    assert buffer.min() == 2
 
 
 def test_writes_to_a_copied_mapping_stay_in_memory(place, opened):

@@ -47,6 +47,7 @@ def test_the_kernel_is_asked_in_its_own_way(tmp_path):
     assert (system.name, system.compute_cores(), system.cpu_flags()) == ("macOS", 1, {"asimd", "asimddp"})
     assert system.machine_id() == b"ab" * 16
     assert system.descriptor_limit(16_384) == 1000
+    assert system.memory().available_bytes == pytest.approx(13 / 16 * system.memory().total_bytes, rel=1e-3)
     kinds = [system.interface_kind(name, ["up", "broadcast"], "") for name in ("en0", "bridge0", "bridge100", "awdl0")]
     assert kinds == [InterfaceKind.NETWORK] * 2 + [InterfaceKind.INSIDE] * 2
     full_syncs = ctypes.c_int.in_dll(ctypes.CDLL(None), "full_syncs")

@@ -60,7 +60,7 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
     if was_member(state) or (state / CUSTODY_FILE).exists() or read_history(state).models:
         return None
     offer = _own_offer(settings)
-    fitting = suggestions(lambda model: machine_fit(outline_of(model).needs, offer), gpu_bytes=offer.gpu_bytes or 0)
+    fitting = suggestions(lambda model: machine_fit(outline_of(model).needs, offer), offers=[offer])
     found = [model for model in fitting if _has_disk_space(model)]
     if not found:
         return None

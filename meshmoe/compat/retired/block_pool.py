@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from meshmoe.engine.kvcache.memory import HostMemory, Memory
+from meshmoe.engine.kvcache.state import split_budget
 
 if TYPE_CHECKING:
     from meshmoe.engine.kvcache.pool import BlockPool
@@ -24,8 +25,6 @@ class ReleasedBlockPool:
         states_memory: Callable[[int, int], Memory] = HostMemory,
     ) -> BlockPool:
         """Create a pool of whole blocks, and one for recurrent states as `split_budget` says."""
-        from meshmoe.engine.kvcache.pool import split_budget  # that module imports this one
-
         blocks_bytes, states_bytes = split_budget(capacity_bytes, block_bytes, state_bytes)
         pool: BlockPool = cls(block_bytes, blocks_bytes, memory)
         if state_bytes:

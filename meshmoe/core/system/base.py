@@ -271,6 +271,12 @@ class System(ABC):
     def discard_memory(self, address: int, size_bytes: int) -> None:  # noqa: B027 - only a hint
         """Free the whole pages within a range of private memory. Their contents are undefined afterwards."""
 
+    @staticmethod
+    def _whole_pages(address: int, size_bytes: int) -> tuple[int, int]:
+        """Return the address and the size of the whole pages within a range. The size may be 0."""
+        skipped = -address % mmap.PAGESIZE
+        return address + skipped, max(0, size_bytes - skipped) // mmap.PAGESIZE * mmap.PAGESIZE
+
     def advise_huge_pages(self, mapping: mmap.mmap, begin_bytes: int, size_bytes: int) -> None:
         """Request huge pages for an aligned part of a `map_memory` mapping."""
         raise OSError(errno.ENOTSUP, f"{self.name} has no transparent huge pages")

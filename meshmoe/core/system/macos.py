@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import ctypes
 import fcntl
+import mmap
 import os
 import re
 import socket
 import time
 from collections.abc import Sequence
+from functools import cached_property
 from pathlib import Path
 
-from meshmoe.core.system.base import LoginItem
+from meshmoe.core.system.base import LoginItem, Memory
 from meshmoe.core.system.posix import TIME_ERROR, Posix
 
 _F_FULLFSYNC = 51  # bsd/sys/fcntl.h
@@ -35,6 +37,21 @@ _CPU_FLAGS = {  # bsd/kern/kern_mib.c
 }
 
 _F_NOCACHE = 48
+_MAP_FIXED = 0x10  # bsd/sys/mman.h
+_HOST_VM_INFO64 = 4  # osfmk/mach/host_info.h
+
+
+class _PageCounts(ctypes.Structure):
+    """``vm_statistics64`` of osfmk/mach/vm_statistics.h. External pages are those of files."""
+
+    _fields_ = (
+        *((name, ctypes.c_uint32) for name in ("free", "active", "inactive", "wired")),
+        ("paging_events", ctypes.c_uint64 * 9),
+        *((name, ctypes.c_uint32) for name in ("purgeable", "speculative")),
+        ("compressor_events", ctypes.c_uint64 * 4),
+        *((name, ctypes.c_uint32) for name in ("compressor", "throttled", "external", "internal")),
+        ("uncompressed", ctypes.c_uint64),
+    )
 
 
 class MacOS(Posix):
@@ -73,6 +90,32 @@ class MacOS(Posix):
         # This only hands the data to the drive. The directory's F_FULLFSYNC then flushes the drive's whole cache.
         with os.fdopen(self.open_to_read(path), "rb") as file:
             os.fsync(file.fileno())
+
+    def memory(self) -> Memory:
+        # psutil counts recently read files as used, such as a model that has just been downloaded. This is Activity
+        # Monitor's count, which leaves out all files and the caches that programs have marked as purgeable.
+        machine = super().memory()
+        pages = _PageCounts()
+        words = ctypes.c_uint32(ctypes.sizeof(pages) // 4)
+        if self._libc.host_statistics64(self._host, _HOST_VM_INFO64, ctypes.byref(pages), ctypes.byref(words)):
+            return machine
+        taken = pages.active + pages.inactive + pages.speculative + pages.wired + pages.compressor
+        used_bytes = max(0, taken - pages.purgeable - pages.external) * mmap.PAGESIZE
+        return Memory(machine.total_bytes, max(0, machine.total_bytes - used_bytes))
+
+    @cached_property
+    def _host(self) -> int:
+        """The port for questions about this machine. Each call would add a reference to it."""
+        return int(self._libc.mach_host_self())
+
+    def discard_memory(self, address: int, size_bytes: int) -> None:
+        address, size_bytes = self._whole_pages(address, size_bytes)
+        if not size_bytes:
+            return
+        # MADV_DONTNEED frees nothing here, and pages that MADV_FREE has released count as used until RAM runs short.
+        protection = mmap.PROT_READ | mmap.PROT_WRITE
+        flags = mmap.MAP_PRIVATE | mmap.MAP_ANON | _MAP_FIXED
+        self._libc.mmap(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes), protection, flags, -1, ctypes.c_int64(0))
 
     def compute_cores(self) -> int:
         # Every parallel loop would wait for its last piece on an efficiency core, which is several times slower.

@@ -141,11 +141,10 @@ class Posix(System):
             mapping.madvise(getattr(mmap, f"MADV_{advice.upper()}"))
 
     def discard_memory(self, address: int, size_bytes: int) -> None:
-        skipped = -address % mmap.PAGESIZE
-        whole_bytes = (size_bytes - skipped) // mmap.PAGESIZE * mmap.PAGESIZE
-        if whole_bytes > 0:
-            madvise = ctypes.CDLL(None).madvise
-            madvise(ctypes.c_void_p(address + skipped), ctypes.c_size_t(whole_bytes), mmap.MADV_DONTNEED)
+        address, size_bytes = self._whole_pages(address, size_bytes)
+        if not size_bytes:
+            return
+        ctypes.CDLL(None).madvise(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes), mmap.MADV_DONTNEED)
 
     @contextmanager
     def prevent_idle_sleep(self) -> Iterator[Callable[[], None] | None]:

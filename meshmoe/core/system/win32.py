@@ -39,6 +39,8 @@ ERROR_BROKEN_PIPE = 109
 ERROR_NO_DATA = 232
 ERROR_PIPE_NOT_CONNECTED = 233
 ERROR_USER_MAPPED_FILE = 1224
+MEM_RESET = 0x8_0000
+PAGE_READWRITE = 4
 SE_FILE_OBJECT = 1
 OWNER_SECURITY_INFORMATION = 1
 DACL_SECURITY_INFORMATION = 4
@@ -142,6 +144,7 @@ SetFileTime = _kernel("SetFileTime", HANDLE, c_void_p, c_void_p, c_void_p)
 SetInformationJobObject = _kernel("SetInformationJobObject", HANDLE, c_int, c_void_p, DWORD)
 SetThreadExecutionState = _kernel("SetThreadExecutionState", DWORD, result=DWORD)
 SetThreadPriority = _kernel("SetThreadPriority", HANDLE, c_int, checked=False)
+VirtualAlloc = _kernel("VirtualAlloc", c_void_p, c_size_t, DWORD, DWORD, result=c_void_p, checked=False)
 VirtualUnlock = _kernel("VirtualUnlock", c_void_p, c_size_t, checked=False)
 WriteFile = _kernel("WriteFile", HANDLE, c_void_p, DWORD, c_void_p, c_void_p)
 

@@ -256,6 +256,11 @@ class Windows(System):
             win32.VirtualUnlock(np.frombuffer(mapping, np.uint8).ctypes.data, len(mapping))
 
     def discard_memory(self, address: int, size_bytes: int) -> None:
+        address, size_bytes = self._whole_pages(address, size_bytes)
+        if not size_bytes:
+            return
+        # Pages that only leave the working set would keep their RAM until they are written to the page file.
+        win32.VirtualAlloc(address, size_bytes, win32.MEM_RESET, win32.PAGE_READWRITE)
         win32.VirtualUnlock(address, size_bytes)  # This removes the pages from the working set.
 
     def lower_thread_priority(self) -> None:

@@ -532,7 +532,7 @@ class Backend(ABC):
     - The trio thread assigns the ``remote`` attributes, ``relay``, ``direct`` and ``on_wait`` before the first request.
       It assigns ``mtp``, ``draft_warning``, ``peer_groups`` and a native backend's ``group`` at any time.
       Each is replaced whole, and a request or a pass keeps the ``mtp`` or ``group`` with which it began.
-    - Route planning assigns ``routes`` and ``tokens_max_before``.
+    - The node's drivers assign ``routes`` and ``tokens_max_before``.
     - All others are constant once the engine is open.
 
     Attributes:
@@ -552,7 +552,7 @@ class Backend(ABC):
         remote_releases: Frees sequences on peers if there is no ``remote_cache``, which otherwise does that.
         routes: What route planning has found.
         health: The record of failed routes. Any thread may add to it.
-        tokens_max_before: The highest `tokens_max` of the last minutes.
+        tokens_max_before: The context of the whole mesh; see `meshmoe.node.drivers.context`.
         peer_groups: For each peer that leads a group, its followers with the group's layers.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
         relay: Forwards decode steps between nodes without Python, if available.

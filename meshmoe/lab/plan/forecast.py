@@ -46,7 +46,7 @@ from meshmoe.placement.cost.inputs import (
     OwnUse,
     count_calls,
 )
-from meshmoe.placement.cost.request_time import contributions, request_times
+from meshmoe.placement.cost.request_time import contributions, idle_speeds, request_times
 from meshmoe.placement.cost.token_time import TokenTimes, layer_costs, layer_times, layers_held, token_times, worth
 from meshmoe.placement.demand import smoothed, unseen_share
 from meshmoe.placement.settings import SETTINGS
@@ -59,19 +59,24 @@ _PROMPT_TOKENS = 128
 _EXCHANGE_S = PEER_S
 """What an exchange in a group takes beyond the link's delay: system calls and encryption."""
 
+_REPLANNED_NODES_MAX = 3
+"""Up to this many machines, the mesh is planned again without each of them. With five, that would take a minute."""
+
 Calls = NDArray[np.int16]
 
 
 class SpeedsForecast(msgspec.Struct, frozen=True):
     """The time to the first token after a prompt of 8,000 tokens, the decode speed, and whether they need paging.
 
-    ``context_tokens`` is 0 if it is not known.
+    ``context_tokens`` is 0 if it is not known. ``after_failure`` is whether they are those just after a machine has
+    failed, before the others have moved any weights.
     """
 
     first_token_s: float
     tokens_per_s: float
     pages: bool = False
     context_tokens: int = 0
+    after_failure: bool = False
 
 
 class NodeForecast(msgspec.Struct, frozen=True):
@@ -224,11 +229,12 @@ def setting_of(
     model: ModelBytes,
     recorded: Recorded,
     needs: ModelNeeds | None = None,
+    context_tokens: int | None = None,
 ) -> Setting:
     """Build a setting from a topology file and the two halves of recorded routing.
 
     A node gets the routing of its domain, or of all domains if none was recorded for it. Without ``needs``, the trunk's
-    size is estimated from ``model``.
+    size is estimated from ``model``. ``context_tokens`` is every node's ``--context``.
 
     Raises:
         ConfigError: A node has no capacity or too little RAM, the nodes are not connected, or the routing is from
@@ -249,8 +255,8 @@ def setting_of(
     for name, node in topology.nodes.items():
         profile = profiles[node.profile] if node.profile is not None else Profile()
         try:
-            offer = offer_of(node, profile, needs)
-            profile, capacity, notes[name] = describe(node, profile, needs)
+            offer = offer_of(node, profile, needs, context_tokens)
+            profile, capacity, notes[name] = describe(node, profile, needs, context_tokens)
         except ConfigError as error:
             raise ConfigError(f"{topology.name}: node {name} {error}") from None
         machine = replace(machine_of(profile, capacity, model), offer=offer)
@@ -290,8 +296,11 @@ def policy_placements(setting: Setting, policies: Sequence[Policy]) -> dict[str,
 def placements(setting: Setting, policies: Sequence[Policy] | None = None) -> dict[str, Mask]:
     """Return each policy's placement. The last one is the plan that a real mesh would agree on."""
     found = policy_placements(setting, all_policies() if policies is None else policies)
-    use = _use(setting)
-    return found | {OURS: agreed(setting.model, setting.graph, use, demand=published_demand(setting)).held()}
+    return found | {OURS: _own_placement(setting)}
+
+
+def _own_placement(setting: Setting) -> Mask:
+    return agreed(setting.model, setting.graph, _use(setting), demand=published_demand(setting)).held()
 
 
 def layer_ranges(setting: Setting) -> Mask:
@@ -397,7 +406,9 @@ def _forecast(setting: Setting, policy: str, held: Mask) -> Forecast:
             )
         )
     if policy == OURS:
-        nodes = [_with_contributions(setting, held, home, node) for home, node in enumerate(nodes)]
+        is_small = len(nodes) <= _REPLANNED_NODES_MAX
+        without = {name: _speeds_without(setting, name) for name in setting.graph} if is_small else None
+        nodes = [_with_contributions(setting, held, home, node, without) for home, node in enumerate(nodes)]
     means = {
         key: float(np.mean([getattr(node, key) for node in nodes]))
         for key in Forecast.__struct_fields__
@@ -408,12 +419,37 @@ def _forecast(setting: Setting, policy: str, held: Mask) -> Forecast:
 
 def forecast_alone(setting: Setting) -> SpeedsForecast:
     """Predict the speeds of a setting that has a single node."""
-    mesh = setting.usual_mesh()
-    speeds = contributions(mesh, setting.model.exists[None], 0).together
-    return SpeedsForecast(speeds.first_token_s, 1 / speeds.token_s, _must_page(mesh), mesh.context_tokens)
+    (speeds,) = _speeds(setting, setting.model.exists[None]).values()
+    return speeds
 
 
-def _must_page(mesh: MeshCosts, without: str = "") -> bool:
+def _speeds(setting: Setting, held: Mask) -> dict[NodeId, SpeedsForecast]:
+    """Return each node's speeds under a placement, as `forecast` predicts them."""
+    usual = setting.usual_mesh()
+    pages = bool(_paged_bytes(usual, held).astype(np.int64).any())
+    found = dict[NodeId, SpeedsForecast]()
+    for home, (name, token_s) in enumerate(zip(setting.graph, judged(setting, held).token_s, strict=True)):
+        speeds = idle_speeds(setting.mesh(setting.judge[name], setting.prompt_rows), held, home)
+        found[name] = SpeedsForecast(speeds.first_token_s, 1 / float(token_s), pages, usual.context_tokens)
+    return found
+
+
+def _speeds_without(setting: Setting, absent: NodeId) -> dict[NodeId, SpeedsForecast]:
+    """Plan for the machines without one, and return the speeds of those that can then hold the model together."""
+    rest = setting.graph.copy()
+    rest.remove_node(absent)
+    found = dict[NodeId, SpeedsForecast]()
+    for names in nx.connected_components(rest):
+        graph = rest.copy()
+        graph.remove_nodes_from(set(rest) - names)
+        fit, judge = ({name: calls[name] for name in graph} for calls in (setting.fit, setting.judge))
+        smaller = replace(setting, graph=graph, fit=fit, judge=judge)
+        if smaller.mesh().capacity_bytes.sum() >= setting.model.total_bytes:
+            found |= _speeds(smaller, _own_placement(smaller))
+    return found
+
+
+def _must_page(mesh: MeshCosts, without: str) -> bool:
     """Return whether the nodes, except for the named one, have too little memory for the experts."""
     if mesh.disks is None:
         return False
@@ -447,16 +483,31 @@ def _paged_bytes(mesh: MeshCosts, held: Mask) -> Floats:
     return sizes
 
 
-def _with_contributions(setting: Setting, held: Mask, home: int, node: NodeForecast) -> NodeForecast:
-    """Add a node's speeds without each other one. They are compared with `judged`, so they use the same routing."""
-    mesh = setting.mesh(setting.judge[NodeId(node.node)], setting.prompt_rows)
+def _with_contributions(
+    setting: Setting,
+    held: Mask,
+    home: int,
+    node: NodeForecast,
+    without: Mapping[NodeId, Mapping[NodeId, SpeedsForecast]] | None,
+) -> NodeForecast:
+    """Add a node's time to the first token, and its speeds without each other node.
+
+    ``without`` has `_speeds_without` each node. With None, the speeds are those just after that node has failed.
+    """
+    name = NodeId(node.node)
+    mesh = setting.mesh(setting.judge[name], setting.prompt_rows)
     found = contributions(mesh, held, home)
-    without = {
-        name: speeds and SpeedsForecast(speeds.first_token_s, 1 / speeds.token_s, _must_page(mesh, name))
-        for name, speeds in found.without.items()
-    }
-    standby = found.unused.get(node.node, "")
-    return msgspec.structs.replace(node, first_token_s=found.together.first_token_s, without=without, standby=standby)
+    own = dict[str, SpeedsForecast | None]()
+    for absent, speeds in found.without.items():
+        if without is not None:
+            own[absent] = without[NodeId(absent)].get(name)
+        elif speeds is None:
+            own[absent] = None
+        else:
+            pages = _must_page(mesh, absent)
+            own[absent] = SpeedsForecast(speeds.first_token_s, 1 / speeds.token_s, pages, after_failure=True)
+    standby = found.unused.get(name, "")
+    return msgspec.structs.replace(node, first_token_s=found.together.first_token_s, without=own, standby=standby)
 
 
 def _groups(setting: Setting, held: Mask) -> tuple[list[GroupForecast], dict[NodeId, str]]:

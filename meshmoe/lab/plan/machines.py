@@ -15,7 +15,7 @@ from meshmoe.core.units import format_size, parse_size
 from meshmoe.engine.backends.native.gpu_division import idle_vram_bytes
 from meshmoe.lab.plan.gpu_models import GpuModel, is_unsupported, parse_gpu
 from meshmoe.lab.topology import TopologyNode
-from meshmoe.memory.division import divide_memory, expert_memory_bytes, holdable_bytes
+from meshmoe.memory.division import divide_memory, expert_memory_bytes, holdable_bytes, usable_offer
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 
 _SYSTEM_BYTES = 10**9
@@ -52,10 +52,16 @@ class _Gpu(NamedTuple):
     vram_bytes: int
     rate: str | None
     is_unified: bool
+    units: int = 1
 
 
-def describe(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> DescribedMachine:
-    """Combine a node's own keys with its profile, which they override.
+_NO_GPU = _Gpu(0, 0, None, False)
+
+
+def describe(
+    node: TopologyNode, profile: Profile, needs: ModelNeeds, context_tokens: int | None = None
+) -> DescribedMachine:
+    """Combine a node's own keys with its profile, which they override. ``context_tokens`` is its ``--context``.
 
     Raises:
         ConfigError: Neither gives the machine's memory, or it has too little to take part.
@@ -67,22 +73,31 @@ def describe(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> Describ
         missing = {key: rate for key, rate in _USUAL_RATES.items() if rates[key] is None}
         notes += [f"{key} = {rate} is assumed" for key, rate in missing.items()]
         rates |= missing
-    gpu = _gpu_of(node, profile, needs, notes)
-    offer = offer_of(node, profile, needs)
+    gpu = _gpu_of(node, profile, notes)
+    offer = offer_of(node, profile, needs, context_tokens)
+    own = offer or usable_offer(_with_gpu(MemoryOffer(gpu.vram_bytes, maps_trunk=True), gpu, needs), needs)
+    if gpu.rate is not None and own.gpu_bytes is None:
+        too_small = f"it is too small for half of the model's trunk ({format_size(needs.trunk_bytes)}) and the context"
+        why = "GPUs cannot compute this model" if needs.gpus_max == 0 else too_small
+        notes.append(f"its GPU is unused, because {why}")
+        gpu = _NO_GPU
+    elif gpu.units > 1 and needs.gpus_max == 1:
+        notes.append("only one of its GPUs is used, because this model cannot be divided among them")
     if capacity is None:
         if offer is None:
             raise ConfigError('has no capacity: add its RAM, like ram = "32GB", or a profile')
         capacity = Capacity(size_bytes=expert_memory_bytes(offer, needs))
     gpu_bytes = capacity.resolve(needs.expert_bytes) if gpu.is_unified else gpu.expert_bytes
     if gpu.vram_bytes:
-        own = offer or _with_gpu(MemoryOffer(gpu.vram_bytes, maps_trunk=True), gpu, needs)
         gpu_bytes = max(1, divide_memory(needs, [own]).nodes[0].gpu_expert_bytes)
     gpu_text = None if gpu.rate is None else f"{gpu_bytes}B"
     gpu_keys = {"gpu": gpu_text, "card": gpu_text, "gpu_rate": gpu.rate, "card_rate": gpu.rate}
     return DescribedMachine(msgspec.structs.replace(profile, **rates, **gpu_keys), capacity, notes)
 
 
-def offer_of(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> MemoryOffer | None:
+def offer_of(
+    node: TopologyNode, profile: Profile, needs: ModelNeeds, context_tokens: int | None = None
+) -> MemoryOffer | None:
     """Return the memory that a node would offer for a model; None if its RAM is not described.
 
     Raises:
@@ -92,14 +107,16 @@ def offer_of(node: TopologyNode, profile: Profile, needs: ModelNeeds) -> MemoryO
     if ram is None:
         return None
     capacity = _stated_capacity(node, profile)
-    gpu = _gpu_of(node, profile, needs, [])
+    gpu = _gpu_of(node, profile, [])
     free_bytes = max(0, parse_size(ram) - (_SYSTEM_BYTES if capacity is None else 0))
-    offer = _with_gpu(MemoryOffer(free_bytes, maps_trunk=True), gpu, needs)
+    offer = MemoryOffer(free_bytes, context_tokens=context_tokens, maps_trunk=True)
+    offer = usable_offer(_with_gpu(offer, gpu, needs), needs)
     try:
         holdable_bytes(offer, needs)
     except CapacityError:
         least = format_size(needs.trunk_bytes_for(0) + needs.expert_bytes_max)
-        raise ConfigError(f"has too little RAM: a node needs over {least} for this model, so leave it out") from None
+        advice = "leave it out" if context_tokens is None else "leave it out, or lower --context"
+        raise ConfigError(f"has too little RAM: a node needs over {least} for this model, so {advice}") from None
     if capacity is None:
         return offer
     return msgspec.structs.replace(offer, capacity_bytes=capacity.size_bytes, capacity_share=capacity.share)
@@ -112,7 +129,7 @@ def _with_gpu(offer: MemoryOffer, gpu: _Gpu, needs: ModelNeeds) -> MemoryOffer:
         vram_bytes = idle_vram_bytes([offer.free_bytes])
         return offer.with_gpus(vram_bytes, vram_bytes - offer.free_bytes)
     if gpu.vram_bytes:
-        return offer.with_gpus(gpu.vram_bytes, gpu.vram_bytes)
+        return msgspec.structs.replace(offer.with_gpus(gpu.vram_bytes, gpu.vram_bytes), largest_gpu_share=1 / gpu.units)
     return msgspec.structs.replace(offer, gpu_bytes=needs.trunk_bytes + gpu.expert_bytes)
 
 
@@ -124,7 +141,7 @@ def _stated_capacity(node: TopologyNode, profile: Profile) -> Capacity | None:
     return None if is_described else profile.parsed_capacity()
 
 
-def _gpu_of(node: TopologyNode, profile: Profile, needs: ModelNeeds, notes: list[str]) -> _Gpu:
+def _gpu_of(node: TopologyNode, profile: Profile, notes: list[str]) -> _Gpu:
     if node.gpu is None:
         return _Gpu(profile.gpu_bytes, 0, node.gpu_rate or profile.gpu_rate, profile.unified)
     gpu = parse_gpu(node.gpu)
@@ -135,17 +152,14 @@ def _gpu_of(node: TopologyNode, profile: Profile, needs: ModelNeeds, notes: list
     reads_ram = gpu is not None and is_unified and not gpu.bytes_per_s
     memory_rate = node.memory_rate or profile.memory_rate or _USUAL_RATES["memory_rate"]
     stated_rate = node.gpu_rate or (memory_rate if reads_ram else None)
-    return _Gpu(0, *_usable_gpu(gpu, stated_rate, needs, notes), is_unified)
+    return _Gpu(0, *_usable_gpu(gpu, stated_rate, notes), is_unified, 1 if gpu is None else gpu.units)
 
 
-def _usable_gpu(gpu: GpuModel | None, rate: str | None, needs: ModelNeeds, notes: list[str]) -> tuple[int, str | None]:
-    """Return what a GPU's own memory can hold, and its rate, which is None if the node would not use the GPU."""
+def _usable_gpu(gpu: GpuModel | None, rate: str | None, notes: list[str]) -> tuple[int, str | None]:
+    """Return what a GPU's own memory can hold, and its rate, which is None without a GPU."""
     if gpu is None:
         return 0, None
-    vram_bytes = idle_vram_bytes([gpu.memory_bytes] * gpu.units)
-    if gpu.memory_bytes and vram_bytes < needs.trunk_bytes:
-        notes.append(f"its GPU is unused, because the model's trunk ({format_size(needs.trunk_bytes)}) does not fit")
-        return 0, None
+    vram_bytes = gpu.memory_bytes and max(1, idle_vram_bytes([gpu.memory_bytes] * gpu.units))
     if rate is None and not gpu.bytes_per_s:
         notes.append(f"gpu_rate = {_USUAL_GPU_RATE} is assumed")
         return vram_bytes, _USUAL_GPU_RATE

@@ -85,16 +85,17 @@ def run_plan(
     as_json: bool,
     graph: Path | None,
     verbose: bool = False,
+    context_tokens: int | None = None,
 ) -> None:
     """Run ``meshmoe plan``. Its ``--help`` describes the arguments. A ``model`` that is a string is on the hub."""
     if topology is None:
-        _survey(_read_model(model, trace, verbose=verbose or as_json), as_json=as_json)
+        _survey(_read_model(model, trace, verbose=verbose or as_json), context_tokens, as_json=as_json)
         return
     parsed = parse_topology(*read_data_file("topology", topology, "TOPOLOGY"))
     profiles = profiles_of(parsed)
     known = _read_model(model, trace, verbose=verbose or as_json)
     try:
-        setting = setting_of(parsed, profiles, known.sizes, known.recorded, known.needs)
+        setting = setting_of(parsed, profiles, known.sizes, known.recorded, known.needs, context_tokens)
     except ConfigError as error:
         raise ConfigError(f"cannot plan for {known.title}: {error}") from None
     allow_groups(setting.graph)
@@ -105,7 +106,7 @@ def run_plan(
         sys.stdout.write(msgspec.json.encode([one for one, _ in found]).decode() + "\n")
     else:
         console = Console(highlight=False, markup=False)
-        _show_answer(console, found[-1][0], known)
+        _show_answer(console, found[-1][0], known, context_tokens)
         if verbose:
             _show_details(console, parsed.name, [one for one, _ in found], known.parts)
         console.print(" ".join([_TRUST, _CPU_TRUST, *([_GPU_TRUST] if setting.mesh().has_gpu.any() else [])]))
@@ -135,13 +136,13 @@ def _name(model: Path | str) -> str:
     return model if isinstance(model, str) else model.absolute().name
 
 
-def _survey(model: _Model, *, as_json: bool) -> None:
+def _survey(model: _Model, context_tokens: int | None, *, as_json: bool) -> None:
     """Print what one machine of each bundled profile would do with a model."""
     found = list[_ProfileForecast]()
     for name in shipped_names("nodes"):
         profile = parse_profile(*read_data_file("nodes", name, "profile"))
         if profile.memory is not None:  # the others describe no real machine
-            speeds = _speeds_alone(model, name, profile)
+            speeds = _speeds_alone(model, name, profile, context_tokens)
             found.append(_ProfileForecast(name, profile.description, profile.gpu is not None, speeds))
     if as_json:
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
@@ -156,17 +157,18 @@ def _survey(model: _Model, *, as_json: bool) -> None:
     console.print("For your own machines, describe them in a file: see `meshmoe plan --help`.")
 
 
-def _speeds_alone(model: _Model, name: str, profile: Profile) -> SpeedsForecast | None:
+def _speeds_alone(model: _Model, name: str, profile: Profile, context_tokens: int | None) -> SpeedsForecast | None:
     alone = Topology(name=name, description="", nodes={NodeId(name): TopologyNode(profile=name)}, links={})
     try:
-        return forecast_alone(setting_of(alone, {name: profile}, model.sizes, model.recorded, model.needs))
+        setting = setting_of(alone, {name: profile}, model.sizes, model.recorded, model.needs, context_tokens)
+        return forecast_alone(setting)
     except ConfigError:
         if not model.recorded.fits(model.sizes):
             raise
         return None
 
 
-def _show_answer(console: Console, ours: Forecast, model: _Model) -> None:
+def _show_answer(console: Console, ours: Forecast, model: _Model, context_tokens: int | None) -> None:
     """Say whether the model fits and how fast it is, and then what each machine adds."""
     home = ours.nodes[0]
     machines = in_words([node.node for node in ours.nodes])
@@ -175,8 +177,8 @@ def _show_answer(console: Console, ours: Forecast, model: _Model) -> None:
         console.print(f"{title} runs on {machines}, but {format_size(paged_bytes)} of it is read from disk.")
     else:
         console.print(f"{title} fits in the memory of {machines}.")
-    if ours.context_tokens:
-        console.print(f"The context is {ours.context_tokens:,} tokens.")
+    if note := _context_note(ours.context_tokens, context_tokens, model.needs.context.tokens_max):
+        console.print(note)
     first_token = f"{format_duration(home.first_token_s or 0.0)} to the first token"
     console.print(f"Requests at {home.node}: about {1e3 / home.token_ms:,.1f} tokens/s, and {first_token}.")
     if model.is_default:
@@ -192,6 +194,16 @@ def _show_answer(console: Console, ours: Forecast, model: _Model) -> None:
             console.print(f"{node.node} computes nothing for the others, because {node.standby}")
     for notes, names in _by_text((node.node, "; ".join(node.notes)) for node in ours.nodes).items():
         console.print(f"{names}: {notes}")
+
+
+def _context_note(tokens: int, asked_tokens: int | None, model_tokens: int) -> str:
+    """State the predicted context, which is 0 if it is not known, and why it is not that of ``--context``."""
+    if not tokens:
+        return "" if asked_tokens is None else "--context has no effect, because no machine's ram is given."
+    if asked_tokens is None or tokens >= asked_tokens:
+        return f"The context is {tokens:,} tokens."
+    why = "the model allows no more" if tokens >= model_tokens else "these machines have no memory for more"
+    return f"The context is {tokens:,} tokens instead of {asked_tokens:,}, because {why}."
 
 
 def _show_details(console: Console, name: str, found: list[Forecast], parts: str) -> None:
@@ -261,8 +273,10 @@ def _contributions(forecast: Forecast) -> Table:
     """Tabulate the speeds of the first node's requests, with all nodes and without each other one."""
     home = forecast.nodes[0]
     pages = any(node.paged_bytes for node in forecast.nodes)
-    together = SpeedsForecast(home.first_token_s or 0.0, 1e3 / home.token_ms, pages)
-    without = {f"without {name}": speeds for name, speeds in home.without.items()}
+    together = SpeedsForecast(home.first_token_s or 0.0, 1e3 / home.token_ms, pages, forecast.context_tokens)
+    is_failure = any(speeds is not None and speeds.after_failure for speeds in home.without.values())
+    label = "just after {} fails" if is_failure else "without {}"
+    without = {label.format(name): speeds for name, speeds in home.without.items()}
     return _speeds_table(f"requests at {home.node}", "mesh", {"all nodes": together, **without})
 
 

@@ -1,6 +1,6 @@
 """Sizes this node's KV cache by `meshmoe.memory.division.divide_memory`, whose answer changes as nodes come and go.
 
-The planner asks the same function for the experts' part of the memory.
+The planner asks the same function for the experts' part of the memory. This driver decides only when to resize.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from meshmoe.core.system import system
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.remote import local_layers
-from meshmoe.memory.division import NodeMemory, divide_memory
+from meshmoe.memory.division import NodeMemory, divide_memory, memory_on_routes, pipeline_tokens
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.cluster.peers import Peers
 
@@ -52,18 +52,26 @@ class MemoryDriver:
     """
 
     def __init__(
-        self, offer: MemoryOffer, needs: ModelNeeds, engine: Engine, peers: Peers, pinned_bytes: Callable[[], int]
+        self,
+        offer: MemoryOffer,
+        needs: ModelNeeds,
+        engine: Engine,
+        peers: Peers,
+        pinned_bytes: Callable[[], int],
+        *,
+        can_page: bool = False,
     ) -> None:
-        """``pinned_bytes`` returns the size of the planned experts that the operating system could not page out."""
+        """``pinned_bytes`` returns the size of the planned experts. With ``can_page``, they can wait on the disk."""
         self.offer = offer
         self._needs = needs
         self._engine = engine
         self._peers = peers
         self._pinned_bytes = pinned_bytes
+        self._can_page = can_page
         self._applied: NodeMemory | None = None
         self._applied_s = 0.0
-        self._inputs: object = None
-        self._divided: NodeMemory | None = None
+        self._routed_for: tuple[list[MemoryOffer], int] | None = None
+        self._routed_share_max = 0.0
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -83,8 +91,6 @@ class MemoryDriver:
             return
         own = self._own_part()
         applied = self._applied
-        if own.pooled_share < 1 and self._routed_share() == 1:
-            (own,) = divide_memory(self._needs, [self.offer]).nodes
         stays = applied is not None and own.kv_bytes < applied.kv_bytes and not self._is_needed(own, applied)
         if (own != applied and not stays) or self._should_retry(own):
             await self._engine.resize_kv_cache(own.kv_bytes, own.blocks_bytes)
@@ -100,18 +106,16 @@ class MemoryDriver:
 
     def _is_needed(self, smaller: NodeMemory, applied: NodeMemory) -> bool:
         """Return whether experts need the memory that a smaller KV cache would free, in RAM or on GPUs."""
-        if smaller.pooled_share < 1 and self._has_routes_of(smaller):
+        if smaller.pooled_share < 1:
             return True
+        blocks = self._engine.backend.blocks
         holds_all_again = applied.pooled_share < 1 and smaller.gpu_expert_bytes >= self._needs.expert_bytes
-        if holds_all_again and not self._engine.backend.blocks.used_bytes:
+        if holds_all_again and not blocks.used_bytes:
             return True
-        return self._pinned_bytes() > applied.expert_bytes
-
-    def _has_routes_of(self, own: NodeMemory) -> bool:
-        """Return whether the routes give this node's GPUs about as many layers as its KV cache would have, or fewer."""
-        routed_share = self._routed_share()
-        # A loop can have most of the KV cache, and the tolerance of one layer would then allow any route.
-        return routed_share < 1 and routed_share <= own.pooled_share + self._needs.context.layer_share
+        if self._pinned_bytes() <= applied.expert_bytes:
+            return False
+        # Paging only slows a running request down, and a smaller cache would end it.
+        return not self._can_page or blocks.used_bytes <= smaller.blocks_bytes
 
     def _routed_share(self) -> float:
         """Return the share of the layers that the routes give to this node's GPUs.
@@ -124,11 +128,28 @@ class MemoryDriver:
         own_layers = local_layers(backend.pipelines) & layer_mask(0, count)
         return min(sum(share > 0 for share in shares) / len(shares), own_layers.bit_count() / count)
 
-    def _own_part(self) -> NodeMemory:
+    def _mesh(self) -> tuple[list[MemoryOffer], int]:
+        """Return the serving nodes' offers, this one's first, and the capacity of those that make none."""
         infos = [view.info for name, view in self._peers.serving().items() if name != self._peers.node and view.info]
         offers = [self.offer, *(info.memory for info in infos if info.memory is not None)]
-        other_bytes = sum(info.capacity_bytes for info in infos if info.memory is None)
-        if self._divided is None or self._inputs != (offers, other_bytes):
-            self._inputs = offers, other_bytes
-            self._divided = divide_memory(self._needs, offers, other_bytes).nodes[0]
-        return self._divided
+        return offers, sum(info.capacity_bytes for info in infos if info.memory is None)
+
+    def _own_part(self) -> NodeMemory:
+        mesh = self._mesh()
+        own = divide_memory(self._needs, *mesh).nodes[0]
+        if own.pooled_share == 1:
+            return own
+        share = self._routed_share()
+        if share == 1 or mesh != self._routed_for:
+            self._routed_for = mesh
+            self._routed_share_max = 0.0
+        if share < 1:
+            # A larger cache makes the routes give this node fewer layers, so following them down would oscillate.
+            self._routed_share_max = max(share, self._routed_share_max)
+            share = self._routed_share_max
+        return memory_on_routes(self._needs, *mesh, share)
+
+    def expected_tokens(self) -> int:
+        """Return the context that this node and its peers will have once the routes have settled; 0 without peers."""
+        offers, other_bytes = self._mesh()
+        return pipeline_tokens(self._needs, divide_memory(self._needs, offers, other_bytes)) if len(offers) > 1 else 0

@@ -36,9 +36,6 @@ STEPS_MIN = 16
 _BESIDES_S = 300e-6
 """Initial estimate of the overhead per token at each node of the route: Python, sampling and thread wake-ups."""
 
-_SHRUNK_S = 900.0
-"""For so long, a shorter context counts as a passing fault, such as a machine that restarts."""
-
 _MISS_STEP = 0.2
 """The measured cost of paging is published again when it has changed by this share."""
 
@@ -65,7 +62,6 @@ class PipelineRoutes:
         self.budget = PassBudget(engine.is_computing)
         self._overhead_s = _BESIDES_S
         self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
-        self._contexts_seen_s: dict[int, float] = {}
         self.expected_s = 0.0
         self.is_disk_in_doubt = False
         self.miss_percent = 100
@@ -74,7 +70,6 @@ class PipelineRoutes:
         """Work until cancelled."""
         while True:
             await self.update()
-            self._remember_context()
             self._backend.routes = self._with_offers(self._backend.routes)
             with trio.move_on_after(ROUTE_REFRESH_S):
                 await self._peers.wait_changed()
@@ -98,14 +93,6 @@ class PipelineRoutes:
         if own is not None and own.read_bytes_per_s and is_alone and routes.paging_s:
             self._measure_paging(routes, own.miss_percent)
         self._measure_overhead(routes)
-
-    def _remember_context(self) -> None:
-        """Keep `Backend.tokens_max_before` at the longest context of the last `_SHRUNK_S`."""
-        backend = self._backend
-        now_s = trio.current_time()
-        seen_s = {tokens: at_s for tokens, at_s in self._contexts_seen_s.items() if now_s - at_s < _SHRUNK_S}
-        self._contexts_seen_s = seen_s | {backend.tokens_max: now_s}
-        backend.tokens_max_before = max(self._contexts_seen_s)
 
     def _apply(self, before: Routes, routes: Routes, table: RouteTable) -> None:
         if routes.decode != before.decode:

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
 from importlib import resources
@@ -19,7 +19,7 @@ import numpy as np
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.ids import NodeId
-from meshmoe.memory.division import holdable_bytes
+from meshmoe.memory.division import holdable_bytes, usable_offer
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.models.mesh_fit import MeshFit, machine_fit, offers_of, running_fit
 from meshmoe.node.models.recommended import RECOMMENDED, RecommendedModel
@@ -93,22 +93,27 @@ def fit_of(model: RecommendedModel, status: NodeStatus | None = None) -> MeshFit
     return (status and running_fit(status, needs)) or machine_fit(needs)
 
 
-def suggestions(fit: Callable[[RecommendedModel], MeshFit] = fit_of, *, gpu_bytes: int = 0) -> list[RecommendedModel]:
+def suggestions(
+    fit: Callable[[RecommendedModel], MeshFit] = fit_of, *, gpu_bytes: int = 0, offers: Sequence[MemoryOffer] = ()
+) -> list[RecommendedModel]:
     """List the recommended models that fit and are fast enough, the best one first.
 
-    A model that needs a GPU must fit in ``gpu_bytes`` as a whole, because every token reads all of its weights.
+    A model that needs a GPU must fit there as a whole, because every token reads all of its weights. The GPUs are those
+    of the ``offers`` that would compute it, and others that can hold ``gpu_bytes``.
     """
 
     def is_fast(model: RecommendedModel) -> bool:
         needs = outline_of(model).needs
-        return not model.needs_gpu or needs.trunk_bytes + needs.expert_bytes <= gpu_bytes
+        usable = (usable_offer(offer, needs) for offer in offers)
+        vram_bytes = gpu_bytes + sum(offer.vram_bytes or offer.gpu_bytes or 0 for offer in usable)
+        return not model.needs_gpu or needs.trunk_bytes + needs.expert_bytes <= vram_bytes
 
     return [model for model in reversed(RECOMMENDED) if is_fast(model) and fit(model).fits]
 
 
 def _suggestions_for(status: NodeStatus | None) -> list[RecommendedModel]:
-    gpu_bytes = 0 if status is None else sum(offer.gpu_bytes or 0 for _, offer in offers_of(status))
-    return suggestions(lambda model: fit_of(model, status), gpu_bytes=gpu_bytes)
+    offers = [] if status is None else [offer for _, offer in offers_of(status)]
+    return suggestions(lambda model: fit_of(model, status), offers=offers)
 
 
 def what_fits(status: NodeStatus | None = None) -> str:
@@ -172,13 +177,15 @@ def predicted_tokens_per_s(status: NodeStatus, outline: ModelOutline) -> float |
 
 def _machine(status: NodeStatus, peer: PeerStatus, offer: MemoryOffer, needs: ModelNeeds) -> Machine:
     """Describe a node for the cost model. Raises `CapacityError` if it could not take part."""
+    has_gpu = offer.gpu_bytes is not None
+    offer = usable_offer(offer, needs)
     memory_bytes = holdable_bytes(offer, needs)
     fast_s = 1 / (peer.read_bytes_per_s or READ_BYTES_PER_S)
-    if offer.gpu_bytes is None:
-        return Machine(memory_bytes, fast_s, math.inf, offer=offer)
-    gpu_bytes = offer.vram_bytes or (memory_bytes if peer.gpu_unified_bytes else offer.gpu_bytes - needs.trunk_bytes)
     ram_bytes_per_s = status.gpu.memory_bytes_per_s if peer.is_self and status.gpu else 0  # peers do not report it
-    read_s = max(fast_s, 1 / (ram_bytes_per_s or READ_BYTES_PER_S))
+    read_s = max(fast_s, 1 / (ram_bytes_per_s or READ_BYTES_PER_S)) if has_gpu else fast_s
+    if offer.gpu_bytes is None:
+        return Machine(memory_bytes, read_s, math.inf, offer=offer)
+    gpu_bytes = offer.vram_bytes or (memory_bytes if peer.gpu_unified_bytes else offer.gpu_bytes - needs.trunk_bytes)
     return Machine(
         memory_bytes, read_s, math.inf, gpu_bytes=max(0, min(gpu_bytes, memory_bytes)), gpu_s=fast_s, offer=offer
     )

@@ -9,7 +9,14 @@ import msgspec
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
-from meshmoe.memory.division import MEMORY_SHARE, divide_memory, expert_memory_bytes, holdable_bytes, missing_bytes
+from meshmoe.memory.division import (
+    MEMORY_SHARE,
+    divide_memory,
+    expert_memory_bytes,
+    holdable_bytes,
+    missing_bytes,
+    usable_offer,
+)
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.status.schema import NodeStatus, PeerStatus
 
@@ -95,18 +102,19 @@ def _fit(nodes: Sequence[tuple[str, str, MemoryOffer]], needs: ModelNeeds) -> Me
     """Decide for some nodes, each given by its name, its host and its offer."""
     holdable = list[tuple[str, int]]()
     too_small = []
-    for name, host, offer in nodes:
+    offers = [usable_offer(offer, needs) for *_, offer in nodes]
+    for at, (name, host, _) in enumerate(nodes):
         try:
-            holdable.append((host, holdable_bytes(offer, needs)))
+            holdable.append((host, holdable_bytes(offers[at], needs, offers[:at] + offers[at + 1 :])))
         except CapacityError:
             too_small.append(name)
     hosts = {host for _, host, _ in nodes}
     without_one = ([size for host, size in holdable if host != failed] for failed in hosts)
     return MeshFit(
         machines=len(hosts),
-        capacity_bytes=sum(expert_memory_bytes(offer, needs) for *_, offer in nodes),
+        capacity_bytes=sum(expert_memory_bytes(offer, needs) for offer in offers),
         missing_bytes=missing_bytes((size for _, size in holdable), needs),
         trunk_too_large=too_small,
         survives_a_failure=not any(missing_bytes(sizes, needs) for sizes in without_one),
-        context_tokens=divide_memory(needs, [offer for *_, offer in nodes]).context_tokens,
+        context_tokens=divide_memory(needs, offers).context_tokens,
     )

@@ -59,7 +59,8 @@ def needs_of_loaded(model: LoadedModel) -> ModelNeeds:
     needs = _needs(
         model.source, trunk_bytes, model.expert_bytes, model.compact_bytes or model.expert_bytes, model.dtype
     )
-    return replace(needs, context=loaded_context_needs(model))
+    is_cpu_only = model.native is None or model.native.gpu_unsupported
+    return replace(needs, context=loaded_context_needs(model), gpus_max=0 if is_cpu_only else needs.gpus_max)
 
 
 def stored_needs(source: WeightSource) -> ModelNeeds:
@@ -128,9 +129,13 @@ def _needs(
     if source.family not in FAMILIES:  # The transformers backend has all layers of the trunk and of the KV cache.
         token_bytes = context.token_bytes + context.window_token_bytes
         context = ContextNeeds(context.tokens_max, token_bytes, state_bytes=context.state_bytes)
-        return ModelNeeds(trunk_bytes, full_bytes, max(full), compact_bytes, None, context)
+        return ModelNeeds(trunk_bytes, full_bytes, max(full), compact_bytes, None, context, gpus_max=0)
     head_bytes = source.head_bytes * trunk_bytes // max(1, source.trunk_bytes - source.table_bytes)
-    return ModelNeeds(trunk_bytes, full_bytes, max(full), compact_bytes, min(trunk_bytes, head_bytes), context)
+    shares_kv = any(not layer.cached_numbers for layer in source.shape.attention)
+    gpus_max = 1 if shares_kv or source.shape.loop else None
+    return ModelNeeds(
+        trunk_bytes, full_bytes, max(full), compact_bytes, min(trunk_bytes, head_bytes), context, gpus_max
+    )
 
 
 def _trunk_bytes(source: WeightSource, dtype: torch.dtype, rounded: Kind | None) -> int:

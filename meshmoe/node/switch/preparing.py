@@ -76,6 +76,7 @@ def describe(source: ModelSource, loaded: LoadedModel | None = None, needs: Mode
         compact_percent=needs.compact_percent,
         head_bytes=needs.head_bytes,
         context=needs.context,
+        gpus_max=needs.gpus_max,
     )
 
 
@@ -113,8 +114,12 @@ def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None)
     Raises:
         CapacityError: The node could not take part in serving the model.
     """
-    offer = idle_offer(settings) if worker is None else worker.memory_offer(settings)
-    return holdable_bytes(offer, model.needs)
+    if worker is None:
+        return holdable_bytes(idle_offer(settings), model.needs)
+    peers = worker.placement.peers
+    loads = (view.load for name, view in peers.serving().items() if name != peers.node)
+    offers = [load.offer for load in loads if load is not None and load.offer is not None]
+    return holdable_bytes(worker.memory_offer(settings), model.needs, offers)
 
 
 class Preparer:

@@ -154,7 +154,8 @@ def _divided(model: ModelBytes, machines: list[Machine]) -> tuple[list[Machine],
         machines[at] = replace(machines[at], memory_bytes=min(machines[at].memory_bytes, own.expert_bytes))
         if offers[at].vram_bytes:
             machines[at] = replace(machines[at], gpu_bytes=min(machines[at].gpu_bytes, own.gpu_expert_bytes))
-        limits[at] = math.ceil(own.layers_share * layers)
+        # Layers differ in size, so a node has one more even if its share is a whole number of them.
+        limits[at] = min(layers, math.floor(own.layers_share * layers) + 1) if own.layers_share else 0
     return machines, limits, division.context_tokens
 
 

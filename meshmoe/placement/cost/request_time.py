@@ -121,21 +121,30 @@ class Contributions(NamedTuple):
 
 def contributions(mesh: MeshCosts, held: Mask, home: int) -> Contributions:
     """Predict a node's speeds under a complete placement. If a node is missing, the fastest other pages its experts."""
-    assert mesh.prefill is not None
     times = request_times(mesh, held)
-    prefill = mesh.prefill._replace(prompt_tokens=REPORTED_PROMPT_TOKENS)
-    share = mesh.share + (np.arange(len(held)) == home)
-    idle = replace(mesh, prefill=prefill, share=share / 2, tokens_per_s=0.0, saturated=frozenset())
+    idle = _idle(mesh, home)
     without: dict[str, Speeds | None] = {}
     for node, name in enumerate(mesh.nodes):
         if node != home:
             others = [other for other in range(len(held)) if other != node]
             without[name] = _speeds(idle.part(others), held[others], others.index(home))
-    together = _speeds(idle, held, home)
-    assert together is not None
     used = _used_nodes(mesh, times) | _used_nodes(mesh, request_times(idle, held, times.decode.groups))
     unused = {str(name): _why_unused(mesh, node, used) for node, name in enumerate(mesh.nodes) if node not in used}
-    return Contributions(together, without, unused)
+    return Contributions(idle_speeds(mesh, held, home), without, unused)
+
+
+def idle_speeds(mesh: MeshCosts, held: Mask, home: int) -> Speeds:
+    """Predict a node's speeds under a complete placement, if its request is the only one."""
+    speeds = _speeds(_idle(mesh, home), held, home)
+    assert speeds is not None
+    return speeds
+
+
+def _idle(mesh: MeshCosts, home: int) -> MeshCosts:
+    assert mesh.prefill is not None
+    prefill = mesh.prefill._replace(prompt_tokens=REPORTED_PROMPT_TOKENS)
+    share = mesh.share + (np.arange(len(mesh.nodes)) == home)
+    return replace(mesh, prefill=prefill, share=share / 2, tokens_per_s=0.0, saturated=frozenset())
 
 
 def _speeds(mesh: MeshCosts, held: Mask, home: int) -> Speeds | None:

@@ -88,6 +88,8 @@ def test_an_unsupported_gpu_is_planned_as_unused(gpu):
     ("keys", "words"),
     [
         ({"ram": "32"}, "'32' is not a size"),
+        ({"ram": "32768"}, "write it like 32768MiB or 32GB"),
+        ({"memory": "32791552"}, "write it like 32791552KiB"),
         ({"ram": "2GB"}, "has too little RAM"),
         ({"ram": "32GB", "gpu": "12"}, "give its memory, like '12GB'"),
         ({"ram": "32GB", "gpu": "RTX 3090 24GB + RTX 3060"}, "give their total memory"),

@@ -113,6 +113,22 @@ def test_a_machine_that_only_avoids_paging_is_not_called_needed(tmp_path: Path, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--context", "128k")])
+def test_a_row_without_a_machine_is_the_plan_for_the_others(tmp_path: Path, options) -> None:
+    model = str(gpt_oss_120b_gguf(tmp_path))
+    plans = []
+    for names in ("a", "ab", "abc"):
+        (tmp_path / "mesh.toml").write_text("".join(f'[nodes.{name}]\nram = "40GB"\n' for name in names))
+        plans.append(json.loads(invoke("plan", str(tmp_path / "mesh.toml"), model, "--json", *options).stdout)[-1])
+    for fewer, more, added in zip(plans, plans[1:], "bc", strict=False):
+        row = more["nodes"][0]["without"][added]
+        home = fewer["nodes"][0]
+        assert row["tokens_per_s"] == pytest.approx(1e3 / home["token_ms"])
+        assert row["first_token_s"] == pytest.approx(home["first_token_s"])
+        assert row["context_tokens"] == fewer["context_tokens"] >= (131_072 if options else 16_384)
+
+
+@pytest.mark.slow
 def test_the_speed_without_a_laptop_is_that_of_the_desktop_alone(tmp_path: Path) -> None:
     model = str(gpt_oss_120b_gguf(tmp_path))
     pc = '[default_link]\npreset = "wifi"\n[nodes.pc]\nprofile = "desktop-24gb-gpu"\n'

@@ -64,6 +64,28 @@ def test_the_cache_grows_with_a_second_machine_and_shrinks_only_for_experts():
     assert size_bytes() == alone
 
 
+def test_a_node_that_pages_shrinks_its_cache_once_the_running_requests_fit():
+    offer = MemoryOffer(12 * GIB, maps_trunk=True)
+    views = {"b": SimpleNamespace(info=SimpleNamespace(memory=offer))}
+    blocks = SimpleNamespace(budget_bytes=0, used_bytes=0)
+
+    async def resize(kv_bytes, _):
+        blocks.budget_bytes = kv_bytes
+
+    engine = SimpleNamespace(resize_kv_cache=resize, backend=SimpleNamespace(blocks=blocks, gpu=None))
+    peers = SimpleNamespace(node="a", serving=lambda: views)
+    driver = MemoryDriver(offer, NEEDS, engine, peers, lambda: NEEDS.expert_bytes, can_page=True)
+    trio.run(driver.update)
+    together = blocks.budget_bytes
+    views.clear()
+    blocks.used_bytes = together
+    trio.run(driver.update)
+    assert blocks.budget_bytes == together
+    blocks.used_bytes = 0
+    trio.run(driver.update)
+    assert blocks.budget_bytes == NEEDS.context.size_bytes(16_384) < together
+
+
 def test_buffers_are_released_once_after_each_move(monkeypatch):
     view = SimpleNamespace(holders_version=0)
     released = []
@@ -126,6 +148,12 @@ def test_a_gpu_keeps_the_context_for_all_layers_until_the_routes_pool_it_with_an
     assert node.share_after(HALF) == pytest.approx(pooled_share)
     node.views.clear()
     assert node.share_after() == 1
+
+
+def test_a_pooled_gpu_keeps_the_context_if_the_routes_give_it_more_layers_than_its_share():
+    node = GpuNode(10)
+    assert node.share_after((1.0,) * 18 + (0.0,) * 12, 18) == pytest.approx(0.6)
+    assert node.share_after(HALF, 15) == pytest.approx(0.6)
 
 
 def test_a_gpu_gets_its_context_back_if_the_routes_leave_a_peer_that_stays():

@@ -71,7 +71,7 @@ def test_two_nodes_hold_twice_the_context_and_one_says_that_it_cannot(tmp_path, 
             nursery.cancel_scope.cancel()
         assert a.status().model.context_tokens == alone
 
-        monkeypatch.setattr("meshmoe.node.drivers.routes._SHRUNK_S", 0.0)
+        monkeypatch.setattr("meshmoe.node.drivers.context._SHRUNK_S", 0.0)
         await until(lambda: a.context_tokens == alone)
         with pytest.raises(RequestError, match="shorten the prompt"):
             await ask(a, LONG)

@@ -10,6 +10,7 @@
 #include <stdint.h>
 #include <string.h>
 #include <sys/ioctl.h>
+#include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/un.h>
 #include <unistd.h>
@@ -51,6 +52,26 @@ int sysctlbyname(const char *name, void *value, size_t *size, void *new_value, s
         }
     }
     return fail(ENOENT);
+}
+
+/* osfmk/kern/host.c, for a Mac whose RAM is full of active files. Programs and the kernel have 3/16 of it. */
+unsigned mach_host_self(void) { return 7; }
+int host_statistics64(unsigned host, int flavor, uint32_t *words, uint32_t *count) {
+    enum { ACTIVE = 1, WIRED = 3, PURGEABLE = 22, COMPRESSOR = 32, EXTERNAL = 34, COUNT = 38 };
+    const uint32_t part = (uint32_t)(sysconf(_SC_PHYS_PAGES) / 16);
+    if (host != 7 || flavor != 4 || *count < COUNT) {
+        return 4; /* KERN_INVALID_ARGUMENT */
+    }
+    memset(words, 0, 4 * COUNT);
+    words[ACTIVE] = 14 * part;
+    words[WIRED] = words[COMPRESSOR] = words[PURGEABLE] = part;
+    words[EXTERNAL] = 12 * part;
+    return 0;
+}
+
+/* osfmk/vm/vm_map.c: MADV_DONTNEED only makes pages inactive. */
+int madvise(void *address, size_t size, int advice) {
+    return advice == MADV_DONTNEED ? 0 : REAL(madvise)(address, size, advice);
 }
 
 /* libsyscall/wrappers/gethostuuid.c */

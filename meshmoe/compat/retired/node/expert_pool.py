@@ -7,7 +7,7 @@ from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.node.models.needs import needs_of_loaded
 from meshmoe.node.models.source import ModelSource
-from meshmoe.node.offers import first_offer, used_gpu_room
+from meshmoe.node.offers import GpuRooms, first_offer
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.worker import _pool_for
 
@@ -23,5 +23,5 @@ def make_pool(
         CapacityError: The capacity is too small for a single expert.
     """
     needs = needs_of_loaded(model)
-    offer = first_offer(settings, model, needs.trunk_bytes, used_gpu_room(model, limits), maps=maps)
+    offer = first_offer(settings, model, needs.trunk_bytes, GpuRooms(model, limits).planned, maps=maps)
     return _pool_for(offer, needs, settings, source, model, maps=maps)

@@ -18,7 +18,7 @@ from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
 from meshmoe.memory import needs
-from meshmoe.memory.division import CONTEXT_TOKENS_WANTED, NodeMemory, divide_memory
+from meshmoe.memory.division import CONTEXT_TOKENS_WANTED, TRUNK_SHARE_MIN, NodeMemory, divide_memory
 from meshmoe.native.gpu import Device, GpuError
 
 _WORKING_BYTES_MAX = 3 << 30
@@ -34,10 +34,6 @@ _RESERVE_SHARE = 0.1
 RESERVE_BYTES_MIN = 512 << 20
 """Where memory is scarce, the reserve is cut to this share of what is free, but not below this size. Passes then have
 fewer rows, which costs less speed than moving weights off the GPU would."""
-
-_TRUNK_SHARE_MIN = 0.5
-"""A GPU is used only if this share of its layers' trunk fits. A node may have to compute all layers, and would then
-copy the rest to the GPU for every token."""
 
 _KV_SHARE_MIN = 0.5
 """The least that remains of an automatic KV cache for the sake of a GPU with many of the layers with full attention."""
@@ -200,7 +196,7 @@ def _shares_of(
     if may_shrink and fitting_bytes >= _KV_SHARE_MIN * kv_bytes:
         kv_bytes = fitting_bytes
     left = [spare[part] - int(kv_share(part) * kv_bytes) for part in parts]
-    optional = [int((1 - _TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
+    optional = [int((1 - TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
     if min(map(add, left, optional)) < 0:
         trunk_bytes = sum(sizes.trunk) + sizes.head
         reserved_bytes = sum(map(reserve_bytes, devices))

@@ -1,0 +1,203 @@
+"""For every recommended model, ``plan``, a switch's check and a start count the same memory and promise a context."""
+
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import NamedTuple
+from unittest import mock
+
+import msgspec
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from meshmoe.core.config import Capacity, Profile
+from meshmoe.core.errors import CapacityError, ConfigError
+from meshmoe.core.system import Memory, system
+from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, gpu_room, lone_memory
+from meshmoe.lab.plan.machines import offer_of
+from meshmoe.lab.topology import TopologyNode
+from meshmoe.memory.division import (
+    CONTEXT_TOKENS_WANTED,
+    divide_memory,
+    holdable_bytes,
+    kv_bytes_reserved,
+    missing_bytes,
+    usable_offer,
+)
+from meshmoe.memory.needs import MemoryOffer
+from meshmoe.native.gpu import GpuError
+from meshmoe.node import offers
+from meshmoe.node.models.choosing import outline_of
+from meshmoe.node.models.recommended import RECOMMENDED
+from meshmoe.node.settings import NodeSettings
+
+GB = 10**9
+GIB = 1 << 30
+NEEDS = {model.name: outline_of(model).needs for model in RECOMMENDED}
+SETTINGS = NodeSettings(node="a", state_dir=Path("state"), cache_dir=Path("cache"), socket_path=Path("socket"))
+LAYERS = 32
+
+
+class Machine(NamedTuple):
+    """An idle machine. A GPU of 0 GiB is none."""
+
+    ram_gb: int
+    gpu_gib: int = 0
+    context_tokens: int | None = None
+    kv_cache_bytes: int | None = None
+    capacity_share: float | None = None
+    packed_copy: str = "auto"
+
+    @property
+    def free_bytes(self):
+        return (self.ram_gb - 1) * GB
+
+    @property
+    def settings(self):
+        capacity = self.capacity_share and Capacity(share=self.capacity_share)
+        sizes = {"context_tokens": self.context_tokens, "kv_cache_bytes": self.kv_cache_bytes, "capacity": capacity}
+        return replace(SETTINGS, packed_copy=self.packed_copy, **sizes)
+
+    @property
+    def gpus(self):
+        size_bytes = self.gpu_gib * GIB
+        gpu = SimpleNamespace(name="a GPU", memory_bytes=size_bytes, free_bytes=lambda: size_bytes, integrated=False)
+        return [gpu] if size_bytes else []
+
+    def planned(self, needs):
+        node = TopologyNode(ram=f"{self.ram_gb}GB", gpu=f"{self.gpu_gib}GB" if self.gpu_gib else None)
+        return offer_of(node, Profile(), needs, self.context_tokens)
+
+    def checked(self):
+        """Return what it offers for a switch, while it serves a tiny model."""
+        model = SimpleNamespace(draft_model=None, gpus=self.gpus)
+        return offers.next_offer(self.settings, model, self.free_bytes, gpu_room(self.gpus) if self.gpus else None)
+
+    def started(self, needs):
+        """Return what it offers once it has loaded the trunk, and the engine's rule has accepted its GPU or not."""
+        maps = self.packed_copy != "off"
+        model = SimpleNamespace(draft_model=None, maps_trunk=maps, trunk_ram_bytes=0)
+        with mock.patch.object(system, "memory", lambda: Memory(self.ram_gb * GB, self.free_bytes)):
+            room = gpu_room(self.gpus) if self.gpus and self._engine_takes_gpu(needs) else None
+        left_bytes = self.free_bytes - (0 if maps else needs.trunk_bytes)
+        with mock.patch.object(system, "memory", lambda: Memory(self.ram_gb * GB, left_bytes)):
+            return offers.first_offer(self.settings, model, needs.trunk_bytes, room, maps=maps)
+
+    def _engine_takes_gpu(self, needs):
+        trunk = [(needs.trunk_bytes - needs.head_bytes) // LAYERS] * LAYERS
+        sizes = LayerBytes(trunk, [1] * LAYERS, [needs.expert_bytes // LAYERS] * LAYERS, needs.head_bytes)
+
+        def sizing(gpus):
+            return lone_memory(sizes, needs.context, self.context_tokens, gpus)
+
+        try:
+            divide(self.gpus, sizes, 1 << 50, self.kv_cache_bytes or sizing)
+        except GpuError:
+            return False
+        return True
+
+
+MODELS = st.sampled_from(list(NEEDS))
+RAM_GB = st.sampled_from([4, 8, 12, 16, 24, 32, 64, 128]) | st.integers(3, 200)
+GPU_GIB = st.sampled_from([0, 0, 0, 2, 4, 6, 8, 12, 16, 24, 48])
+CONTEXTS = st.sampled_from([None, None, None, 8192, 32_768, 131_072])
+
+
+def machines_with(**options):
+    return st.fixed_dictionaries({"ram_gb": RAM_GB, "gpu_gib": GPU_GIB, **options}).map(lambda keys: Machine(**keys))
+
+
+PLAIN = machines_with(context_tokens=CONTEXTS)
+ANY = (
+    PLAIN
+    | machines_with(kv_cache_bytes=st.sampled_from([GIB // 4, GIB, 4 * GIB]))
+    | machines_with(context_tokens=CONTEXTS, capacity_share=st.sampled_from([0.3, 0.6, 1.0]))
+    | machines_with(context_tokens=CONTEXTS, packed_copy=st.just("off"))
+)
+
+
+def fits(needs, division):
+    return not missing_bytes([node.expert_bytes for node in division.nodes], needs)
+
+
+@settings(derandomize=True, deadline=None, max_examples=50)
+@given(MODELS, PLAIN)
+@example("qwen3.8:27b", Machine(32, 6))
+@example("qwen3.8:27b-q8_0", Machine(32, 6))
+def test_plan_gives_a_machine_the_memory_that_its_node_starts_with(name, machine):
+    try:
+        planned = machine.planned(NEEDS[name])
+    except ConfigError:
+        with pytest.raises(CapacityError):
+            holdable_bytes(machine.checked(), NEEDS[name])
+    else:
+        assert planned == machine.started(NEEDS[name])
+
+
+@settings(derandomize=True, deadline=None, max_examples=50)
+@given(MODELS, st.lists(ANY, min_size=1, max_size=4))
+@example("qwen3.6:35b", [Machine(14, 12, packed_copy="off")])
+def test_a_switch_is_accepted_if_and_only_if_the_weights_fit_after_the_start(name, machines):
+    needs = replace(NEEDS[name], compact_bytes=NEEDS[name].expert_bytes)
+    checked = [machine.checked() for machine in machines]
+    started = [machine.started(needs) for machine in machines]
+    assert [usable_offer(offer, needs) for offer in checked] == started
+    try:
+        holdable = [holdable_bytes(own, needs, checked[:at] + checked[at + 1 :]) for at, own in enumerate(checked)]
+    except CapacityError:
+        return
+    assert fits(needs, divide_memory(needs, started)) == (not missing_bytes(holdable, needs))
+
+
+def layers_with_context(node, tokens, context):
+    """Return the share of the layers for which a node's KV cache has the blocks of a context."""
+    shares = (count / 256 for count in range(257))
+    sizes = ((share, context.share_of(share) * context.blocks_bytes(tokens)) for share in shares)
+    return max((share for share, size_bytes in sizes if size_bytes <= node.kv_bytes + 64), default=0)
+
+
+@settings(derandomize=True, deadline=None, max_examples=70)
+@given(MODELS, st.lists(ANY, min_size=1, max_size=3), ANY)
+@example("gemma4:26b", [Machine(34, 12)], Machine(34, 8))
+@example("qwen3.8:27b", [Machine(16), Machine(16)], Machine(64, 8))
+@example("qwen3.8:27b", [Machine(24, context_tokens=131_072)], Machine(8))
+@example("gemma4:26b", [Machine(16), Machine(16)], Machine(32, context_tokens=8192))
+def test_a_further_machine_never_takes_the_context_below_the_default_or_the_option(name, machines, added):
+    needs = NEEDS[name]
+    before = divide_memory(needs, [machine.started(needs) for machine in machines])
+    started = [machine.started(needs) for machine in (*machines, added)]
+    after = divide_memory(needs, started)
+    promised = min(before.context_tokens, max(one.context_tokens or CONTEXT_TOKENS_WANTED for one in machines))
+    assert after.context_tokens >= promised
+    assert divide_memory(needs, started[::-1]).nodes == after.nodes[::-1], "every node comes to the same result"
+    if promised:
+        assert sum(layers_with_context(node, promised, needs.context) for node in after.nodes) > 0.98
+    for offer, node in zip(started, after.nodes, strict=True):
+        assert node.kv_bytes <= kv_bytes_reserved(offer, needs)
+
+
+def test_without_packed_files_a_gpu_adds_no_memory_for_experts():
+    needs = NEEDS["qwen3.6:35b"]
+    with_files, without = (Machine(14, 12, packed_copy=option).checked() for option in ("auto", "off"))
+    assert holdable_bytes(without, needs) < 9 * GIB < 18 * GIB < holdable_bytes(with_files, needs)
+
+
+def test_a_gpu_counts_only_for_the_models_that_it_can_compute():
+    cpu = MemoryOffer(16 * GIB, maps_trunk=True)
+    small = cpu.with_gpus(2 * GIB, 2 * GIB)
+    assert usable_offer(small, NEEDS["qwen3.5:2b"]) == small
+    assert usable_offer(small, NEEDS["qwen3.8:27b"]) == cpu
+    two = msgspec.structs.replace(cpu.with_gpus(20 * GIB, 20 * GIB), largest_gpu_share=0.5)
+    assert usable_offer(two, NEEDS["gemma4:26b"]) == two
+    assert usable_offer(two, NEEDS["inkling-2-mini"]) == cpu.with_gpus(10 * GIB, 10 * GIB)
+    assert usable_offer(two, replace(NEEDS["gemma4:26b"], gpus_max=0)) == cpu
+
+
+def test_a_gpu_whose_kernels_cannot_be_compiled_is_not_offered():
+    def no_compiler(*_):
+        raise GpuError("there is no compiler for GPU kernels")
+
+    (gpu,) = Machine(16, 24).gpus
+    gpu.kernels = no_compiler
+    assert offers.idle_offer(replace(SETTINGS, device=gpu), opens_gpus=True).gpu_bytes is None
