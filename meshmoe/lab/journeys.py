@@ -82,6 +82,7 @@ DECISION = Journey(
             "node/cluster/network.py",
             "node/worker.py",
             "node/rates.py",
+            "node/drivers/context.py",
             "node/serving/requests.py",
             "node/drivers/routes.py",
         ),
