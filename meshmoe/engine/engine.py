@@ -75,6 +75,9 @@ _WINDOW_S = 10.0
 _DECODING_S = 3.0
 """How long after a decode step for a peer this node still counts as decoding."""
 
+_BETWEEN_STEPS_S = 0.2
+"""How long after a step for a peer the on-disk prefix cache still takes this node for busy."""
+
 _log = logging.getLogger(__name__)
 
 _KV_FILES_VERSION = "0.1.0"
@@ -503,7 +506,7 @@ async def open_engine(
             files = KvFiles(
                 limits.kv_disk, f"{_KV_FILES_VERSION} {ARITHMETIC} {model.numbers}", backend.blocks, compute
             )
-            files.is_busy = lambda: engine.is_computing(within_s=0.0)
+            files.is_busy = lambda: engine.is_computing(within_s=_BETWEEN_STEPS_S)
             backend.blocks.files = files
             nursery.start_soon(files.run)
         yield engine

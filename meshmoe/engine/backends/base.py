@@ -515,7 +515,7 @@ class StepRelay(Protocol):
 
 
 @runtime_checkable
-class SharesRoutes(Protocol):
+class SharesRoutes(RemoteLayers, Protocol):
     """A `RemoteLayers` that reports failed nodes."""
 
     def share_routes(self, backend: Backend) -> None:

@@ -67,8 +67,7 @@ class ChunkRows:
     A chunk's time is not proportional to its size: a few rows load nearly as many weights as many rows do, and late
     rows of a long prompt attend to everything before them. The estimate converges anyway. If n rows take ``a + b * n``,
     repeatedly dividing the budget by the average time per row approaches the n that fills the budget. Chunks are short
-    while requests decode and long otherwise, so the two cases have separate averages. The long ones' is the first
-    estimate for the short ones.
+    while requests decode and long otherwise, so the two cases have separate averages.
     """
 
     def __init__(self) -> None:
@@ -81,7 +80,7 @@ class ChunkRows:
 
         ``seconds`` is for all of this node's layers, and ``beside`` is whether other requests decode during the chunk.
         """
-        row_s = self._row_s.get(beside, self._row_s.get(False))
+        row_s = self._row_s.get(beside)
         least = _ROWS_MIN if beside else _ROWS_MIN_ALONE
         return least if row_s is None else max(least, min(self.rows_max, int(seconds / row_s)))
 

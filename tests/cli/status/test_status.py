@@ -27,6 +27,7 @@ from meshmoe.node.status.schema import (
     ServingStatus,
     WaitStatus,
 )
+from meshmoe.node.status.weights import RequestRoutes, RouteStatus
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
@@ -129,6 +130,15 @@ def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:
         decision_ms_max=4.0,
         exchanges=[exchange],
         expected_ms=12.5,
+        requests=[
+            RequestRoutes(
+                prompt_tokens=4096,
+                routes=[
+                    RouteStatus(ranges=[("b", 4, 8)], followers=[], reason="it is long"),
+                    RouteStatus(ranges=[], followers=["b"], reason="it is fast"),
+                ],
+            )
+        ],
     )
     text = shown(monkeypatch, status, 120, verbose=True)
     for words in (
@@ -137,6 +147,7 @@ def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:
         "version 7, no better placement found",
         "predicts 12.5 ms/token",
         "2 h 5 min ago: plan 7 with b adds 2 experts here and drops 1, saves 1.23 ms/token, moves 3.00 MiB in 250 ms",
+        "4,096 tokens ran with layers 4-7 on b, because it is long; then on this node in a group with b",
         "not encrypted",
     ):
         assert words in text, words

@@ -12,7 +12,7 @@ import pytest
 import torch
 import trio
 
-from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.kvcache import disk as disk_module
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
 from meshmoe.engine.kvcache.disk import KvDisk
@@ -64,6 +64,22 @@ def live(directory, *prompts, model=None, bytes_max=1 << 30, weights="m", files=
 
 def written(directory):
     return sorted(path for path in directory.rglob("*") if path.suffix in (".block", ".state"))
+
+
+@pytest.mark.parametrize("stays_busy", [False, True])
+def test_saving_waits_until_the_node_is_idle_but_not_forever(tmp_path, monkeypatch, stays_busy):
+    monkeypatch.setattr(disk_module, "_IDLE_S", 0.001)
+    monkeypatch.setattr(disk_module, "_BUSY_WAIT_S", 0.05 if stays_busy else 600.0)
+    looks = []
+
+    def is_computing(_engine, **_):
+        looks.append(len(written(tmp_path)))
+        return stays_busy or len(looks) < 50
+
+    monkeypatch.setattr(Engine, "is_computing", is_computing)
+    live(tmp_path, IDS, files=BLOCKS)
+    assert len(written(tmp_path)) == BLOCKS
+    assert stays_busy or looks[:50] == [0] * 50
 
 
 @pytest.mark.parametrize("family", [None, "qwen3_5_moe_text"])

@@ -20,7 +20,7 @@ from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.runtime import job as job_module
-from meshmoe.engine.scheduler import step_planner
+from meshmoe.engine.scheduler import kv_transfers, step_planner
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.sim.engine import nodes as simulated
@@ -187,6 +187,29 @@ def test_the_chunk_times_of_a_remote_route_do_not_size_the_chunks_here(on_a_mesh
     assert on_a_mesh(case, [1, 1], FAST_CPU) < 0.2
 
 
+@pytest.mark.slow
+def test_recomputing_only_a_lost_third_of_the_layers_more_than_halves_the_pause(on_a_mesh, monkeypatch):
+    async def case(engine, mesh):
+        backend = engine.backend
+        backend.routes = replace(backend.routes, offers={}, usual=pipelines_of("n0", ["n0", "n1", "n0"]))
+        mesh.members["n1"].engine.backend.remote_cache._source._offers = False  # There is no standby copy.
+        request = GenerationRequest(prompt_ids=tokens(0, 1400), sampling=SamplingParams(max_tokens=12, ignore_eos=True))
+        times_s = []
+        async with engine.generate(request) as events:
+            async for _ in events:
+                times_s.append(trio.current_time())
+                if len(times_s) == 4:
+                    mesh.network.detach("n1")
+                    mesh.members["n1"].life.cancel()
+                    mesh.declare_dead("n1")
+                    backend.routes = replace(backend.routes, usual=())
+        return max(later - earlier for earlier, later in pairwise(times_s))
+
+    repaired_s = on_a_mesh(case, [1, 1])
+    monkeypatch.setattr(kv_transfers, "plan_repair", lambda *_: None)
+    assert on_a_mesh(case, [1, 1]) > 2 * repaired_s
+
+
 def test_requests_that_share_a_cached_prefix_are_spread_too(on_a_mesh):
     system = tokens(0, 1024)
 
@@ -326,6 +349,29 @@ def large_chunk(monkeypatch):
 
 
 FAST_CPU = 0.01, 1 / 16
+
+
+def test_chunks_beside_a_response_are_large_enough_to_share_the_experts_reads(on_a_mesh, monkeypatch):
+    sizes = []
+    forward = Scheduler._forward
+
+    def noting(scheduler, batch, step):
+        if step.beside:
+            sizes.append(sum(step.chunks))
+        return forward(scheduler, batch, step)
+
+    async def case(engine, _mesh):
+        times_s = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(note_tokens, engine, times_s, 1000)
+            await trio.sleep(0.1)
+            await complete(engine, tokens(0, 1000), max_tokens=1)
+            nursery.cancel_scope.cancel()
+        return max(later - earlier for earlier, later in pairwise(times_s))
+
+    monkeypatch.setattr(Scheduler, "_forward", noting)
+    assert on_a_mesh(case, device=(0.005, 1 / 16)) < 0.12
+    assert max(sizes) > 128 and len(sizes) < 10
 
 
 def test_a_short_request_waits_for_one_layer_of_a_large_chunk_and_then_never(on_a_mesh, large_chunk):

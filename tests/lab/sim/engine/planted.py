@@ -38,8 +38,8 @@ FAULTS = {
     ),
     "refused-request-not-woken": (
         "engine/scheduler/block_account.py",
-        "self._refused.add(request)\n        self._is_wanted = True",
-        "self._refused.add(request)",
+        "self._refused[request] = grounds\n        self._is_wanted = True",
+        "self._refused[request] = grounds",
     ),
     "repair-from-wrong-rows": (
         "engine/scheduler/request.py",
