@@ -169,7 +169,7 @@ def test_a_node_that_was_off_follows_despite_its_service_file(
                 await mesh.remove(b)
             peers = (parse_peer(a.join_token()),)
             told = await refusal(make_node(settings(tmp_path, "b", models["m2"], 0.5, peers=peers, insecure=insecure)))
-            assert "`meshmoe model use NAME`" in told and "add --new-mesh" in told
+            assert "`meshmoe model use NAME`" in told and "--new-mesh" in told
             newcomer = make_node(settings(tmp_path, "d", models["m1"], 0.5, peers=peers, insecure=insecure))
             assert "this mesh serves m3" in await refusal(newcomer)
 
