@@ -208,11 +208,16 @@ int meshmoe_next_layer(const Model *m, const Workspace *b, int at) { return next
 /* -- before the first layer and after the last --------------------------------------------------------------------- */
 
 /* The partial sum starts as the embedding. The other sums are cleared, because peers receive them too. */
-static void begin_residuals(const Model *m, Workspace *b) {
-    for (int64_t r = 0; m->sum_count && r < b->count; r++) {
-        memset(sums_of_row(m, b, r), 0, 4 * (size_t)(m->sum_count - 1) * (size_t)m->hidden);
-        memcpy(partial_sum(m, b, r), b->x + r * m->hidden, 4 * (size_t)m->hidden);
+static void begin_rows(void *what, int begin, int end) {
+    const LayerContext *s = what;
+    const Model *m = s->m;
+    for (int64_t r = begin; r < end; r++) {
+        memset(sums_of_row(m, s->b, r), 0, 4 * (size_t)(m->sum_count - 1) * (size_t)m->hidden);
+        memcpy(partial_sum(m, s->b, r), s->b->x + r * m->hidden, 4 * (size_t)m->hidden);
     }
+}
+static void begin_residuals(const Model *m, Workspace *b) {
+    parallel_for(b->threads, begin_rows, &(LayerContext){m, 0, b, 0, 0}, m->sum_count ? b->count : 0);
 }
 /* Mix the sums into the hidden state for the head, in the rows that want logits. */
 static void end_residuals(const Model *m, Workspace *b) {

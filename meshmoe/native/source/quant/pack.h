@@ -671,7 +671,9 @@ static void unpack_row(const Matrix *m, int row, float *to) {
         }
         return;
     }
-    int each = group_blocks(kind, m->group);
+    const int each = group_blocks(kind, m->group);
+    const int halves = scales_per_block(kind);
+    const int zero = zero_point(kind);
     const uint8_t *head = w;
     for (int b = 0; b * BLOCK < m->inputs; b++, w += block_bytes(kind)) {
         if (b % each == 0) {
@@ -679,8 +681,13 @@ static void unpack_row(const Matrix *m, int row, float *to) {
             w += head_bytes(kind);
         }
         Bytes code[8];
+        uint8_t own[BLOCK];
+        float values[BLOCK];
         codes_of(form_of(kind), w + scale_bytes(kind), part, code);
-        for (int h = 0; h < scales_per_block(kind); h++) {
+        for (int g = 0; g < 8; g++) {
+            memcpy(own + 4 * g, (const uint8_t *)(code + g) + 4 * in_part, 4);
+        }
+        for (int h = 0; h < halves; h++) {
             Floats scale = scale_of(kind, head, w, h, LANES * part);
             Floats least = f_set(0);
             if (has_min(kind)) {
@@ -690,13 +697,17 @@ static void unpack_row(const Matrix *m, int row, float *to) {
             float l[PANEL];
             f_store(s, scale);
             f_store(l, least);
-            for (int i = h * BLOCK / scales_per_block(kind);
-                 i < (h + 1) * BLOCK / scales_per_block(kind) && b * BLOCK + i < m->inputs; i++) {
-                uint8_t c[4 * LANES];
-                memcpy(c, &code[i / 4], sizeof c);
-                float value = fma_one((float)(c[4 * in_part + i % 4] - zero_point(kind)), s[in_part], l[in_part]);
-                to[m->perm ? m->perm[b * BLOCK + i] : b * BLOCK + i] = value * m->factor;
+            for (int i = h * BLOCK / 2; i < BLOCK; i++) { /* a second half overwrites its part */
+                values[i] = fma_one((float)(own[i] - zero), s[in_part], l[in_part]) * m->factor;
             }
+        }
+        const int count = m->inputs - b * BLOCK < BLOCK ? m->inputs - b * BLOCK : BLOCK;
+        if (!m->perm) {
+            memcpy(to + b * BLOCK, values, 4 * (size_t)count);
+            continue;
+        }
+        for (int i = 0; i < count; i++) {
+            to[m->perm[b * BLOCK + i]] = values[i];
         }
     }
 }
