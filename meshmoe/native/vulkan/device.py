@@ -121,7 +121,7 @@ def rules_of(adapter: Adapter) -> Iterable[package.Rule]:
     """Yield the promises about arithmetic and branches that a driver can make. The probe checks the rest."""
     floats = adapter.floats
     features = adapter.features
-    # NVIDIA's driver keeps denormals when it is asked to, although it does not offer that for float32.
+    # NVIDIA's driver does not offer float32 denormals, but keeps them on request, except in fused multiply-adds.
     is_nvidia = adapter.properties.vendor == api.NVIDIA
     for at, bits in enumerate((16, 32)):
         if floats.keeps_denormals[at] or is_nvidia:
@@ -313,5 +313,5 @@ def instead_of_cuda(error: GpuError) -> list[VulkanGpu]:
             return []
         raise
     if not error.no_gpu:
-        _log.warning("%s; this node uses Vulkan instead, which is slower on NVIDIA's GPUs", error)
+        _log.warning("%s; this node tries Vulkan instead, whose self-test NVIDIA's driver may fail", error)
     return gpus
