@@ -19,7 +19,7 @@ whose experts are on other nodes. Qwen3.8-Flash-Next's n-gram table stays on dis
 uploads them with it.
 
 Inkling 2's attention residuals (``streams.h``) have the CPU's layout too. After experts on other nodes, its layers
-return to the GPU for their last convolution, whose state is there. Its prompts take the attention kernel of decode.
+return to the GPU for their last convolution, whose state is there.
 
 Sampling stays on the CPU, where grammars and penalties are. It skips most of the vocabulary, so it needs no kernel.
 Only draft tokens are sampled on the GPU (``drafts/``), so that the steps of a draft need not wait for the host.
@@ -67,6 +67,9 @@ KERNELS = Path(__file__).parent / "kernels"
 
 PROBE_SOURCE = '#include "probe.h"\n'
 
+POSITION_BIAS = "#define POSITION_BIAS 1\n"
+"""Lets prefill's attention kernel add a relative position bias."""
+
 PARTS = {
     "LAYER": (
         *("round_all_", "norm_row_", "pack_rows_", "activate_", "copy_words_", "tile_pairs_"),
@@ -87,7 +90,7 @@ PARTS = {
         *("read_streams_", "norm_stream_", "gate_streams_", "write_streams_", "gate_ngram_", "add_ngrams_"),
         *("mix_sums_", "gate_messages_", "write_sums_", "restart_loop_"),
     ),
-    "RELATIVE": ("clip_heads_", "attend_relative_", "merge_relative_", "attend_relative_floats_"),
+    "RELATIVE": ("clip_heads_",),
     "DRAFT": ("begin_draft_", "draw_draft_"),
 }
 """Kernels that are compiled together."""
@@ -97,7 +100,7 @@ GENERAL = tuple(name for names in PARTS.values() for name in names)
 
 _FEW_ROWS = ("matvec_", "matmul_4_", "matmul_16_")
 QUANTIZED = (*_FEW_ROWS, "top_k_", "tiles_prefill_")
-PLAIN = ("plain_1_", "plain_16_", "plain_prefill_")
+PLAIN = ("plain_1_", "plain_16_", "plain_prefill_", "plain_narrow_")
 """Kernels that are compiled once for each weight format."""
 
 _MIXED_KINDS = 48
@@ -384,7 +387,9 @@ def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
         "ATTENTION": ({"latent": int(*latent)} if len(latent) == 1 else {})
         | _common(attention, "heads", "kv_heads", "head_dim", "value_dim", "rotary_dim", "values_normed")
         | ({} if any(latent) else _common(attention, "window"))  # a latent layer's window is its top-k
-        | _absent(attention, sinks="sinks", key_factors="key_factors", shares_kv="kv_distance")
+        | _absent(attention, key_factors="key_factors", shares_kv="kv_distance")
+        | (_absent(attention, sinks="sinks") and _absent(attention, sinks="relative"))
+        | _absent(attention, **{"bias.extent": "relative", "sinks_stride": "relative"})
         | _absent(attention, gates="gate.outputs", softplus_gate="softplus_gate")
         | (_absent(attention, is_sparse="blocks", sights="blocks") if not any(latent) else {})
         | _absent([model], clip="clip_qkv", soft_cap="soft_cap", each_normed="qk_norm"),
@@ -405,7 +410,12 @@ def _prefill_macros(model: ModelTable, layers: Sequence[LayerTable]) -> str:
         key_dim = max(1, layer.head_dim - latent * layer.value_dim)  # GLM-5.3-Flash has only the latent
         shapes.add((-(-key_dim // 16) * 16, -(-layer.value_dim // 16) * 16, latent))
     known = _common(attention, "head_dim", "value_dim") | _absent([model], soft_cap="soft_cap")
-    return f"#define HEAD_SHAPES(X) {' '.join(f'X{shape}' for shape in sorted(shapes))}\n" + _known("ATTENTION", known)
+    known |= _absent(attention, sinks_stride="relative")
+    if not any(latent for *_, latent in shapes):
+        known |= _absent(attention, is_sparse="blocks")
+    bias = POSITION_BIAS if any(layer.relative for layer in attention) else ""
+    sizes = f"#define HEAD_SHAPES(X) {' '.join(f'X{shape}' for shape in sorted(shapes))}\n"
+    return bias + sizes + _known("ATTENTION", known)
 
 
 def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable) -> Iterator[_Module]:
@@ -425,7 +435,7 @@ def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable
                 sums + _prefill_macros(model, layers) + source_of(None, number, shared_bytes, ["PREFILL"])
             )
         if any(layer.relative for layer in layers):
-            sources["RELATIVE"] = sums + source_of(None, number, shared_bytes, ["RELATIVE"])
+            sources["RELATIVE"] = source_of(None, parts=["RELATIVE"])
     if any(layer.blocks or (layer.mixer == Mixer.LATENT and layer.window) for layer in layers):
         sources["SPARSE"] = source_of(None, number, parts=["SPARSE"])
     if any(layer.streams or layer.residuals for layer in layers):

@@ -11,4 +11,5 @@ def interpreted(interpreter, **how):
     try:
         yield gpu
     finally:
-        assert not gpu.take_fault()
+        fault = gpu.take_fault()
+        assert not fault, fault

@@ -279,23 +279,26 @@ INLINE_FN void store_clipped(const float *x, int n, float limit, float factor, f
     }
     __syncwarp();
 }
+INLINE_FN float *relative_state(const GpuBias &bias, int row, int head) {
+    return bias.states + (int64_t)row * bias.stride + head * bias.size;
+}
 /* Clip and scale a query and its relative state, in place. */
 INLINE_FN void clip_query(const GpuRelative &g, int row, int head, float *x) {
     const int d = g.of.head_dim;
+    const int size = g.of.bias.size;
     const float factor = log_scale(g.of.rows[row].position, g.log_floor, g.log_alpha);
-    float *q = head_of(g.of, row, QUERY, head);
-    float *state = g.states + (int64_t)row * g.states_stride + head * g.size;
-    FOR_EACH_LANE (i, 0, d) {
-        x[i] = q[i] * g.q_scale[head * d + i];
+    float *state = relative_state(g.of.bias, row, head);
+    load_head(g.of, row, QUERY, head, x);
+    scale_head(x, d, 1.f, g.q_scale + head * d);
+    store_clipped(x, d, g.qk_limit, factor / sqrtf((float)d), head_of(g.of, row, QUERY, head));
+    FOR_EACH_LANE (i, 0, size) {
+        x[i] = state[i] * g.state_scale[head * size + i];
     }
-    store_clipped(x, d, g.qk_limit, factor / sqrtf((float)d), q);
-    FOR_EACH_LANE (i, 0, g.size) {
-        x[i] = state[i] * g.state_scale[head * g.size + i];
-    }
-    store_clipped(x, g.size, g.state_limit, factor, state);
+    store_clipped(x, size, g.state_limit, factor, state);
 }
-/* Prepare eight heads (x) of a row (y) for place_head(): convolve keys and values, and clip queries and keys. */
+/* Prepare eight heads (x) of a row (y) for attention: convolve keys and values, and clip queries and keys. */
 INLINE_FN void clip_heads(const GpuRelative &g) {
+    share_global_memory();
     DYNAMIC_SMEM(smem);
     grid_dependency_wait();
     launch_dependents();
@@ -304,38 +307,46 @@ INLINE_FN void clip_heads(const GpuRelative &g) {
     const int h = (int)blockIdx.x * 8 + uniform(warp_index());
     const int row = (int)blockIdx.y;
     const int kv = (h - a.heads) % a.kv_heads;
-    float *x = (float *)(void *)smem + warp_index() * max_int(d, g.size);
+    float *x = (float *)(void *)smem + warp_index() * clipped_floats(d, a.bias.size);
+    auto convolve = [&](const GpuConvolution &of, float *to) {
+        FOR_EACH_LANE (i, 0, d / 4) {
+            float y[4];
+            convolve_four(of, row, kv, kv * d + 4 * i, y);
+            store_four(to + 4 * i, y);
+        }
+    };
     if (h < a.heads) {
         clip_query(g, row, h, x);
     } else if (h < a.heads + a.kv_heads) {
-        FOR_EACH_LANE (i, 0, d) {
-            x[i] = convolved(g.keys, row, kv, kv * d + i);
-        }
+        convolve(g.keys, x);
         store_clipped(x, d, g.qk_limit, 1.f, head_of(a, row, KEY, kv));
     } else if (h < a.heads + 2 * a.kv_heads) {
-        FOR_EACH_LANE (i, 0, d) {
-            head_of(a, row, VALUE, kv)[i] = convolved(g.values, row, kv, kv * d + i);
+        convolve(g.values, head_of(a, row, VALUE, kv));
+    }
+}
+/* Add `unit` times the bias to N scores of a query, whose keys are `distances` before it. Negative distances give
+ * arbitrary scores. */
+template <int N>
+INLINE_FN void add_bias(const GpuBias &bias, const float *state, const int *distances, float unit, float *scores) {
+    int at[N];
+    float sums[N];
+    UNROLL
+    for (int i = 0; i < N; i++) {
+        at[i] = min_int(max_int(bias.extent - 1 - distances[i], 0), bias.extent - 1);
+        sums[i] = 0;
+    }
+    const float *profile = bias.profiles + PANEL;
+#pragma unroll(32 / N)
+    for (int k = 0; k < bias.size; k++, profile += bias.extent + 2 * PANEL) {
+        UNROLL
+        for (int i = 0; i < N; i++) {
+            sums[i] = fma_one(state[k], profile[at[i]], sums[i]);
         }
     }
-}
-/* Return the attention of one row, which has sinks of its own. */
-INLINE_FN GpuAttention with_sinks_of(const GpuRelative &g, int row) {
-    GpuAttention a = g.of;
-    a.sinks += (int64_t)row * g.sinks_stride;
-    return a;
-}
-/* Return a head's score for a position, plus `unit` times the bias. */
-INLINE_FN float biased_score(const GpuRelative &g, int row, int head, int position, float unit, float score) {
-    const int at = position - (g.of.rows[row].position - g.extent + 1);
-    if (at < 0) {
-        return score;
+    UNROLL
+    for (int i = 0; i < N; i++) {
+        scores[i] = distances[i] < bias.extent ? fma_one(sums[i], unit, scores[i]) : scores[i];
     }
-    const float *state = g.states + (int64_t)row * g.states_stride + head * g.size;
-    float sum = 0;
-    for (int k = 0; k < g.size; k++) {
-        sum = fma_one(state[k], g.profiles[k * (g.extent + 2 * PANEL) + PANEL + at], sum);
-    }
-    return fma_one(sum, unit, score);
 }
 
 /* -- outputs ------------------------------------------------------------------------------------------------------- */
@@ -361,7 +372,7 @@ template <int N> INLINE_FN void store_outputs(const GpuAttention &a, int row, in
 /* Finish N outputs after the last chunk of codes: add the attention sink, divide by the softmax's sum, and store. */
 template <int N>
 INLINE_FN void finish_outputs(const GpuAttention &a, int row, int head, int column, Softmax softmax, float *y) {
-    const float before = a.sinks ? add_sink_chunk(&softmax, a.sinks[head]) : 1.f;
+    const float before = a.sinks ? add_sink_chunk(&softmax, a.sinks[row * a.sinks_stride + head]) : 1.f;
     UNROLL
     for (int c = 0; c < N; c++) {
         y[c] = y[c] * before / softmax.total;

@@ -113,8 +113,25 @@ INLINE_FN void finish_chunk(const GpuAttention &a, int row, int head, int heads,
     }
 }
 
-/* A warp calls `add_bias(scores, head, begin, till)` for a head's first `till` scores of the chunk at `begin`. */
-template <class AddBias> INLINE_FN void attend_chunk(const GpuAttention &a, AddBias add_bias) {
+/* Add the position bias to a head's scores, the first of which is `distance` before the query. Called by a warp. */
+INLINE_FN void bias_chunk(const GpuAttention &a, int row, int head, int distance, float *scores) {
+    enum { EACH = CODE_CHUNK / 32 };
+    float own[EACH];
+    int distances[EACH];
+    UNROLL
+    for (int i = 0; i < EACH; i++) {
+        own[i] = scores[warp_lane() + 32 * i];
+        distances[i] = distance - warp_lane() - 32 * i;
+    }
+    add_bias<EACH>(a.bias, relative_state(a.bias, row, head), distances, LOG2_E, own);
+    UNROLL
+    for (int i = 0; i < EACH; i++) {
+        scores[warp_lane() + 32 * i] = own[i];
+    }
+}
+
+INLINE_FN void attend_decode(GpuAttention a) {
+    KNOWN_ATTENTION(a);
     DYNAMIC_SMEM(smem);
     if (NUMBER == F32) {
         return; /* never launched, so it need not be compiled */
@@ -247,7 +264,9 @@ template <class AddBias> INLINE_FN void attend_chunk(const GpuAttention &a, AddB
     }
     __syncthreads();
     if (warp < heads) {
-        add_bias(own.scores[warp], head + warp, begin, till);
+        if (a.bias.extent && position - begin - CODE_CHUNK < a.bias.extent) {
+            bias_chunk(a, r, head + warp, position - begin, own.scores[warp]);
+        }
         weigh_chunk(a, own, warp, seen - begin, till);
     }
     if (writes_record && head == kv * group && 7 - warp < (record_bytes_of(a) + 511) / 512) {
@@ -284,18 +303,6 @@ template <class AddBias> INLINE_FN void attend_chunk(const GpuAttention &a, AddB
     } else if (threadIdx.x < heads) {
         store_four(part_of(a, head + (int)threadIdx.x, (int)blockIdx.y), own.summaries[threadIdx.x]);
     }
-}
-INLINE_FN void attend_decode(GpuAttention a) {
-    KNOWN_ATTENTION(a);
-    attend_chunk(a, [](float *, int, int, int) {});
-}
-INLINE_FN void attend_relative(const GpuRelative &g) {
-    const int row = g.of.first_row + (int)blockIdx.z;
-    attend_chunk(with_sinks_of(g, row), [&](float *scores, int head, int begin, int till) {
-        FOR_EACH_LANE (i, 0, till) {
-            scores[i] = biased_score(g, row, head, begin + i, LOG2_E, scores[i]);
-        }
-    });
 }
 
 /* Return the maximum of x over the earlier threads of a warp, and set `all` to the maximum over the whole warp. */
@@ -369,7 +376,4 @@ INLINE_FN void merge_chunks(GpuAttention a) {
             quantize_block(y, a.q8 + (output_at(a, r, head) + column) / BLOCK);
         }
     }
-}
-INLINE_FN void merge_relative(const GpuRelative &g) {
-    merge_chunks(with_sinks_of(g, g.of.first_row + (int)blockIdx.z));
 }

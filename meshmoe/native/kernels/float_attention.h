@@ -29,8 +29,7 @@ INLINE_FN float float_score(const GpuAttention &a, const GpuRow &row, int kv, in
     return sum_of(lanes);
 }
 
-/* `adjust(score, position)` returns what the softmax takes. */
-template <class Adjust> INLINE_FN void attend_floats_with(const GpuAttention &a, Adjust adjust) {
+INLINE_FN void attend_floats(const GpuAttention &a) {
     __shared__ float weights[CHUNK];
     __shared__ const float *values[CHUNK];
     __shared__ float warp_tops[CHUNK / 32];
@@ -52,7 +51,12 @@ template <class Adjust> INLINE_FN void attend_floats_with(const GpuAttention &a,
         float score = -INFINITY;
         if (thread >= from && thread < till) {
             const int position = cached_position(row, begin + thread);
-            score = adjust(float_score(a, row, kv, position, q), position);
+            const int distance = row.position - position;
+            score = float_score(a, row, kv, position, q);
+            if (a.bias.extent) {
+                add_bias<1>(a.bias, relative_state(a.bias, r, head), &distance, 1.f, &score);
+            }
+            score = a.soft_cap > 0 ? capped(score, a.soft_cap) : score;
             values[thread] =
                 floats_at(a, row, true, kv, position) + position % PAGE * (a.latent ? a.head_dim : a.value_dim);
         }
@@ -83,9 +87,10 @@ template <class Adjust> INLINE_FN void attend_floats_with(const GpuAttention &a,
     }
     float before = 1;
     if (a.sinks) {
-        const float both = a.sinks[head] > top ? a.sinks[head] : top;
+        const float sink = a.sinks[r * a.sinks_stride + head];
+        const float both = sink > top ? sink : top;
         before = exp_of(top - both);
-        total = fma_one(total, before, exp_of(a.sinks[head] - both));
+        total = fma_one(total, before, exp_of(sink - both));
     }
     UNROLL
     for (int c = 0; c < 2; c++) {
@@ -99,13 +104,4 @@ template <class Adjust> INLINE_FN void attend_floats_with(const GpuAttention &a,
             quantize_block(y, a.q8 + (output_at(a, r, head) + column) / BLOCK);
         }
     }
-}
-INLINE_FN void attend_floats(const GpuAttention &a) {
-    attend_floats_with(a, [&](float score, int) { return a.soft_cap > 0 ? capped(score, a.soft_cap) : score; });
-}
-INLINE_FN void attend_relative_floats(const GpuRelative &g) {
-    const int row = (int)blockIdx.y;
-    attend_floats_with(with_sinks_of(g, row), [&](float score, int position) {
-        return biased_score(g, row, (int)blockIdx.x, position, 1.f, score);
-    });
 }

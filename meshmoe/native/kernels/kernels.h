@@ -12,6 +12,7 @@
  *     matmul.h              quantized matrix multiplication for few rows, and the fast path for one row's experts
  *     prefill.h             matrix multiplication for many rows
  *     products.h            code common to those two, and float weights with few rows
+ *     narrow.h              float weights with few rows and few outputs
  *     routing.h             the MoE router
  *     layer.h               norms, activations, and the sum of the experts' outputs
  *     drafts/               the input of an MTP layer or assistant, and the sampling of its tokens
@@ -24,6 +25,7 @@
 #pragma once
 #include "prefill.h"
 #include "matmul.h"
+#include "narrow.h"
 
 #if defined(__CUDACC__)
 #define KERNEL_OF(threads, blocks, name, Told, what)                                                                   \
@@ -54,7 +56,7 @@ KERNEL(512, scatter_row_, GpuScatter, scatter_row)
 KERNEL(1024, give_row_, GpuGiving, give_row)
 KERNEL(768, add_narrow_, GpuJoin, add_narrow)
 KERNEL(256, cap_all_, GpuCap, cap_all)
-KERNEL(256, store_ring_, GpuRing, store_ring)
+KERNEL(256, store_ring_, GpuRings, store_ring)
 #endif
 
 #if defined(DECODE_KERNELS)
@@ -108,19 +110,15 @@ KERNEL(256, gate_streams_, GpuStreams, gate_streams)
 KERNEL(256, write_streams_, GpuStreams, write_streams)
 KERNEL(256, gate_ngram_, GpuNgrams, gate_ngram)
 KERNEL(256, add_ngrams_, GpuNgrams, add_ngrams)
-KERNEL(256, mix_sums_, GpuSums, mix_sums)
-KERNEL(256, gate_messages_, GpuSums, gate_messages)
+KERNEL(768, mix_sums_, GpuSums, mix_sums)
+KERNEL(768, gate_messages_, GpuSums, gate_messages)
 KERNEL(256, write_sums_, GpuSums, write_sums)
 KERNEL(256, restart_loop_, GpuSums, restart_loop)
 #endif
 
 #if defined(RELATIVE_KERNELS)
-#include "decode_attention.h"
-#include "float_attention.h"
+#include "attention.h"
 KERNEL(256, clip_heads_, GpuRelative, clip_heads)
-KERNEL_OF(256, 2, attend_relative_, GpuRelative, attend_relative)
-KERNEL(256, merge_relative_, GpuRelative, merge_relative)
-KERNEL(256, attend_relative_floats_, GpuRelative, attend_relative_floats)
 #endif
 
 #if defined(DRAFT_KERNELS)
@@ -143,4 +141,5 @@ KERNEL(1024, draw_draft_, GpuDraw, draw_draft)
 #define PLAIN(KIND)                                                                                                    \
     KERNEL(256, plain_1_##KIND, GpuProducts, (multiply_plain<KIND, 1>))                                                \
     KERNEL(256, plain_16_##KIND, GpuProducts, (multiply_plain<KIND, 16>))                                              \
-    KERNEL_OF(256, 2, plain_prefill_##KIND, GpuProducts, (multiply_plain_prefill<KIND>))
+    KERNEL_OF(256, 2, plain_prefill_##KIND, GpuProducts, (multiply_plain_prefill<KIND>))                               \
+    KERNEL(512, plain_narrow_##KIND, GpuProducts, (multiply_narrow<KIND>))

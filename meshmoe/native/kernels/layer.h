@@ -47,14 +47,58 @@ INLINE_FN float mean_of(const float *x, int n) {
 INLINE_FN float norm_factor(const float *x, float mean, int n, float eps) {
     return by_first_warp([&] { return 1.f / sqrtf(warp_sum_squares<16, 128>(x, mean, n) / (float)n + eps); });
 }
+/* A thread's weights of a norm. The first few are loaded ahead, so that they arrive while the squares are added. */
+struct NormWeights {
+    enum { AHEAD = 4 };
+    const float *all;
+    float first[AHEAD];
+
+    HERE_IN NormWeights(const float *weight, int n) : all(weight) {
+        UNROLL
+        for (int k = 0; k < AHEAD; k++) {
+            first[k] = all ? all[min_int(index(k), n - 1)] : 0.f;
+        }
+    }
+    static HERE_IN int index(int k) { return (int)(threadIdx.x + k * blockDim.x); }
+    /* Multiply this thread's elements of x by a factor, and then by their weights. */
+    HERE_IN void scale(float *x, int n, float factor) const {
+        UNROLL
+        for (int k = 0; k < AHEAD; k++) {
+            if (index(k) < n) {
+                x[index(k)] = x[index(k)] * factor * first[k];
+            }
+        }
+        for (int i = index(AHEAD); i < n; i += (int)blockDim.x) {
+            x[i] = x[i] * factor * all[i];
+        }
+    }
+};
 /* RMSNorm in place, if there are weights. */
-INLINE_FN void norm_own(const float *weight, float eps, float *x, int n) {
-    if (!weight) {
+INLINE_FN void norm_own(const NormWeights &weights, float eps, float *x, int n) {
+    if (!weights.all) {
         return;
     }
-    const float factor = norm_factor(x, 0, n, eps);
+    weights.scale(x, n, norm_factor(x, 0, n, eps));
+    __syncthreads();
+}
+/* x = RMSNorm(x) + RMSNorm(y), where y is `apart` floats after x. The halves of a warp add the squares of one each. */
+INLINE_FN void add_normed(const NormWeights &of_x, const NormWeights &of_y, float eps, float *x, int apart, int n) {
+    __shared__ float factors[2];
+    __syncthreads();
+    if (uniform(warp_index()) == 0) {
+        const int half = warp_lane() / PANEL;
+        const float squares = warp_sum_squares<16, 128>(x + half * apart, 0, n);
+        if (lane_of() == 0) {
+            factors[half] = 1.f / sqrtf(squares / (float)n + eps);
+        }
+    }
+    __syncthreads();
+    of_x.scale(x, n, factors[0]);
+    if (of_y.all) {
+        of_y.scale(x + apart, n, factors[1]);
+    }
     for (int i = (int)threadIdx.x; i < n; i += (int)blockDim.x) {
-        x[i] = x[i] * factor * weight[i];
+        x[i] += x[apart + i];
     }
     __syncthreads();
 }
@@ -72,12 +116,13 @@ INLINE_FN bool is_compact(const GpuNorm &of) { return CAN_BE_COMPACT && of.compa
 INLINE_FN const float *stage_weights(const GpuNorm &of, float *x) {
     return is_compact(of) ? of.weight : stage_floats(of.weight, of.n, x + of.stride);
 }
+INLINE_FN int64_t block_number(void) { return ((int64_t)blockIdx.z * gridDim.y + blockIdx.y) * gridDim.x + blockIdx.x; }
 /* Call work() with the thread block's scratch space: its shared memory, or else its part of `spill`. */
 template <class Work> INLINE_FN void with_scratch(const GpuSpill &spill, Work work) {
     DYNAMIC_SMEM(smem);
     if (CAN_BE_COMPACT && spill.floats) {
         share_global_memory();
-        work(spill.floats + ((int64_t)blockIdx.y * gridDim.x + blockIdx.x) * spill.stride);
+        work(spill.floats + block_number() * spill.stride);
     } else {
         work((float *)(void *)smem);
     }
@@ -87,10 +132,11 @@ INLINE_FN void load_row(const GpuNorm &of, int row, float *x, bool keep) {
     const float *from = of.x + (of.from ? of.from[row] : row) * of.stride;
     const float *sum = of.sum + row * of.stride;
     if (of.sum_norm) {
+        const NormWeights weights(of.sum_norm, of.n);
         FOR_EACH_FOUR (i, of.n) {
             *(float4 *)(void *)(x + i) = load_four(sum + i);
         }
-        norm_own(of.sum_norm, of.sum_eps, x, of.n);
+        norm_own(weights, of.sum_eps, x, of.n);
         sum = x;
     }
     FOR_EACH_FOUR (i, of.n) {
@@ -161,29 +207,34 @@ INLINE_FN void norm_row(const GpuNorm &to) {
 
 /* -- before and after the experts ---------------------------------------------------------------------------------- */
 
-/* Apply the activation, turning `up` into the input of the down projection. */
+/* Apply the activation to a row (x), turning `up` into the input of the down projection. A thread takes four elements. */
 INLINE_FN void activate(const GpuActivation &a) {
     grid_dependency_wait();
     launch_dependents();
-    const int i = (int)(blockIdx.y * 256 + threadIdx.x);
-    const int width = a.width;
-    if (i / 32 * 32 >= width) {
+    const int i = 4 * (int)(blockIdx.y * 256 + threadIdx.x);
+    const int blocks = (a.width + BLOCK - 1) / BLOCK;
+    if (i / 128 * 128 >= a.width) {
         return;
     }
     const int64_t at = (int64_t)blockIdx.x * a.stride + i;
-    float y = 0;
-    if (i < width && a.activation == UNGATED_SILU) {
-        y = a.up[at] * sigmoid_of(a.up[at]);
-    } else if (i < width && a.activation == CAPPED_SILU) {
-        y = capped_silu(a.gate[at], a.up[at], a.limit, a.alpha);
-    } else if (i < width) {
-        y = apply_activation(a.activation, a.gate ? a.gate[at] : 0.f, a.up[at], a.limit, a.alpha);
+    float y[4] = {0, 0, 0, 0};
+    float gate[4] = {0, 0, 0, 0};
+    if (i < a.width) {
+        load_four(a.up + at, y);
     }
-    if (i < width && !a.inner) {
-        a.up[at] = y;
+    if (i < a.width && a.gate) {
+        load_four(a.gate + at, gate);
+    }
+    UNROLL
+    for (int c = 0; c < 4; c++) {
+        const float found = a.activation == UNGATED_SILU ? y[c] * sigmoid_of(y[c])
+                                                         : activated(a.activation, gate[c], y[c], a.limit, a.alpha);
+        y[c] = i + c < a.width ? found : 0.f;
     }
     if (a.inner) {
-        quantize_block(y, a.inner + (int64_t)blockIdx.x * ((width + BLOCK - 1) / BLOCK) + i / 32);
+        quantize_fours(y, i / BLOCK < blocks ? a.inner + (int64_t)blockIdx.x * blocks + i / BLOCK : 0);
+    } else if (i < a.width) {
+        store_four(a.up + at, y);
     }
 }
 
@@ -211,36 +262,57 @@ INLINE_FN void give_row(const GpuGiving &g) {
 INLINE_FN float *ring_slot(const GpuRing &ring, uint8_t *sequence, int position) {
     return (float *)(void *)(sequence + ring.state_at) + (int64_t)(position % ring.slots) * ring.slot_floats;
 }
-/* Return element i of one input of the token that is `back` positions before a row. */
-INLINE_FN float earlier_input(const GpuRing &ring, int row, int back, const int which, int i) {
+/* Return one input of the token that is `back` positions before a row. */
+INLINE_FN const float *earlier_input(const GpuRing &ring, int row, int back, const int which = 0) {
     const GpuRow &own = ring.rows[row];
     if (row - back >= own.first) {
-        return ring.inputs[which][(row - back) * ring.strides[which] + i];
+        return ring.inputs[which] + (row - back) * ring.strides[which];
     }
-    return ring_slot(ring, own.state, own.position - back)[which * ring.widths[0] + i];
+    return ring_slot(ring, own.state, own.position - back) + which * ring.widths[0];
 }
-/* Return a row's output of a short convolution for channel i, which belongs to a head. */
-INLINE_FN float convolved(const GpuConvolution &c, int row, int head, int i) {
+/* Compute a row's outputs y of a short convolution for four channels from i on, which belong to a head. */
+INLINE_FN void convolve_four(const GpuConvolution &c, int row, int head, int i, float *y) {
+    enum { AT_ONCE = 4 };
     const int lags = min_int(c.taps, c.ring.rows[row].position + 1);
-    float y = earlier_input(c.ring, row, 0, 0, i);
+    load_four(earlier_input(c.ring, row, 0) + i, y);
     NO_UNROLL
-    for (int lag = 0; lag < lags; lag++) {
-        const float added = c.dynamic ? c.dynamic[(int64_t)row * c.dynamic_stride + head * c.taps + lag] : 0.f;
-        y = fma_one(c.weights[lag * c.ring.widths[0] + i] + added, earlier_input(c.ring, row, lag, 0, i), y);
+    for (int first = 0; first < lags; first += AT_ONCE) {
+        float inputs[AT_ONCE][4];
+        float weights[AT_ONCE][4];
+        float added[AT_ONCE];
+        UNROLL
+        for (int k = 0; k < AT_ONCE; k++) {
+            const int lag = min_int(first + k, lags - 1);
+            load_four(earlier_input(c.ring, row, lag) + i, inputs[k]);
+            load_four(c.weights + lag * c.ring.widths[0] + i, weights[k]);
+            added[k] = c.dynamic ? c.dynamic[(int64_t)row * c.dynamic_stride + head * c.taps + lag] : 0.f;
+        }
+        UNROLL
+        for (int j = 0; j < 4 * AT_ONCE; j++) {
+            const float more = fma_one(weights[j / 4][j % 4] + added[j / 4], inputs[j / 4][j % 4], y[j % 4]);
+            y[j % 4] = first + j / 4 < lags ? more : y[j % 4];
+        }
     }
-    return y / sqrtf((float)((c.dynamic ? 2 : 1) * c.taps + 1));
+    const float divisor = sqrtf((float)((c.dynamic ? 2 : 1) * c.taps + 1));
+    UNROLL
+    for (int j = 0; j < 4; j++) {
+        y[j] /= divisor;
+    }
 }
-/* Store the last tokens of the sequence that begins at a row (y) in its ring buffer, and in snapshots of it. A thread
+/* Store the last tokens of the sequence that begins at a row (y) in a ring buffer (z), and in snapshots of it. A thread
  * takes one element (x) of every slot. They move as integers, because one may be a token's id. */
-INLINE_FN void store_ring(const GpuRing &ring) {
+INLINE_FN void store_ring(const GpuRings &rings) {
+    enum { SCANNED = 8 }; /* rows in which each thread looks for a snapshot at a time */
+    const GpuRing &ring = rings.of[blockIdx.z];
+    const int first = (int)blockIdx.y;
+    const GpuRow own = ring.rows[first];
     grid_dependency_wait();
     launch_dependents();
-    const int first = (int)blockIdx.y;
-    const int i = (int)(blockIdx.x * 256 + threadIdx.x);
-    const GpuRow &own = ring.rows[first];
-    if (own.first != first || i >= ring.widths[0] + ring.widths[1]) {
+    if (uniform(own.first) != first) {
         return;
     }
+    const int i = (int)(blockIdx.x * 256 + threadIdx.x);
+    const int slots = i < ring.widths[0] + ring.widths[1] ? ring.slots : 0;
     const bool is_second = i >= ring.widths[0];
     const float *from = is_second ? ring.inputs[1] + i - ring.widths[0] : ring.inputs[0] + i;
     const int64_t stride = is_second ? ring.strides[1] : ring.strides[0];
@@ -249,23 +321,33 @@ INLINE_FN void store_ring(const GpuRing &ring) {
     };
     auto store = [&](uint8_t *sequence, int rows) {
         NO_UNROLL
-        for (int r = max_int(0, rows - ring.slots); r < rows; r++) {
+        for (int r = max_int(0, rows - slots); r < rows; r++) {
             *word_at(sequence, own.position + r) = *(const uint32_t *)(const void *)(from + (first + r) * stride);
         }
     };
+    const int run = uniform(own.run);
     NO_UNROLL
-    for (int r = 0; r < own.run; r++) { /* snapshots first, because they start as copies of the old state */
-        uint8_t *snapshot = ring.rows[first + r].snapshot;
-        if (!snapshot) {
-            continue;
+    for (int begin = 0; begin < run; begin += 32 * SCANNED) { /* snapshots first, since they start as the old state */
+        bool has_any = false;
+        UNROLL
+        for (int k = 0; k < SCANNED; k++) {
+            has_any |= ring.rows[first + min_int(begin + SCANNED * warp_lane() + k, run - 1)].snapshot != 0;
         }
+        const uint32_t lanes = __ballot_sync(ALL_LANES, has_any);
         NO_UNROLL
-        for (int slot = 0; slot < ring.slots; slot++) {
-            *word_at(snapshot, slot) = *word_at(own.state, slot);
+        for (int r = begin; lanes && r < min_int(begin + 32 * SCANNED, run); r++) {
+            uint8_t *snapshot = lanes >> (r - begin) / SCANNED & 1 ? ring.rows[first + r].snapshot : 0;
+            if (!snapshot) {
+                continue;
+            }
+            NO_UNROLL
+            for (int slot = 0; slot < (r + 1 < slots ? slots : 0); slot++) {
+                *word_at(snapshot, slot) = *word_at(own.state, slot);
+            }
+            store(snapshot, r + 1);
         }
-        store(snapshot, r + 1);
     }
-    store(own.state, own.run);
+    store(own.state, run);
 }
 
 /* Perform one copy (y). For a few kilobytes, a kernel is faster than the GPU's copy engine. */
@@ -330,8 +412,11 @@ INLINE_FN void join_row_in(const GpuJoin &j, float *x) {
     const int row = (int)blockIdx.x;
     const int64_t at = row * to.stride;
     const bool normed = j.experts_norm || j.out_norm; /* whether the layer's output has its own norms */
-    float *dense = x + (is_compact(to) ? 1 : 2) * to.stride;
+    const int dense_at = (is_compact(to) ? 1 : 2) * (int)to.stride;
     const float *weight = stage_weights(to, x);
+    const NormWeights of_experts(j.experts_norm, n);
+    const NormWeights of_dense(j.experts_norm ? j.dense_norm : 0, n);
+    const NormWeights of_output(j.out_norm, n);
     grid_dependency_wait();
     launch_dependents();
     const float gate = j.share ? j.share[row * PANEL] : 0.f;
@@ -352,7 +437,7 @@ INLINE_FN void join_row_in(const GpuJoin &j, float *x) {
         const float share = j.share ? sigmoid_of(gate) : 1.f;
         float sum[4] = {own.x * share, own.y * share, own.z * share, own.w * share};
         if (j.experts_norm) {
-            store_four(dense + i, sum);
+            store_four(x + dense_at + i, sum);
             sum[0] = sum[1] = sum[2] = sum[3] = 0;
         }
         UNROLL
@@ -369,14 +454,9 @@ INLINE_FN void join_row_in(const GpuJoin &j, float *x) {
         }
     }
     if (j.experts_norm) {
-        norm_own(j.dense_norm, to.sum_eps, dense, n);
-        norm_own(j.experts_norm, to.sum_eps, x, n);
-        for (int i = (int)threadIdx.x; i < n; i += (int)blockDim.x) {
-            x[i] += dense[i];
-        }
-        __syncthreads();
+        add_normed(of_experts, of_dense, to.sum_eps, x, dense_at, n);
     }
-    norm_own(j.out_norm, to.sum_eps, x, n);
+    norm_own(of_output, to.sum_eps, x, n);
     FOR_EACH_FOUR (i, normed ? n : 0) {
         add_residual(i, load_four(j.residual + at + i), x + i);
     }

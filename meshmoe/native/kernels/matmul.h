@@ -58,8 +58,9 @@ template <int KIND> INLINE_FN void matvec_panels(const GpuProduct &of, int first
     uint8_t *inputs = smem + panels * runs * Weights::BYTES;
     NO_UNROLL
     for (int r = uniform(warp_index()); r < panels * runs; r += (int)blockDim.x / 32) {
-        Weights::template copy<true>(of.m, of.m.panels + (first + r / runs) * of.m.panel_bytes, r % runs * RUN_BLOCKS,
-                                     smem + r * Weights::BYTES);
+        const uint8_t *panel = of.m.panels + (first + r / runs) * of.m.panel_bytes;
+        Weights::template copy<true>(of.m, panel + own_offset(), r % runs * RUN_BLOCKS,
+                                     smem_pointer(smem + r * Weights::BYTES + own_offset()));
     }
     const float bias = bias_of(of.m, output);
     launch_dependents(); /* early, because this kernel is too short to hide the next one's weight loads */
@@ -149,12 +150,16 @@ template <uint64_t KINDS> INLINE_FN void matvec(const GpuProducts &p) {
  * A warp takes one panel and processes its blocks in order, while the next runs of blocks are loading. Tensor cores
  * compute the integer products. Thread 4 g + t accumulates outputs 2 g and 2 g + 1 for ROWS / 4 rows. */
 
-/* A thread block takes four panels (x) of a matrix (z). With `p.inner`, it takes two panels each of UP and GATE. */
-INLINE_FN int matrix_of_warp(const GpuProducts &p) { return p.inner ? uniform(warp_index() / 2) : matrix_of_block(p); }
-INLINE_FN int first_panel(const GpuProducts &p) { return (int)blockIdx.x * (p.inner ? 2 : MATMUL_WARPS); }
+/* A thread block takes four panels (x) of a matrix (z). If the launch is `paired`, it takes two panels each of UP and
+ * GATE. */
+INLINE_FN int matrix_of_warp(const GpuProducts &p) { return p.paired ? uniform(warp_index() / 2) : matrix_of_block(p); }
+INLINE_FN int panels_per_block(const GpuProducts &p) { return p.paired ? 2 : MATMUL_WARPS; }
+INLINE_FN int first_panel(const GpuProducts &p) { return (int)blockIdx.x * panels_per_block(p); }
 INLINE_FN int panel_of_warp(const GpuProducts &p) {
-    return first_panel(p) + warp_index() % (p.inner ? 2 : MATMUL_WARPS);
+    return first_panel(p) + (warp_index() & (panels_per_block(p) - 1));
 }
+/* Whether this launch computes GATE after one for UP. It runs beside that one, whose outputs it needs only at its end. */
+INLINE_FN bool follows_up(const GpuProducts &p) { return p.inner && !p.paired; }
 INLINE_FN int own_output(const GpuProducts &p) { return panel_of_warp(p) * PANEL + warp_lane() / 4 * 2; }
 /* Return the tile row of a thread's i-th row. A four-row tile uses every second MMA column, so each thread has one
  * row. */
@@ -269,21 +274,21 @@ template <int KIND> struct PanelStream {
 
     HERE_IN void begin(const Matrix &m, int index, uint8_t *stages) {
         panel = m.panels + min_int(index, (m.outputs - 1) / PANEL) * m.panel_bytes;
-        from = panel + 16 * warp_lane();
+        from = panel + own_offset();
         run = stages + warp_index() * Weights::BYTES;
-        to = smem_pointer(run + 16 * warp_lane());
+        to = smem_pointer(run + own_offset());
         next = 0;
     }
     HERE_IN void copy(const Matrix &m, int stage_at) {
         if (has_super_blocks(KIND) || (!is_int(KIND) && (next + 1) * RUN_BLOCKS * BLOCK <= m.inputs)) {
             UNROLL
             for (int i = 0; i < Weights::BYTES; i += 16 * 32) {
-                if (i + 16 * 32 <= Weights::BYTES || i + 16 * warp_lane() < Weights::BYTES) {
+                if (i + 16 * 32 <= Weights::BYTES || i + own_offset() < Weights::BYTES) {
                     cp_async_streaming(to + stage_at, i, from + i);
                 }
             }
         } else {
-            Weights::template copy<true>(m, panel, next * RUN_BLOCKS, run + stage_at);
+            Weights::template copy<true>(m, panel + own_offset(), next * RUN_BLOCKS, to + stage_at);
         }
         from += Weights::BYTES;
         next++;
@@ -353,8 +358,8 @@ INLINE_FN void multiply_tile(const GpuProducts &p, const Job &job, PanelStream<K
         y[i] = make_float2(with_bias(job.m, bias[0], sum[i][0]), with_bias(job.m, bias[1], sum[i][1]));
     }
 }
-/* Store outputs in the rows `to`. In a fused UP and GATE launch, they overwrite the weights in shared memory instead,
- * for activate_tile(). */
+/* Store outputs in the rows `to`. With `p.inner`, they overwrite the weights in shared memory instead, for
+ * activate_tile(). */
 template <int ROWS> INLINE_FN void store_tile(const GpuProducts &p, const Job &job, const int *to, const float2 *y) {
     DYNAMIC_SMEM(smem);
     if (p.inner) {
@@ -381,16 +386,31 @@ INLINE_FN void matmul_tile(const GpuProducts &p, const Job &job, PanelStream<KIN
     store_tile<ROWS>(p, job, to, y);
 }
 
-/* Apply the activation to the UP and GATE outputs in shared memory, giving one quantized block of the input of DOWN. */
+/* Apply the activation to the outputs in shared memory, giving quantized blocks of the input of DOWN: one per row in a
+ * paired launch, and otherwise two. */
 INLINE_FN void activate_tile(const GpuProducts &p, const Job &job) {
     DYNAMIC_SMEM(smem);
+    const int blocks = (job.m.outputs + BLOCK - 1) / BLOCK;
+    const int each = p.paired ? 1 : 2;
+    grid_dependency_wait();
     __syncthreads();
     NO_UNROLL
-    for (int r = uniform(warp_index()); r < job.rows; r += MATMUL_WARPS) {
-        const float *up = (const float *)(const void *)smem + r * 2 * BLOCK + warp_lane();
-        const float y = apply_activation(p.activation, up[BLOCK], up[0], p.limit, p.alpha);
-        quantize_block((int)blockIdx.x * BLOCK + warp_lane() < job.m.outputs ? y : 0.f,
-                       (Q8Block *)(void *)p.inner + (int64_t)(job.begin + r) * gridDim.x + blockIdx.x);
+    for (int i = uniform(warp_index()); i < job.rows * each; i += MATMUL_WARPS) {
+        const int r = p.paired ? i : i / 2;
+        const int b = (int)blockIdx.x * each + (i & (each - 1));
+        if (b >= blocks) {
+            continue;
+        }
+        const int output = b * BLOCK + warp_lane();
+        const float *own = (const float *)(const void *)smem + r * 2 * BLOCK + warp_lane();
+        const float gate = own[p.paired || b % 2 ? BLOCK : 0];
+        float up = own[0];
+        if (!p.paired && output < job.m.outputs) {
+            up = p.of[UP].y[(job.begin + r) * job.y_stride + output];
+        }
+        const float y = activated(p.activation, gate, up, p.limit, p.alpha);
+        quantize_block(output < job.m.outputs ? y : 0.f,
+                       (Q8Block *)(void *)p.inner + (int64_t)(job.begin + r) * blocks + b);
     }
 }
 /* Fill the pipeline stages with weights, and prefetch further weights into the L2 cache. */
@@ -406,17 +426,18 @@ template <int KIND> INLINE_FN void ask_early(const GpuProducts &p, const Job &jo
 /* Multiply a tile (y) of at most MOST rows. */
 template <uint64_t KINDS, int MOST> INLINE_FN void matmul(const GpuProducts &p) {
     DYNAMIC_SMEM(smem);
-    /* DOWN can read the tiles early, because the previous kernel waited for them before launching it. */
-    const bool waits_for_tiles = p.tiles.tiles && p.first != DOWN;
+    /* Later launches can read the tiles early, because that of UP waited for them before launching the next. */
+    const bool waits_for_tiles = p.tiles.tiles && p.first == UP;
     if (waits_for_tiles) {
         grid_dependency_wait();
         launch_dependents();
     }
     Job job = take_job(p, matrix_of_warp(p));
+    const READ_EARLY int32_t *sources = job.from;
     int from[MOST / 4];
     UNROLL
     for (int i = 0; i < MOST / 4; i++) {
-        from[i] = job.from && 4 * i < p.tiles.rows ? job.from[warp_index() + 4 * i] : warp_index() + 4 * i;
+        from[i] = sources && 4 * i < p.tiles.rows ? sources[warp_index() + 4 * i] : warp_index() + 4 * i;
     }
     job.rows = uniform(job.rows);
     if (!job.rows || first_panel(p) * PANEL >= job.m.outputs) {
@@ -429,7 +450,9 @@ template <uint64_t KINDS, int MOST> INLINE_FN void matmul(const GpuProducts &p) 
         constexpr int KIND = decltype(tag)::KIND;
         PanelStream<KIND> weights;
         weights.begin(job.m, panel_of_warp(p), smem + matmul_scales_bytes(KIND));
-        if (!waits_for_tiles) {
+        if (follows_up(p)) {
+            launch_dependents();
+        } else if (!waits_for_tiles) {
             ask_early(p, job, weights);
             grid_dependency_wait();
             launch_dependents();
@@ -478,7 +501,7 @@ INLINE_FN int find_ranked(const float *scores, int count, int rank) {
     return max_int(0, best[warp_index()][rank]); /* -1 where scores are NaN */
 }
 
-/* Multiply the row by its expert of rank blockIdx.y: either UP and GATE, or DOWN. */
+/* Multiply the row by one or two matrices of its expert of rank blockIdx.y. */
 template <int KIND> INLINE_FN void matmul_top_k(const GpuProducts &p) {
 #if defined(VULKAN)
     return; /* launched only where kernels overlap */
@@ -487,28 +510,34 @@ template <int KIND> INLINE_FN void matmul_top_k(const GpuProducts &p) {
     const GpuTopK &top = p.top_k;
     const int which = matrix_of_warp(p);
     const int rank = (int)blockIdx.y;
-    const int from = p.inner ? 0 : rank;
+    const bool is_down = p.first == DOWN;
+    const int from = is_down ? rank : 0;
     const GpuProduct &of = p.of[which];
     Job job = {of.m, of.q8, 0, 0, 0, of.y, of.stride, of.y_stride, rank, 1};
     PanelStream<KIND> weights;
     float2 y;
-    const int expert = find_ranked(top.scores, top.expert_count, rank);
+    const int expert = top.scores ? find_ranked(top.scores, top.expert_count, rank) : rank;
     int peer = TOP_K_EXPERTS; /* for DOWN: the expert whose rank is this thread's lane */
     job.m.panels = top.experts[expert].panels[which];
     job.m.bias = top.experts[expert].bias[which];
     job.m.factor = top.experts[expert].factor[which];
     weights.begin(job.m, panel_of_warp(p), smem + matmul_scales_bytes(KIND));
-    launch_dependents();
-    if (!p.inner) {
+    const bool precedes_row = !top.scores && p.first == UP; /* slices start before the row has been normalized */
+    if (!precedes_row) {
+        launch_dependents();
+    }
+    if (is_down || precedes_row) {
         ask_early(p, job, weights);
         grid_dependency_wait();
-        peer = warp_lane() < top.top_k ? top.by_rank[warp_lane()] : peer;
+        launch_dependents();
+    }
+    if (is_down && warp_lane() < top.top_k) {
+        peer = top.by_rank[warp_lane()];
     }
     multiply_tile<KIND, 4>(p, job, weights, &from, &y);
-    if (p.inner) {
-        grid_dependency_wait();
-    }
-    const int place = warp_sum(peer < expert + (warp_lane() < rank)); /* outputs are ordered by expert index */
+    grid_dependency_wait();
+    /* The outputs of DOWN are ordered by expert index. */
+    const int place = is_down ? warp_sum(peer < expert + (warp_lane() < rank)) : rank;
     store_tile<4>(p, job, &place, &y);
     if (p.inner && blockIdx.x + threadIdx.x == 0) {
         top.by_rank[rank] = expert;

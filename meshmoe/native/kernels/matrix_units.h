@@ -158,7 +158,7 @@ template <int N> INLINE_FN void finish_tile_products(float (&sums)[N][4]) {
 /* -- for prefill.h. A tile's rows are a panel's outputs, and its columns are 16 rows of inputs. -------------------- */
 
 /* This undoes the order of packed_q() and packed_scale(), so that rows and scales follow each other. */
-template <int KIND> INLINE_FN void copy_inputs(uint8_t *to, int at, const uint8_t *from) {
+template <int KIND> INLINE_FN void copy_inputs(SmemPointer to, int at, const uint8_t *from) {
     const uint4 both = *(const uint4 *)(const void *)from;
     const int own = at % packed_bytes(KIND);
     const bool has_codes = own < PREFILL_ROWS * BLOCK;

@@ -197,6 +197,14 @@ static HERE_IN int uniform(int x) { return __shfl_sync(0xffffffffu, x, 0); }
 static HERE_IN int uniform(int x) { return x; }
 #endif
 
+/* Return an address that the compiler then keeps in registers, rather than the parts that it was computed from. */
+static HERE_IN const uint8_t *kept_pointer(const uint8_t *p) {
+#if defined(__CUDACC__)
+    asm volatile("mov.u64 %0, %0;" : "+l"(p));
+#endif
+    return p;
+}
+
 #if __CUDA_ARCH__ >= 800 || defined(GPU)
 static HERE_IN uint32_t warp_max(uint32_t x) { return __reduce_max_sync(0xffffffffu, x); }
 static HERE_IN int warp_sum(int x) { return __reduce_add_sync(0xffffffffu, x); }

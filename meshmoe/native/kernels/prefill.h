@@ -27,11 +27,12 @@ INLINE_FN void pack_rows(const GpuPacking &p) {
     int rows = p.rows;
     const int32_t *from = 0;
     if (p.tiles.tiles) {
-        from = p.tiles.from + row;
-        rows = p.tiles.tiles[blockIdx.y].rows;
-        row = 0;
+        const GpuTile &tile = p.tiles.tiles[blockIdx.y];
+        from = p.tiles.from ? p.tiles.from + row : 0;
+        row = from ? 0 : tile.begin;
+        rows = row + tile.rows;
     }
-    if (!rows) {
+    if (rows == row) {
         return;
     }
     uint8_t *to = p.to + ((int64_t)blockIdx.y * p.blocks + blockIdx.x) * p.bytes;
@@ -116,8 +117,8 @@ INLINE_FN void store_activated(const GpuProducts &of, const Job &job, float *out
         UNROLL
         for (int k = 0; k < 4; k++) {
             const int at = first + i + k;
-            y[k] = at < job.m.outputs ? apply_activation(of.activation, scale_and_add_bias(gate, at, gate_sums[k]),
-                                                         scale_and_add_bias(job, at, up_sums[k]), of.limit, of.alpha)
+            y[k] = at < job.m.outputs ? activated(of.activation, scale_and_add_bias(gate, at, gate_sums[k]),
+                                                  scale_and_add_bias(job, at, up_sums[k]), of.limit, of.alpha)
                                       : 0.f;
             max_abs = fmaxf(fabsf(y[k]), max_abs);
         }
@@ -163,7 +164,9 @@ INLINE_FN void store_staged(const GpuProducts &p, int which, int begin) {
 
 #if !defined(MATRIX_M) /* matrix_units.h has its own versions of these three */
 /* Start copying 16 bytes of packed inputs to offset `at` of a stage's inputs. */
-template <int KIND> INLINE_FN void copy_inputs(uint8_t *to, int at, const uint8_t *from) { cp_async(to + at, from); }
+template <int KIND> INLINE_FN void copy_inputs(SmemPointer to, int at, const uint8_t *from) {
+    cp_async_to(to + at, from);
+}
 
 /* Multiply the unpacked codes of P panels by 8 T rows of inputs, and add the scaled results. In formats with two scales
  * per block, only the codes of one `half` are not zero. */
@@ -259,12 +262,15 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
     const int warp = warp_index();
     const Matrix &m = of.of[which].m;
     const int blocks = (m.inputs + BLOCK - 1) / BLOCK;
-    const uint8_t *inputs = of.of[which].packed + (int64_t)blockIdx.y * blocks * UNIT + thread * 16;
+    const uint8_t *inputs = kept_pointer(of.of[which].packed + (int64_t)blockIdx.y * blocks * UNIT + thread * 16);
+    const SmemPointer inputs_to = smem_pointer(smem + inputs_at);
+    const SmemPointer runs_to = smem_pointer(smem + warp * P * run + own_offset());
     const uint8_t *panels[P];
     UNROLL
     for (int p = 0; p < P; p++) {
         const int own = of.inner ? (int)blockIdx.x * 8 + warp : ((int)blockIdx.x * 8 + warp) * P + p;
-        panels[p] = take_job(of, of.inner ? p : which).m.panels + min_int(own, (m.outputs - 1) / PANEL) * m.panel_bytes;
+        const int64_t at = min_int(own, (m.outputs - 1) / PANEL) * m.panel_bytes + own_offset();
+        panels[p] = kept_pointer(take_job(of, of.inner ? p : which).m.panels + at);
     }
     const int stages = is_compact(of) ? 1 : prefill_stages(KIND);
     float sum[P][T][4] = {};
@@ -275,20 +281,21 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
             cp_async_wait<prefill_stages(KIND) - 2>();
             __syncthreads();
         }
-        uint8_t *empty = smem + stage * STAGE;
+        const int empty_at = stage * STAGE;
         if (next < blocks) {
             UNROLL
             for (int p = 0; p < P; p++) {
                 if (is_compact(of)) {
-                    Run<KIND, COMPACT_BLOCKS>::template copy<false>(m, panels[p], next, empty + (warp * P + p) * run);
+                    Run<KIND, COMPACT_BLOCKS>::template copy<false>(m, panels[p], next, runs_to + empty_at + p * run);
                 } else {
-                    Run<KIND, PREFILL_BLOCKS>::template copy<false>(m, panels[p], next, empty + (warp * P + p) * run);
+                    Run<KIND, PREFILL_BLOCKS>::template copy<false>(m, panels[p], next, runs_to + empty_at + p * run);
                 }
             }
+            const int left = min_int(blocks - next, step) * UNIT - thread * 16;
             UNROLL
             for (int i = 0; i < step * UNIT; i += 256 * 16) {
-                if (i + thread * 16 < min_int(blocks - next, step) * UNIT) {
-                    copy_inputs<KIND>(empty + inputs_at, i + thread * 16, inputs + next * UNIT + i);
+                if (left > i) {
+                    copy_inputs<KIND>(inputs_to + empty_at, i + thread * 16, inputs + (unsigned)next * UNIT + i);
                 }
             }
         }

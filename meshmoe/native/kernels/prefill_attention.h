@@ -12,6 +12,10 @@
 #if !defined(HEAD_SHAPES)
 #define HEAD_SHAPES(X) X(128, 128, false)
 #endif
+/* Whether the kernel can add a relative position bias, which takes registers even where it is not used. */
+#if !defined(POSITION_BIAS)
+#define POSITION_BIAS 0
+#endif
 
 /* Return the first row of tile `at`, where each sequence in turn is split into tiles. */
 INLINE_FN int first_row_of(const GpuAttention &a, int at) {
@@ -72,6 +76,25 @@ INLINE_FN void scale_scores(float (&sums)[N][4], const float *steps, const float
         for (int i = 0; i < 4; i++) {
             const float sum = sums[n][i] * (i % 2 ? pair.y : pair.x);
             to[n][i] = ADD ? fma_one(sum, query_steps[i / 2], to[n][i]) : sum * query_steps[i / 2];
+        }
+    }
+}
+/* Add the position bias to the scores of a thread's query h. The chunk begins `distance` before that query. */
+INLINE_FN void bias_scores(const GpuBias &bias, const float *state, const int h, int distance, ChunkScores &s) {
+    enum { AT_ONCE = 16 };
+    UNROLL
+    for (int first = 0; first < CODE_CHUNK / 8; first += AT_ONCE / 2) {
+        float own[AT_ONCE];
+        int distances[AT_ONCE];
+        UNROLL
+        for (int i = 0; i < AT_ONCE; i++) {
+            own[i] = s[first + i / 2][2 * h + i % 2];
+            distances[i] = distance - 8 * (first + i / 2) - warp_lane() % 4 * 2 - i % 2;
+        }
+        add_bias<AT_ONCE>(bias, state, distances, LOG2_E, own);
+        UNROLL
+        for (int i = 0; i < AT_ONCE; i++) {
+            s[first + i / 2][2 * h + i % 2] = own[i];
         }
     }
 }
@@ -244,7 +267,7 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
     uint8_t *next_page = pieces.page_at(row, begin, end); /* looked up a chunk ahead, which hides the latency */
     auto copy_stage = [&](int chunk_begin, int first_piece) {
         if (first_piece == 0) {
-            pieces.select(row, LATENT && row.topk_indices, tile.kv, chunk_begin, seen, end, next_page);
+            pieces.select(row, (LATENT || a.is_sparse) && row.topk_indices, tile.kv, chunk_begin, seen, end, next_page);
             next_page = pieces.page_at(row, chunk_begin + CODE_CHUNK, end);
             pieces.copy_steps(all_steps[chunk_begin / CODE_CHUNK & 1]);
         }
@@ -273,6 +296,7 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
     copy_stage(begin, 0);
 
     const uint8_t *queries[2];
+    const float *states[2];
     int positions[2];
     float key_query_steps[2];
     float latent_query_steps[2];
@@ -280,6 +304,7 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
     for (int h = 0; h < 2; h++) {
         const int query = min_int(16 * warp_index() + warp_lane() / 4 + 8 * h, tile.count() - 1);
         queries[h] = query_of(a, tile.row + query / tile.heads, tile.head + query % tile.heads);
+        states[h] = relative_state(a.bias, tile.row + query / tile.heads, tile.head + query % tile.heads);
         positions[h] = row.position + query / tile.heads;
         key_query_steps[h] = ((const float *)(const void *)queries[h])[0];
         latent_query_steps[h] = ((const float *)(const void *)queries[h])[LATENT];
@@ -331,6 +356,12 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
         if (is_active) {
             if (KEY_PIECES && !ADDS_KEYS_IN_PARTS) {
                 scale_scores<LATENT>(key_sums, steps.key, key_query_steps, scores);
+            }
+            if (POSITION_BIAS && a.bias.extent && row.position - begin - CODE_CHUNK < a.bias.extent) {
+                UNROLL
+                for (int h = 0; h < 2; h++) {
+                    bias_scores(a.bias, states[h], h, positions[h] - begin, scores);
+                }
             }
             if (a.soft_cap > 0) {
                 UNROLL

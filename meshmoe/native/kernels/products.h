@@ -3,6 +3,9 @@
 #pragma once
 #include "warp.h"
 
+/* Return the offset of a thread's 16 bytes in what a warp copies at once. */
+INLINE_FN int own_offset(void) { return 16 * warp_lane(); }
+
 /* A run: BLOCKS consecutive blocks of a panel in shared memory, with the heads that they share. In formats with a variable
  * group size (such as INT4), each block has its own copy of the head. */
 template <int KIND, int BLOCKS> struct Run {
@@ -12,26 +15,26 @@ template <int KIND, int BLOCKS> struct Run {
     static HERE_IN int head_at(int b) { return earlier_heads(b) * (HEAD + EACH * SIZE); }
     static HERE_IN int block_at(int b) { return (earlier_heads(b) + 1) * HEAD + b * SIZE; }
 
-    /* Start copying the run that begins at block `begin`, stopping at the end of the panel. Called by a whole warp.
-     * ONCE means that the weights will not be read again soon. */
-    template <bool ONCE> static HERE_IN void copy(const Matrix &m, const uint8_t *panel, int begin, uint8_t *to) {
+    /* Start copying the run that begins at block `begin`, stopping at the end of the panel. Called by a whole warp, whose
+     * threads pass both addresses with their own_offset(). ONCE means that the weights will not be read again soon. */
+    template <bool ONCE> static HERE_IN void copy(const Matrix &m, const uint8_t *panel, int begin, SmemPointer to) {
         const unsigned each = (unsigned)group_blocks(KIND, m.group);
         const int count = has_super_blocks(KIND) ? BLOCKS : min_int(BLOCKS, (m.inputs + BLOCK - 1) / BLOCK - begin);
-        const int own = 16 * warp_lane();
+        const int left = block_at(is_int(KIND) ? 0 : count - 1) + SIZE - own_offset();
         NO_UNROLL
         for (int b = 0; b < (is_int(KIND) ? count : 1); b++) {
-            const uint8_t *head = panel + (unsigned)(begin + b) / each * (HEAD + each * SIZE) + own;
+            const uint8_t *head = panel + (unsigned)(begin + b) / each * (HEAD + each * SIZE);
             const uint8_t *blocks = head + (unsigned)(begin + b) % each * SIZE;
             UNROLL
             for (int i = 0; i < (is_int(KIND) ? HEAD + SIZE : BYTES); i += 16 * 32) {
-                if (i + own >= block_at(is_int(KIND) ? 0 : count - 1) + SIZE) {
+                if (left <= i) {
                     continue;
                 }
-                const uint8_t *from = (i + own < HEAD ? head : blocks) + i;
+                const uint8_t *from = (i + own_offset() < HEAD ? head : blocks) + i;
                 if (ONCE) {
-                    cp_async_streaming(smem_pointer(to + head_at(b) + own), i, from);
+                    cp_async_streaming(to + head_at(b), i, from);
                 } else {
-                    cp_async(to + head_at(b) + own + i, from);
+                    cp_async_to(to + head_at(b) + i, from);
                 }
             }
         }
@@ -124,12 +127,18 @@ INLINE_FN void finish(const Job &job, int row, int output, float sum) {
     job.y[(job.to ? job.to[row] : row) * job.y_stride + output] = scale_and_add_bias(job, output, sum);
 }
 
+/* apply_activation(), for all activations that have a gate. */
+INLINE_FN float activated(int activation, float gate, float up, float limit, float alpha) {
+    return activation == CAPPED_SILU ? capped_silu(gate, up, limit, alpha)
+                                     : apply_activation(activation, gate, up, limit, alpha);
+}
+
 /* Multiply by float weights. One thread accumulates each output, in input order. All 256 threads copy weights to shared
  * memory, several stages ahead. A single row's inputs are loaded up front; with several rows, inputs are loaded stage
  * by stage. The compact form has two stages instead of four. */
 template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
     enum { INPUTS_AT_ONCE = R == 1 ? 256 : 128, BYTES = INPUTS_AT_ONCE * PANEL * float_bytes(KIND) };
-    DYNAMIC_SMEM(room);
+    DYNAMIC_SMEM(smem);
     const int turns = CAN_BE_COMPACT && p.stages == 2 ? 2 : 4;
     if (p.tiles.tiles) {
         grid_dependency_wait();
@@ -148,7 +157,8 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
     if (KIND == FP8) {
         panel += (int64_t)(n + group - 1) / group * PANEL * 4;
     }
-    float *x = (float *)(void *)(room + turns * BYTES);
+    float *x = (float *)(void *)smem;
+    uint8_t *room = smem + 4 * (R == 1 ? (n + PANEL - 1) / PANEL * PANEL : R * INPUTS_AT_ONCE);
     auto prefetch = [&](int begin, int turn) {
         const int size = begin < n ? min_int(n - begin, INPUTS_AT_ONCE) * PANEL * float_bytes(KIND) : 0;
         for (int i = thread * 16; i < size; i += 256 * 16) {
@@ -163,6 +173,7 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
     launch_dependents();
     const int rows = job.rows;
     if (R == 1) {
+#pragma unroll 8
         for (int i = thread; i < n; i += 256) {
             x[i] = input_row(job, 0)[i];
         }

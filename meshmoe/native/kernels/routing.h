@@ -1,6 +1,6 @@
 /* The MoE router on a GPU: scores, expert selection, and the sorting of rows into per-expert tiles. */
 #pragma once
-#include "layer.h"
+#include "narrow.h"
 
 /* Select a row's experts and their weights, using route_floats() of scratch space at `room`. Called by a whole warp.
  * Returns the selected experts within that scratch space. */
@@ -18,52 +18,6 @@ INLINE_FN const int32_t *route_row(const Routing &by, const float *scores, float
         chosen[i] = own_chosen[i];
     }
     return own_chosen;
-}
-
-/* Transpose the weights of four outputs into four rows of floats. */
-INLINE_FN void transpose_weights(const Matrix &m, int first, int n, float *to, int stride) {
-    const uint8_t *panel = m.panels + first / PANEL * m.panel_bytes + first % PANEL * float_bytes(m.kind);
-    FOR_EACH_FOUR (i, n) {
-        float w[4][4];
-        if (m.kind == F32) {
-            UNROLL
-            for (int j = 0; j < 4; j++) {
-                load_four((const float *)(const void *)panel + (i + j) * PANEL, w[j]);
-            }
-        } else {
-            uint2 halves[4];
-            UNROLL
-            for (int j = 0; j < 4; j++) {
-                halves[j] = *(const uint2 *)(const void *)(panel + (i + j) * PANEL * 2);
-            }
-            UNROLL
-            for (int j = 0; j < 16; j++) {
-                const uint16_t half = (uint16_t)((j % 4 < 2 ? halves[j / 4].x : halves[j / 4].y) >> j % 2 * 16);
-                w[j / 4][j % 4] = m.kind == BF16 ? float_of((uint32_t)half << 16) : half_to_float(half);
-            }
-        }
-        UNROLL
-        for (int o = 0; o < 4; o++) {
-            *(float4 *)(void *)(to + o * stride + i) = float4{w[0][o], w[1][o], w[2][o], w[3][o]};
-        }
-    }
-}
-/* Return the sum of x[i] weights[i] over 4 * `fours` elements, in order. */
-INLINE_FN float dot_in_order(const float *x, const float *weights, int fours) {
-    struct Terms {
-        float4 x;
-        float4 weight;
-    };
-    float sum = 0;
-    pipelined_loop<4, ROUTER_GROUP / 4>(
-        fours, [&](int i) { return Terms{load_four(x + 4 * i), load_four(weights + 4 * i)}; },
-        [&](const Terms &t) {
-            sum = fma_one(t.x.x, t.weight.x, sum);
-            sum = fma_one(t.x.y, t.weight.y, sum);
-            sum = fma_one(t.x.z, t.weight.z, sum);
-            sum = fma_one(t.x.w, t.weight.w, sum);
-        });
-    return sum;
 }
 
 /* dot_in_order() for the group of inputs at `begin`, with an output's weights where they are in GPU memory. */
@@ -98,19 +52,20 @@ INLINE_FN bool is_last(int32_t *counter, int warps) {
 
 /* The norm before the experts, fused with the router's scores, for few rows and float weights. A thread block takes
  * four experts (x) and up to eight rows (y), and each thread sums one group of a score's inputs. With a single row per
- * block, each block normalizes the row itself, and one extra block stores it. With `s.top_k`, the last block to finish
+ * block, each block normalizes the row itself, and extra blocks store the inputs of the experts. With `s.top_k`, the last block to finish
  * selects the experts. The compact form keeps only the rows in shared memory, and no weights. */
 INLINE_FN void norm_and_score(const GpuScoring &s) {
     DYNAMIC_SMEM(smem);
-    GpuNorm norm = s.norm;
+    const int extra = (int)blockIdx.x - ((int)gridDim.x - s.stored);
+    const bool stores = extra >= 0;
+    GpuNorm norm = s.norms[stores ? 1 + extra : 0];
     KNOWN_NORM(norm);
     const int n = norm.n;
     const int warp = uniform(warp_index());
     const int row = (int)blockIdx.y * s.rows_per_block;
     const int rows = min_int(s.rows_per_block, s.rows - row);
-    const int stride = (int)norm.stride + 4; /* padded to avoid bank conflicts */
+    const int stride = narrow_stride(n);
     const bool routed = 4 * (int)blockIdx.x < s.of[0].m.outputs;
-    const bool stores = s.rows_per_block == 1 && blockIdx.x + 1 == gridDim.x;
     const GpuProduct &of = s.of[!routed];
     const int own = (int)threadIdx.x % 4;
     const int groups = (n + ROUTER_GROUP - 1) / ROUTER_GROUP;
@@ -119,7 +74,8 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
     const bool ranks = routed && selects && first + own < of.m.outputs;
     float *weights = (float *)(void *)smem;
     const bool compact = CAN_BE_COMPACT && norm.compact;
-    float *x = weights + (compact ? 0 : 4) * stride;
+    const bool has_scores = (int)gridDim.x > s.stored;
+    float *x = weights + (compact || !has_scores ? 0 : 4) * stride;
     float *sums = x + max_int(compact ? 1 : 2, s.rows_per_block) * stride; /* [rows][groups][4] */
     const float *norm_weight =
         compact ? norm.weight : stage_floats(s.rows_per_block == 1 ? norm.weight : 0, n, x + stride);
@@ -132,6 +88,9 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
         prefetch_l2((const uint8_t *)s.top_k.experts, s.top_k.expert_count * (int)sizeof(GpuExpert));
     }
     grid_dependency_wait();
+    if (!s.top_k.scores) { /* the next kernel waits for this one */
+        launch_dependents();
+    }
     if (s.rows_per_block == 1) {
         load_row(norm, row, x, stores);
         normalise(norm, norm_weight, x);
@@ -165,15 +124,18 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
             s.top_k.scores[first + own] = ranked(score);
         }
     }
-    if (KERNELS_OVERLAP && (stores || selects)) { /* matmul_top_k() reads the row and the scores at its launch */
+    if (selects && s.top_k.scores) { /* matmul_top_k() reads the row and the scores at its launch */
         __threadfence();
         __syncthreads();
     }
     launch_dependents();
-    if (selects && routed && warp == 0 && is_last(s.finished, (s.of[0].m.outputs + 3) / 4)) {
+    if (!selects || warp != 0) {
+        return;
+    }
+    if (s.top_k.scores ? routed && is_last(s.finished, (s.of[0].m.outputs + 3) / 4) : extra == 0) {
         Routing by = s.by;
         KNOWN_ROUTING(by);
-        route_row(by, s.of[0].y, x + stride, s.weights, s.chosen);
+        route_row(by, s.of[0].y, sums + groups * 4, s.weights, s.chosen);
     }
 }
 

@@ -247,7 +247,7 @@ INLINE_FN void pool_keys(const GpuPicking &p) {
     }
     for (int i = (int)threadIdx.x; i < p.dim; i += 128) {
         auto gate = [&](int j) {
-            return earlier_input(p.ring, row, p.rate - 1 - j, 1, i) + p.pool_bias[j * p.dim + i];
+            return earlier_input(p.ring, row, p.rate - 1 - j, 1)[i] + p.pool_bias[j * p.dim + i];
         };
         float most = -INFINITY;
         float sum = 0;
@@ -261,7 +261,7 @@ INLINE_FN void pool_keys(const GpuPicking &p) {
         for (int j = 0; j < p.rate; j++) {
             const float share = exp_of(gate(j) - most);
             sum += share;
-            y = fma_one(share, earlier_input(p.ring, row, p.rate - 1 - j, 0, i), y);
+            y = fma_one(share, earlier_input(p.ring, row, p.rate - 1 - j, 0)[i], y);
         }
         put_number(NUMBER, pooled_key_at(p, own, own.position), i, rounded(NUMBER, y / sum));
     }
@@ -363,7 +363,7 @@ INLINE_FN void place_group_key(const GpuPicking &p) {
         x[i] = from[i];
     }
     __syncthreads();
-    norm_own(h < 0 ? p.norm : p.q_norm, p.eps, x, d);
+    norm_own(NormWeights(h < 0 ? p.norm : p.q_norm, d), p.eps, x, d);
     for (int i = thread; i < half; i += 128) {
         rope_pair(x, own.rotations[2 * p.rotary], own.rotations[2 * p.rotary + 1], half, i);
     }

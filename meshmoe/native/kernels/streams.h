@@ -1,5 +1,5 @@
 /* Hyper-connections, n-gram embeddings and attention residuals on a GPU. They mirror hyper_connections.h, ngrams.h and
- * residuals.h in ../source/blocks. All kernels have 256 threads, and take one row (y). */
+ * residuals.h in ../source/blocks. All kernels take one row (y), and most have 256 threads. */
 #pragma once
 #include "layer.h"
 
@@ -177,7 +177,7 @@ INLINE_FN void gate_ngram(const GpuNgrams &g) {
     for (int i = thread; i < wide; i += 256) {
         key[i] = share * s.x[(int64_t)blockIdx.y * wide + i];
     }
-    norm_own(g.taps_norm + at, s.eps, key, wide);
+    norm_own(NormWeights(g.taps_norm + at, wide), s.eps, key, wide);
     if (thread == 0) {
         weights_of(s)[blockIdx.x] = share;
     }
@@ -198,7 +198,7 @@ INLINE_FN void add_ngrams(const GpuNgrams &g) {
     for (int t = 0; t < g.tap_count; t++) {
         const int back = (g.tap_count - 1 - t) * g.size;
         if (back <= row.position) {
-            sum = fma_one(g.conv_weight[t * all + i], earlier_input(g.ring, (int)blockIdx.y, back, 0, i), sum);
+            sum = fma_one(g.conv_weight[t * all + i], earlier_input(g.ring, (int)blockIdx.y, back)[i], sum);
         }
     }
     const float value = s.x[(int64_t)blockIdx.y * s.hidden + i % s.hidden];
@@ -212,28 +212,49 @@ INLINE_FN float *sum_at(const GpuSums &s, int k) { return s.sums + ((int64_t)blo
 INLINE_FN float *previous_at(const GpuSums &s, int k) {
     return s.previous + ((int64_t)blockIdx.y * s.loop_blocks + k) * s.hidden;
 }
-/* Attend with one query to `count` consecutive vectors and to the one at index `last`. */
-INLINE_FN void attend_to_sums(const float *query, const float *sums, int count, int last, int n, float *to) {
+/* Return a vector's sum of squares in the first half of a warp, and its product with `query` in the second half. The
+ * vector passes through the warp's `piece` of shared memory, because single loads would each wait for the L2 cache. */
+INLINE_FN float weigh_sum(const GpuSums &s, const float *vector, const float *query, float *piece) {
+    const bool multiplies = warp_lane() >= PANEL;
+    float sum = 0;
+    NO_UNROLL
+    for (int begin = 0; begin < s.hidden; begin += s.piece) {
+        const int count = min_int(s.piece, s.hidden - begin);
+        __syncwarp();
+        FOR_EACH_LANE (i, 0, count / 4) {
+            cp_async(piece + 4 * i, vector + begin + 4 * i);
+        }
+        cp_async_commit();
+        cp_async_wait<0>();
+        __syncwarp();
+        pipelined_loop<16, 16>(
+            count / PANEL,
+            [&](int i) { return make_float2(piece[i * PANEL + lane_of()], query[begin + i * PANEL + lane_of()]); },
+            [&](float2 both) { sum = fma_one(multiplies ? both.y : both.x, both.x, sum); });
+    }
+    return sum_lanes(sum);
+}
+/* Attend to `count` consecutive vectors and to the one at index `last`. The result replaces the query in x. */
+INLINE_FN void attend_to_sums(const GpuSums &s, const float *sums, int count, int last, float *x) {
+    enum { AT_ONCE = 8 };
+    DYNAMIC_SMEM(smem);
     __shared__ float shares[SUMS_MAX];
     __shared__ float scores[SUMS_MAX];
-    const int thread = (int)threadIdx.x;
+    const int n = s.hidden;
+    const int warp = uniform(warp_index());
     auto vector = [&](int k) { return sums + (k < count ? k : last) * n; };
+    __syncthreads();
     NO_UNROLL
-    for (int k = uniform(warp_index()); k <= count; k += 8) {
-        const float factor = sum_norm_factor(warp_sum_squares<16>(vector(k), 0, n), n);
-        float lane = 0;
-#pragma unroll 8
-        for (int i = lane_of(); i < n; i += PANEL) {
-            lane = fma_one(query[i], vector(k)[i], lane);
-        }
-        const float score = sum_lanes(lane) * factor / sqrtf((float)n);
+    for (int k = warp; k <= count && warp < s.pieces; k += s.pieces) {
+        const float sum = weigh_sum(s, vector(k), x, (float *)(void *)(smem + s.pieces_at) + warp * s.piece);
+        const float product = __shfl_xor_sync(ALL_LANES, sum, PANEL);
         if (warp_lane() == 0) {
-            shares[k] = factor;
-            scores[k] = score;
+            shares[k] = sum_norm_factor(sum, n);
+            scores[k] = product * shares[k] / sqrtf((float)n);
         }
     }
     __syncthreads();
-    if (thread <= count) {
+    for (int own = (int)threadIdx.x; own <= count; own += (int)blockDim.x) {
         float highest = -INFINITY;
         float total = 0;
         for (int k = 0; k <= count; k++) {
@@ -242,58 +263,111 @@ INLINE_FN void attend_to_sums(const float *query, const float *sums, int count, 
         for (int k = 0; k <= count; k++) {
             total += exp_of(scores[k] - highest);
         }
-        shares[thread] *= exp_of(scores[thread] - highest) / total;
+        shares[own] *= exp_of(scores[own] - highest) / total;
     }
     __syncthreads();
-    for (int i = thread; i < n; i += 256) {
-        float y = 0;
-        for (int k = 0; k <= count; k++) {
-            y = fma_one(shares[k], vector(k)[i], y);
+    FOR_EACH_FOUR (i, n) {
+        float y[4] = {0, 0, 0, 0};
+        NO_UNROLL
+        for (int first = 0; first <= count; first += AT_ONCE) {
+            float terms[AT_ONCE][4] = {};
+            UNROLL
+            for (int k = 0; k < AT_ONCE; k++) {
+                if (first + k <= count) {
+                    load_four(vector(first + k) + i, terms[k]);
+                }
+            }
+            UNROLL
+            for (int j = 0; j < 4 * AT_ONCE; j++) {
+                if (first + j / 4 <= count) {
+                    y[j % 4] = fma_one(shares[first + j / 4], terms[j / 4][j % 4], y[j % 4]);
+                }
+            }
         }
-        to[i] = y;
+        store_four(x + i, y);
     }
 }
-/* Mix a row's sums into x. With a message, two blocks (x) write the mix and the message to `pairs` instead. */
+/* Call `fill` with a row of scratch space. Then store that row as `s.to` says, with the norm of this block's input (z). */
+template <class Fill> INLINE_FN void compute_input(const GpuSums &s, Fill fill) {
+    GpuNorm to = s.to;
+    to.weight = s.inputs[blockIdx.z].norm;
+    with_scratch(to.spill, [&](float *x) {
+        const float *weight = stage_weights(to, x);
+        fill(x);
+        FOR_EACH_FOUR (i, to.x ? to.n : 0) {
+            store_four(to.x + block_number() * to.stride + i, x + i);
+        }
+        if (to.normed) {
+            normalise(to, weight, x);
+            store_normed(to, (int)block_number(), x);
+        }
+    });
+}
+/* Mix a row's sums for an input (z). If it has a message, a second block (x) mixes that. */
 INLINE_FN void mix_sums(const GpuSums &s) {
-    grid_dependency_wait();
-    launch_dependents();
     const bool is_message = blockIdx.x == 1;
-    float *to = (s.message_query ? s.pairs : s.x) + ((int64_t)blockIdx.y * gridDim.x + blockIdx.x) * s.hidden;
-    if (!is_message && !s.query) {
-        for (int i = (int)threadIdx.x; i < s.hidden; i += 256) {
-            to[i] = sum_at(s, s.count - 1)[i];
+    const float *query = is_message ? s.inputs[blockIdx.z].message_query : s.inputs[blockIdx.z].query;
+    compute_input(s, [&](float *x) {
+        auto copy = [&](const float *from) {
+            FOR_EACH_FOUR (i, s.hidden) {
+                *(float4 *)(void *)(x + i) = load_four(from + i);
+            }
+        };
+        if (query) {
+            copy(query);
         }
-        return;
-    }
-    attend_to_sums(is_message ? s.message_query : s.query, is_message ? previous_at(s, 0) : sum_at(s, 0),
-                   is_message ? s.loop_blocks - 1 : s.block, (is_message ? s.loop_blocks : s.count) - 1, s.hidden, to);
+        grid_dependency_wait();
+        launch_dependents();
+        if (!query) {
+            copy(sum_at(s, s.count - 1));
+            return;
+        }
+        attend_to_sums(s, is_message ? previous_at(s, 0) : sum_at(s, 0), is_message ? s.loop_blocks - 1 : s.block,
+                       (is_message ? s.loop_blocks : s.count) - 1, x);
+    });
 }
-/* x = (1 - tanh(forget)) mix + tanh(gain) message. */
+/* An input (z) = (1 - tanh(forget)) mix + tanh(gain) message. */
 INLINE_FN void gate_messages(const GpuSums &s) {
-    grid_dependency_wait();
-    launch_dependents();
-    const int i = own_element();
-    if (i >= s.hidden) {
-        return;
-    }
-    const int64_t at = 2 * (int64_t)blockIdx.y * s.hidden + i;
-    const float kept = (1.f - tanh_of(s.gates[at])) * s.pairs[at];
-    s.x[(int64_t)blockIdx.y * s.hidden + i] = fma_one(tanh_of(s.gates[at + s.hidden]), s.pairs[at + s.hidden], kept);
+    const int64_t at = 2 * block_number() * s.hidden;
+    compute_input(s, [&](float *x) {
+        grid_dependency_wait();
+        launch_dependents();
+        FOR_EACH_FOUR (i, s.hidden) {
+            float gates[2][4];
+            float pairs[2][4];
+            UNROLL
+            for (int k = 0; k < 2; k++) {
+                load_four(s.gates + at + k * s.hidden + i, gates[k]);
+                load_four(s.pairs + at + k * s.hidden + i, pairs[k]);
+            }
+            UNROLL
+            for (int c = 0; c < 4; c++) {
+                x[i + c] = fma_one(tanh_of(gates[1][c]), pairs[1][c], (1.f - tanh_of(gates[0][c])) * pairs[0][c]);
+            }
+        }
+    });
 }
-/* Add the convolved outputs of one half of a layer to the partial sum, and round it. */
+/* Add the convolved outputs of one half of a layer to the partial sum, and round it. A thread takes four elements. */
 INLINE_FN void write_sums(const GpuSums &s) {
     grid_dependency_wait();
     launch_dependents();
-    const int i = own_element();
+    const int i = 4 * own_element();
     if (i >= s.hidden) {
         return;
     }
-    float partial = sum_at(s, s.count - 1)[i];
+    float partial[4];
+    float y[4];
+    load_four(sum_at(s, s.count - 1) + i, partial);
+    convolve_four(s.outputs, (int)blockIdx.y, 0, i, y);
     if (s.block >= 0) {
-        sum_at(s, s.block)[i] = partial;
-        partial = 0;
+        store_four(sum_at(s, s.block) + i, partial);
     }
-    sum_at(s, s.count - 1)[i] = rounded(s.dtype, partial + convolved(s.outputs, (int)blockIdx.y, 0, i));
+    UNROLL
+    for (int c = 0; c < 4; c++) {
+        y[c] += s.block >= 0 ? 0.f : partial[c];
+    }
+    round_four(s.dtype, y);
+    store_four(sum_at(s, s.count - 1) + i, y);
 }
 /* Keep the block sums of the round that has ended, and go back to the loop's input. */
 INLINE_FN void restart_loop(const GpuSums &s) {

@@ -24,7 +24,7 @@ from typing import Literal
 from meshmoe.core.files import cache_dir
 from meshmoe.core.installer import install_advice
 from meshmoe.native.build import LIBRARIES, SOURCES
-from meshmoe.native.gpu import KERNELS, PROBE_SOURCE, GpuError, NoCompilerError, mixed_source, source_of
+from meshmoe.native.gpu import KERNELS, POSITION_BIAS, PROBE_SOURCE, GpuError, NoCompilerError, mixed_source, source_of
 from meshmoe.native.kernel_cache import STANDARD_HEADERS, keep, own_headers
 from meshmoe.native.library import Kind
 from meshmoe.native.vulkan.matrices import GPU_SHAPES, Shape, with_matrices
@@ -69,7 +69,7 @@ def generalize(source: str) -> str:
         shapes = re.findall(r"X\((\d+), (\d+), (\d)\)", line[0])
         return _shapes_macro({bound(tuple(map(int, shape))) for shape in shapes})
 
-    if re.search("(PREFILL|DECODE|RELATIVE)_KERNELS", source):  # both 16-bit types have the same KV records
+    if re.search("(PREFILL|DECODE)_KERNELS", source):  # both 16-bit types have the same KV records
         source = source.replace(f"NUMBER {Kind.BF16:d}\n", f"NUMBER {Kind.F16:d}\n")
     return re.sub(r"#define HEAD_SHAPES.*\n", widen, re.sub(r"#define (KNOWN_|PLAIN_SUMS).*\n", "", source))
 
@@ -81,17 +81,19 @@ def _shapes_macro(shapes: Iterable[Sequence[int]]) -> str:
 def _common_sources() -> Iterator[str]:
     """Yield the sources that published models need."""
     yield PROBE_SOURCE
-    yield from (source_of(None, parts=[part]) for part in ("LAYER", "FLOAT_ATTENTION", "STREAMS", "DRAFT"))
+    yield from (source_of(None, parts=[part]) for part in ("LAYER", "FLOAT_ATTENTION", "STREAMS", "RELATIVE", "DRAFT"))
     yield from map(source_of, Kind)
     for kinds in ((Kind.Q4_K, Kind.Q6_K), (Kind.Q5_K, Kind.Q6_K)):
         yield mixed_source(kinds)
     for number in (Kind.F32, Kind.F16, Kind.BF16, Kind.Q8_0):
         yield source_of(None, number, parts=["SPARSE"])
-        yield from (source_of(None, number, SHARED_BYTES, [part]) for part in ("DECODE", "RELATIVE"))
+        yield source_of(None, number, SHARED_BYTES, ["DECODE"])
         if number == Kind.F32:
             continue
+        prefill = source_of(None, number, SHARED_BYTES, ["PREFILL"])
         for shapes in (*zip(_HEAD_SHAPES), _HEAD_SHAPES[2:4]):
-            yield _shapes_macro(shapes) + source_of(None, number, SHARED_BYTES, ["PREFILL"])
+            yield _shapes_macro(shapes) + prefill
+        yield POSITION_BIAS + _shapes_macro(_HEAD_SHAPES[1:2]) + prefill
     for dim, each_decays in ((1, 0), (64, 0), (128, 0), (128, 1), (256, 0)):
         shape = f"#define STATE_DIM {dim}\n#define EACH_KEY_DECAYS {each_decays}\n"
         yield shape + source_of(None, Kind.F32, SHARED_BYTES, ["RECURRENT"])

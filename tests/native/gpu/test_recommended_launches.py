@@ -12,18 +12,11 @@ import pytest
 from tests.native.gpu import recommended_launches
 from tests.native.gpu.recommended_launches import MODELS, PROMPT_TOKENS, RECORD, counts_of, launches_of
 
-DECODE_MATMUL = re.compile(r"matvec_|matmul_4_|matmul_16_|top_k_|plain_1_|plain_16_")
+DECODE_MATMUL = re.compile(r"matvec_|matmul_4_|matmul_16_|top_k_|plain_1_|plain_16_|plain_narrow_")
 DECODE_ATTENTION = re.compile(r"attend_(?!prefill_)")
 
 NARROW_WEIGHTS = 1 << 18
 """A matrix with fewer weights, such as a recurrent layer's gates, is too narrow to fill a GPU with large tiles."""
-
-FALLBACKS = {
-    "qwen3.8": {"matmul_16_"},
-    "inkling": {"matmul_16_", "attend_relative_"},
-    "qwen3.8-flash-next": {"attend_decode_"},
-}
-"""The decode kernels that long prompts still use. Writing the record again does not add to them."""
 
 
 def takes_many_rows_with_a_decode_kernel(launch):
@@ -47,5 +40,5 @@ def test_the_recommended_models_keep_their_fast_kernels():
             assert found[step], (name, step)
             if len(found[step]) > sum(recorded.values()):
                 grown[name, step] = Counter(counts_of(found[step])) - Counter(recorded)
-    assert fallbacks == FALLBACKS
+    assert not fallbacks
     assert not grown, f"if these further launches are intended, run `python -m {recommended_launches.__name__}`"

@@ -66,6 +66,11 @@ CONSTEXPR_FN int query_bytes(int key_dim, int latent_dim) {
     return 16 + 64 * ((key_dim + 31) / 32 + (latent_dim + 31) / 32);
 }
 
+/* Return the shared memory of a warp of clip_heads(), in floats. */
+CONSTEXPR_FN int clipped_floats(int head_dim, int state_size) {
+    return state_size > head_dim ? (state_size + 3) / 4 * 4 : head_dim;
+}
+
 /* For kernels/prefill_attention.h. */
 enum { QUERY_TILE = 128, VALUE_TILE = 256, STEPS_BYTES = 8 * CODE_CHUNK };
 CONSTEXPR_FN int prefill_stage_pieces(int shared_bytes) {
@@ -83,6 +88,10 @@ enum {
 CONSTEXPR_FN int fused_smem_bytes(int record_bytes, int widest) {
     return record_bytes + 4 * (4 * FUSED_DIM_MAX + DECODE_HEADS * widest);
 }
+
+/* For kernels/narrow.h: the floats between two vectors of n in shared memory, padded to avoid bank conflicts. */
+enum { NARROW_ROWS = 8 };
+CONSTEXPR_FN int narrow_stride(int n) { return (n + PANEL - 1) / PANEL * PANEL + 4; }
 
 /* For kernels/recurrent.h: the columns of S, and the threads, in a thread block of recur(). */
 enum { RECUR_COLUMNS = 32, RECUR_THREADS = 128 };
@@ -187,7 +196,7 @@ typedef struct {
 enum { TOP_K_EXPERTS = 256 };
 typedef struct {
     const GpuExpert *experts; /* null if this path is not used */
-    float *scores;            /* the scores by which experts are ranked */
+    float *scores;            /* the scores by which experts are ranked; null for the slices of a dense layer */
     int32_t *by_rank;         /* [top_k]: the selected experts, best first */
     int32_t expert_count;
     int32_t top_k;
@@ -208,7 +217,9 @@ typedef struct {
     int32_t panels;         /* per thread block: see matvec() */
     int32_t stages;         /* pipeline stages in shared memory: see matmul() */
     int32_t prefetch_bytes; /* per panel, prefetched into the L2 cache */
-    /* For a fused launch of UP and GATE that also produces `inner`, the input of DOWN: */
+    int32_t beside;         /* whether UP and GATE have a launch each, and the two run at the same time */
+    /* For a launch of GATE that also produces `inner`, the input of DOWN: */
+    int32_t paired; /* whether it computes UP too, or else reads the outputs of the previous launch */
     int32_t activation;
     float limit;
     float alpha;
@@ -220,8 +231,8 @@ typedef struct {
 typedef struct {
     const Q8Block *from;
     uint8_t *to;
-    GpuTiles tiles;
-    int64_t bytes; /* for 32 inputs of a tile */
+    GpuTiles tiles; /* without `from`, a tile's rows are those from its `begin` on */
+    int64_t bytes;  /* for 32 inputs of a tile */
     int32_t blocks;
     int32_t rows;
 } GpuPacking;
@@ -238,6 +249,16 @@ typedef struct {            /* turns `up` into the input of the down projection 
     float alpha;
 } GpuActivation;
 
+/* A relative position bias: see ../attention/relative.h. */
+typedef struct {
+    float *states; /* [rows][stride] */
+    const float *profiles;
+    int32_t stride;
+    int32_t size;
+    int32_t extent; /* 0 without a bias */
+    int32_t room;
+} GpuBias;
+
 typedef struct {
     /* [rows][..._stride] */
     float *q;
@@ -250,13 +271,15 @@ typedef struct {
     const float *q_norm;
     const float *k_norm;
     const float *key_factors;
-    const float *sinks;
+    const float *sinks; /* [rows][sinks_stride]; all rows share them if that is 0 */
+    GpuBias bias;
     uint8_t *queries; /* see query_of() */
     float *parts;     /* see part_of() */
     int64_t q_stride;
     int64_t k_stride;
     int64_t v_stride;
     int64_t gates_stride;
+    int64_t sinks_stride;
     int64_t cache_at;
     int32_t heads;
     int32_t kv_heads;
@@ -301,6 +324,9 @@ typedef struct {
     int32_t slots;
     int32_t slot_floats;
 } GpuRing;
+typedef struct {
+    GpuRing of[2];
+} GpuRings;
 
 /* A short convolution of a ring's first input: see ../blocks/convolution.h. */
 typedef struct {
@@ -311,19 +337,13 @@ typedef struct {
     int32_t taps;
 } GpuConvolution;
 
-/* Attention with a relative position bias: see ../attention/relative.h. `of.sinks` is [rows][sinks_stride]. */
+/* Prepares the heads for attention with a relative position bias: see ../attention/relative.h. */
 typedef struct {
     GpuAttention of;
     GpuConvolution keys; /* their outputs go to `of.k` and `of.v` */
     GpuConvolution values;
-    float *states; /* [rows][states_stride] */
     const float *q_scale;
     const float *state_scale;
-    const float *profiles;
-    int32_t states_stride;
-    int32_t sinks_stride;
-    int32_t size;
-    int32_t extent;
     int32_t log_floor;
     float log_alpha;
     float qk_limit;
@@ -366,7 +386,7 @@ typedef struct { /* the indexer's top-k selection for sparse attention */
 } GpuPicking;
 
 typedef struct {
-    GpuNorm norm;
+    GpuNorm norms[3]; /* the router's, and those whose results are stored: for the experts, and for a dense block */
     GpuProduct of[2]; /* the router, and perhaps the gate of a shared expert */
     GpuTopK top_k;
     /* Used with `top_k`: the routing parameters, the routing outputs, and a counter of finished blocks. */
@@ -375,6 +395,7 @@ typedef struct {
     int32_t *chosen;
     int32_t *finished;
     int32_t rows;
+    int32_t stored;         /* how many of the last thread blocks compute one of the later norms */
     int32_t rows_per_block; /* if more than 1, the rows are already normalized */
 } GpuScoring;
 typedef struct {
@@ -480,15 +501,20 @@ typedef struct {
 } GpuNgrams;
 
 /* Attention residuals: see ../blocks/residuals.h. */
+enum { MIXED_INPUTS = 3 };
 typedef struct {
     float *sums;     /* [rows][count][hidden] */
     float *previous; /* [rows][loop_blocks][hidden] */
-    float *x;        /* [rows][hidden]: a layer's input */
-    /* [rows][2][hidden], if there is a message: the input and the message, and the logits of their gates */
-    float *pairs;
+    /* The inputs of a layer that one launch computes. `query` and `norm` may be null. */
+    struct {
+        const float *query;
+        const float *message_query;
+        const float *norm;
+    } inputs[MIXED_INPUTS];
+    GpuNorm to; /* [inputs][rows], and [2] more for a mix and its message. `x` is before the norm, and may be null */
+    /* [inputs][rows][2][hidden]: the mix and the message, and the logits of their gates */
+    const float *pairs;
     const float *gates;
-    const float *query;
-    const float *message_query;
     GpuConvolution outputs; /* of one half of a layer */
     int32_t count;
     int32_t hidden;
@@ -497,7 +523,10 @@ typedef struct {
      * restart_loop(), the loop's input. */
     int32_t block;
     int32_t dtype;
-    int32_t room;
+    /* For mix_sums(): `pieces` warps each have `piece` floats of shared memory, from byte `pieces_at` on. */
+    int32_t pieces;
+    int32_t piece;
+    int32_t pieces_at;
 } GpuSums;
 
 typedef struct {

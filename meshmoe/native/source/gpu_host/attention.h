@@ -30,9 +30,12 @@ static int has_runs(const Workspace *b) {
     return r < b->count;
 }
 
-/* Store the batch's rows in the ring buffers of their sequences, after all kernels that read earlier rows there. */
-static void store_ring_gpu(Gpu *c, const GpuRing *ring, int rows) {
-    launch_kernel(c, STORE_RING, divide_up(ring->widths[0] + ring->widths[1], 256), rows, 1, 256, 0, ring);
+/* Store the batch's rows in one or two ring buffers of the same width, after all kernels that read earlier rows there.
+ * `other` may be null. */
+static void store_rings_gpu(Gpu *c, const GpuRing *ring, const GpuRing *other, int rows) {
+    const GpuRings rings = {{*ring, other ? *other : *ring}};
+    launch_kernel(c, STORE_RING, divide_up(ring->widths[0] + ring->widths[1], 256), rows, other ? 2 : 1, 256, 0,
+                  &rings);
 }
 
 static int key_dim_of(const GpuAttention *a) { return a->latent ? a->head_dim - a->value_dim : a->head_dim; }
@@ -97,8 +100,7 @@ static int can_fuse(const Gpu *c, const GpuAttention *a) {
            greater_of(a->head_dim, a->value_dim) <= FUSED_DIM_MAX &&
            decode_least_bytes(c, a, 1) <= c->driver.shared_bytes;
 }
-/* With a relative position bias, `a` is that of `bias`. Otherwise `bias` is null. */
-static void attend_decode_gpu(Gpu *c, GpuAttention *a, const GpuRelative *bias, int last) {
+static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
     enum { PARTS_BYTES_MAX = 64 << 20 }; /* limits how many rows run at a time */
     enum { MERGE_THREAD_BYTES = 4 * 36 };
     const int all = last / CODE_CHUNK + 1;
@@ -128,27 +130,25 @@ static void attend_decode_gpu(Gpu *c, GpuAttention *a, const GpuRelative *bias, 
     a->parts = AT(float, PARTS_OF);
     const int fitting_warps = (int)(dynamic_smem_max(c) / (32 * MERGE_THREAD_BYTES));
     const int threads = 32 * least_of_two(least_of_two(8, fitting_warps), divide_up(a->chunks, 8));
-    const void *args = bias ? (const void *)bias : a;
     for (a->first_row = 0; a->first_row < a->row_count; a->first_row += at_once) {
         const int rows = least_of_two(at_once, a->row_count - a->first_row);
         expect_attention(c, a, (int64_t)parts * rows * DECODE_HEADS, last);
-        launch_kernel(c, bias ? ATTEND_RELATIVE : ATTEND_DECODE, parts, a->chunks, rows, 256, smem_bytes, args);
+        launch_kernel(c, ATTEND_DECODE, parts, a->chunks, rows, 256, smem_bytes, a);
         if (a->chunks > 1 || !a->fused) {
-            launch_kernel(c, bias ? MERGE_RELATIVE : MERGE_CHUNKS, divide_up(a->value_dim, 32), a->heads, rows, threads,
-                          MERGE_THREAD_BYTES * threads, args);
+            launch_kernel(c, MERGE_CHUNKS, divide_up(a->value_dim, 32), a->heads, rows, threads,
+                          MERGE_THREAD_BYTES * threads, a);
         }
     }
 }
 
 /* Attention for all rows, whose positions are at most `last`. Unless can_fuse(), place_gpu() must have run. */
 static void attend_gpu(Gpu *c, const Workspace *b, GpuAttention *a, int last) {
-    const int gathers_heads = a->is_sparse && !a->latent && !a->sights; /* which only the decode kernel can */
     if (c->model->kv_dtype == F32) {
         expect_attention(c, a, (int64_t)a->heads * b->count * DECODE_HEADS, last); /* heads share no reads */
         launch_kernel(c, ATTEND_FLOATS, a->heads, b->count, 1, 256, 0, a);
-    } else if (b->count > FEW_ROWS && !c->driver.few_registers && !gathers_heads) {
+    } else if (b->count > FEW_ROWS && !c->driver.few_registers) {
         attend_prefill_gpu(c, b, a, last);
     } else {
-        attend_decode_gpu(c, a, 0, last);
+        attend_decode_gpu(c, a, last);
     }
 }

@@ -91,12 +91,20 @@ enum {
     WRITE_SUMS,
     RESTART_LOOP,
     CLIP_HEADS,
-    ATTEND_RELATIVE,
-    MERGE_RELATIVE,
-    ATTEND_RELATIVE_FLOATS,
     BEGIN_DRAFT,
     DRAW_DRAFT,
     GENERAL
 };
-enum { MATVEC, MATMUL_4, MATMUL_16, MATMUL_TOP_K, TILES_PREFILL, PLAIN_1, PLAIN_16, PLAIN_PREFILL, OF_KIND };
+enum {
+    MATVEC,
+    MATMUL_4,
+    MATMUL_16,
+    MATMUL_TOP_K,
+    TILES_PREFILL,
+    PLAIN_1,
+    PLAIN_16,
+    PLAIN_PREFILL,
+    PLAIN_NARROW,
+    OF_KIND
+};
 enum { MIXED_KINDS = 48 }; /* after all formats: kernels that handle every quantized format of the model */

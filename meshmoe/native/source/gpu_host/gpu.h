@@ -28,7 +28,7 @@ int64_t meshmoe_gpu_needed_shared_bytes(Gpu *c, int begin, int end) {
     int64_t row_floats = 2 * padded(m->hidden); /* the most that scratch_smem() is asked for */
     int64_t most = 0;
     for (const Layer *t = c->layers + begin; t < c->layers + end; t++) {
-        update_max(&row_floats, t->experts_out_norm ? 3 * padded(m->hidden) : 0);
+        update_max(&row_floats, t->experts_out_norm || t->residuals ? 3 * padded(m->hidden) : 0);
         update_max(&row_floats, t->mixer == RECURRENT ? 3 * t->norm_group : 0);
         if (t->mixer > LATENT) {
             continue;
@@ -88,6 +88,7 @@ static void reserve_gpu(Gpu *c, int rows) {
     int64_t moe = 1;
     int64_t blocks = blocks_of(m->hidden);
     int64_t own = 0;
+    int64_t dense_normed = 0;
     for (int i = 0; i < m->layer_count; i++) {
         const Layer *l = m->layers + i;
         for (int e = 0; l->moe >= 0 && e < l->expert_count && !c->forms[i].up.outputs; e++) {
@@ -100,6 +101,7 @@ static void reserve_gpu(Gpu *c, int rows) {
         update_max(&width, padded(l->per_layer.up.outputs));
         update_max(&width, picks * padded(c->forms[i].up.outputs));
         own |= reads_own(m, l);
+        dense_normed |= l->dense_norm != 0;
         update_max(&moe, l->moe + 1);
         update_max(&q, padded(l->q.outputs));
         update_max(&k, padded(l->k.outputs));
@@ -144,19 +146,21 @@ static void reserve_gpu(Gpu *c, int rows) {
         update_max(&blocks, l->heads * blocks_of(l->w_uk->inputs));
         update_max(&blocks, l->heads * blocks_of(l->value_dim));
     }
+    /* A pass with fewer rows may compute more inputs at once, so this covers those too. */
+    const int64_t inputs = m->sum_count ? greater_of(rows, MIXED_INPUTS * least_of_two(rows, FEW_ROWS)) : r;
     const Between between = between_of(m, 0, 0, r);
     room_for_use(c, between.use, between.bytes + between.weights_bytes);
     room_for_use(c, LAYER_INPUTS, previous_sums_bytes(m, r));
     const int64_t q8 = sizeof(Q8Block), sizes[][2] = {{IN_X, 4 * r * hidden},
                                                       {SUM, 4 * r * hidden},
-                                                      {NORMED, 4 * r * hidden},
+                                                      {NORMED, 4 * inputs * hidden},
                                                       {Q, 4 * r * q},
                                                       {K, 4 * r * k},
                                                       {V, 4 * r * v},
-                                                      {WIDE, 4 * r * wide},
-                                                      {ATTENDED, 4 * r * attn_out},
+                                                      {WIDE, 4 * inputs * wide},
+                                                      {ATTENDED, 4 * inputs * attn_out},
                                                       {GATES_OF, 4 * r * gates},
-                                                      {LOW, 4 * r * low},
+                                                      {LOW, 4 * inputs * low},
                                                       {DECAY, 4 * r * decay},
                                                       {BETA, 4 * r * beta},
                                                       {SCORES, 4 * r * padded(experts)},
@@ -168,11 +172,13 @@ static void reserve_gpu(Gpu *c, int rows) {
                                                       {GATED, 4 * r * width},
                                                       {DENSE, 4 * r * hidden},
                                                       {SHARE, 4 * r * PANEL},
-                                                      {Q8, q8 * r * blocks_of(m->hidden)},
+                                                      {Q8, q8 * inputs * blocks_of(m->hidden)},
                                                       {Q8_ON, q8 * r * blocks},
                                                       {Q8_INNER, q8 * r * (width / BLOCK + picks)},
                                                       {GIVEN, own * 4 * r * hidden},
                                                       {Q8_GIVEN, own * q8 * r * blocks_of(m->hidden)},
+                                                      {DENSE_IN, dense_normed * 4 * r * hidden},
+                                                      {Q8_DENSE, dense_normed * q8 * r * blocks_of(m->hidden)},
                                                       {NARROW, own * 4 * r * hidden},
                                                       {ADDED, own * 4 * r * hidden}};
     for (size_t i = 0; i < sizeof sizes / sizeof *sizes; i++) {
@@ -197,7 +203,32 @@ typedef struct {
     uint8_t *staged;
     int64_t tables_at;   /* the byte offset of the first block table */
     int64_t table_bytes; /* of all sequences in one layer */
+    int64_t rotations_at;
+    int dims[2]; /* of the model's two RoPE tables */
+    int averaged;
 } StagedRows;
+/* Stage the RoPE tables of the rows [begin, end).
+ *
+ * A model that averages index keys has only one table. In place of a second, a row that ends a block gets the rotation of
+ * the block's first token. */
+static void stage_rotations(void *what, int begin, int end) {
+    const StagedRows *s = what;
+    const int64_t rotary = greater_of(s->dims[0], s->dims[1]);
+    GpuRow *to = (GpuRow *)(void *)s->staged;
+    for (int64_t i = begin; i < end; i++) {
+        const Row *row = s->b->rows + i;
+        const float *rotations[4];
+        memcpy(rotations, row->rotations, sizeof rotations);
+        for (int j = 0; j < 2 && s->averaged; j++) {
+            rotations[2 + j] = (row->position + 1) % s->averaged ? 0 : block_rotation(row, j, s->averaged, s->dims[0]);
+        }
+        for (int j = 0; j < 4 && rotations[j]; j++) {
+            const int64_t place = s->rotations_at + 4 * rotary * (4 * i + j);
+            memcpy(s->staged + place, rotations[j], 4 * (size_t)s->dims[j / 2]);
+            to[i].rotations[j] = (const float *)(uintptr_t)(s->c->buffers[IN_ROWS] + (uint64_t)place);
+        }
+    }
+}
 /* Stage the rows and block tables for the layers [begin, end), counted from `rows_begin`. */
 static void stage_layers(const StagedRows *s, int begin, int end) {
     const Gpu *c = s->c;
@@ -234,10 +265,7 @@ static void stage_later_layers(void *what, int begin, int end) { stage_layers(wh
 /* Upload the batch's rows for layers [begin, end), with their block tables and RoPE tables in one piece, and the hidden
  * states `x`. Returns the GPU address of the list of rows that need logits.
  *
- * `staged_bytes` is how much of the staging buffer earlier uploads may still be reading, and grows by this one's part.
- *
- * A model that averages index keys has only one RoPE table. In place of a second, a row that ends a block gets the
- * rotation of the block's first token. */
+ * `staged_bytes` is how much of the staging buffer earlier uploads may still be reading, and grows by this one's part. */
 static const int32_t *send_rows_and(Gpu *c, const Workspace *b, int begin, int end, Between x, int64_t *staged_bytes) {
     enum { PARALLEL_ROWS = 256 };
     const int rows = b->count;
@@ -281,21 +309,13 @@ static const int32_t *send_rows_and(Gpu *c, const Workspace *b, int begin, int e
         for (int i = r; i < r + run; i++) {
             const Row *row = b->rows + i;
             to[i] = (GpuRow){.position = row->position, .first = r, .run = run, .scale = row->scale};
-            const float *rotations[4];
-            memcpy(rotations, row->rotations, sizeof rotations);
-            for (int j = 0; j < 2 && averaged; j++) {
-                rotations[2 + j] = (row->position + 1) % averaged ? 0 : block_rotation(row, j, averaged, dims[0]);
-            }
-            for (int j = 0; j < 4 && rotations[j]; j++) {
-                const int64_t place = rotations_at + 4 * rotary * (4 * (int64_t)i + j);
-                memcpy(staged + place, rotations[j], 4 * (size_t)dims[j / 2]);
-                to[i].rotations[j] = (const float *)(uintptr_t)(there + (uint64_t)place);
-            }
         }
     }
-    StagedRows staging = {c, b, staged, tables_at, table_bytes};
+    StagedRows staging = {c, b, staged, tables_at, table_bytes, rotations_at, {dims[0], dims[1]}, averaged};
+    ThreadPool *threads = rows >= PARALLEL_ROWS ? b->threads : 0;
+    parallel_for(threads, stage_rotations, &staging, rows);
     stage_layers(&staging, 0, 1);
-    parallel_for(rows >= PARALLEL_ROWS ? b->threads : 0, stage_later_layers, &staging, layers - 1);
+    parallel_for(threads, stage_later_layers, &staging, layers - 1);
     int32_t *wanted = (int32_t *)(void *)(staged + wanted_at);
     for (int r = 0; r < rows; r++) {
         if (b->rows[r].wants_logits) {
@@ -353,9 +373,7 @@ static int experts_gpu(Gpu *c, Workspace *b, int at, uint8_t *layer_back) {
     if (c->there[at]) {
         feed_gpu(c, at, tiles, rows * m->top_k);
     }
-    if (!l->dense_norm) { /* that would overwrite the experts' input */
-        feed_dense_gpu(c, c->layers + at, rows);
-    }
+    feed_dense_gpu(c, c->layers + at, rows);
     return !whole && compute_cpu_experts(c, b, at, layer_back);
 }
 
@@ -380,7 +398,7 @@ static int forward_layers(Gpu *c, Workspace *b, int begin, int end, const int32_
         if (t->moe >= 0 && experts_gpu(c, b, at, layer_back)) {
             return -1 - at;
         }
-        if (t->moe < 0 || t->dense_norm) {
+        if (t->moe < 0) {
             feed_dense_gpu(c, t, rows);
         }
         normed = at + 1 < end && !t->streams && !t->residuals;

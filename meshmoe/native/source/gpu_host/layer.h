@@ -41,17 +41,19 @@ static int has_grouped_floats(const Matrix *m) {
 static int norms_for_router(const Model *m, const Layer *t) {
     return t->router_norm || t->post_norm || m->norm_kind == NO_NORM;
 }
-/* Whether one launch can compute UP, GATE, the activation and the quantized input of DOWN. */
-static int activates_at_once(const Gpu *c, const Expert *e) {
-    return e->gate.outputs && e->gate.kind == e->up.kind && takes_q8(&e->up) && takes_q8(&e->gate) &&
-           takes_q8(&e->down) && c->model->activation != CAPPED_SILU;
+/* Whether the launch of GATE can also compute the activation and the quantized input of DOWN. */
+static int activates_at_once(const Expert *e) {
+    return e->gate.outputs && takes_q8(&e->up) && takes_q8(&e->gate) && takes_q8(&e->down);
 }
+/* Whether one launch can compute both UP and GATE. */
+static int can_pair(const Expert *e) { return e->gate.outputs && e->gate.kind == e->up.kind; }
 /* Return the shared memory that norm_and_score() needs for `rows` rows per block, in its full form or in the compact
  * one. Returns 0 if that form cannot run this layer. */
 static int64_t scoring_smem(const Gpu *c, const Layer *t, int rows, int compact) {
-    const int vectors = compact ? rows : 4 + greater_of(2, rows);
+    const int has_scores = t->router.outputs || t->dense_mix.outputs;
+    const int vectors = compact ? rows : 4 * has_scores + greater_of(2, rows);
     const int64_t smem =
-        4 * (vectors * (padded(c->model->hidden) + 4) + 4 * rows * divide_up(c->model->hidden, ROUTER_GROUP) +
+        4 * (vectors * narrow_stride(c->model->hidden) + 4 * rows * divide_up(c->model->hidden, ROUTER_GROUP) +
              (compact ? 0 : route_floats(t->expert_count, c->model->top_k)));
     return norms_for_router(c->model, t) && has_grouped_floats(&t->router) && has_grouped_floats(&t->dense_mix) &&
                    smem < c->driver.shared_bytes - 1024
@@ -64,13 +66,16 @@ static int64_t fit_scoring(const Gpu *c, const Layer *t, GpuScoring *s, int bloc
     if (s->rows > FEW_ROWS) {
         return 0;
     }
-    s->norm.compact = has_little_smem(c) && !scoring_smem(c, t, 1, 0);
+    const int compact = has_little_smem(c) && !scoring_smem(c, t, 1, 0);
+    for (size_t i = 0; i < sizeof s->norms / sizeof *s->norms; i++) {
+        s->norms[i].compact = compact;
+    }
     s->rows_per_block = blocks * s->rows <= 2 * c->driver.multiprocessors ? 1 : least_of_two(s->rows, 8);
     const int fewest = has_little_smem(c) ? 1 : 4;
-    for (int most = 8; most > fewest && !scoring_smem(c, t, most, s->norm.compact); most /= 2) {
+    for (int most = 8; most > fewest && !scoring_smem(c, t, most, compact); most /= 2) {
         s->rows_per_block = least_of_two(s->rows_per_block, most / 2);
     }
-    return scoring_smem(c, t, s->rows_per_block, s->norm.compact);
+    return scoring_smem(c, t, s->rows_per_block, compact);
 }
 /* Set up the single-row path, in which the expert kernels find their own experts. `experts` is null if that path does
  * not apply. */
@@ -78,41 +83,62 @@ static GpuTopK top_k_of(Gpu *c, int at, int rows) {
     const Model *m = c->model;
     const Layer *t = c->layers + at;
     const int plain = m->groups <= 1 && (m->router == SIGMOID || (m->router <= SOFTMAX_OF_CHOSEN && !t->correction));
-    if (rows > 1 || t->moe < 0 || !plain || !c->driver.launch_early || c->there[at] < t->expert_count ||
-        t->expert_count > TOP_K_EXPERTS || t->top_k > 32 || t->router_norm || reads_own(m, t) ||
-        !activates_at_once(c, c->forms + at) || !scoring_smem(c, t, 1, 0)) {
+    const int has_slices = m->router == NO_ROUTER;
+    if (rows > 1 || t->moe < 0 || !(plain || has_slices) || !c->driver.launch_early || c->there[at] < t->expert_count ||
+        t->expert_count > TOP_K_EXPERTS || t->top_k > 32 || reads_own(m, t) || !activates_at_once(c->forms + at) ||
+        !scoring_smem(c, t, 1, 0)) {
         return (GpuTopK){0};
     }
     room_for_use(c, RANKED, 2 * 4 * TOP_K_EXPERTS);
-    return (GpuTopK){(const GpuExpert *)(uintptr_t)c->tables[at], AT(float, RANKED),
+    return (GpuTopK){(const GpuExpert *)(uintptr_t)c->tables[at], has_slices ? 0 : AT(float, RANKED),
                      AT(int32_t, RANKED) + TOP_K_EXPERTS, t->expert_count, t->top_k};
 }
-/* Apply another norm to the residual stream after the mixer. */
-static void norm_residual_gpu(Gpu *c, const float *weight, const float *bias, int dtype, int rows) {
-    GpuNorm norm = norm_of(c, weight, bias, dtype);
+/* Return the input of a layer's dense block. */
+static Given dense_input(const Model *m, const Layer *t) {
+    return t->dense_norm ? (Given){DENSE_IN, Q8_DENSE, m->hidden} : (Given){NORMED, Q8, m->hidden};
+}
+/* Describe the norms of the residual stream after the mixer: see GpuScoring. Returns how many are stored. */
+static int describe_norms(Gpu *c, const Layer *t, GpuNorm *norms) {
+    const Model *m = c->model;
+    norms[1] = norm_of(c, t->post_norm, t->post_norm_bias, m->dtype);
+    norms[0] = t->router_norm ? norm_of(c, t->router_norm, 0, F32) : norms[1];
+    norms[2] = norm_of(c, t->dense_norm, 0, F32);
+    norms[2].normed = AT(float, DENSE_IN);
+    norms[2].q8 = AT(Q8Block, Q8_DENSE);
+    for (int i = 0; i < 3 && t->mixer != NO_MIXER && !t->streams && !t->residuals; i++) {
+        norms[i].sum = AT(float, SUM);
+        norms[i].sum_norm = t->mixer_out_norm;
+    }
+    norms[0].kept = AT(float, RESIDUAL);
+    norms[1].kept = AT(float, RESIDUAL);
+    return t->dense_norm ? 2 : 1;
+}
+/* Launch one of those norms by itself, after the first has stored the residual stream. */
+static void norm_residual_gpu(Gpu *c, GpuNorm norm, int rows) {
     norm.x = AT(float, RESIDUAL);
+    norm.sum = 0;
+    norm.sum_norm = 0;
+    norm.kept = 0;
     launch_norm(c, &norm, rows);
 }
-/* Add the mixer's output to the hidden states in RESIDUAL, normalize them for the experts, and write the router's
- * scores to SCORES. */
+/* Add the mixer's output to the hidden states in RESIDUAL, normalize them for the experts and the dense block, and
+ * write the router's scores to SCORES. */
 static void router_gpu(Gpu *c, int at, int rows) {
     const Layer *t = c->layers + at;
     const Model *m = c->model;
-    GpuScoring s = {t->router_norm ? norm_of(c, t->router_norm, 0, F32)
-                                   : norm_of(c, t->post_norm, t->post_norm_bias, m->dtype)};
-    s.norm.kept = AT(float, RESIDUAL);
-    if (t->mixer != NO_MIXER && !t->streams && !t->residuals) {
-        s.norm.sum = AT(float, SUM);
-        s.norm.sum_norm = t->mixer_out_norm;
-    }
+    GpuScoring s = {.rows = rows};
+    const int stored = describe_norms(c, t, s.norms);
     if (t->parallel) { /* the sum only goes to RESIDUAL: the experts read the layer's input */
-        GpuNorm add = s.norm;
+        GpuNorm add = s.norms[0];
         add.normed = 0;
         launch_norm(c, &add, rows);
-        s.norm.sum = s.norm.kept = 0;
+        for (int i = 0; i <= stored; i++) {
+            s.norms[i].sum = 0;
+            s.norms[i].kept = 0;
+        }
     }
     if (!norms_for_router(m, t)) {
-        s.norm.normed = 0;
+        s.norms[0].normed = 0;
     }
     if (t->moe >= 0) {
         s.of[0] = of_normed(c, &t->router, AT(float, SCORES));
@@ -127,19 +153,19 @@ static void router_gpu(Gpu *c, int at, int rows) {
     s.chosen = AT(int32_t, CHOSEN) + t->moe * m->top_k;
     room_of_zeros(c, FINISHED, 4);
     s.finished = AT(int32_t, FINISHED);
-    s.rows = rows;
     const int64_t smem = fit_scoring(c, t, &s, blocks);
-    if (!smem || s.rows_per_block > 1) {
-        launch_norm(c, &s.norm, rows);
+    s.stored = smem && s.rows_per_block == 1 ? stored : 0;
+    if (!s.stored) {
+        launch_norm(c, s.norms, rows);
     }
     if (smem) {
-        launch_kernel(c, NORM_AND_SCORE, blocks + (s.rows_per_block == 1), divide_up(rows, s.rows_per_block), 1,
+        launch_kernel(c, NORM_AND_SCORE, blocks + s.stored, divide_up(rows, s.rows_per_block), 1,
                       m->hidden > 640 ? 512 : 160, smem, &s);
     } else {
         multiply_gpu(c, s.of, 2, rows);
     }
-    if (t->router_norm) {
-        norm_residual_gpu(c, t->post_norm, t->post_norm_bias, m->dtype, rows);
+    for (int i = t->router_norm ? 1 : 2; i <= stored && !s.stored; i++) {
+        norm_residual_gpu(c, s.norms[i], rows);
     }
 }
 
@@ -155,7 +181,7 @@ static GpuTiling tiling_of(Gpu *c, int at, int rows, int pairs, int experts) {
     const int up = tile_rows(c, &e->up, each, panels);
     const int down = tile_rows(c, &e->down, each, panels);
     const int alike = up == down && (!e->gate.outputs || up == tile_rows(c, &e->gate, each, panels));
-    const int size = alike && (up < PREFILL_ROWS || (activates_at_once(c, e) && each > 24)) ? up : 16;
+    const int size = alike && (up < PREFILL_ROWS || each > 24) ? up : 16;
     const int count = least_of_two(pairs, experts + greater_of(0, pairs - experts) / size);
     room_for_use(c, TILES, count * ((int64_t)sizeof(GpuTile) + 8 * size));
     int32_t *from = (int32_t *)(void *)(AT(GpuTile, TILES) + count);
@@ -217,7 +243,18 @@ static void activate_gpu(Gpu *c, const GpuProducts *p, int rows) {
                              p->activation,
                              p->limit,
                              p->alpha};
-    launch_kernel(c, ACTIVATE, rows, divide_up(width, 256), 1, 256, 0, &a);
+    launch_kernel(c, ACTIVATE, rows, divide_up(width, 4 * 256), 1, 256, 0, &a);
+}
+/* Launch UP and GATE with the activation, for few rows, so that they leave the input of DOWN in Q8_INNER. */
+static void launch_activated(Gpu *c, GpuProducts all, const Expert *e) {
+    all.paired = can_pair(e);
+    all.beside = !all.paired;
+    if (all.beside) {
+        launch_products(c, &all, 1);
+        all.first = GATE;
+    }
+    all.inner = AT(uint8_t, Q8_INNER);
+    launch_products(c, &all, 1 + all.paired);
 }
 /* Compute the experts of some tiles into OUTPUTS. `pairs` is an upper bound on the number of (row, expert) pairs. */
 static void feed_gpu(Gpu *c, int at, GpuTiles tiles, int pairs) {
@@ -230,24 +267,24 @@ static void feed_gpu(Gpu *c, int at, GpuTiles tiles, int pairs) {
     for (int i = 0; i < PARTS_OF_EXPERT; i++) {
         all.of[i] = with_inputs(c, all.of[i], i, pairs);
     }
-    if (tiles.rows == PREFILL_ROWS) {
+    if (activates_at_once(e) && tiles.rows < PREFILL_ROWS) {
+        launch_activated(c, all, e);
+    } else if (activates_at_once(e) && can_pair(e)) {
         all.inner_bytes = packed_bytes(e->down.kind);
         room_for_use(c, PACKED_INNER, tiles.count * all.inner_bytes * blocks_of(e->down.inputs));
-        all.of[DOWN].packed = all.inner = AT(uint8_t, PACKED_INNER);
-    } else if (activates_at_once(c, e)) {
-        all.inner = AT(uint8_t, Q8_INNER);
-    }
-    const int together = e->gate.outputs && e->gate.kind == e->up.kind;
-    launch_products(c, &all, 1 + together);
-    if (e->gate.outputs && !together) {
-        all.first = GATE;
-        launch_products(c, &all, 1);
-    }
-    if (!all.inner) {
+        all.inner = AT(uint8_t, PACKED_INNER);
+        all.of[DOWN].packed = all.inner;
+        launch_products(c, &all, 2);
+        all.inner = 0;
+    } else {
+        launch_products(c, &all, 1 + can_pair(e));
+        if (e->gate.outputs && !can_pair(e)) {
+            all.first = GATE;
+            launch_products(c, &all, 1);
+        }
         activate_gpu(c, &all, pairs);
     }
     all.first = DOWN;
-    all.inner = 0;
     launch_products(c, &all, 1);
 }
 /* Compute the dense feed-forward network, or the shared expert, into DENSE. */
@@ -255,19 +292,17 @@ static void feed_dense_gpu(Gpu *c, const Layer *t, int rows) {
     if (!t->dense.up.outputs) {
         return;
     }
-    if (t->dense_norm) {
-        norm_residual_gpu(c, t->dense_norm, 0, F32, rows);
-    }
+    GpuProducts all = products_of(c, &t->dense, dense_input(c->model, t), DENSE);
     if (!gate_with_router(t)) {
-        const GpuProduct gate = of_normed(c, &t->dense_mix, AT(float, SHARE));
+        const GpuProduct *in = all.of + UP;
+        const GpuProduct gate = product_gpu(&t->dense_mix, in->x, in->stride, in->q8, AT(float, SHARE));
         multiply_gpu(c, &gate, 1, rows);
     }
-    GpuProducts all = products_of(c, &t->dense, (Given){NORMED, Q8, c->model->hidden}, DENSE);
-    if (rows <= FEW_ROWS && activates_at_once(c, &t->dense)) {
+    if (rows <= FEW_ROWS && activates_at_once(&t->dense)) {
         all.rows = rows;
-        all.inner = AT(uint8_t, Q8_INNER);
-        all.of[UP].stride = all.of[GATE].stride = blocks_of(c->model->hidden);
-        launch_products(c, &all, 2);
+        all.of[UP].stride = blocks_of(c->model->hidden);
+        all.of[GATE].stride = all.of[UP].stride;
+        launch_activated(c, all, &t->dense);
     } else {
         multiply_gpu(c, all.of, 2, rows);
         activate_gpu(c, &all, rows);

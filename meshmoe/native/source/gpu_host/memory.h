@@ -49,6 +49,8 @@ enum {
     PICKED_PAGES,
     GIVEN,
     Q8_GIVEN,
+    DENSE_IN,
+    Q8_DENSE,
     NARROW,
     ADDED,
     LAYER_INPUTS,

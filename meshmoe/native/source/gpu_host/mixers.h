@@ -167,7 +167,7 @@ static void pool_keys_gpu(Gpu *c, const Layer *t, GpuPicking *p, int rows) {
                         .slots = ring_of(t->compressed),
                         .slot_floats = 2 * p->dim};
     launch_kernel(c, POOL_KEYS, rows, 1, 1, 128, 0, p);
-    store_ring_gpu(c, &p->ring, rows);
+    store_rings_gpu(c, &p->ring, 0, rows);
 }
 /* Select each row's top-k latents, and point `a` at them. Returns the highest position that attention then reads. */
 static int pick_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a) {

@@ -42,7 +42,10 @@ static const uint8_t *pack_gpu(Gpu *c, int use, const GpuProducts *all, const Gp
     const int blocks = blocks_of(of->m.inputs);
     const int64_t bytes = packed_bytes(of->m.kind);
     room_for_use(c, use, all->tiles.count * bytes * blocks);
-    const GpuPacking packing = {of->q8, AT(uint8_t, use), all->tiles, bytes, blocks, all->rows};
+    GpuPacking packing = {of->q8, AT(uint8_t, use), all->tiles, bytes, blocks, all->rows};
+    if (all->first == DOWN) {
+        packing.tiles.from = 0;
+    }
     launch_kernel(c, PACK, blocks, all->tiles.count, 1, 256, 0, &packing);
     return packing.to;
 }
@@ -97,7 +100,8 @@ static int matmul_smem(const GpuProducts *all, int count, int stages) {
 static void launch_matmul(Gpu *c, GpuProducts *all, int count, int widest, int panels) {
     enum { PREFETCH_BYTES = 128 << 10 }; /* of the L2 cache, for each multiprocessor */
     const GpuProduct *of = all->of + all->first;
-    const int64_t blocks = (int64_t)divide_up(panels, MATMUL_WARPS) * all->tiles.count;
+    const int launches = all->beside ? 2 : 1;
+    const int64_t blocks = (int64_t)divide_up(panels, MATMUL_WARPS) * all->tiles.count * launches;
     int stage_bytes = 0;
     int scales_bytes = 0;
     int runs = 0;
@@ -120,7 +124,7 @@ static void launch_matmul(Gpu *c, GpuProducts *all, int count, int widest, int p
     const int kernel = all->top_k.experts ? MATMUL_TOP_K : all->tiles.rows == 4 ? MATMUL_4 : MATMUL_16;
     const int matrices = all->heads ? all->heads : all->inner ? 1 : count;
     expect_products(c, all, count);
-    launch_kernel(c, kernel_for(of, count, kernel), divide_up(widest, all->inner ? 2 : MATMUL_WARPS), all->tiles.count,
+    launch_kernel(c, kernel_for(of, count, kernel), divide_up(widest, all->paired ? 2 : MATMUL_WARPS), all->tiles.count,
                   matrices, 32 * MATMUL_WARPS, matmul_smem(all, count, least_of_two(all->stages, runs)), all);
 }
 static void launch_prefill(Gpu *c, GpuProducts *all, int count, int widest) {
@@ -135,12 +139,32 @@ static void launch_prefill(Gpu *c, GpuProducts *all, int count, int widest) {
     launch_kernel(c, kernel_for(of, count, TILES_PREFILL), divide_up(widest, PREFILL_PANELS / (all->inner ? 2 : 1)),
                   all->tiles.count, all->inner ? 1 : count, 256, prefill_smem(of->m.kind, has_little_smem(c)), all);
 }
+/* Launch multiply_narrow(). Returns 0 if the matrices do not suit it. */
+static int launch_narrow(Gpu *c, GpuProducts *all, int count, int widest, int panels) {
+    const GpuProduct *of = all->of + all->first;
+    const int64_t vector_bytes = 4 * narrow_stride(of->m.inputs);
+    const int fitting_rows = (int)(c->driver.shared_bytes / vector_bytes) - 4;
+    int suits = !all->tiles.tiles && !all->heads && all->rows <= FEW_ROWS && fitting_rows > 0 &&
+                2 * panels <= c->driver.multiprocessors && of->m.kind != FP8 && of->m.inputs % 4 == 0;
+    for (int i = 0; i < count; i++) {
+        suits &= of[i].m.group >= of[i].m.inputs;
+    }
+    if (!suits) {
+        return 0;
+    }
+    all->tiles.count = divide_up(all->rows, least_of_two(fitting_rows, NARROW_ROWS));
+    all->tiles.rows = divide_up(all->rows, all->tiles.count);
+    expect_products(c, all, count);
+    launch_kernel(c, kernel_for(of, 1, PLAIN_NARROW), widest * PANEL / 4, all->tiles.count, count, 512,
+                  (4 + all->tiles.rows) * vector_bytes, all);
+    return 1;
+}
 static void launch_plain(Gpu *c, GpuProducts *all, int count, int widest) {
     const GpuProduct *of = all->of + all->first;
     const int64_t input_bytes = PANEL * float_bytes(of->m.kind);
     all->stages = has_little_smem(c) ? 2 : all->tiles.rows == 32 ? 3 : 4;
     /* PLAIN_1 keeps a whole row in shared memory. Where that does not fit, PLAIN_16 adds in the same order. */
-    const int64_t row_smem = all->stages * 256 * input_bytes + 4 * padded(of->m.inputs);
+    const int64_t row_smem = least_of_two(all->stages * 256, of->m.inputs) * input_bytes + 4 * padded(of->m.inputs);
     const int tiles = all->tiles.count;
     const int matrices = all->heads ? all->heads : count;
     expect_products(c, all, count);
@@ -151,7 +175,7 @@ static void launch_plain(Gpu *c, GpuProducts *all, int count, int widest) {
         launch_kernel(c, kernel_for(of, 1, PLAIN_1), widest, tiles, matrices, 256, row_smem, all);
     } else {
         launch_kernel(c, kernel_for(of, 1, PLAIN_16), widest, tiles, matrices, 256,
-                      all->stages * 128 * input_bytes + 16 * 512, all);
+                      least_of_two(all->stages * 128, of->m.inputs) * input_bytes + 16 * 512, all);
     }
 }
 /* Launch `count` products with the same input width together, starting at all->first. Experts come with their tiles. */
@@ -169,10 +193,12 @@ static void launch_products(Gpu *c, GpuProducts *all, int count) {
         all->tiles.count = divide_up(all->rows, all->tiles.rows);
     }
     if (is_float(of->m.kind)) {
-        launch_plain(c, all, count, widest);
+        if (!launch_narrow(c, all, count, widest, panels)) {
+            launch_plain(c, all, count, widest);
+        }
     } else if (all->tiles.rows == PREFILL_ROWS) {
         launch_prefill(c, all, count, widest);
-    } else if (all->tiles.tiles || all->top_k.experts || all->heads || all->inner ||
+    } else if (all->tiles.tiles || all->top_k.experts || all->heads || all->inner || all->beside ||
                !launch_matvec(c, all, count, panels)) {
         launch_matmul(c, all, count, widest, panels);
     }

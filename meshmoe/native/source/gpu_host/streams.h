@@ -44,7 +44,7 @@ static void read_gated_streams_gpu(Gpu *c, GpuStreams *s, const HyperConnection 
                              .stride = padded(rank),
                              .width = rank,
                              .activation = UNGATED_SILU};
-    launch_kernel(c, ACTIVATE, rows, divide_up(rank, 256), 1, 256, 0, &a);
+    launch_kernel(c, ACTIVATE, rows, divide_up(rank, 4 * 256), 1, 256, 0, &a);
     const GpuProduct second = product_gpu(&of->up, a.up, a.stride, a.inner, s->gates);
     multiply_gpu(c, &second, 1, rows);
     launch_kernel(c, GATE_STREAMS, divide_up(s->hidden, 256), rows, 1, 256, 0, s);
@@ -165,5 +165,5 @@ static void ngrams_gpu(Gpu *c, const Layer *t, int rows) {
     multiply_gpu(c, products, 2, rows);
     launch_kernel(c, GATE_NGRAM, args.of.count, rows, 1, 256, 0, &args);
     launch_kernel(c, ADD_NGRAMS, divide_up(all, 256), rows, 1, 256, 0, &args);
-    store_ring_gpu(c, &args.ring, rows);
+    store_rings_gpu(c, &args.ring, 0, rows);
 }

@@ -298,11 +298,20 @@ INLINE_FN void codes_at(const int form, const uint8_t *q, const int j, Bytes w[2
     }
     Bytes v = b_load(q + 64 * j);
 #if defined(ON_GPU)
-    if (form >= E2M1 && most_of(form) < 128) { /* look up nibbles in place, in half the instructions */
+    if (form >= E2M1) { /* look up nibbles in place, in half the instructions */
         const uint32_t *t = (const uint32_t *)NUMBERS[form - IQ1];
         const uint32_t flipped = v ^ 0x88888888u;
-        const uint32_t low = choose_or_zero(t[0], t[1], v) + choose_or_zero(t[2], t[3], flipped);
-        const uint32_t high = choose_or_zero(t[0], t[1], v >> 16) + choose_or_zero(t[2], t[3], flipped >> 16);
+        auto look_up = [&](int shift) {
+            if (form != IQ4) {
+                return choose_or_zero(t[0], t[1], v >> shift) + choose_or_zero(t[2], t[3], flipped >> shift);
+            }
+            /* These values do not fit in the seven bits that choose_or_zero() takes, but their distances from 128 do. */
+            const uint32_t middle = 0x80808080u;
+            return middle - choose_or_zero(middle - t[0], middle - t[1], v >> shift) +
+                   choose_or_zero(t[2] - middle, t[3] - middle, flipped >> shift);
+        };
+        const uint32_t low = look_up(0);
+        const uint32_t high = look_up(16);
         w[0] = __byte_perm(low, high, 0x6420);
         w[1] = __byte_perm(low, high, 0x7531);
         return;

@@ -13,7 +13,15 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares, fill, resident_pool
-from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
+from meshmoe.lab.models.random_gguf import (
+    GGUF_SHAPES,
+    _attention,
+    _experts,
+    _norms,
+    byte_vocabulary,
+    quantized_tensors,
+    write_random_gguf,
+)
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool
 
@@ -21,7 +29,8 @@ DECODE = ([1], [1], [3], [1, 1], [1] * 4, [2, 1, 7], [1] * 16)
 """Passes: the rows of each text."""
 
 
-def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, **how):
+def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, kinds=(), **how):
+    """`kinds` has pairs of a part of a tensor's name and its type."""
     settings = {
         "attention.head_count": heads,
         "attention.head_count_kv": 1,
@@ -40,7 +49,11 @@ def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, 
         | _norms(attn_q_norm=head_dim, attn_k_norm=head_dim),
         experts=_experts(experts, hidden, hidden) | _norms(attn_norm=hidden, ffn_norm=hidden),
     )
-    checkpoint = Checkpoint.open(make_random_gguf(tmp_path / "small.gguf", shape, weights, 1))
+    tensors = quantized_tensors(shape.tensors(1), 1, weights)
+    for part, kind in kinds:
+        tensors |= {name: replace(tensor, kind=kind) for name, tensor in tensors.items() if part in name}
+    write_random_gguf(tmp_path / "small.gguf", shape.metadata(1) | byte_vocabulary(shape.vocabulary), tensors)
+    checkpoint = Checkpoint.open(tmp_path / "small.gguf")
     model = load_model(checkpoint, **how)
     return model.native, resident_pool(model, checkpoint)
 

@@ -51,6 +51,17 @@ def test_formats_with_several_heads_in_a_run(weights, hidden, multiprocessors, s
     assert different(*small_model(tmp_path, weights, hidden), gpu, [[1], [2, 1, 7], [70]]) == []
 
 
+@pytest.mark.parametrize(
+    ("hidden", "gate", "up", "multiprocessors", "shared_kib"),
+    [(256, "IQ4_XS", "Q4_K", 2, 99), (352, "Q8_0", "IQ4_NL", 132, 227), (352, "IQ4_NL", "Q8_0", 2, 64)],
+)
+def test_experts_whose_matrices_differ_in_format(hidden, gate, up, multiprocessors, shared_kib, tmp_path):
+    """352 outputs end in the middle of a thread block."""
+    model = small_model(tmp_path, "MXFP4", hidden, kinds=[("ffn_gate_exps", gate), ("ffn_up_exps", up)])
+    gpu = card_of(multiprocessors, shared_kib, early=shared_kib > 64)
+    assert different(*model, gpu, [[1], [3], [2, 1, 7], [150], [1]]) == []
+
+
 @pytest.mark.parametrize(("heads", "head_dim", "multiprocessors"), [(6, 128, 1), (2, 256, 132), (4, 192, 3)])
 def test_long_texts_are_shared_among_blocks(heads, head_dim, multiprocessors, tmp_path):
     """Decode prepares its own key and value, which come in pieces, and drafts cross the end of a chunk."""
@@ -87,20 +98,20 @@ def test_hyper_connections_and_pooled_keys_on_two_gpus(family, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("looped", "dtype", "options", "shared_kib"),
+    ("looped", "dtype", "options", "sizes"),
     [
-        (True, torch.float32, {}, 99),
-        (True, torch.bfloat16, {"weights": "4bit"}, 99),
-        (False, torch.float16, {"kv_cache_type": "q8_0"}, 64),
+        (True, torch.float32, {}, (4, 99)),
+        (True, torch.bfloat16, {"weights": "4bit"}, (132, 227)),
+        (False, torch.float16, {"kv_cache_type": "q8_0"}, (4, 64)),
     ],
 )
-def test_attention_residuals_and_relative_positions(looped, dtype, options, shared_kib, tmp_path):
+def test_attention_residuals_and_relative_positions(looped, dtype, options, sizes, tmp_path):
     """Sequences pass the window, the bias's extent and the end of a chunk. The model without a loop takes two GPUs."""
     checkpoint = Checkpoint.open(save_inkling(inkling_model(looped=looped), tmp_path))
     model = load_model(checkpoint, dtype, "lean", **options)
     pool = resident_pool(model, checkpoint)
     passes = [[2, 41], [1, 1], [1, 1], [1, 1], [3, 1], *([] if looped else [[1, 84], [1, 3]])]
-    gpus = [card_of(4, shared_kib) for _ in range(1 if looped else 2)]
+    gpus = [card_of(*sizes) for _ in range(1 if looped else 2)]
     ours = outputs(GpuResidentExperts(model.native, pool, equal_shares(model.native, 1 << 30, *gpus)), passes)
     assert all(map(torch.equal, ours, outputs(ResidentExperts(model.native, pool), passes)))
 

@@ -16,7 +16,7 @@ import trio
 from meshmoe.engine.backends.native.gpu import LOOK_S, GpuResidentExperts
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, differences, equal_shares, fill, resident_pool
-from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
+from meshmoe.lab.models.random_gguf import GGUF_SHAPES, byte_vocabulary, make_random_gguf, write_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.gpu import GpuError
@@ -33,6 +33,7 @@ from tests.engine.backends.native.windows import compare
 from tests.native.gpu.gpu_attention import GPU_SHAPES, has_the_librarys_bits
 from tests.native.schemes import SCHEMES
 from tests.node.support import SEEDED, open_test_mesh, written, written_alone
+from tests.replicas.models import REPLICAS
 
 pytestmark = pytest.mark.gpu
 
@@ -107,6 +108,18 @@ def test_bits_of_published_layers(name, weights, layers, gpu, tmp_path):
     model = load_model(checkpoint)
     pool = resident_pool(model, checkpoint)
     assert different(model.native, pool, gpu, [*DECODE, [256], [1], [4]], kv_bytes=1 << 30) == []
+
+
+@pytest.mark.parametrize("key", [key for key, replica in REPLICAS.items() if replica.small])
+def test_bits_of_published_replicas(key, gpu, tmp_path):
+    """The last long pass goes beyond every sliding window, and beyond the extent of Inkling's position bias."""
+    metadata, tensors = REPLICAS[key].model(REPLICAS[key].small)
+    vocabulary = byte_vocabulary(tensors["token_embd.weight"].shape[0])
+    write_random_gguf(tmp_path / "model.gguf", metadata | vocabulary, tensors)
+    checkpoint = Checkpoint.open(tmp_path / "model.gguf")
+    model = load_model(checkpoint)
+    passes = [*DECODE, [1], [1], [1200], [1], [1], [1], [4]]
+    assert different(model.native, resident_pool(model, checkpoint), gpu, passes, kv_bytes=8 << 30) == []
 
 
 def test_bits_behind_a_long_context(gpu, tmp_path):
