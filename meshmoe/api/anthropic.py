@@ -35,7 +35,7 @@ from meshmoe.api.prompt.chat_body import (
 )
 from meshmoe.api.prompt.chat_encoder import count_chat
 from meshmoe.api.prompt.chat_template import has_assistant_prefill
-from meshmoe.api.prompt.client_tools import anthropic_tool
+from meshmoe.api.prompt.client_tools import anthropic_tool, require_skippable
 from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, images_in, text_of, with_attached
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.request_body import JsonSchemaFormat, read_request, tokens_max
@@ -157,7 +157,7 @@ class _Toolbox:
     """A request's tools, which the blocks of its conversation load, add and remove.
 
     Raises:
-        RequestError: All tools are server-side, so the request depends on one of them.
+        RequestError: A tool's type is unknown, or all tools are server-side, so that the request depends on one.
     """
 
     def __init__(self, body: MessagesBody) -> None:
@@ -217,7 +217,9 @@ def _function(tool: OfferedTool) -> FunctionTool | None:
         examples = [f"Example input: {json_text(example)}" for example in tool.input_examples or ()]
         description = "\n".join(filter(None, [tool.description, *examples]))
         return FunctionTool(tool.name, description or None, tool.input_schema, tool.strict)
-    return anthropic_tool(tool.type, tool.name)
+    if (function := anthropic_tool(tool.type, tool.name)) is None:
+        require_skippable(tool.type)
+    return function
 
 
 _CHOICES: dict[str, Literal["auto", "required", "none"]] = {"auto": "auto", "any": "required", "none": "none"}

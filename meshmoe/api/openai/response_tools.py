@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from meshmoe.api.errors import wrong
 from meshmoe.api.prompt.chat_body import CustomFunction, CustomTool, FunctionTool, ToolName
-from meshmoe.api.prompt.client_tools import openai_tool
+from meshmoe.api.prompt.client_tools import openai_tool, require_skippable
 
 
 class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -34,7 +34,7 @@ class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
         """Convert the tool to a function called ``name``. Returns None for a server-side tool.
 
         Raises:
-            RequestError: Its parameters are not a JSON schema.
+            RequestError: Its type is unknown, or its parameters are not a JSON schema.
         """
         if self.type == "function":
             return FunctionTool(name, self.description, self.parameters, self.strict)
@@ -42,8 +42,11 @@ class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
             return CustomTool(CustomFunction(name, self.description, self.format)).function
         if self.type == "tool_search" and self.execution == "client":
             return FunctionTool(name, self.description, self.parameters)
-        hosted = str((self.environment or {}).get("type")).startswith("container")
-        return None if hosted else openai_tool(self.type)
+        if str((self.environment or {}).get("type")).startswith("container"):
+            return None
+        if (function := openai_tool(self.type)) is None:
+            require_skippable(self.type)
+        return function
 
 
 class _ToolReference(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from meshmoe.api.errors import unsupported
 from meshmoe.api.prompt.chat_body import FunctionTool
 
 _TEXT = {"type": "string"}
@@ -105,6 +106,19 @@ _OPENAI: dict[str, tuple[str, dict[str, Any]]] = {
         ),
     ),
 }
+
+_SKIPPED = (
+    *("web_search", "web_fetch_", "file_search", "tool_search", "mcp", "advisor_", "clock", "image_generation"),
+    *("code_execution_", "code_interpreter", "programmatic_tool_calling"),
+    *("computer", "browser_", "video_read"),
+)
+"""Prefixes of the types that run on a vendor's servers, or return only media. Agents offer them with every request."""
+
+
+def require_skippable(kind: str) -> None:
+    """Raise `RequestError` for the type of a tool that the model will not see, unless agents can do without it."""
+    if not kind.startswith(_SKIPPED):
+        raise unsupported("tools", f"a tool of type {kind[:64]!r} is not supported: send it as a function")
 
 
 def anthropic_tool(kind: str, name: str) -> FunctionTool | None:

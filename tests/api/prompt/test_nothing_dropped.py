@@ -161,3 +161,34 @@ def test_anthropics_compaction_keeps_its_tools_and_a_tool_its_examples(chatty):
 def test_a_call_in_a_users_message_is_refused(chatty):
     call = {"role": "user", "content": [{"type": "tool_use", "id": "a", "name": "f", "input": {}}]}
     assert "a tool_use block belongs" in ask(chatty, MESSAGES, call).text
+
+
+@pytest.mark.parametrize("path", [RESPONSES, MESSAGES, "/v1/chat/completions", "/api/chat"])
+def test_a_tool_of_unknown_type_is_refused_beside_a_function(chatty, path):
+    known = {RESPONSES: function("f"), MESSAGES: {"name": "f"}}.get(
+        path, {"type": "function", "function": {"name": "f"}}
+    )
+    answer = ask(chatty, path, USER, tools=[known, {"type": "hologram", "name": "show"}])
+    assert (answer.status_code, "'hologram'" in answer.text) == (400, True)
+
+
+@pytest.mark.parametrize(
+    ("path", "known", "kinds"),
+    [
+        (
+            RESPONSES,
+            function("f"),
+            "web_search web_search_2025_08_26 web_search_preview file_search tool_search mcp code_interpreter clock "
+            "image_generation programmatic_tool_calling computer computer_use_preview video_read",
+        ),
+        (
+            MESSAGES,
+            {"name": "f"},
+            "web_search_20260318 web_fetch_20260318 code_execution_20260521 advisor_20260301 mcp_toolset "
+            "tool_search_tool_bm25 computer_20251124 computer_toolset_20260801 browser_toolset_20260801",
+        ),
+    ],
+)
+def test_the_vendors_own_tools_are_skipped(chatty, path, known, kinds):
+    tools = [known, *({"type": kind} for kind in kinds.split())]
+    assert read(chatty, path, USER, tools=tools) == read(chatty, path, USER, tools=[known])
