@@ -11,7 +11,7 @@ from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from meshmoe.api.errors import unsupported, wrong
-from meshmoe.api.prompt.content import Content, attachments_of, with_attached
+from meshmoe.api.prompt.content import Content, attachments_of, with_attached, with_audio
 from meshmoe.api.prompt.reasoning import ON, effort_of, sets_reasoning, switches_in
 from meshmoe.api.prompt.request_body import TOP_LOGPROBS_MAX, GenerationFields
 from meshmoe.node.settings import RequestDefaults
@@ -181,7 +181,7 @@ class ChatMessage(msgspec.Struct, frozen=True):
         content: A string or a list of parts. It may be absent if there are tool calls.
         tool_calls: The calls that the assistant made.
         tool_call_id: The call that this message of role ``tool`` answers.
-        name: The name of the tool that answers.
+        name: The name of the author, or of the tool that answers.
         reasoning_content: The assistant's reasoning.
         reasoning: Another common name for ``reasoning_content``.
         refusal: The assistant's refusal, given instead of an answer.
@@ -189,6 +189,7 @@ class ChatMessage(msgspec.Struct, frozen=True):
         images: Images attached as in Ollama's API. They are moved to the end of ``content``.
         image: A single attached image, as some clients send it.
         image_url: Another name for ``image``.
+        audio: A spoken answer of a hosted model. It is moved to the end of ``content``.
     """
 
     role: str
@@ -203,9 +204,13 @@ class ChatMessage(msgspec.Struct, frozen=True):
     images: list[Any] | None = None
     image: Any = None
     image_url: Any = None
+    audio: Any = None
 
     def __post_init__(self) -> None:
-        """Move attached images into the content."""
+        """Move attached images and audio into the content."""
+        if self.audio is not None:
+            msgspec.structs.force_setattr(self, "content", with_audio(self.content, self.audio))
+            msgspec.structs.force_setattr(self, "audio", None)
         if attached := attachments_of(self):
             msgspec.structs.force_setattr(self, "content", with_attached(self.content, attached))
             for name in ("images", "image", "image_url"):

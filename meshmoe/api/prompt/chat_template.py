@@ -118,7 +118,7 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
     sight = sight or ChatImages()
     images = list[PreparedImage]()
     messages = [_plain(message, i, names, sight, images, new=i == new) for i, message in enumerate(body.messages)]
-    messages = _without_emptied(messages, body.messages)
+    messages = _without_emptied(_with_authors(messages, body), body.messages)
     going_on = bool(body.continue_final_message)
     if going_on and body.add_generation_prompt:
         raise unsupported("continue_final_message", "it cannot be combined with add_generation_prompt")
@@ -143,6 +143,24 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
 def _supports_tools(tokenizer: Any) -> bool:
     form = tool_format_of(tokenizer)
     return getattr(tokenizer, "response_template", None) is not None or (form is not None and form.calls_tools)
+
+
+def _with_authors(messages: Messages, body: ChatBody) -> Messages:
+    """Begin each message that has a ``name`` with it, because hardly any template shows that field.
+
+    A model would imitate a name before its own answers, so those get one only if several assistants take part.
+    """
+    assistants = {original.name for original in body.messages if original.role == "assistant" and original.name}
+    named = Messages()
+    for message, original in zip(messages, body.messages, strict=True):
+        name = (original.name or "").replace(IMAGE, "")
+        is_continued = body.continue_final_message and message is messages[-1]
+        is_models_own = message["role"] == "assistant" and (len(assistants) < 2 or is_continued)
+        is_shown = name.lower() not in ("", original.role) and message["role"] != "tool" and not is_models_own
+        named.append(
+            {**message, "content": f"{name}: {message['content']}"} if is_shown and message["content"] else message
+        )
+    return named
 
 
 def _without_emptied(messages: Messages, originals: list[ChatMessage]) -> Messages:

@@ -163,6 +163,17 @@ def with_attached(content: Content | None, images: list[Any] | None) -> Content 
     return [*parts, *({"type": "image", "source": each} for each in images)]
 
 
+def with_audio(content: Content | None, audio: Any) -> Content | None:
+    """Append the ``audio`` field of a message to its content: as its transcript, or else as an unreadable part."""
+    if not _is_set(audio):
+        return content
+    transcript = audio.get("transcript") if isinstance(audio, dict) else None
+    if transcript and transcript == content:
+        return content
+    parts = content if isinstance(content, list) else [{"type": "text", "text": content or ""}]
+    return [*parts, {"type": "audio", "content": transcript or None}]
+
+
 _BILLING_LINE = re.compile(
     r"^[ \t]*x-anthropic-billing-header:(?:(?:[ \t]*[\w-]+=[^;\s]*;?)+[ \t]*|.*)[\r\n]*", re.IGNORECASE | re.MULTILINE
 )

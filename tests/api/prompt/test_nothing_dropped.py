@@ -16,6 +16,7 @@ from tests.api.serving import Served
 
 RESPONSES = "/v1/responses"
 MESSAGES = "/v1/messages"
+CHAT = "/v1/chat/completions"
 USER = {"role": "user", "content": "And now?"}
 ANSWER = {"role": "assistant", "content": "So."}
 
@@ -46,7 +47,7 @@ def function(name: str) -> dict[str, Any]:
     return {"type": "function", "name": name, "parameters": {"type": "object"}}
 
 
-@pytest.mark.parametrize("path", [RESPONSES, MESSAGES, "/v1/chat/completions"])
+@pytest.mark.parametrize("path", [RESPONSES, MESSAGES, CHAT])
 @pytest.mark.parametrize("role", ["system", "user", "assistant"])
 @pytest.mark.parametrize("fields", [{}, {"shape": "round"}, {"text": "See", "shape": "round"}])
 def test_a_block_of_unknown_type_is_refused_wherever_it_is(chatty, path, role, fields):
@@ -163,7 +164,7 @@ def test_a_call_in_a_users_message_is_refused(chatty):
     assert "a tool_use block belongs" in ask(chatty, MESSAGES, call).text
 
 
-@pytest.mark.parametrize("path", [RESPONSES, MESSAGES, "/v1/chat/completions", "/api/chat"])
+@pytest.mark.parametrize("path", [RESPONSES, MESSAGES, CHAT, "/api/chat"])
 def test_a_tool_of_unknown_type_is_refused_beside_a_function(chatty, path):
     known = {RESPONSES: function("f"), MESSAGES: {"name": "f"}}.get(
         path, {"type": "function", "function": {"name": "f"}}
@@ -178,17 +179,45 @@ def test_a_tool_of_unknown_type_is_refused_beside_a_function(chatty, path):
         (
             RESPONSES,
             function("f"),
-            "web_search web_search_2025_08_26 web_search_preview file_search tool_search mcp code_interpreter clock "
-            "image_generation programmatic_tool_calling computer computer_use_preview video_read",
+            (
+                "web_search web_search_2025_08_26 web_search_preview file_search tool_search mcp code_interpreter clock "
+                "image_generation programmatic_tool_calling computer computer_use_preview video_read"
+            ),
         ),
         (
             MESSAGES,
             {"name": "f"},
-            "web_search_20260318 web_fetch_20260318 code_execution_20260521 advisor_20260301 mcp_toolset "
-            "tool_search_tool_bm25 computer_20251124 computer_toolset_20260801 browser_toolset_20260801",
+            (
+                "web_search_20260318 web_fetch_20260318 code_execution_20260521 advisor_20260301 mcp_toolset "
+                "tool_search_tool_bm25 computer_20251124 computer_toolset_20260801 browser_toolset_20260801"
+            ),
         ),
     ],
 )
 def test_the_vendors_own_tools_are_skipped(chatty, path, known, kinds):
     tools = [known, *({"type": kind} for kind in kinds.split())]
     assert read(chatty, path, USER, tools=tools) == read(chatty, path, USER, tools=[known])
+
+
+@pytest.mark.parametrize("role", ["system", "user", "assistant"])
+def test_the_model_can_tell_the_authors_of_one_role_apart(chatty, role):
+    first = {"role": role, "name": "Ada", "content": "Tea."}
+    second = {"role": role, "name": "Ben", "content": "Coffee."}
+    prompt = read(chatty, CHAT, USER, first, second, USER)
+    assert ("Ada: Tea." in prompt, "Ben: Coffee." in prompt) == (True, True)
+
+
+def test_the_name_of_a_role_or_of_the_only_assistant_changes_nothing(chatty):
+    named = read(chatty, CHAT, USER | {"name": "user"}, ANSWER | {"name": "agent"}, USER)
+    assert named == read(chatty, CHAT, USER, ANSWER, USER)
+
+
+def test_the_audio_of_a_message_is_read_noted_or_refused(chatty):
+    def spoken(**audio):
+        return {"role": "assistant", "audio": {"id": "audio_1", **audio}}
+
+    assert read(chatty, CHAT, USER, spoken(transcript="So."), USER) == read(chatty, CHAT, USER, ANSWER, USER)
+    assert read(chatty, CHAT, USER, ANSWER | {"audio": None}, USER) == read(chatty, CHAT, USER, ANSWER, USER)
+    assert "[audio: " in read(chatty, CHAT, USER, spoken(), USER)
+    answer = ask(chatty, CHAT, USER | {"audio": {"data": "UklGRg==", "format": "wav"}})
+    assert (answer.status_code, "'audio'" in answer.text) == (400, True)
