@@ -539,8 +539,9 @@ def _text(message: ChatMessage, index: int, sight: ChatImages, images: list[Prep
         # Refusing an older message would block the conversation forever, so the model gets a note instead.
         return f"[{kind}: it cannot be read]" if image and not sight.unsupported_reason else f"[{kind}: {BLIND} only]"
 
-    is_system = _ROLES[message.role] == "system"
-    return text_of(without_billing_line(message.content) if is_system else message.content, instead)
+    role = _ROLES[message.role]
+    content = without_billing_line(message.content) if role == "system" else message.content
+    return text_of(content, instead, separates=role == "tool")
 
 
 def _refusal(what: str, index: int, field: str) -> RequestError:

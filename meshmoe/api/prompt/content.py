@@ -77,13 +77,14 @@ IMAGE = "\ufdd0"
 """Placeholder for an image in a message's text. It is a Unicode noncharacter, and is removed from user input."""
 
 
-def text_of(content: Content, instead: Callable[[str, ContentPart | None], str]) -> str:
+def text_of(content: Content, instead: Callable[[str, ContentPart | None], str], *, separates: bool = False) -> str:
     """Return the text of a message.
 
     Args:
         content: The message's content.
         instead: Returns the replacement for anything that is not text, or raises to refuse it. It is called with the
             type of the part, and with the image if it is one.
+        separates: Whether text parts that would touch get a newline between them, as the items of a tool's result do.
     """
     if isinstance(content, str):
         return content.replace(IMAGE, "")
@@ -100,7 +101,8 @@ def text_of(content: Content, instead: Callable[[str, ContentPart | None], str])
             pieces = (each.replace(IMAGE, "") if isinstance(each, str) else instead(kind, each) for each in found)
             text = "\n".join(filter(None, pieces))
         if text:
-            if (after_block or is_block) and result[-1:] not in ("", "\n"):
+            would_touch = separates and all(char.strip() not in ("", IMAGE) for char in (result[-1:], text[0]))
+            if (after_block or is_block or would_touch) and result[-1:] not in ("", "\n"):
                 result += "\n"
             result += text
             after_block = is_block

@@ -180,8 +180,8 @@ def test_a_tool_of_unknown_type_is_refused_beside_a_function(chatty, path):
             RESPONSES,
             function("f"),
             (
-                "web_search web_search_2025_08_26 web_search_preview file_search tool_search mcp code_interpreter clock "
-                "image_generation programmatic_tool_calling computer computer_use_preview video_read"
+                "web_search web_search_2025_08_26 web_search_preview file_search tool_search mcp code_interpreter "
+                "clock image_generation programmatic_tool_calling computer computer_use_preview video_read"
             ),
         ),
         (
@@ -221,3 +221,14 @@ def test_the_audio_of_a_message_is_read_noted_or_refused(chatty):
     assert "[audio: " in read(chatty, CHAT, USER, spoken(), USER)
     answer = ask(chatty, CHAT, USER | {"audio": {"data": "UklGRg==", "format": "wav"}})
     assert (answer.status_code, "'audio'" in answer.text) == (400, True)
+
+
+@pytest.mark.parametrize("path", [RESPONSES, MESSAGES, CHAT])
+def test_the_items_of_a_tools_result_do_not_run_together(chatty, path):
+    items = [{"type": "text", "text": "12"}, {"type": "text", "text": "34"}]
+    results = {
+        RESPONSES: {"type": "function_call_output", "call_id": "c", "output": items},
+        MESSAGES: {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", "content": items}]},
+        CHAT: {"role": "tool", "tool_call_id": "c", "content": items},
+    }
+    assert "12\n34" in read(chatty, path, USER, results[path])
