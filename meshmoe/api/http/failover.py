@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
@@ -29,6 +30,8 @@ from meshmoe.node.local.registry import Selection
 from meshmoe.node.local.residency import MemoryInUseError
 from meshmoe.node.local.spreading import CannotStandInError, Spreading
 from meshmoe.transport.messages import ForwardedDefaults, Patience, RequestHead, ResponseHead
+
+logger = logging.getLogger(__name__)
 
 _RETURN_S_MAX = 60.0
 """After a switch of the mesh's model, how long a request waits for the node that it has used to serve again."""
@@ -242,7 +245,7 @@ class Failover:
                 raise PeerError(f"{attempt.node} sent an invalid reply")
             self._failure = _failure_in(output.head, attempt)
             if attempt.expected is None and output.head.copy is not None:
-                self._registry.references.put(self._selection.name, Reference(attempt.node, output.head.copy))
+                self._adopt(Reference(attempt.node, output.head.copy))
             headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in output.head.headers]
             await send({"type": "http.response.start", "status": output.head.status, "headers": headers})
             while True:
@@ -250,6 +253,18 @@ class Failover:
                 if not output.more:
                     return
                 output = await read()
+
+    def _adopt(self, reference: Reference) -> None:
+        """Record the copy that has answered. Warn if it replaces a damaged one, with which it cannot be compared."""
+        name = self._selection.name
+        known = self._registry.references.get(name)
+        damaged = [attempt.node for attempt, why in self._failures.items() if why is Failure.DAMAGED]
+        if damaged and (known is None or known.copy is None):
+            message = (
+                "%s is damaged on %s and has never answered, so it now means the copy on %s, whose revision may differ"
+            )
+            logger.warning(message, name, damaged[0], reference.node)
+        self._registry.references.put(name, reference)
 
     def _note_absent_reference(self) -> None:
         name, _, entry, _ = self._selection

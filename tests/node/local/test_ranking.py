@@ -131,6 +131,24 @@ def test_a_copy_that_has_never_worked_fails_over(tmp_path):
     play(tmp_path, scenario)
 
 
+@pytest.mark.parametrize("is_own", [True, False])
+def test_the_copy_that_replaces_one_that_never_worked_is_named_once_and_kept(tmp_path, caplog, is_own):
+    async def scenario(mesh):
+        first = await mesh.start("first", Machine((FINDER,), is_damaged=True))
+        desk = first if is_own else await mesh.start("desk", Machine())
+        await mesh.start("attic", Machine((OTHER_FINDER,)))
+        answer = await desk.ask("finder")
+        await mesh.start("other", Machine((FINDER,)))
+        await mesh.stop(desk.name)
+        desk = await mesh.start(desk.name, desk.machine)
+        assert answer == await desk.ask("finder") == (200, ["Org/Finder", "2", "x86", 100])
+        await mesh.stop("attic")
+        assert (await desk.ask("finder"))[0] == 503
+
+    play(tmp_path, scenario)
+    assert caplog.text.count("damaged on first and has never answered, so it now means the copy on attic") == 1
+
+
 def test_while_the_reference_is_off_a_refusal_names_it_until_it_gives_up_the_model(tmp_path):
     async def scenario(mesh):
         await mesh.start("attic", Machine((FINDER,)))
