@@ -16,6 +16,7 @@ import re
 import sys
 import unicodedata
 import zipfile
+from functools import partial
 from html.parser import HTMLParser
 from typing import Any
 
@@ -40,6 +41,18 @@ _COMPOUND_FILE = b"\xd0\xcf\x11\xe0"
 
 _LOOKALIKES = re.compile("[\u2f00-\u2fd5\ufb00-\ufb06]")
 """Chinese radicals and Latin ligatures, which PDF producers write for the characters that share their glyphs."""
+
+_WORD_REWRITES = (
+    (rb"(</?w:)(?:fldSimple|ruby|rubyBase|dir|bdo)\b", rb"\1smartTag"),
+    (rb"(</?w:)cr\b", rb"\1br"),
+    (rb"(</?w:)ptab\b", rb"\1tab"),
+    (rb'<w:br w:type="(?:page|column)"', b"<w:br"),
+    (rb"(</?w:)vMerge\b", rb"\1noWrap"),
+)
+"""Replacements for markup whose text or spacing mammoth drops, by markup that it reads.
+
+The last one keeps the cells below a merged one as empty cells, so that the others stay in their columns.
+"""
 
 
 class _RefusalError(Exception):
@@ -94,23 +107,53 @@ def _page_text(document: Any, index: int) -> str:
         page.flatten()
         page.close()
         page = document[index]
-    text: str = page.get_textpage().get_text_range()
+    characters = page.get_textpage()
+    text = re.sub("[0-9]{2,}", partial(_split_stacked_digits, characters), characters.get_text_range())
     page.close()
     text = re.sub("[\x02\ufffe]", "-", text.replace("\r\n", "\n"))  # PDFium's marks for a hyphen at the end of a line
     return _LOOKALIKES.sub(lambda found: unicodedata.normalize("NFKC", found[0]), text).replace("\0", "").strip()
 
 
+def _split_stacked_digits(characters: Any, number: re.Match[str]) -> str:
+    """Put digits on separate lines if they are so on the page. PDFium takes a column of them for vertical writing."""
+    from pypdfium2 import raw
+
+    def is_below(upper: int, lower: int) -> bool:
+        first, second = (raw.FPDFText_GetCharIndexFromTextIndex(characters, at) for at in (upper, lower))
+        if min(first, second) < 0 or raw.FPDFText_GetCharAngle(characters, second):
+            return False
+        _, bottom, _, _ = characters.get_charbox(first)
+        _, _, _, top = characters.get_charbox(second)
+        return bool(top < bottom)
+
+    start, end = number.span()
+    if not is_below(start, end - 1):
+        return number[0]
+    return "".join(number.string[at] + "\n" * is_below(at, at + 1) for at in range(start, end - 1)) + number[0][-1]
+
+
+def _rewritten_markup(data: bytes) -> io.BytesIO:
+    """Return a Word file without its images, and with `_WORD_REWRITES` applied."""
+    file = io.BytesIO()
+    with zipfile.ZipFile(io.BytesIO(data)) as archive, zipfile.ZipFile(file, "w") as rewritten:
+        members = [member for member in archive.infolist() if member.filename.endswith((".xml", ".rels"))]
+        if not any(member.filename.startswith("word/") for member in members):
+            raise _RefusalError("is neither a PDF, a Word file nor text: save it as one of these")
+        if sum(member.file_size for member in members) > _XML_BYTES_MAX:
+            raise _RefusalError(TOO_LONG)
+        for member in members:
+            markup = archive.read(member)
+            for pattern, replacement in _WORD_REWRITES:
+                markup = re.sub(pattern, replacement, markup)
+            rewritten.writestr(member.filename, markup)
+    return file
+
+
 def _word_text(data: bytes) -> str:
     import mammoth
 
-    with zipfile.ZipFile(io.BytesIO(data)) as archive:
-        members = archive.infolist()
-    if not any(member.filename.startswith("word/") for member in members):
-        raise _RefusalError("is neither a PDF, a Word file nor text: save it as one of these")
-    if sum(member.file_size for member in members if member.filename.endswith((".xml", ".rels"))) > _XML_BYTES_MAX:
-        raise _RefusalError(TOO_LONG)
     converted = mammoth.convert_to_html(
-        io.BytesIO(data),
+        _rewritten_markup(data),
         convert_image=mammoth.images.img_element(lambda _: {}),
         include_embedded_style_map=False,
         external_file_access=False,
@@ -132,7 +175,8 @@ class _PlainText(HTMLParser):
         self._pieces: list[str] = []
         self._lists: list[int | None] = []
         """For each open list, the number of its latest item; None if it has bullets."""
-        self._open_cells = 0
+        self._open_cells: list[int] = []
+        """For each open cell, the number of columns that it spans."""
         self._is_item_empty = False
         self._link = ""
 
@@ -152,7 +196,7 @@ class _PlainText(HTMLParser):
             self._pieces.append("- " if number is None else f"{number + 1}. ")
             self._is_item_empty = True
         elif tag in ("td", "th"):
-            self._open_cells += 1
+            self._open_cells.append(int(attributes.get("colspan") or 1))
         elif tag == "tr":
             self._break("\n")
             self._pieces.append("|")
@@ -171,15 +215,16 @@ class _PlainText(HTMLParser):
         if tag in ("ul", "ol"):
             self._lists.pop()
         elif tag in ("td", "th"):
-            self._open_cells -= 1
-            self._pieces.append(" |")
+            self._pieces.append(" |" * self._open_cells.pop())
         elif tag == "s":
             self._pieces.append("~~")
-        elif tag == "a" and self._link[:1] not in ("", "#") and self._pieces[-1:] != [self._link]:
-            self._pieces.append(f" ({self._link})")
+        elif tag == "a":
+            if self._link[:1] not in ("", "#") and self._pieces[-1:] != [self._link]:
+                self._pieces.append(f" ({self._link})")
+            self._link = ""
 
     def handle_data(self, data: str) -> None:
-        if data != "↑":  # the link from a footnote back to its place
+        if not self._link.startswith(("#footnote-ref-", "#endnote-ref-")):  # the link from a footnote back to its place
             self._pieces.append(data)
             self._is_item_empty = False
             self.has_words |= bool(data.strip())

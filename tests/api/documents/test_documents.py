@@ -110,6 +110,45 @@ def test_a_word_file_has_its_insertions_and_footnotes_but_not_its_deletions(serv
     assert extract(served, word_of(body, footnotes=note)).json()["text"] == "new^[1]\n\n1. Source"
 
 
+def run_of(text):
+    return f"<w:r><w:t>{text}</w:t></w:r>"
+
+
+def test_no_text_of_a_word_file_is_dropped_or_joined(served):
+    paragraphs = {
+        "Ann": f'<w:fldSimple w:instr="MERGEFIELD name">{run_of("Ann")}</w:fldSimple>',
+        "漢": f"<w:r><w:ruby><w:rt>{run_of('かん')}</w:rt><w:rubyBase>{run_of('漢')}</w:rubyBase></w:ruby></w:r>",
+        "שלום": f'<w:dir w:val="rtl">{run_of("שלום")}</w:dir>',
+        "1\n2\t3\n4": "<w:r><w:cr/></w:r>".join([run_of(1), run_of(2)])
+        + '<w:r><w:ptab/><w:t>3</w:t><w:br w:type="page"/><w:t>4</w:t></w:r>',
+        "↑": run_of("↑"),
+    }
+    body = "".join(f"<w:p>{markup}</w:p>" for markup in paragraphs.values())
+    assert extract(served, word_of(body)).json()["text"].split("\n\n") == list(paragraphs)
+
+
+def test_cells_beside_merged_ones_stay_in_their_columns(served):
+    def cell(text, properties=""):
+        return f"<w:tc><w:tcPr>{properties}</w:tcPr><w:p>{run_of(text)}</w:p></w:tc>"
+
+    rows = [
+        cell("EU", '<w:vMerge w:val="restart"/>') + cell("Cable") + cell(12),
+        cell("", "<w:vMerge/>") + cell("Hub") + cell(7),
+        cell("Total", '<w:gridSpan w:val="2"/>') + cell(19),
+    ]
+    table = "<w:tbl>" + "".join(f"<w:tr>{row}</w:tr>" for row in rows) + "</w:tbl>"
+    lines = extract(served, word_of(table)).json()["text"].replace(" ", "").splitlines()
+    assert lines == ["|EU|Cable|12|", "||Hub|7|", "|Total||19|"]
+
+
+def test_a_column_of_digits_in_a_pdf_is_not_one_number_but_a_rotated_number_is(served):
+    cells = [(50, 700, b"Net"), (50, 680, b"Tax"), (50, 660, b"Tip"), (200, 700, b"10"), (200, 680, b"2")]
+    content = b"".join(b"BT /F 12 Tf %d %d Td (%s) Tj ET " % cell for cell in [*cells, (200, 660, b"3")])
+    rotated = b"BT /F 12 Tf 0 -1 1 0 50 600 Tm (2024) Tj ET"
+    words = extract(served, pdf_of(content + rotated)).json()["text"].split()
+    assert words == ["Net", "Tax", "Tip", "10", "2", "3", "2024"]
+
+
 @pytest.mark.parametrize("path", PARTS)
 def test_every_api_reads_a_file_once_and_refuses_a_bad_one_only_while_it_is_new(served, path, monkeypatch):
     part = PARTS[path](encoded(pdf_of(b"BT /F 12 Tf 50 700 Td (It is so.) Tj ET")))
