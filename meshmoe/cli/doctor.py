@@ -23,6 +23,7 @@ import psutil
 from rich.console import Console
 
 from meshmoe import __version__
+from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.options import socket_option
@@ -151,9 +152,10 @@ def _show(finding: Finding) -> None:
     console = Console(highlight=False, soft_wrap=True)
     mark, style = _MARKS[finding.state]
     console.print(f"[{style}]{mark}[/]", end="  ")
-    console.print(f"{_TITLES.get(finding.what, finding.what)}: {finding.text}", markup=False)
+    console.print(f"{_TITLES.get(finding.what, finding.what)}: {addressed(finding.text)}", markup=False)
     if finding.advice:
-        console.print(f"      {finding.advice}", markup=False, style="dim" if finding.state == "ok" else None)
+        advice = addressed(finding.advice)
+        console.print(f"      {advice}", markup=False, style="dim" if finding.state == "ok" else None)
 
 
 class Finding(msgspec.Struct):

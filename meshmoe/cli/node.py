@@ -12,6 +12,7 @@ import click
 import msgspec
 
 from meshmoe.admission.status import TokenStatus
+from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import option, socket_option
 from meshmoe.core.errors import ConfigError, NoNodeError, RequestError, raise_if_error
@@ -115,7 +116,7 @@ def list_tokens(socket_path: Path, as_json: bool) -> None:
 def revoke(socket_path: Path, token_id: str) -> None:
     """Invalidate a token. TOKEN is its id from `meshmoe token list`, or the start of it."""
     NodeClient(socket_path).get(f"/mesh/tokens/{quote(token_id, safe='')}", "DELETE")
-    click.echo("revoked; nodes that joined with it are still members: `meshmoe expel NODE` removes one")
+    click.echo(addressed("revoked; nodes that joined with it are still members: `meshmoe expel NODE` removes one"))
 
 
 @token.command()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rich.console import Console
 
+from meshmoe.cli.advice import addressed
 from meshmoe.core.files import read_settings
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
@@ -178,7 +179,7 @@ def _holdings_note(status: NodeStatus) -> str:
         return f"loading has finished: {status.node} holds the whole model, and can serve it without other nodes"
     held = f"{me.experts_held:,} of {status.model.experts:,} {status.part}s ({format_size(me.held_bytes)})"
     if me.experts_held < status.experts_wanted:
-        why = me.disk_problem or "see `meshmoe status`"
+        why = me.disk_problem or addressed("see `meshmoe status`")
         return f"loading has paused: {status.node} holds {held}, and should hold {status.experts_wanted:,}: {why}"
     return f"loading has finished: {status.node} holds {held}, and relies on the other nodes for the rest"
 

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import click
 import pytest
+from msgspec.structs import replace
 
 import meshmoe
 from meshmoe.cli.advice import NODE_COMMANDS
+from meshmoe.cli.doctor import Finding
 from meshmoe.cli.main import cli
 
 PACKAGE = Path(meshmoe.__file__).parent
@@ -92,3 +94,20 @@ def test_advice_reaches_the_node_that_was_asked(served, invoke, tmp_path, monkey
 def test_without_a_node_the_advice_starts_one_at_that_socket(invoke, tmp_path, command):
     assert "`meshmoe join`" in invoke(*command).stderr
     assert f"`meshmoe join --socket {tmp_path}/x`" in invoke(*command, "--socket", f"{tmp_path}/x").stderr
+
+
+def test_advice_in_the_status_reaches_its_node_unless_it_is_for_another(served, invoke, tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHMOE_SOCKET", str(tmp_path / "other.sock"))
+    monkeypatch.setattr("meshmoe.cli.views.status_view.WIDTH_CHARS", 400)
+    warning = "run `meshmoe list`, or `meshmoe leave` on it"
+    status = replace(served.service.status(), model_warning=warning)
+    monkeypatch.setattr(served.service, "status", lambda: status)
+    shown = invoke("status", "--socket", str(served.path)).stdout
+    advised, other = re.findall(r"`meshmoe ([^`]*)`", shown)
+    assert "served by the mesh" in invoke(*shlex.split(advised)).stdout
+    assert other == "leave"
+
+
+def test_the_doctor_advises_a_node_at_the_socket_that_it_has_examined(invoke, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.cli.doctor.machine_findings", lambda *_, **__: [Finding("cpu", "fail", "too old")])
+    assert f"`meshmoe join --socket {tmp_path}/x`" in invoke("doctor", "--socket", f"{tmp_path}/x").stdout

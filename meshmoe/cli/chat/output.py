@@ -35,7 +35,7 @@ def hint(text: str) -> None:
 
 def warn(text: str) -> None:
     """Print a yellow line on standard error."""
-    click.secho(text, fg="yellow", err=True, color=None if _has_escape_codes(2) else False)
+    click.secho(addressed(text), fg="yellow", err=True, color=None if _has_escape_codes(2) else False)
 
 
 class Output:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import click
 import msgspec
 
+from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.models import available_name, describe
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
@@ -159,7 +160,7 @@ def ps(socket_path: Path) -> None:
     if rows:
         _print(rows)
     else:
-        click.echo("no model is loaded yet: see `meshmoe status`")
+        click.echo(addressed("no model is loaded yet: see `meshmoe status`"))
 
 
 def _running(name: str, size_bytes: int, tokens: int, nodes: list[str], until: str) -> dict[str, str]:

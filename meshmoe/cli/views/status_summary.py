@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from rich.cells import cell_len
 from rich.text import Text
 
+from meshmoe.cli.advice import addressed
 from meshmoe.cli.views.connections import describe_connections
 from meshmoe.core.ids import in_runs, in_words
 from meshmoe.core.units import format_age, format_duration, format_size
@@ -75,7 +76,7 @@ def summary_lines(status: NodeStatus, width: int, height: int | None = None, *, 
         counts = ", ".join(f"{count} {state}" for state, count in states.most_common())
         lines.append(Text(textwrap.shorten(f"... and {len(omitted)} more ({counts})", width), "dim"))
     if legend:
-        hint = Text("* is this node. `meshmoe status -v` shows the details.", "dim")
+        hint = Text("* is this node. The option -v shows the details.", "dim")
         _cut(hint, width)
         lines += [Text(), hint]
     return lines
@@ -377,7 +378,7 @@ def plural(count: int, noun: str) -> str:
 
 def labeled(label: str, text: str, width: int, style: str = "") -> Iterator[Text]:
     """Yield ``text`` wrapped to ``width`` columns, in a column to the right of ``label``."""
-    for line in textwrap.wrap(_printable(text), max(1, width - _LABEL_CHARS), break_on_hyphens=False):
+    for line in textwrap.wrap(_printable(addressed(text)), max(1, width - _LABEL_CHARS), break_on_hyphens=False):
         yield Text.assemble((f"{label:<{_LABEL_CHARS}}", "bold"), (line, style))
         label = ""
 

@@ -223,7 +223,7 @@ class Availability:
             return ""
         advice = "start another node with --model and the model's files"
         advice += f", or {more}" if short_bytes else ", or wait until the others have made their copies"
-        return f"it has the only copy of {self._amount(nowhere)}; {advice}. `meshmoe leave` hands them over first"
+        return f"it has the only copy of {self._amount(nowhere)}; {advice}. `meshmoe leave` on it hands them over first"
 
     def _short_bytes(self, nodes: Sequence[NodeView]) -> int:
         """Return the memory that some nodes lack to hold every expert once. Each can only hold whole experts."""

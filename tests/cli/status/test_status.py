@@ -55,7 +55,7 @@ def test_the_summary(served: Served, invoke: Invoke) -> None:
         "* a                     alive    unknown  8.00 MiB  50% of 0-1        -",
         "  b-with-a-longer-name  suspect  unknown  6.00 MiB  38% of 0-1  1.25 ms",
         "",
-        "* is this node. `meshmoe status -v` shows the details.",
+        "* is this node. The option -v shows the details.",
     ]
 
 
