@@ -127,7 +127,9 @@ def run(
     is_message = (
         chat or file is not None or system_prompt is not None or bool(images) or bool(sampling.get("reasoning"))
     )
-    is_named = model is None and prompt is not None and _is_name(prompt, is_message and not words, is_interactive)
+    # A chat message may be any word. So may a line of a loop's input, or a prompt for which JSON is wanted.
+    expects_prompt = not words and (is_message or _is_read_by_loop() or (as_json and not _is_piped()))
+    is_named = model is None and prompt is not None and _is_name(prompt, expects_prompt, is_interactive)
     if own_socket is not None and lacks_node(own_socket):
         from meshmoe.cli.starting.background import start_node  # too slow to import for every prompt
 
@@ -207,11 +209,11 @@ def run(
         warn("The text was cut off, because the context is full.")
 
 
-def _is_name(word: str, is_message: bool, is_interactive: bool) -> bool:
-    """Return whether the first argument is meant as a model's name. A chat message may be any ordinary word."""
+def _is_name(word: str, expects_prompt: bool, is_interactive: bool) -> bool:
+    """Return whether the first argument is meant as a model's name."""
     if is_interactive and may_be_name(word) and load_chat(word) is not None:
         return False
-    return is_model_name(word) if is_message else may_be_model(word)
+    return is_model_name(word) if expects_prompt else may_be_model(word)
 
 
 def _leading_model(client: Client, first: str, flag: str | None, socket_path: Path | None) -> str | None:
@@ -265,21 +267,29 @@ _FIRST_PIPED_S = 3.0
 neither write to nor close."""
 
 
+def _is_piped() -> bool:
+    """Return whether standard input is a pipe, a socket or a file."""
+    try:
+        kind = os.fstat(sys.stdin.fileno()).st_mode
+    except (AttributeError, OSError, ValueError):  # standard input is closed
+        return False
+    return stat.S_ISREG(kind) or stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind)
+
+
+def _is_read_by_loop() -> bool:
+    """Return whether a shell loop is reading the lines of piped or redirected input."""
+    if not _is_piped():
+        return False
+    number = sys.stdin.fileno()
+    has_begun = stat.S_ISREG(os.fstat(number).st_mode) and os.lseek(number, 0, os.SEEK_CUR) > 0
+    return has_begun or system.is_input_read_by_shell_loop()
+
+
 def _piped() -> str:
     """Read piped or redirected input. Returns an empty string if there is none."""
-    try:
-        number = sys.stdin.fileno()
-        kind = os.fstat(number).st_mode
-        begun = stat.S_ISREG(kind) and os.lseek(number, 0, os.SEEK_CUR) > 0  # a shell loop is reading its lines
-    except (AttributeError, OSError, ValueError):  # standard input is closed
+    if not _is_piped() or _is_read_by_loop():
         return ""
-    if (
-        begun
-        or system.is_input_read_by_shell_loop()
-        or not (stat.S_ISREG(kind) or stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind))
-    ):
-        return ""
-    if not system.wait_readable(number, _FIRST_PIPED_S):
+    if not system.wait_readable(sys.stdin.fileno(), _FIRST_PIPED_S):
         click.echo("nothing arrived on standard input: continuing without it (use `-` as PROMPT to wait)", err=True)
         return ""
     with stdin_errors():

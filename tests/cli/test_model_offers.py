@@ -101,6 +101,12 @@ def test_a_lone_word_that_names_no_model_is_refused_unless_it_is_a_message(serve
     assert "No model is named" not in invoke("run", name, "--chat", "--max-tokens", "1").stderr
 
 
+@pytest.mark.parametrize("words", [["NASA"], ["std::vector"], ["ann@example.com"], ["src/"], ["once", "--json"]])
+def test_a_word_that_cannot_be_meant_as_a_model_stays_a_prompt(served, invoke, words):
+    assert invoke("run", *words, "--max-tokens", "1").exit_code == 0
+    assert len(served.service.requests) == 1
+
+
 def test_a_name_can_be_sent_as_a_prompt(served, invoke):
     assert invoke("run", "--model", "default", "and/or", "--max-tokens", "1").exit_code == 0
 

@@ -500,6 +500,7 @@ def test_a_pipe_into_which_nobody_writes(served: Served, tmp_path: Path) -> None
     ("script", "asked"),
     [
         ("printf '1\\n2\\n' | while read n; do %s run $n --max-tokens 1; done", ["1", "2"]),
+        ("printf 'once\\n' | while read word; do %s run $word --max-tokens 1; done", ["once"]),
         ("printf '1\\n' | { %s run Say --max-tokens 1; }", ["1\nSay"]),
     ],
 )

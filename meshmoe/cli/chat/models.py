@@ -16,6 +16,7 @@ from meshmoe.cli.chat.output import hint
 from meshmoe.core.errors import ConfigError, NoNodeError, NotReadyError, RequestError, UnknownModelError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
+from meshmoe.model.hub.names import library_name
 from meshmoe.node.models.matching import NAME_CHARS_MAX, is_default
 from meshmoe.node.models.recommended import name_to_pull, recommended_model
 
@@ -38,8 +39,8 @@ _MODEL_NAME = re.compile(
 )
 
 
-_ORDINARY_WORD = re.compile(r"[A-Z][a-z]*|[a-z]|hello|hey|hi|test|[^a-zA-Z]*|.*[.:]")
-"""Matches the lone words that are prompts: a sentence's first word, a greeting, a number, or one with punctuation."""
+_ORDINARY_WORD = re.compile(r"[A-Z][a-z]*|[A-Z]+|[a-z]|hello|hey|hi|test|[^a-zA-Z]*|.*\.")
+"""Matches lone words that are prompts: a sentence's first or last word, one in capitals, a greeting, or a number."""
 
 AS_PROMPT = "To send it as a prompt, add `--model default`"
 
@@ -90,7 +91,9 @@ def is_model_name(prompt: str) -> bool:
 
 def may_be_model(word: str) -> bool:
     """Return whether a word may name a model that is not here. Ollama's library has names such as ``cogito``."""
-    return is_model_name(word) or (may_be_name(word) and word.isascii() and not _ORDINARY_WORD.fullmatch(word))
+    if is_model_name(word):
+        return True
+    return may_be_name(word) and library_name(word) is not None and not _ORDINARY_WORD.fullmatch(word)
 
 
 def require_model(client: Client, name: str, socket_path: Path | None, otherwise: str = AS_PROMPT) -> str:
