@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import os
+import subprocess
 import webbrowser
 from contextlib import suppress
 from pathlib import Path
@@ -62,7 +63,7 @@ def _open_in_browser(address: str) -> bool:
     """Open an address through a private file that redirects to it, because all users can read command lines."""
     if system.name == "Linux" and not any(map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"))):
         return False  # a text browser cannot run the page
-    file = private_dir() / "open-page.html"
+    file = (_snap_dir() or private_dir()) / "open-page.html"
     content = f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(address)}"><title>meshmoe</title>'
     with suppress(OSError, MeshmoeError, webbrowser.Error):
         system.make_private_directory(file.parent)
@@ -70,3 +71,17 @@ def _open_in_browser(address: str) -> bool:
             write_whole(file, content.encode(), 0o600)
             return webbrowser.open(file.as_uri())
     return False
+
+
+def _snap_dir() -> Path | None:
+    """Return a directory that the default browser can read if it is a snap, as on Ubuntu. A snap has its own /tmp."""
+    if system.name != "Linux" or os.environ.get("BROWSER"):
+        return None
+    try:
+        command = ["xdg-settings", "get", "default-web-browser"]
+        entry = subprocess.run(command, capture_output=True, text=True, timeout=5, check=True).stdout
+        snap, separator, _ = entry.partition("_")  # a snap's entry is SNAP_APP.desktop
+        common = Path.home() / "snap" / snap / "common"
+        return common / "meshmoe" if separator and common.is_dir() else None
+    except (OSError, RuntimeError, subprocess.SubprocessError):
+        return None
