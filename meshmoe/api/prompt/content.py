@@ -8,6 +8,7 @@ hosted model started.
 from __future__ import annotations
 
 import base64
+import codecs
 import re
 from collections import OrderedDict
 from collections.abc import Callable
@@ -297,6 +298,10 @@ def file_bytes(data: str) -> bytes | None:
         return None
 
 
+_SUPERSETS = {"iso8859-1": "cp1252", "gb2312": "gb18030", "gbk": "gb18030", "shift_jis": "cp932", "euc_kr": "cp949"}
+"""The encodings that Windows uses for files with these labels, and in which browsers therefore read them."""
+
+
 def text_file(data: str) -> str | None:
     """Decode a text file in Unicode, or in the charset that its data URL names. Returns None for any other file."""
     decoded = file_bytes(data)
@@ -304,7 +309,10 @@ def text_file(data: str) -> str | None:
     if decoded is None or decoded.startswith(b"%PDF"):
         return None
     try:
-        text = decode_text(decoded if charset is None else decoded.decode(charset[1]).encode())
+        if charset is not None:
+            encoding = codecs.lookup(charset[1]).name
+            decoded = decoded.decode(_SUPERSETS.get(encoding, encoding)).encode()
+        text = decode_text(decoded)
     except (ValueError, LookupError):
         return None
     return None if "\0" in text else text

@@ -172,6 +172,22 @@ def test_a_legacy_text_file_needs_its_charset(served):
     assert "Děkuji" in served.service.prompt()
 
 
+@pytest.mark.parametrize(
+    ("label", "encoding", "text"),
+    [
+        ("ISO-8859-1", "cp1252", "“5 €”"),
+        ("gb2312", "gbk", "朱镕基"),
+        ("shift_jis", "cp932", "①"),
+        ("euc-kr", "cp949", "똠"),
+    ],
+)
+def test_a_charset_means_what_it_means_to_a_browser(served, label, encoding, text):
+    path = "/v1/chat/completions"
+    part = PARTS[path](f"data:text/plain;charset={label};base64,{encoded(text.encode(encoding))}")
+    assert chat(served, path, part).status_code == 200
+    assert text in served.service.prompt()
+
+
 REFUSED = {
     "may be a scan": scan,
     "is damaged": lambda: (FILES / "chromium.pdf").read_bytes()[:3000],
