@@ -4,7 +4,9 @@ import json
 import shutil
 from pathlib import Path
 
+import httpx2
 import pytest
+from huggingface_hub.errors import RepositoryNotFoundError
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -195,3 +197,13 @@ def test_a_recommended_name_means_one_model_whatever_else_is_downloaded(name, do
             removable(name, None, copies)
     else:
         assert [copy.name for copy in removable(name, None, copies)] == [expected]
+
+
+def test_a_users_model_without_the_host_is_not_taken_from_the_registry_but_explained(registry, invoke, monkeypatch):
+    def refuse(*_arguments, **_options):
+        raise RepositoryNotFoundError("missing", response=httpx2.Response(404, request=httpx2.Request("GET", "/")))
+
+    monkeypatch.setattr("huggingface_hub.HfApi.model_info", refuse)
+    registry.publish("ann/tiny:1b", model=LLAMA)
+    assert "put ollama.com/ before its name" in invoke("pull", "ann/tiny:1b").stderr
+    assert not registry.ranges

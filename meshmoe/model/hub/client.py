@@ -201,7 +201,8 @@ def translate_errors(name: str) -> Iterator[None]:
         raise CheckpointError(f"{name} is gated: accept its terms on its page, then {_ACCESS_ADVICE}") from None
     except errors.RepositoryNotFoundError:
         raise UnknownModelError(
-            f"there is no model {name} on the hub, or it is private: if so, {_ACCESS_ADVICE}"
+            f"there is no model {name} on the hub, or it is private: if so, {_ACCESS_ADVICE}. "
+            f"If it is a user's model in Ollama's registry, put {LIBRARY_HOST}/ before its name"
         ) from None
     except errors.RevisionNotFoundError:
         raise CheckpointError(f"{name} has no such revision: omit the revision to get the main branch") from None
