@@ -11,7 +11,9 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
+import trio
 
+from meshmoe.lab.local_mesh import open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.node.models.recommended import RECOMMENDED
 from tests.cli.conftest import start
@@ -164,7 +166,40 @@ def test_launch_starts_a_node_and_gives_the_agent_a_key_for_its_private_port(hom
     )
     agent.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
+    (home / "settings.toml").write_text('listen = "127.0.0.1:0"\nname = "from-settings"\n')
+    monkeypatch.chdir(home)
+    monkeypatch.setenv("MESHMOE_SETTINGS", "settings.toml")  # the node runs in another directory
     terminal = Terminal("launch", "aider", "--model", str(model))
     assert terminal.end() == 0, terminal.shown
     assert b"statuses 200 401" in terminal.shown
+    assert "from-settings" in output_of("status")
     leave(home)
+
+
+def test_a_second_node_gets_a_pulled_model_with_its_template_and_defaults(home, tmp_path, monkeypatch):
+    with open_registry() as registry:
+        monkeypatch.setenv("MESHMOE_OLLAMA_REGISTRY", registry.url)
+        parameters = json.dumps({"temperature": 0.25, "stop": ["Q:"]}).encode()
+        registry.publish("cogito:3b", model=LLAMA, template=TEMPLATE, system=b"Be brief.", params=parameters)
+        assert "complete" in output_of("pull", "cogito:3b")
+    monkeypatch.setenv("MESHMOE_OLLAMA_REGISTRY", "off")
+    elsewhere = {"HOME": str(tmp_path), "XDG_DATA_HOME": str(tmp_path / "empty")}
+    request = {"model": "cogito:3b", "messages": [{"role": "user", "content": "Why?"}], "max_tokens": 8, "seed": 1}
+    answers = []
+
+    async def ask_both():
+        async with open_local_mesh(home / "mesh") as mesh:
+            mesh.add("first", "--model", "cogito:3b").start()
+            mesh.add("second", environment=elsewhere).start("--peer", await mesh.join_token("first"))
+            await mesh.wait_serving("first", "second")
+            for node in mesh.nodes.values():
+                async with node.client() as client:
+                    reply = (await client.post("/v1/chat/completions", json=request)).json()
+                    shown = (await client.post("/api/show", json={"model": "cogito:3b"})).json()
+                    listed = [model["name"] for model in (await client.get("/api/tags")).json()["models"]]
+                assert "temperature 0.25" in shown["parameters"]
+                answers.append((listed, reply["choices"], reply["usage"]["prompt_tokens"], shown["parameters"]))
+
+    trio.run(ask_both)
+    assert answers[0] == answers[1]
+    assert answers[0][0] == ["cogito:3b"]

@@ -29,7 +29,7 @@ from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.model_offers import confirm_download, first_model
 from meshmoe.cli.starting.terminal import is_listening
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
-from meshmoe.core.files import SOCKET_VARIABLE, prepare_directory
+from meshmoe.core.files import SETTINGS_VARIABLE, SOCKET_VARIABLE, at_home, prepare_directory
 from meshmoe.core.starting import starting_activity
 from meshmoe.core.system import system
 from meshmoe.node.cluster.returning import is_returning, knows_members
@@ -41,6 +41,9 @@ LOG_FILE = "node.log"
 """In the state directory: the output of the node that was last started in the background."""
 
 _POLL_S = 0.25
+
+_PATH_VARIABLES = (SETTINGS_VARIABLE, "HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "OLLAMA_MODELS", "SSL_CERT_FILE")
+"""Variables that may name paths in the working directory, which the node does not keep."""
 
 
 def start_node(socket_path: Path, name: str | None = None) -> None:
@@ -119,6 +122,7 @@ def _start(settings: NodeSettings, model: str | None, console: Console) -> None:
     command = [sys.executable, "-P", "-m", "meshmoe", "join", "--log-format", "human"]
     command += [] if model is None else ["--model", model]
     environment = os.environ | {SOCKET_VARIABLE: str(settings.socket_path.absolute())}
+    environment |= {name: str(at_home(os.environ[name]).absolute()) for name in _PATH_VARIABLES if os.environ.get(name)}
     try:
         system.make_private_directory(settings.state_dir)
         with os.fdopen(system.open_to_write(log_path, 0o600), "wb") as log:  # it will have a join token

@@ -19,7 +19,7 @@ from meshmoe.gossip.messages import LocalModelInfo, LocalModels
 from meshmoe.gossip.store import NodeView
 from meshmoe.gossip.whereabouts import MemberRecord
 from meshmoe.model.embedding.description import ModelKind
-from meshmoe.model.hub.names import HubName, parse_hub_name
+from meshmoe.model.hub.names import LIBRARY_HOST, HubName, parse_hub_name
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
 from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
@@ -29,6 +29,7 @@ from meshmoe.node.local.references import References
 from meshmoe.node.local.residency import Residency
 from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
 from meshmoe.node.models.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, not_found
+from meshmoe.node.models.places import listed_library_name
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.paths import REFERENCES_FILE
 from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, leaving_error, unused_kv_bytes
@@ -175,11 +176,15 @@ class ModelRegistry:
         return names + [name for name, entry in self._scanned.items() if _is_same_model(entry.path, self._resolved[1])]
 
     def listed_name(self, name: str) -> str:
-        """Return the short name with which this machine pulled a model, or else the model's own name."""
+        """Return the short name with which a model was pulled, or else the model's own name."""
         names = self.mesh_names() if name == self.mesh.model_name else [name]
         if any("@" in one and one in self._scanned for one in names):  # the short name means an update of it now
             return name
-        return next(filter(None, map(self._catalog.pulled_as.get, names)), name)
+        short_names = [self._catalog.pulled_as.get(one) for one in names]
+        if name == self.mesh.model_name:  # another member may have pulled it
+            origins = [parse_hub_name(one) for one in names if one.startswith(f"{LIBRARY_HOST}/")]
+            short_names += [listed_library_name(origin) for origin in origins if origin is not None]
+        return next(filter(None, short_names), name)
 
     def _own(self) -> dict[str, CatalogEntry]:
         """Return this node's local models. No download of the mesh's model is one of them, by any program."""

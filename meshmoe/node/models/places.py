@@ -175,11 +175,16 @@ def _download(name: HubName, directory: Path, pointer: Path | None) -> Copy:
     )
 
 
+def listed_library_name(name: HubName) -> str:
+    """Return the short name of a model from Ollama's registry. It is empty if it would select a recommended model."""
+    short = short_name_of(name if name.tag or name.revision else replace(name, tag="latest"))
+    return "" if recommended_model(short) else short
+
+
 def _pulled_as(name: HubName, directory: Path) -> str:
     """Return the short name that a download is listed under, provided that this name selects it."""
     if name.is_in_library:
-        short = short_name_of(name if name.tag or name.revision else replace(name, tag="latest"))
-        return "" if recommended_model(short) else short
+        return listed_library_name(name)
     model = recommended_as(str(name))
     return model.name if model is not None and local.pulled_as(directory) == model.name else ""
 
