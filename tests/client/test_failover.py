@@ -144,6 +144,7 @@ MOVES_ON = {
     "PeerError": True,
     "RequestError": False,
     "StartAgainError": True,
+    "UnknownModelError": True,
     "WireError": True,
 }
 """Whether a client tries another node. A client sees any other class as the one here that it derives from."""

@@ -7,7 +7,7 @@
 #include "warp.h"
 #include "math/numbers.h"
 #if defined(MATRIX_M)
-#include "matrix_units.h"
+#include "vulkan/matrix_units.h"
 #endif
 
 #if !defined(VULKAN)
@@ -96,7 +96,7 @@ INLINE_FN void mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
 }
 #endif
 
-#if !defined(MATRIX_M) /* matrix_units.h has its own versions of these two */
+#if !defined(MATRIX_M) /* vulkan/matrix_units.h has its own versions of these two */
 /* Multiply `a` by up to N tiles in shared memory, which have `columns` columns in all, and add to two sums for each. A
  * tile's columns are rows of `tiles`; if TRANSPOSE, they are its columns. */
 template <bool TRANSPOSE, int N, int PITCH>

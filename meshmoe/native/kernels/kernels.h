@@ -17,8 +17,8 @@
  *     layer.h               norms, activations, and the sum of the experts' outputs
  *     drafts/               the input of an MTP layer or assistant, and the sampling of its tokens
  *     warp.h, platform.h    warp-level helpers, and CUDA's instructions
- *     platform_vulkan.h     the same primitives for Vulkan
- *     matrix_units.h        prefill's products with Vulkan's cooperative matrices
+ *     vulkan/platform.h     the same primitives for Vulkan
+ *     vulkan/matrix_units.h prefill's products with Vulkan's cooperative matrices
  *
  * The kernels are compiled in parallel parts, and only those that a model needs. To select a part, meshmoe.native.gpu
  * defines its macro before this file, or appends a line QUANTIZED(kind) or PLAIN(kind). */

@@ -3,7 +3,7 @@
 #pragma once
 #include "products.h"
 #if defined(MATRIX_M)
-#include "matrix_units.h"
+#include "vulkan/matrix_units.h"
 #endif
 
 /* Quantized weights.
@@ -162,7 +162,7 @@ INLINE_FN void store_staged(const GpuProducts &p, int which, int begin) {
     }
 }
 
-#if !defined(MATRIX_M) /* matrix_units.h has its own versions of these three */
+#if !defined(MATRIX_M) /* vulkan/matrix_units.h has its own versions of these three */
 /* Start copying 16 bytes of packed inputs to offset `at` of a stage's inputs. */
 template <int KIND> INLINE_FN void copy_inputs(SmemPointer to, int at, const uint8_t *from) {
     cp_async_to(to + at, from);

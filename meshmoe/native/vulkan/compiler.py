@@ -32,7 +32,7 @@ from meshmoe.native.vulkan.translator.kernel import Kernel
 from meshmoe.native.vulkan.translator.package import unpack
 
 Variant = Literal["PORTABLE", "EMULATED_WARPS"]
-"""A macro of ``kernels/platform_vulkan.h``. Packages hold only the first, which suits every real GPU."""
+"""A macro of ``kernels/vulkan/platform.h``. Packages hold only the first, which suits every real GPU."""
 
 INSTALLED = LIBRARIES / "vulkan"
 
@@ -173,7 +173,7 @@ def translate(source: str, variant: Variant) -> bytes:
         for name, text in STANDARD_HEADERS.items():
             Path(directory, name).write_text(text, "utf-8")
         includes = [f"-I{place}" for place in (directory, KERNELS, SOURCES)]
-        flags = [f"-D{variant}", *includes, "-include", str(KERNELS / "platform_vulkan.h"), *_CLANG_FLAGS.split()]
+        flags = [f"-D{variant}", *includes, "-include", str(KERNELS / "vulkan" / "platform.h"), *_CLANG_FLAGS.split()]
         if variant == "EMULATED_WARPS":  # lavapipe takes minutes to compile unrolled kernels
             flags += "-U__clang__", "-fno-unroll-loops"
         code = _run(["ziglang", "clang", *flags], source.encode())

@@ -48,7 +48,7 @@ _SHARED_BYTES_MAX = 64 << 10
 """The most shared memory that is used. With more, the host would not choose the kernels' compact forms."""
 
 _EMULATED_WARP_BYTES = (48 << 10) + 32
-"""The shared memory with which ``platform_vulkan.h`` emulates warps."""
+"""The shared memory with which ``vulkan/platform.h`` emulates warps."""
 
 _MAPPED = HOST_VISIBLE | HOST_COHERENT
 _ORDINARY = DEVICE_LOCAL | _MAPPED | HOST_CACHED

@@ -1,4 +1,4 @@
-"""The shapes of cooperative matrices, and the kernel sources that use them; see ``kernels/matrix_units.h``."""
+"""The shapes of cooperative matrices, and the kernel sources that use them; see ``kernels/vulkan/matrix_units.h``."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ typedef struct {
     int64_t compiled_bytes; /* the kernels' SHARED_BYTES, if they were compiled for less than that; otherwise 0 */
     int64_t multiprocessors;
     int64_t plain_sums;           /* whether attention must avoid tensor cores: see kernels/half_products.h */
-    int64_t cooperative_matrices; /* whether prefill uses them: see kernels/matrix_units.h */
+    int64_t cooperative_matrices; /* whether prefill uses them: see kernels/vulkan/matrix_units.h */
     int64_t large_tiles_rows;     /* unless 0, batches of this many rows take the kernels of long prompts */
     int64_t few_registers;        /* whether to avoid the kernels that keep the most sums in registers */
 } Driver;

@@ -1,4 +1,4 @@
-"""Translates the ``vk_matrix_`` functions of ``kernels/matrix_units.h`` into cooperative matrix instructions.
+"""Translates the ``vk_matrix_`` functions of ``kernels/vulkan/matrix_units.h`` into cooperative matrix instructions.
 
 C++ holds a matrix as a number, which it may only pass from one of these functions to another.
 """

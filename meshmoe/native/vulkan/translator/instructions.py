@@ -1,4 +1,4 @@
-"""Translates arithmetic, comparisons, casts and the built-in functions of ``kernels/platform_vulkan.h``.
+"""Translates arithmetic, comparisons, casts and the built-in functions of ``kernels/vulkan/platform.h``.
 
 Integers of up to 32 bits are ``u32`` and wider ones ``u64``, with their unused high bits zero.
 """

@@ -27,7 +27,7 @@ from meshmoe.native.vulkan.translator.pointers import GLOBAL, SHARED
 from meshmoe.native.vulkan.translator.spirv import Builder, Decoration, Scope, Storage
 
 _EXACT = {"fdiv": "vk_divide", "llvm.sqrt": "vk_sqrt"}
-"""Operations that Vulkan only approximates, and the functions of ``platform_vulkan.h`` that replace them."""
+"""Operations that Vulkan only approximates, and the functions of ``vulkan/platform.h`` that replace them."""
 
 _BUILT_INS = {"vk_thread": 27, "vk_block": 26, "vk_warp": 40, "vk_lane": 41}
 _BARRIERS = {"vk_sync_block": Scope.WORKGROUP, "vk_sync_warp": Scope.SUBGROUP}
