@@ -360,7 +360,7 @@ def _places(texts: tuple[str, ...], warnings: list[str]) -> tuple[str, ...]:
     """Parse ``--images-from``. A missing absolute path only adds a warning, because its drive may be mounted later."""
     if not texts:
         return ()
-    from meshmoe.api.prompt.image_files import parse_image_source
+    from meshmoe.api.prompt.files.image_files import parse_image_source
 
     places = []
     for text in texts:

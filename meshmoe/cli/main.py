@@ -38,7 +38,7 @@ class _Lazy(NamedTuple):
 _SECTIONS = {
     "Everyday commands": {
         "run": _Lazy("meshmoe.cli.run", "run", "Chat with a model, or complete a prompt."),
-        "open": _Lazy("meshmoe.cli.page", "open_page", "Open the web page in your browser."),
+        "open": _Lazy("meshmoe.cli.starting.page", "open_page", "Open the web page in your browser."),
         "join": _Lazy("meshmoe.cli.join", "join", "Start a node, which creates a mesh or joins one."),
         "launch": _Lazy("meshmoe.cli.launch.command", "launch", "Start a coding agent with this node's model."),
         "status": _Lazy("meshmoe.cli.status", "status", "Show the mesh's health, model, nodes and speed."),

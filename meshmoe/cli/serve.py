@@ -32,7 +32,7 @@ from meshmoe.cli.progress import (
 from meshmoe.cli.starting.model_offers import first_model, suggest_after_joins
 from meshmoe.core.errors import CheckpointError, ConfigError, JoinError, NotReadyError
 from meshmoe.core.messages import Endpoints
-from meshmoe.core.start_phases import describe_start, start_phase
+from meshmoe.core.process.start_phases import describe_start, start_phase
 from meshmoe.core.starting import remove_note
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact, parse_peer

@@ -25,7 +25,8 @@ MODULES: dict[str, str] = {
     "meshmoe.api.message_reader": "meshmoe.api.tools.parser",
     "meshmoe.api.messages": "meshmoe.api.anthropic",
     "meshmoe.api.metrics": "meshmoe.api.admin.metrics",
-    "meshmoe.api.picture_files": "meshmoe.api.prompt.image_files",
+    "meshmoe.api.picture_files": "meshmoe.api.prompt.files.image_files",
+    "meshmoe.api.prompt.image_files": "meshmoe.api.prompt.files.image_files",
     "meshmoe.api.reasoning": "meshmoe.api.prompt.reasoning",
     "meshmoe.api.requests": "meshmoe.api.prompt.request_body",
     "meshmoe.api.response_dialect": "meshmoe.api.openai.response_dialect",
@@ -576,7 +577,7 @@ MEMBERS: dict[str, dict[str, str]] = {
     },
     "meshmoe.api.prompt.content": {"Refusals": "were_sent_before"},
     "meshmoe.api.prompt.control_tokens": {"with_images()": "images"},
-    "meshmoe.api.prompt.image_files": {"image_file()": "image"},
+    "meshmoe.api.prompt.files.image_files": {"image_file()": "image"},
     "meshmoe.core.config": {"Profile": "gpu_bytes gpu_rate_bytes_per_s"},
     "meshmoe.engine.backends.base": {
         "Backend": "gpu_only gpu is_batch_invariant",
@@ -749,13 +750,15 @@ DROPPED: dict[str, dict[str, dict[str, int | None]]] = {
 
 EXTENDED: dict[str, dict[str, str]] = {
     "meshmoe.engine.backends.base": {"Backend": "meshmoe.compat.retired.node.routes.ReleasedRoutes"},
-    "meshmoe.engine.kvcache.pool": {"BlockPool": "meshmoe.compat.retired.block_pool.ReleasedBlockPool"},
+    "meshmoe.engine.kvcache.pool": {"BlockPool": "meshmoe.compat.retired.engine.block_pool.ReleasedBlockPool"},
     "meshmoe.engine.loaded_model": {"LoadedModel": "meshmoe.compat.retired.expert_members.ReleasedModel"},
     "meshmoe.engine.scheduler.prefill": {"PrefillPlanner": "meshmoe.compat.retired.node.routes.ReleasedPrefillPlanner"},
     "meshmoe.engine.scheduler.request": {"Request": "meshmoe.compat.retired.request.ReleasedRequest"},
-    "meshmoe.engine.scheduler.route_queues": {"RouteQueues": "meshmoe.compat.retired.route_choice.ReleasedQueues"},
+    "meshmoe.engine.scheduler.route_queues": {
+        "RouteQueues": "meshmoe.compat.retired.engine.route_choice.ReleasedQueues"
+    },
     "meshmoe.engine.scheduler.transfer_state": {
-        "TransferState": "meshmoe.compat.retired.route_choice.ReleasedTransferState"
+        "TransferState": "meshmoe.compat.retired.engine.route_choice.ReleasedTransferState"
     },
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver": "meshmoe.compat.retired.constants.ReleasedCustodyDriver"},
     "meshmoe.node.local.spreading": {"Spreading": "meshmoe.compat.retired.node.spreading.ReleasedSpreading"},

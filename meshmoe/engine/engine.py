@@ -24,8 +24,8 @@ from torch import Tensor
 
 from meshmoe.core.errors import OverloadedError
 from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import memory
-from meshmoe.core.start_phases import start_phase
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts

@@ -17,7 +17,7 @@ from torch import nn
 from meshmoe import __version__
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
-from meshmoe.core.start_phases import start_phase
+from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
 from meshmoe.engine.backends.native.drafters.assistant import Assistant

@@ -23,7 +23,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.core.installer import install_advice
+from meshmoe.core.process.installer import install_advice
 from meshmoe.core.system import system
 
 SOURCES = Path(__file__).parent / "source"

@@ -86,7 +86,7 @@ class NodeSettings:
         tls: Makes the TCP port speak HTTPS.
         cors_origins: Origins of the web pages that may use the API.
         images_from: The locations from which requests may load images; see
-            `meshmoe.api.prompt.image_files.parse_image_source`.
+            `meshmoe.api.prompt.files.image_files.parse_image_source`.
         image_tokens: The most tokens that an image may take; None for the default. See `VisionEncoder`.
         served_model_names: Further names under which the model is served.
         defaults: What the node fills in where a request says nothing, for every model that it runs.

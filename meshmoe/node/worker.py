@@ -14,8 +14,8 @@ import msgspec
 import trio
 
 from meshmoe.core.errors import CapacityError, MeshmoeError
+from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import memory
-from meshmoe.core.start_phases import start_phase
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.custody.rule import NodeRun

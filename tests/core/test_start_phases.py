@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
-from meshmoe.core import start_phases
-from meshmoe.core.start_phases import describe_start, start_phase
+from meshmoe.core.process import start_phases
+from meshmoe.core.process.start_phases import describe_start, start_phase
 
 
 def test_phases_are_listed_by_their_beginning_and_span_all_of_their_parts(monkeypatch):

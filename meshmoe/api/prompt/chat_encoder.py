@@ -9,12 +9,12 @@ import trio
 from msgspec.structs import replace
 
 from meshmoe.api.errors import context_exceeded, wrong
-from meshmoe.api.prompt.attached_files import with_file_texts
 from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage, settled
 from meshmoe.api.prompt.chat_template import ChatImages, Prompt, last_user_message, render_chat
 from meshmoe.api.prompt.content import ContentPart, images_in
 from meshmoe.api.prompt.encoder import PromptEncoder
-from meshmoe.api.prompt.image_files import image_file
+from meshmoe.api.prompt.files.attached_files import with_file_texts
+from meshmoe.api.prompt.files.image_files import image_file
 from meshmoe.api.prompt.request_body import model_messages
 from meshmoe.api.tools.model_formats import template_of
 from meshmoe.core.errors import MeshmoeError, RequestError

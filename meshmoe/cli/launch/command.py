@@ -22,7 +22,7 @@ from meshmoe.cli.launch.agents import AGENTS, Agent, Settings, Target
 from meshmoe.cli.launch.policies import require_no_policy
 from meshmoe.cli.launch.shells import command_line, posix_commands, powershell_commands
 from meshmoe.cli.options import socket_option
-from meshmoe.cli.page import new_link
+from meshmoe.cli.starting.page import new_link
 from meshmoe.cli.starting.terminal import can_ask, lacks_node
 from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
 from meshmoe.core.system import system

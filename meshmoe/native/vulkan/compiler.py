@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import Literal
 
 from meshmoe.core.files import cache_dir
-from meshmoe.core.installer import install_advice
+from meshmoe.core.process.installer import install_advice
 from meshmoe.native.build import LIBRARIES, SOURCES
 from meshmoe.native.gpu import KERNELS, POSITION_BIAS, PROBE_SOURCE, GpuError, NoCompilerError, mixed_source, source_of
 from meshmoe.native.kernel_cache import STANDARD_HEADERS, keep, own_headers

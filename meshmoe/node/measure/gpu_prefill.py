@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.core.start_phases import start_phase
+from meshmoe.core.process.start_phases import start_phase
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, NoBlocksError, Row

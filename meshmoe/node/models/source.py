@@ -15,7 +15,7 @@ import trio
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, PeerError
 from meshmoe.core.files import lock_directory, write_whole
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.start_phases import start_phase
+from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.weights import require_ram

@@ -8,8 +8,8 @@ from contextlib import suppress
 import trio
 
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import cores
-from meshmoe.core.start_phases import start_phase
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.node.weights.reloader import announce_packed_copy

@@ -11,7 +11,7 @@ from typing import Literal
 import trio
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.core.start_phases import start_phase
+from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel

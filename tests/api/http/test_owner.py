@@ -106,7 +106,7 @@ def test_the_secret_is_not_on_the_browsers_command_line(served, tmp_path, monkey
     opened = []
     monkeypatch.setenv("BROWSER", "any")
     monkeypatch.setattr("webbrowser.open", opened.append)
-    monkeypatch.setattr("meshmoe.cli.page.private_dir", lambda: tmp_path / "private")
+    monkeypatch.setattr("meshmoe.cli.starting.page.private_dir", lambda: tmp_path / "private")
     address = CliRunner().invoke(cli, ["open", "--socket", str(served.path)]).stdout.strip()
     file = Path(url2pathname(opened[0].removeprefix("file://")))
     assert address in file.read_text()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.api.prompt.image_files import image_file, parse_image_source
+from meshmoe.api.prompt.files.image_files import image_file, parse_image_source
 from meshmoe.core.errors import ConfigError, RequestError
 
 

@@ -33,7 +33,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from meshmoe.core.start_phases import start_phase
+from meshmoe.core.process.start_phases import start_phase
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts

@@ -7,7 +7,7 @@ from urllib.parse import unquote
 
 import pytest
 
-from meshmoe.cli.page import Link
+from meshmoe.cli.starting.page import Link
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has snaps")
@@ -23,7 +23,7 @@ def test_the_file_is_where_the_default_browser_can_read_it(invoke, tmp_path, mon
     monkeypatch.setenv("DISPLAY", ":0")
     monkeypatch.delenv("BROWSER", raising=False)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "tmp"))
-    monkeypatch.setattr("meshmoe.cli.page.new_link", lambda _: Link("http://127.0.0.1:20000", "abc"))
+    monkeypatch.setattr("meshmoe.cli.starting.page.new_link", lambda _: Link("http://127.0.0.1:20000", "abc"))
     opened = []
     monkeypatch.setattr("webbrowser.open", opened.append)
     assert invoke("open").stdout == "http://127.0.0.1:20000/#secret=abc\n"

@@ -1,0 +1,1 @@
+"""Reads the files that a request brings along: images, and documents."""

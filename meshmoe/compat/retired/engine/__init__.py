@@ -1,0 +1,1 @@
+"""Released members of `meshmoe.engine` that the engine no longer uses."""
