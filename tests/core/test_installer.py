@@ -50,9 +50,7 @@ def test_the_advice_works_in_an_environment_without_pip_whose_path_has_a_space(t
         archive.writestr("added-1.dist-info/RECORD", "")
     venv.create(tmp_path / "my tools")
     python = tmp_path / "my tools" / "bin" / "python"
-    program = (
-        "import sys; from meshmoe.core.process import installer; print(installer.install_advice(sys.argv[1]))"
-    )
+    program = "import sys; from meshmoe.core.process import installer; print(installer.install_advice(sys.argv[1]))"
     advice = subprocess.check_output([python, "-c", program, wheel], cwd=Path(meshmoe.__file__).parents[1], text=True)
     for command in re.findall("`(.*?)`", advice):
         subprocess.run(shlex.split(command), check=True, env={"PIP_NO_INDEX": "1"})

@@ -42,6 +42,11 @@ _MODEL_NAME = re.compile(
 _ORDINARY_WORD = re.compile(r"[A-Z][a-z]*|[A-Z]+|[a-z]|hello|hey|hi|test|[^a-zA-Z]*|.*\.")
 """Matches lone words that are prompts: a sentence's first or last word, one in capitals, a greeting, or a number."""
 
+_INSTRUCTIONS = frozenset(
+    ("analyze", "continue", "describe", "explain", "fix", "proofread", "review", "rewrite", "summarize", "translate")
+)
+"""Lone words that scripts send with piped text. No model has such a name."""
+
 AS_PROMPT = "To send it as a prompt, add `--model default`"
 
 
@@ -93,7 +98,9 @@ def may_be_model(word: str) -> bool:
     """Return whether a word may name a model that is not here. Ollama's library has names such as ``cogito``."""
     if is_model_name(word):
         return True
-    return may_be_name(word) and library_name(word) is not None and not _ORDINARY_WORD.fullmatch(word)
+    if word in _INSTRUCTIONS or _ORDINARY_WORD.fullmatch(word):
+        return False
+    return may_be_name(word) and library_name(word) is not None
 
 
 def require_model(client: Client, name: str, socket_path: Path | None, otherwise: str = AS_PROMPT) -> str:

@@ -91,7 +91,7 @@ def test_a_name_is_never_taken_for_a_prompt(served, invoke, monkeypatch, name, w
     assert words in result.stderr
 
 
-@pytest.mark.parametrize("name", ["medgemma", "orca-mini", "cogito", "yi", "MedGemma", "r1-1776", "summarize"])
+@pytest.mark.parametrize("name", ["medgemma", "orca-mini", "cogito", "yi", "MedGemma", "r1-1776"])
 def test_a_lone_word_that_names_no_model_is_refused_unless_it_is_a_message(served, invoke, monkeypatch, name):
     monkeypatch.setenv("MESHMOE_OLLAMA_REGISTRY", "never asked by a script")
     result = invoke("run", name)
@@ -101,7 +101,9 @@ def test_a_lone_word_that_names_no_model_is_refused_unless_it_is_a_message(serve
     assert "No model is named" not in invoke("run", name, "--chat", "--max-tokens", "1").stderr
 
 
-@pytest.mark.parametrize("words", [["NASA"], ["std::vector"], ["ann@example.com"], ["src/"], ["once", "--json"]])
+@pytest.mark.parametrize(
+    "words", [["NASA"], ["summarize"], ["std::vector"], ["ann@example.com"], ["src/"], ["once", "--json"]]
+)
 def test_a_word_that_cannot_be_meant_as_a_model_stays_a_prompt(served, invoke, words):
     assert invoke("run", *words, "--max-tokens", "1").exit_code == 0
     assert len(served.service.requests) == 1
