@@ -42,7 +42,7 @@ static void compute(int op, uint64_t *restrict to, int count, int to_bits, const
     case OpIMul: EACH(a * b);
     case OpUDiv: EACH(b ? a / b : UNDEFINED);
     case OpUMod: EACH(b ? a % b : UNDEFINED);
-    case OpSDiv: EACH(!b ? UNDEFINED : SIGNED(b) == -1 ? -a : SIGNED(a) / SIGNED(b));
+    case OpSDiv: EACH(!SIGNED(b) ? UNDEFINED : SIGNED(b) == -1 ? -a : SIGNED(a) / SIGNED(b));
     case OpShiftLeftLogical: EACH(b < bits ? a << b : UNDEFINED);
     case OpShiftRightLogical: EACH(b < bits ? a >> b : UNDEFINED);
     case OpShiftRightArithmetic: EACH(b < bits ? SIGNED(a) >> b : UNDEFINED);
