@@ -25,7 +25,8 @@ from meshmoe.native.library import (
 )
 
 STATIC_BYTES = {
-    **dict.fromkeys(("norm_row_", "join_row_", "norm_and_score_", "end_recurrence_"), 32),
+    **dict.fromkeys(("norm_row_", "norm_and_score_", "end_recurrence_"), 32),
+    "join_row_": 48,
     **dict.fromkeys(("place_index_", "place_group_key_", "average_keys_", "norm_stream_", "gate_ngram_"), 32),
     "read_streams_": 352,
     **dict.fromkeys(("route_", "tile_pairs_"), 4112),
