@@ -11,7 +11,7 @@ import pytest
 
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.native.build import SOURCES
-from meshmoe.native.gpu import PROBE_SOURCE, source_of
+from meshmoe.native.gpu import POSITION_BIAS, PROBE_SOURCE, source_of
 from meshmoe.native.library import Kind
 from meshmoe.native.vulkan import compiler
 from meshmoe.native.vulkan.matrices import GPU_SHAPES, with_matrices
@@ -76,19 +76,23 @@ def compile_for(library, python_on):
     return run
 
 
-def check_amds_limits(reports):
+def check_amds_limits(reports, prefill_spills_max=64):
     for name, text in reports:
         numbers = dict(re.findall(r"^([\w ]+): (\d+)", text, re.M))
         assert int(numbers["VGPRs"]) <= 256, name
         assert int(numbers["LDS size"]) <= compiler.SHARED_BYTES, name
-        spills_max = 256 if name == "attend_prefill_ with matrices" else 64 if "prefill" in name else 0
+        spills_max = 256 if name == "attend_prefill_ with matrices" else prefill_spills_max if "prefill" in name else 0
         assert int(numbers["Spilled VGPRs"]) <= spills_max, name
 
 
 @pytest.mark.parametrize("gpu", ["gfx1100", "gfx1151"])
 def test_radv_compiles_every_kernel(gpu, compile_for):
     # The two tests may run at once, and each then finds half of the sources in the cache.
-    sources = ALL if gpu == "gfx1100" else ALL[::-1]
+    ordered = ALL if gpu == "gfx1100" else ALL[::-1]
+    with_bias = [source for source in ordered if POSITION_BIAS in source]
+    sources = [source for source in ordered if source not in with_bias]
+    # A position bias needs more registers, so only the models that have one get such a kernel.
+    check_amds_limits(compile_for(gpu, *with_bias, "--matrices", *with_bias), prefill_spills_max=128)
     reports = compile_for(gpu, *sources, "--matrices", *sources)
     assert len(reports) > len(ALL)
     assert {"tiles_prefill_9 with matrices", "attend_prefill_ with matrices"} <= dict(reports).keys()
