@@ -5,6 +5,7 @@
 - `reference` defines the same arithmetic in plain numpy.
 - `elementary` has the exp, log, pow, sine and cosine from which tables and constants are made.
 - `build` and `library` compile and load the C library; `cuda`, `vulkan` and `gpu` do so for the GPU kernels.
+- `free_vram` asks Windows how much GPU memory is really free.
 - `matrix` converts weights to the kernels' layout, and the ``packed_*`` modules cache the result on disk.
 
 Linear attention (Qwen3.5, Kimi-Linear) and Mamba 2 share one recurrence, computed token by token: the state decays,

@@ -61,6 +61,8 @@ class System(ABC):
         can_poll_streams: Whether `wait_writable` can tell that a write to a pipe or terminal would block.
         pipe_encoding: The encoding for redirected output, or None if the locale's is right.
         cuda_drivers: The names of NVIDIA's driver library. Empty where there is none.
+        nvml_library: The name of NVIDIA's management library, where CUDA's figure of free VRAM is too high.
+        vram_budget_library: The name of the library that reports a process's budget of VRAM, if the system has one.
         vulkan_loaders: The names of the Vulkan library.
         nvrtc_pattern: A glob pattern for the file name of NVIDIA's runtime compiler.
         nvrtc_names: Its names for the system's library search.
@@ -74,6 +76,8 @@ class System(ABC):
     can_poll_streams: bool
     pipe_encoding: str | None = None
     cuda_drivers: tuple[str, ...] = ()
+    nvml_library: str | None = None
+    vram_budget_library: str | None = None
     vulkan_loaders: tuple[str, ...] = ("libvulkan.so.1",)
     nvrtc_pattern: str = "libnvrtc.so.*"
     nvrtc_names: tuple[str, ...] = ()

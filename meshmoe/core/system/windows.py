@@ -75,6 +75,8 @@ class Windows(System):
     can_poll_streams = False
     pipe_encoding = "utf-8"  # the default is a legacy code page, which lacks most characters
     cuda_drivers = ("nvcuda.dll",)
+    nvml_library = "nvml.dll"
+    vram_budget_library = "gdi32.dll"
     vulkan_loaders = ("vulkan-1.dll",)
     nvrtc_pattern = "nvrtc64_*_0.dll"
     nvrtc_names = ("nvrtc64_130_0.dll", "nvrtc64_120_0.dll")
