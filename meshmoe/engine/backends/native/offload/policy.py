@@ -10,36 +10,47 @@ A prompt is one rate among the others, however long it is, so it cannot erase wh
 A swap is made if the calls that it is expected to save exceed the cost of the upload. A missed call, an upload and the
 VRAM that an expert takes all grow with the expert's size, so experts of different sizes compare by score alone.
 
-Sums of products use `numpy.einsum`, because BLAS would wake threads that compete with those of the CPU's experts.
+This runs between any two tokens, so it makes few numpy calls. Sums of products use `numpy.einsum`, because BLAS would
+wake threads that compete with those of the CPU's experts.
 """
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-_HALF_LIFE_ROWS = np.array([4.0, 32.0, 2048.0, 16.0])
+_QUICK, _RECENT, _LONG_TERM, _PROMPT = range(4)
+"""The rates, which are also the first rows of `ExpertPolicy`'s table."""
+
+_BY_LAYER = 4
+"""The row with the part of the score that a layer's experts share."""
+
+_SINCE_FIT = 5
+"""The row with the calls since the last fit."""
+
+_HALF_LIFE_ROWS = (8.0, 48.0, 2048.0, 24.0)
 """The decode rows after which a call counts half in each rate."""
 
-_RECENT = 1
-_LONG_TERM = 2
-_PROMPT = 3
+_PAYBACK_ROWS = (12.0, 32.0, 256.0, 32.0)
+"""The decode rows within which a swap must repay its upload, if only that rate had weight. The quicker a rate, the
+sooner its ranking is out of date. Higher values trade more uploads for fewer misses."""
 
 _USUAL_WEIGHTS = np.array([0.2, 0.3, 0.2, 0.3])
 """The weights of the rates before the first fit."""
 
-_USUAL_PULL = 0.02
+_USUAL_PULL = 0.1
 """How strongly a fit is drawn to the usual weights. It decides the weight of a rate that has been zero for long."""
 
-_LEAST_WEIGHTS = np.array([0.0, 0.0, 0.002, 0.002])
+_LEAST_WEIGHTS = np.array([0.0, 0.0, 0.001, 0.001])
 """These keep the experts ranked by their use when nothing predicts the calls, but are too small to cause swaps."""
 
-_FIT_ROWS = 8
+_FIT_ROWS = 16
 """The decode rows between two fits. Each fit compares the rates at their start with the calls in these rows."""
 
-_FIT_MEMORY = 0.9
+_FIT_MEMORY = 0.85
 """The factor by which each fit discounts the earlier ones. Lower values adapt sooner, and leave more noise."""
 
 _CHANCE = 12.0
@@ -54,12 +65,6 @@ _PROMPT_ROWS_MAX = 256
 _PROMPT_ROWS_MIN = 8.0
 """A shorter prompt counts in proportion to its length."""
 
-_PAYBACK_ROWS = 64.0
-"""The decode rows within which a swap must repay its upload. Higher values trade more uploads for fewer misses."""
-
-_UPLOADS_MAX = 64
-"""The most uploads that are proposed at once, which bounds the time that it takes."""
-
 _RESTORED_ROWS = 16.0
 """Restored scores count as much as so many decode rows."""
 
@@ -72,7 +77,8 @@ _UNWANTED = -1.0
 _COUNT_MIN = 1e-9
 """Counts decay no further, because arithmetic on denormal numbers is slow."""
 
-_Rates = NDArray[np.float32]
+_EXCLUDED = np.float32(1e30)
+"""Is added to the scores of the experts that cannot move, to keep them out of a search."""
 
 
 class Moves(NamedTuple):
@@ -91,15 +97,17 @@ class _Regression:
     """Finds the weights with which some rates best predict a later rate, giving more weight to recent examples."""
 
     def __init__(self) -> None:
-        self.weights = _USUAL_WEIGHTS
+        self.weights: list[float] = _USUAL_WEIGHTS.tolist()
         self._products = np.zeros((len(_USUAL_WEIGHTS) + 1,) * 2)
         self._samples = 0.0
 
-    def add(self, rates: _Rates) -> None:
+    def add(self, rates: NDArray[np.float32]) -> None:
         """Fit again with another example: ``[rates, layers, experts]``, of which the last is the one to predict."""
-        centered = (rates - rates.mean(axis=2, keepdims=True)).reshape(len(rates), -1)
+        experts = rates.shape[2]
+        means = np.einsum("rle->rl", rates) / experts
+        centered = (rates - means[:, :, None]).reshape(len(rates), -1)
         self._products = _FIT_MEMORY * self._products + np.einsum("in,jn->ij", centered, centered)
-        self._samples = _FIT_MEMORY * self._samples + rates.shape[2] * np.count_nonzero(rates[-1].any(axis=1))
+        self._samples = _FIT_MEMORY * self._samples + experts * int(np.count_nonzero(means[-1]))
         gram = self._products[:-1, :-1]
         matches = self._products[:-1, -1]
         noise = self._products[-1, -1] / max(1.0, self._samples)
@@ -110,7 +118,7 @@ class _Regression:
         explained = matches @ np.linalg.solve(gram, matches)
         trust = 1 - _CHANCE * noise / explained if explained > _CHANCE * noise else 0.0
         weights = np.maximum(trust * _nonnegative_solution(gram, matches + pull * _USUAL_WEIGHTS), _LEAST_WEIGHTS)
-        self.weights = weights / max(1.0, weights.sum())
+        self.weights = (weights / max(1.0, weights.sum())).tolist()
 
 
 def _nonnegative_solution(matrix: NDArray[np.float64], values: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -129,43 +137,35 @@ class ExpertPolicy:
 
     def __init__(self, layers: int, experts: int) -> None:
         """Start without any calls, for so many MoE layers of so many experts."""
-        rates = len(_HALF_LIFE_ROWS)
         self._experts = experts
-        self._counts = np.zeros((rates + 1, layers, experts), np.float32)
-        """The decayed calls behind each rate, and then the calls since the last fit."""
-        self._rows = np.zeros(rates + 1)
+        self._table = np.zeros((_SINCE_FIT + 1, layers, experts), np.float32)
+        """The decayed calls behind each rate, and the rows `_BY_LAYER` and `_SINCE_FIT`."""
+        self._rows = [0.0] * len(self._table)
         """The decayed rows in which those calls were made."""
-        self._example = np.zeros_like(self._counts)
+        self._example = np.zeros((len(_HALF_LIFE_ROWS) + 1, layers, experts), np.float32)
         """The rates at the last fit, and room for the rate that follows."""
         self._regression = _Regression()
         self._decode_layers = -1
         self._prompt_layers = -1
         """Bit masks of the layers that the latest step and the latest chunk have passed."""
-        self._prompt_weight = 0.0
-        """Fades from 1 as responses go on."""
-        self._shares: tuple[float, ...] = ()
-        self._unexpected = np.zeros(layers, bool)
-        self._preference = np.zeros(layers)
-        self._starts = (experts + 1) * np.arange(layers)[:, None, None] + 1
-        self._scores: NDArray[np.float64] | None = None
+        self._known_layers = 0
+        """A bit mask of the layers that have had calls since the last fit, and whose `_BY_LAYER` reflects that."""
+        self._prompt_share = 0.0
+        """Fades from 1 as the responses go on."""
+        self._expected: tuple[float, ...] = ()
+        self._shares = np.ones(layers)
+        self._layer_starts = experts * np.arange(layers)[:, None, None]
+        self._decode_starts = layers * experts * np.array([[_QUICK], [_RECENT], [_LONG_TERM], [_SINCE_FIT]])
+        self._are_layers_scored = True
+        self._forecast: NDArray[np.float32] | None = None
 
     @property
     def scores(self) -> NDArray[np.float64]:
-        """``[MoE layers, experts]``, the expected calls per decode row. The array is never changed afterwards.
+        """A new ``[MoE layers, experts]`` array with the expected calls per decode row.
 
         Scores are negative in idle layers that the routes do not expect on the GPU.
         """
-        if self._scores is None:
-            scales = self._scales()
-            weights = self._regression.weights
-            means = scales[_RECENT] / self._experts * self._counts[_RECENT].sum(axis=1)
-            by_layer = (1 - weights.sum()) * means + self._preference
-            by_layer[self._unexpected & (means < _IDLE_RATE)] = _UNWANTED
-            factors = (weights * scales[:-1]).astype(np.float32)
-            scores = np.einsum("r,rle->le", factors, self._counts[:-1]).astype(np.float64)
-            scores += by_layer[:, None]
-            self._scores = scores
-        return self._scores
+        return self._scores().astype(np.float64)
 
     def note(self, chosen: NDArray[np.int32], first: int, prompt_rows: NDArray[np.bool_] | None = None) -> None:
         """Record the router's choices in a pass, or in some of its layers.
@@ -177,34 +177,40 @@ class ExpertPolicy:
         """
         if not chosen.size:
             return
-        self._scores = None
+        self._forecast = None
+        passed = ((1 << len(chosen)) - 1) << first
         if prompt_rows is not None and prompt_rows.any():
-            self._note_prompt(chosen[:, np.flatnonzero(prompt_rows)[-_PROMPT_ROWS_MAX:]], first)
+            self._note_prompt(chosen[:, np.flatnonzero(prompt_rows)[-_PROMPT_ROWS_MAX:]], first, passed)
             chosen = chosen[:, ~prompt_rows]
         if chosen.size:
-            self._note_decode(chosen, first)
+            self._note_decode(chosen, first, passed)
 
     def expect(self, shares: tuple[float, ...]) -> None:
         """Prefer the layers that the routes expect on the GPU (`RouteTable.gpu_shares`), and forget those with none."""
-        if shares == self._shares:
+        if shares == self._expected:
             return
-        self._shares = shares
-        by_layer = np.array(shares if any(shares) else [1.0] * len(self._unexpected))
-        unexpected = by_layer == 0
-        self._counts[:, unexpected & ~self._unexpected] = 0
-        self._unexpected = unexpected
-        self._preference = _IDLE_RATE * (by_layer - by_layer.min())
-        self._scores = None
+        self._expected = shares
+        by_layer = np.array(shares) if any(shares) else np.ones(len(self._shares))
+        self._table[:, (by_layer == 0) & (self._shares > 0)] = 0
+        self._shares = by_layer
+        self._known_layers = 0
+        self._are_layers_scored = False
+        self._forecast = None
 
     def restore(self, scores: NDArray[np.float64]) -> None:
         """Continue from the `scores` of an earlier run, in place of the calls so far."""
-        rates = np.maximum(scores, 0.0) * ~self._unexpected[:, None]
-        self._counts[:] = 0
-        self._rows[:] = 0
-        self._counts[_RECENT:_PROMPT] = _RESTORED_ROWS * rates
-        self._rows[_RECENT:_PROMPT] = _RESTORED_ROWS
+        is_expected = self._shares[:, None] > 0
+        rates = scores.clip(0.0, 1.0) * is_expected
+        self._table[:] = 0
+        self._rows = [0.0] * len(self._table)
+        for rate in _QUICK, _RECENT, _LONG_TERM:
+            self._table[rate] = _RESTORED_ROWS * rates
+            self._rows[rate] = _RESTORED_ROWS
         self._regression = _Regression()
-        self._scores = np.where(self._unexpected[:, None], _UNWANTED, rates)
+        self._decode_layers = -1
+        self._prompt_layers = -1
+        self._are_layers_scored = False
+        self._forecast = np.where(is_expected, rates, _UNWANTED).astype(np.float32)
 
     def moves(
         self,
@@ -222,108 +228,110 @@ class ExpertPolicy:
             outside: The same for the experts that may be uploaded.
             layer_bytes: The size of one expert in each MoE layer.
             free_bytes: The VRAM that uploads may take without an eviction.
-            budget_bytes: The most that may be uploaded.
+            budget_bytes: The most that may be uploaded. Smaller experts do not overtake one that exceeds it.
             upload_cost: What an upload costs the tokens, in missed calls.
         """
         moves = Moves([], [])
+        if budget_bytes <= 0:
+            return moves
+        scores = self._scores()
+        margin = upload_cost / self._payback_rows()
         sizes = layer_bytes.tolist()
-        least_bytes = max(1, min(sizes))
-        count = min(_UPLOADS_MAX, budget_bytes // least_bytes)
-        if count <= 0:
-            return moves
-        scores = self.scores.ravel()
-        margin = upload_cost / _PAYBACK_ROWS
-        residents = inside.ravel().nonzero()[0]
-        resident_scores = scores[residents]
-        lowest = resident_scores.min(initial=np.inf)
-        if free_bytes >= least_bytes:
-            lowest = min(lowest, 0.0)
-        candidates = (outside.ravel() & (scores > lowest + margin)).nonzero()[0]
-        if not len(candidates):
-            return moves
-        wanted = _lowest(candidates, -scores[candidates], count)
-        victims = _lowest(residents, resident_scores, len(wanted) * -(-max(sizes) // least_bytes))
-        victim_scores = scores[victims].tolist()
-        for expert, score in zip(wanted, scores[wanted].tolist(), strict=True):
+        candidates = (scores - _EXCLUDED * ~outside).ravel()
+        residents = (scores + _EXCLUDED * ~inside).ravel()
+        while True:
+            expert = int(candidates.argmax())
             size_bytes = sizes[expert // self._experts]
-            if size_bytes > budget_bytes:
-                continue
-            room_bytes = free_bytes
-            taken = len(moves.evicted)
-            displaced = 0.0
-            while room_bytes < size_bytes and taken < len(victims):
-                room_bytes += sizes[victims[taken] // self._experts]
-                displaced = victim_scores[taken]
-                taken += 1
-            if room_bytes < size_bytes or score <= displaced + margin:
-                break
-            moves.evicted.extend(victims[len(moves.evicted) : taken])
+            # Whatever makes room for the expert must have a lower score than this. Free memory has a score of 0.
+            limit = candidates.item(expert) - margin
+            if size_bytes > budget_bytes or (size_bytes <= free_bytes and limit <= 0):
+                return moves
+            victims = []
+            while free_bytes < size_bytes:
+                victim = int(residents.argmin())
+                if residents.item(victim) >= limit:
+                    return moves
+                residents[victim] = _EXCLUDED
+                victims.append(victim)
+                free_bytes += sizes[victim // self._experts]
+            candidates[expert] = -_EXCLUDED
+            moves.evicted.extend(victims)
             moves.uploaded.append(expert)
-            free_bytes = room_bytes - size_bytes
+            free_bytes -= size_bytes
             budget_bytes -= size_bytes
-        return moves
 
-    def _note_decode(self, chosen: NDArray[np.int32], first: int) -> None:
-        layers, rows, _ = chosen.shape
-        passed = _layer_mask(first, layers)
+    def _scores(self) -> NDArray[np.float32]:
+        if self._forecast is None:
+            if not self._are_layers_scored:
+                self._score_layers()
+            factors = [weight * scale for weight, scale in zip(self._regression.weights, self._scales(), strict=True)]
+            self._forecast = np.einsum("r,rle->le", np.array([*factors, 1.0], np.float32), self._table[:_SINCE_FIT])
+        return self._forecast
+
+    def _score_layers(self) -> None:
+        """Give each layer's mean rate the weight that the experts' own rates do not have."""
+        means = self._scales()[_RECENT] / self._experts * np.einsum("le->l", self._table[_RECENT])
+        scores = (1 - sum(self._regression.weights)) * means + _IDLE_RATE * (self._shares - self._shares.min())
+        scores[(self._shares == 0) & (means < _IDLE_RATE)] = _UNWANTED
+        self._table[_BY_LAYER] = scores[:, None]
+        self._are_layers_scored = True
+
+    def _scales(self) -> list[float]:
+        """Return the factors that turn the counts into calls per row."""
+        scales = [1 / max(rows, 1.0) for rows in self._rows[:_PROMPT]]
+        return [*scales, self._prompt_share / max(self._rows[_PROMPT], _PROMPT_ROWS_MIN)]
+
+    def _payback_rows(self) -> float:
+        """Return the decode rows for which the present ranking can be expected to hold."""
+        shares = self._regression.weights.copy()
+        shares[_PROMPT] *= self._prompt_share
+        shares[_LONG_TERM] = 1.0  # No ranking outlasts the long-term rate, whatever the weights are.
+        return 1 / math.fsum(share / rows for share, rows in zip(shares, _PAYBACK_ROWS, strict=True))
+
+    def _note_decode(self, chosen: NDArray[np.int32], first: int, passed: int) -> None:
         if passed & self._decode_layers:  # A step may be noted in parts, so only a repeated layer starts another.
             self._decode_layers = 0
-            self._begin_step(rows)
+            self._begin_step(chosen.shape[1])
         self._decode_layers |= passed
-        calls = self._count(chosen)
-        self._counts[:_PROMPT, first : first + layers] += calls
-        self._counts[-1, first : first + layers] += calls
+        if passed & ~self._known_layers:
+            self._known_layers |= passed
+            self._are_layers_scored = False
+        places = self._called(chosen, first) + self._decode_starts
+        np.add.at(self._table.ravel(), places.ravel(), np.float32(1))
 
     def _begin_step(self, rows: int) -> None:
         """Let so many decode rows pass, and fit the weights if it is time."""
-        if self._rows[-1] >= _FIT_ROWS:
-            self._example[-1] = self._counts[-1] / np.float32(self._rows[-1])
+        table = self._table
+        if self._rows[_SINCE_FIT] >= _FIT_ROWS:
+            np.divide(table[_SINCE_FIT], self._rows[_SINCE_FIT], out=self._example[-1])
             self._regression.add(self._example)
-            np.maximum(self._counts, _COUNT_MIN, out=self._counts)
-            self._counts[-1] = 0
-            self._rows[-1] = 0
-        if not self._rows[-1]:
-            np.multiply(self._counts, self._scales().astype(np.float32)[:, None, None], out=self._example)
-        kept = 0.5 ** (rows / _HALF_LIFE_ROWS)
-        self._counts[:_PROMPT] *= kept[:_PROMPT, None, None].astype(np.float32)
-        self._rows[:_PROMPT] = self._rows[:_PROMPT] * kept[:_PROMPT] + rows
-        self._rows[-1] += rows
-        self._prompt_weight = max(_COUNT_MIN, self._prompt_weight * kept[_PROMPT])
+            np.maximum(table[:_BY_LAYER], _COUNT_MIN, out=table[:_BY_LAYER])
+            table[_SINCE_FIT] = 0
+            self._rows[_SINCE_FIT] = 0.0
+        if not self._rows[_SINCE_FIT]:
+            np.multiply(table[:_BY_LAYER], np.array(self._scales(), np.float32)[:, None, None], out=self._example[:-1])
+            self._known_layers = 0
+        for rate in _QUICK, _RECENT, _LONG_TERM:
+            kept = 0.5 ** (rows / _HALF_LIFE_ROWS[rate])
+            counts = table[rate]
+            counts *= kept
+            self._rows[rate] = self._rows[rate] * kept + rows
+        self._rows[_SINCE_FIT] += rows
+        self._prompt_share = max(_COUNT_MIN, self._prompt_share * 0.5 ** (rows / _HALF_LIFE_ROWS[_PROMPT]))
 
-    def _note_prompt(self, chosen: NDArray[np.int32], first: int) -> None:
-        layers, rows, _ = chosen.shape
-        passed = _layer_mask(first, layers)
+    def _note_prompt(self, chosen: NDArray[np.int32], first: int, passed: int) -> None:
+        counts = self._table[_PROMPT].ravel()
         if passed & self._prompt_layers:
             self._prompt_layers = 0
-            kept = self._prompt_weight * 0.5 ** (rows / _PROMPT_HALF_LIFE_ROWS)
-            self._counts[_PROMPT] *= np.float32(kept)
+            rows = chosen.shape[1]
+            kept = self._prompt_share * 0.5 ** (rows / _PROMPT_HALF_LIFE_ROWS)
+            np.maximum(kept * counts, _COUNT_MIN, out=counts)
             self._rows[_PROMPT] = self._rows[_PROMPT] * kept + rows
-            self._prompt_weight = 1.0
+            self._prompt_share = 1.0
         self._prompt_layers |= passed
-        self._counts[_PROMPT, first : first + layers] += self._count(chosen)
+        np.add.at(counts, self._called(chosen, first), np.float32(1))
 
-    def _count(self, chosen: NDArray[np.int32]) -> _Rates:
-        """Return the calls as ``[layers, experts]``. A further column in front of each layer takes the -1."""
-        layers = len(chosen)
-        counts = np.bincount((chosen + self._starts[:layers]).ravel(), minlength=layers * (self._experts + 1))
-        return counts.reshape(layers, -1)[:, 1:].astype(np.float32)
-
-    def _scales(self) -> NDArray[np.float64]:
-        """Return the factors that turn the counts into calls per row."""
-        scales = 1 / np.maximum(self._rows, 1.0)
-        scales[_PROMPT] = self._prompt_weight / max(self._rows[_PROMPT], _PROMPT_ROWS_MIN)
-        return scales
-
-
-def _layer_mask(first: int, count: int) -> int:
-    return ((1 << count) - 1) << first
-
-
-def _lowest(experts: NDArray[np.intp], keys: NDArray[np.float64], count: int) -> list[int]:
-    """Return the ``count`` experts with the lowest keys, in ascending order of those."""
-    if count < len(experts):
-        some = keys.argpartition(count)[:count]
-        experts = experts[some]
-        keys = keys[some]
-    found: list[int] = experts[keys.argsort()].tolist()
-    return found
+    def _called(self, chosen: NDArray[np.int32], first: int) -> NDArray[np.int64]:
+        """Return the flat index of each call's expert."""
+        places: NDArray[np.int64] = (chosen + self._layer_starts[first : first + len(chosen)])[chosen >= 0]
+        return places
