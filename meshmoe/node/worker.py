@@ -37,6 +37,7 @@ from meshmoe.node.drivers.context import ContextDriver
 from meshmoe.node.drivers.custody.driver import CustodyDriver
 from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.drivers.custody.spare_experts import SpareExperts
+from meshmoe.node.drivers.expert_scores import ExpertScoresFile
 from meshmoe.node.drivers.group.driver import GroupDriver
 from meshmoe.node.drivers.memory import MemoryDriver, release_buffers
 from meshmoe.node.drivers.placement import PlacementDriver
@@ -106,6 +107,7 @@ class Worker:
         memory: Sizes the KV cache.
         gpu_room: The memory that its working GPUs had before it used any.
         context: Decides which prompts only have to wait for the mesh.
+        expert_scores: Remembers for the next start which experts its GPUs need.
         rates: How fast this machine computes.
         readiness: Decides whether the mesh has the weights for a request.
     """
@@ -136,6 +138,7 @@ class Worker:
     memory: MemoryDriver | None = None
     gpu_room: GpuRoom | None = None
     context: ContextDriver | None = None
+    expert_scores: ExpertScoresFile | None = None
     rates: MeasuredRates = field(init=False)
     readiness: Readiness = field(init=False)
 
@@ -150,7 +153,7 @@ class Worker:
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
             upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.serving.vision
-            for part in (*parts, *upkeep):
+            for part in (*parts, *upkeep, self.expert_scores):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self.serving.keep_history)
@@ -292,6 +295,8 @@ async def open_worker(
         nursery.start_soon(pack_ahead, model, files, has_engine)
     async with open_engine(model, pool, client, limits, remote_layers=client if passes_on else None) as engine:
         has_engine.set()
+        expert_scores = ExpertScoresFile(engine.backend, settings.state_dir, source.manifest.model_digest)
+        await expert_scores.restore()
         server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)
         if model.modules is not None:
             releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
@@ -370,6 +375,7 @@ async def open_worker(
             memory=sizing,
             gpu_room=rooms.working(engine.backend),
             context=context,
+            expert_scores=expert_scores,
         )
         network.pacer.should_yield = worker.should_delay
         network.pacer.is_needed = lambda unit: unit.kind == "expert" and unit.expert_id in custody.needs

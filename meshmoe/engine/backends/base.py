@@ -675,6 +675,14 @@ class Backend(ABC):
         return ()
 
     @property
+    def expert_scores(self) -> NDArray[np.float64] | None:
+        """A copy of the ``[MoE layers, experts]`` scores by which GPUs keep experts, or None. Safe on any thread."""
+        return None
+
+    def restore_expert_scores(self, scores: NDArray[np.float64]) -> None:
+        """Continue from the `expert_scores` of an earlier run. Safe on any thread."""
+
+    @property
     def pipelines(self) -> tuple[Pipeline, ...]:
         """The usual route."""
         return self.routes.usual

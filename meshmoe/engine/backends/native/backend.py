@@ -140,6 +140,15 @@ class NativeBackend(Backend):
         """See `Backend.placed`."""
         return self.residents.placed
 
+    @property
+    def expert_scores(self) -> NDArray[np.float64] | None:
+        """See `Backend.expert_scores`."""
+        return self.residents.expert_scores
+
+    def restore_expert_scores(self, scores: NDArray[np.float64]) -> None:
+        """See `Backend.restore_expert_scores`."""
+        self.residents.restore_expert_scores(scores)
+
     def followers(self, route: Sequence[Pipeline], sequence: KvSequence | None = None) -> tuple[LayerRange, ...]:
         """See `Backend.followers`."""
         found = super().followers(route)
