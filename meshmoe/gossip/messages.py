@@ -45,7 +45,7 @@ STRANDED_MAX = 64
 TRUSTED_NETWORKS_MAX = 16
 
 MISS_PERCENT_MAX = 10_000
-"""The most that paging is reported to cost, in percent of the cost model's estimate."""
+"""The most that is reported for the cost of paging or the misses of a GPU, in percent of the cost model's estimate."""
 
 Micros = Annotated[int, Meta(ge=0, lt=1 << 40)]
 PerSecond = Annotated[int, Meta(ge=0, lt=1 << 50)]
@@ -144,6 +144,9 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """The budget of its KV cache, which only the layers that it computes use; 0 if ``kv_tokens_max`` is all it says."""
     memory: MemoryOffer | None = None
     """The memory that it had for this model at its start. ``capacity_bytes`` is the most that experts get of it."""
+    gpu_miss_percent: Annotated[int, Meta(ge=1, le=MISS_PERCENT_MAX)] = MISS_PERCENT_MAX
+    """The expert calls that miss its GPU, in percent of the cost model's estimate for a GPU that follows the text.
+    Nodes that omit this field keep the most used experts instead, which is the cost model's upper limit."""
 
 
 DISK_PROBLEM_CHARS_MAX = 400
@@ -190,6 +193,8 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     """The rounded mean lengths of its recent requests, without cached prefixes; 0 if it has had none."""
     routed: Annotated[tuple[RoutedWork, ...], Meta(max_length=ROUTED_NODES_MAX)] = ()
     """Where its own requests are computed now, so that other nodes can avoid that work."""
+    gpu_served_percent: Annotated[int, Meta(ge=0, le=100)] | None = None
+    """The share of its recent expert calls that its GPUs computed from their memory. Only for display."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):

@@ -45,6 +45,8 @@ def announce(
 ) -> None:
     """Publish the node's current state. Gossip sends only the entries that have changed."""
     times, gpu = (None, None) if worker is None else (worker.rates.times, worker.engine.backend.gpu)
+    if worker is not None:
+        worker.rates.sample_gpu_misses()
     has_deleted = worker is not None and len(worker.custody.on_disk) < len(worker.model.experts)
     info = NodeInfo(
         state=state,
@@ -79,6 +81,7 @@ def announce(
         mtp_reads_prompts=worker is not None and worker.mtp_reads_prompts,
         kv_blocks_bytes=worker.kv_blocks_bytes if worker is not None else 0,
         memory=worker.memory.offer if worker is not None and worker.memory is not None else None,
+        gpu_miss_percent=worker.rates.gpu_misses.miss_percent if worker is not None else 100,
     )
     network.gossip.publish(info)
     if worker is None:
@@ -106,6 +109,7 @@ def announce(
         prompt_tokens=prompt_tokens,
         response_tokens=response_tokens,
         routed=_routed_work(network, worker),
+        gpu_served_percent=None if gpu is None else worker.rates.gpu_misses.served_percent,
     )
     network.gossip.publish(load, *_link_news(network))
 

@@ -11,8 +11,10 @@ from meshmoe.core.slowdown import Slowdown
 from meshmoe.engine.engine import Engine
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.node.measure.calibration import ExpertTimes
+from meshmoe.node.measure.gpu_misses import GpuMisses
 from meshmoe.node.measure.gpu_prefill import GpuPrefill
 from meshmoe.node.measure.speeds import SpeedSource
+from meshmoe.placement.cost.gpu_memory import usual_miss_shares
 from meshmoe.remote.client import Client
 
 _WATCHED_LAYER_BYTES = 4 << 20
@@ -27,6 +29,7 @@ class MeasuredRates:
         slowdown: How much slower than usual this machine is now.
         memory_rows_per_s: On a node with a GPU, `expert_rows_per_s` for the experts in RAM; 0 until measured.
         gpu_prefill: How fast its GPU prefills.
+        gpu_misses: How many expert calls miss its GPU.
     """
 
     def __init__(self, speeds: SpeedSource, engine: Engine, placement: PlacementDriver, client: Client) -> None:
@@ -34,6 +37,7 @@ class MeasuredRates:
         self.slowdown = Slowdown()
         self.memory_rows_per_s = 0
         self.gpu_prefill = GpuPrefill()
+        self.gpu_misses = GpuMisses()
         self._speeds = speeds
         self._engine = engine
         self._placement = placement
@@ -75,6 +79,17 @@ class MeasuredRates:
             measured = await self._speeds.gpu_prefill(self._engine, self._placement.model)
             self.gpu_prefill = self.gpu_prefill.least(measured)
         self._is_gpu_warm = True
+
+    def sample_gpu_misses(self) -> None:
+        """Update `gpu_misses` if this node is decoding. Call it about once a second."""
+        engine = self._engine
+        gpu = engine.backend.gpu
+        if gpu is None or gpu.served_share is None or not engine.is_decoding():
+            return
+        # The layers that the routes give to this node have the largest share.
+        on_gpu = max(engine.backend.routes.gpu_shares, default=gpu.experts / max(1, len(engine.pool.experts())))
+        expected = usual_miss_shares(self._placement.model, np.array(on_gpu))
+        self.gpu_misses.add(gpu.served_share, float(expected), trio.current_time())
 
     @property
     def read_bytes_per_s(self) -> int:

@@ -213,6 +213,7 @@ def _with_gossip(peer: PeerStatus, view: NodeView | None) -> PeerStatus:
             cpu_taken_percent=load.cpu_taken_percent,
             disk_problem=load.disk_problem,
             memory_offer=load.offer,
+            gpu_served_share=None if load.gpu_served_percent is None else load.gpu_served_percent / 100,
         )
     speed = {"expert_call_us": info.expert_call_us, "read_bytes_per_s": info.read_bytes_per_s}
     return replace(peer, software=info.software, slowdown=info.slowdown_percent / 100, **speed, **asdict(info.hardware))

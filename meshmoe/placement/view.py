@@ -235,6 +235,7 @@ def _machine(model: ModelBytes, info: NodeInfo, usual: float) -> Machine:
         kv_tokens=info.kv_tokens_max / layers_share if info.kv_tokens_max else math.inf,
         mtp_reads_prompts=info.mtp_reads_prompts,
         offer=info.memory,
+        gpu_miss_factor=info.gpu_miss_percent / 100,
     )
 
 

@@ -110,6 +110,9 @@ class _NodeCollector(Collector):
         if status.serving.hit_ratio is not None:
             hit = "Share of expert calls computed locally, over recent requests"
             yield GaugeMetricFamily("meshmoe_hit_ratio", hit, status.serving.hit_ratio)
+        if status.gpu is not None and status.gpu.served_share is not None:
+            on_gpu = "Share of this node's recent expert calls that its GPUs computed from their memory"
+            yield GaugeMetricFamily("meshmoe_gpu_hit_ratio", on_gpu, status.gpu.served_share)
         if status.serving.rounds_per_token is not None:
             rounds = "Network round trips per decoded token, over recent requests"
             yield GaugeMetricFamily("meshmoe_rounds_per_token", rounds, status.serving.rounds_per_token)

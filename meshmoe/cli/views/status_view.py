@@ -122,7 +122,8 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
     if (gpu := status.gpu) is not None:
         unified = f" ({format_size(gpu.unified_bytes)} of it is the machine's RAM)" if gpu.unified_bytes else ""
         yield "GPU", f"{gpu.name}, {format_size(gpu.memory_bytes)}{unified}", ""
-        yield "GPU", f"holds {plural(gpu.experts, part)} ({format_size(gpu.expert_bytes)})", ""
+        served = "" if gpu.served_share is None else f", which served {gpu.served_share:.0%} of the recent calls"
+        yield "GPU", f"holds {plural(gpu.experts, part)} ({format_size(gpu.expert_bytes)}){served}", ""
         if gpu.memory_bytes_per_s:
             yield "GPU", f"the CPU reads the other {part}s at {_gigabytes_per_s(gpu.memory_bytes_per_s)}", ""
     yield from _serving(status.serving, part)
@@ -282,6 +283,7 @@ def _tables(status: NodeStatus) -> Iterator[list[Row]]:
         {
             "NODE": node_cell(peer),
             "GPU": cell(gpu_of(status, peer)[0]),
+            "GPU HITS": cell("" if peer.gpu_served_share is None else f"{peer.gpu_served_share:.0%}"),
             "CORES": cell(peer.cpu_cores),
             "READS WEIGHTS": cell(peer.read_bytes_per_s and _gigabytes_per_s(peer.read_bytes_per_s)),
             "CALL TIME": cell(peer.expert_call_us and format_duration(peer.expert_call_us / 1e6)),

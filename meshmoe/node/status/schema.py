@@ -57,6 +57,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         gpu_name: Name of the GPU or GPUs that it computes on; empty without one.
         gpu_memory_bytes: Total memory of those GPUs.
         gpu_unified_bytes: The part of it that is also counted in ``ram_bytes``.
+        gpu_served_share: Its `GpuStatus.served_share` when it last decoded, to within 0.05; None if it is unknown.
         loading_bytes: Size of the experts that it is still loading, or of the trunk while it joins.
         loading_bytes_per_s: The recent rate at which it loads them.
         paged_bytes: Size of the experts that it holds beyond its memory, and so pages from disk.
@@ -104,6 +105,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     gpu_name: str = ""
     gpu_memory_bytes: int = 0
     gpu_unified_bytes: int = 0
+    gpu_served_share: float | None = None
     loading_bytes: int = 0
     loading_bytes_per_s: int = 0
     paged_bytes: int = 0
@@ -152,6 +154,8 @@ class GpuStatus(msgspec.Struct, kw_only=True):
         experts: Number of resident experts that are also in GPU memory.
         expert_bytes: GPU memory that those experts take.
         memory_bytes_per_s: The rate at which the CPU reads the other experts' weights; 0 until measured.
+        served_share: The share of this node's recent expert calls that the GPU computed from its memory, from 0 to 1.
+            None before the first call.
     """
 
     name: str
@@ -162,6 +166,7 @@ class GpuStatus(msgspec.Struct, kw_only=True):
     experts: int
     expert_bytes: int
     memory_bytes_per_s: int = 0
+    served_share: float | None = None
 
     def __post_init__(self) -> None:
         """Fill in both names of the capacity, since an older node sends only one."""

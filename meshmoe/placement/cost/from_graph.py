@@ -123,6 +123,7 @@ def mesh_of(
         mtp_readers=those("mtp_reads_prompts"),
         layer_limits=layer_limits if lacks_layers.any() else None,
         context_tokens=context_tokens,
+        gpu_miss_factors=each("gpu_miss_factor"),
     )
     return with_capacity(mesh, capacity_bytes)
 

@@ -1,6 +1,6 @@
 """Predicts which experts each node keeps on its GPU, if they do not all fit there.
 
-A GPU keeps the experts that its node calls most, so its memory goes to the layers that the routes give to that node.
+A GPU keeps the experts that its node has called lately, so its memory goes to the layers that the routes give to that node.
 The routes in turn follow the GPUs, and they can settle in two ways. A node may compute all of its layers, each with a
 share of the experts on the GPU. Or several nodes *pool* their GPUs: each computes other layers, and the rest of its
 experts are second copies in RAM. All nodes predict the faster way from the same placement, so their routes agree.
@@ -9,14 +9,27 @@ experts are second copies in RAM. All nodes predict the faster way from the same
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import Floats, Mask, MeshCosts
+from meshmoe.placement.cost.inputs import Floats, Mask, MeshCosts, ModelBytes
 from meshmoe.placement.cost.paging import paged_shares
 from meshmoe.placement.cost.prefill import row_times
 from meshmoe.placement.cost.routing import fastest_routes
 from meshmoe.placement.settings import SETTINGS
+
+_ON_GPU = np.linspace(0, 1, 9)
+_MISS_SHARES = {
+    1 / 16: (1.0, 0.41, 0.23, 0.15, 0.11, 0.08, 0.05, 0.03, 0.0),
+    1 / 4: (1.0, 0.70, 0.50, 0.35, 0.22, 0.13, 0.06, 0.02, 0.0),
+    1.0: tuple(1 - _ON_GPU),
+}
+"""The share of calls that miss a GPU with each share `_ON_GPU` of the experts, by the share of them that a token calls.
+
+The first two curves are recorded routing, replayed through the engine's policy (`meshmoe.lab.plan.responses`): the mean
+of Gemma 4 26B, Qwen3-30B-A3B and gpt-oss-120b, and Granite 3.1 1B. The last is a dense model's.
+"""
 
 
 def gpu_shares(mesh: MeshCosts, held: Mask, current: Floats | None = None) -> Floats | None:
@@ -114,7 +127,22 @@ def expert_times(mesh: MeshCosts, on_gpu: Floats | None) -> Floats:
     """Return a decode step's time per called expert in memory, as ``[nodes, layers]``, given the `gpu_shares`."""
     if mesh.gpus is None or on_gpu is None:
         return np.repeat(mesh.expert_s[:, None], len(mesh.model.expert_bytes), axis=1)
-    # The GPU has the most called experts, and the CPU computes the others at the same time.
-    missed = 1 - np.interp(on_gpu, np.linspace(0, 1, len(mesh.hit_shares)), mesh.hit_shares)
+    factors = 1.0 if mesh.gpu_miss_factors is None else mesh.gpu_miss_factors[:, None]
+    # A GPU that gains nothing by following the text still keeps the most called experts.
+    most_missed = 1 - np.interp(on_gpu, np.linspace(0, 1, len(mesh.hit_shares)), mesh.hit_shares)
+    missed = np.minimum(most_missed, factors * usual_miss_shares(mesh.model, on_gpu))
+    # The CPU computes the missed experts while the GPU computes the others.
     times_s: Floats = np.maximum(mesh.gpus.expert_s[:, None], missed * mesh.gpus.cpu_expert_s[:, None])
     return times_s
+
+
+def usual_miss_shares(model: ModelBytes, on_gpu: Floats) -> Floats:
+    """Return the share of decode's expert calls that miss a GPU, for each share of the experts that it holds."""
+    missed: Floats = np.interp(on_gpu, _ON_GPU, _miss_curve(model.top_k / model.expert_bytes.shape[1]))
+    return missed
+
+
+@cache
+def _miss_curve(called_share: float) -> list[float]:
+    by_share = zip(*_MISS_SHARES.values(), strict=True)
+    return [float(np.interp(np.log(called_share), np.log(list(_MISS_SHARES)), misses)) for misses in by_share]

@@ -199,7 +199,7 @@ class Machine:
         disk_s: Seconds per byte to read its disk, or infinity if all of its experts must be in memory.
         spans: Whether it takes part in pipelines.
         tokens_per_s: The rate at which its own requests generate tokens.
-        gpu_bytes: The part of its experts that fits on its GPU, which holds the trunk and the most called experts.
+        gpu_bytes: The part of its experts that fits on its GPU, which holds the trunk and the experts in use.
         gpu_s: Seconds per byte on the GPU.
         row_share: The time of a prefill row relative to a decode step, on its GPU if it has one.
         context_bytes: The KV cache of its own requests, in all layers.
@@ -218,6 +218,7 @@ class Machine:
         mtp_reads_prompts: Whether its MTP layer needs the final hidden states of all tokens of its prompts.
         offer: Its memory for the whole model. With that, ``memory_bytes`` is only an upper limit, and the trunk and
             the context of its layers come before second copies; see `meshmoe.memory.division.divide_memory`.
+        gpu_miss_factor: The calls that miss its GPU, relative to `meshmoe.placement.cost.gpu_memory.usual_miss_shares`.
     """
 
     memory_bytes: int
@@ -244,6 +245,7 @@ class Machine:
     kv_tokens: float = math.inf
     mtp_reads_prompts: bool = False
     offer: MemoryOffer | None = None
+    gpu_miss_factor: float = 1.0
 
     @property
     def has_gpu(self) -> bool:
@@ -397,6 +399,7 @@ class MeshCosts:
         mtp_readers: The nodes with `Machine.mtp_reads_prompts`.
         layer_limits: The most layers for whose trunk and KV cache each node has memory; None if they have it for all.
         context_tokens: The context that the nodes' memory gives at least; 0 if that is not known.
+        gpu_miss_factors: Each node's `Machine.gpu_miss_factor`; None if all are 1.
     """
 
     model: ModelBytes
@@ -427,6 +430,7 @@ class MeshCosts:
     mtp_readers: frozenset[NodeId] = frozenset()
     layer_limits: Ints | None = None
     context_tokens: int = 0
+    gpu_miss_factors: Floats | None = None
 
     @property
     def lacks_layers(self) -> Mask:
@@ -561,6 +565,7 @@ class MeshCosts:
             chunk_limits=self.rows_max[at],
             kv_tokens=None if self.kv_tokens is None else self.kv_tokens[at],
             layer_limits=None if self.layer_limits is None else self.layer_limits[at],
+            gpu_miss_factors=None if self.gpu_miss_factors is None else self.gpu_miss_factors[at],
         )
 
     def at_usual_speeds(self) -> MeshCosts:

@@ -6,6 +6,9 @@ import numpy as np
 import pytest
 
 from meshmoe.lab.plan.gpu_speeds import with_gpu
+from meshmoe.lab.plan.responses import SimulatedGpu, load_exchanges
+from meshmoe.node.measure.gpu_misses import GpuMisses
+from meshmoe.placement.cost.gpu_memory import expert_times, usual_miss_shares
 from meshmoe.placement.cost.request_time import request_times
 from meshmoe.placement.router import Router
 from tests.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
@@ -80,3 +83,45 @@ def test_no_route_goes_through_a_peer_whose_kv_cache_is_too_small(kv_tokens, nod
     mesh = mesh_with(machine(1.0), pc(1.0, kv_tokens=kv_tokens))
     routes = Router("a", WHOLE).update(mesh, holding(WHOLE, WHOLE), [])
     assert set(routes.decode) == {node} and routes.prefill is None
+
+
+def missed_share(on_gpu, model=MODEL, **changes):
+    """The share of the calls that the cost model gives to the CPU beside a very fast GPU."""
+    mesh = mesh_with(pc(on_gpu, gpu_s=1e-15, **changes), model=model)
+    return expert_times(mesh, np.full((1, 8), on_gpu))[0, 0] / mesh.gpus.cpu_expert_s[0]
+
+
+def test_the_misses_of_a_gpu_follow_its_measurement_up_to_those_of_fixed_experts():
+    usual = missed_share(0.5)
+    assert usual < 0.15
+    assert missed_share(0.5, gpu_miss_factor=2.0) == pytest.approx(2 * usual)
+    assert missed_share(0.5, gpu_miss_factor=100.0) == pytest.approx(0.5, abs=0.05)
+
+
+def test_the_more_experts_a_token_calls_the_more_of_them_miss():
+    missed = [missed_share(0.5, replace(MODEL, top_k=top_k)) for top_k in (2, 4, 8, 32)]
+    assert missed == sorted(set(missed))
+    assert missed[-1] == pytest.approx(0.5)
+
+
+def test_the_routes_and_the_gpus_own_policy_leave_each_other_alone():
+    """Each GPU keeps the layers that its router expects. What it measures there does not change the routes."""
+    routers = [Router(name, WHOLE) for name in "ab"]
+    gpus = [SimulatedGpu(8, 32, 0.25) for _ in routers]
+    misses = [GpuMisses() for _ in routers]
+    tokens = np.concatenate([one.response[:, :8, :2] for one in load_exchanges("granite-3.1-1b").values()])
+    plans = set()
+    for minute in range(4):
+        mesh = mesh_with(*(pc(0.25, gpu_miss_factor=one.miss_percent / 100) for one in misses))
+        for name, router, gpu, own in zip("ab", routers, gpus, misses, strict=True):
+            is_here = np.array(router.update(mesh, holding(WHOLE, WHOLE), []).decode) == name
+            plans.add((name, router.routes.decode, router.gpu_shares))
+            gpu.policy.expect(router.gpu_shares)
+            expected = float(usual_miss_shares(MODEL, np.array(max(router.gpu_shares))))
+            for second in range(60 * minute, 60 * minute + 60):
+                tally = gpu.step(np.where(is_here[:, None], tokens[second], -1)[None])
+                own.add(1 - tally.miss_share, expected, second)
+            assert is_here.sum() == 4
+            assert not gpu.inside[~is_here].any()
+    assert len(plans) == len(routers)
+    assert all(one.miss_percent != 100 for one in misses)
