@@ -257,9 +257,10 @@ def _byte_times(engine: Engine, some: Collection[ExpertId], sizes: Mapping[Exper
         engine.backend.serve(layer, held, rows, hidden[:count])
         return (time.perf_counter() - began) / sum(sizes[expert] for expert in called) / count
 
-    for called in calls:  # The first use of a mapped expert takes page faults, and is four times as slow.
-        byte_s(called, 1)
-    took_s += [(byte_s(called, 1), byte_s(called, _ROWS)) for called in calls]
+    with engine.backend.measuring():
+        for called in calls:  # The first use of a mapped expert takes page faults, and is four times as slow.
+            byte_s(called, 1)
+        took_s += [(byte_s(called, 1), byte_s(called, _ROWS)) for called in calls]
     return median(one for one, _ in took_s), median(many for _, many in took_s)
 
 

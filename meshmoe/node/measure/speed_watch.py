@@ -86,12 +86,13 @@ def _probe(_: Job, engine: Engine) -> tuple[float, tuple[bool, int]] | None:
     called = [(expert.index, list[int]()) for expert in some if expert.layer == layer][: backend.sizes.top_k]
     hidden = torch.zeros(1, engine.model.shape.expert_input_size, dtype=engine.model.dtype)
     rows, weights = engine.prepare_call(layer, called, hidden)
-    backend.serve(layer, weights, rows, hidden)  # They may have to be read from disk first.
-    began_s = time.perf_counter()
-    count = 0
-    while (took_s := time.perf_counter() - began_s) < _PROBE_S:
-        backend.serve(layer, weights, rows, hidden)
-        count += 1
+    with backend.measuring():
+        backend.serve(layer, weights, rows, hidden)  # They may have to be read from disk first.
+        began_s = time.perf_counter()
+        count = 0
+        while (took_s := time.perf_counter() - began_s) < _PROBE_S:
+            backend.serve(layer, weights, rows, hidden)
+            count += 1
     return took_s / (max(1, count) * len(called) * sizes[layer]), (bool(on_gpu), len(called))
 
 

@@ -91,7 +91,8 @@ def _passes(job: Job, engine: Engine, lengths: Sequence[int], count: int = 1) ->
                 for at in range(length)
             ]
             hidden = [torch.randn(len(rows), sizes.hidden).to(sizes.dtype)] if run.start else []
-            batch.compute_layers(rows, run.start, run.stop, hidden)
+            with backend.measuring():
+                batch.compute_layers(rows, run.start, run.stop, hidden)
     finally:
         batch.close()
         for sequence in sequences:
