@@ -679,7 +679,7 @@ class Backend(ABC):
         """A copy of the ``[MoE layers, experts]`` scores by which GPUs keep experts, or None. Safe on any thread."""
         return None
 
-    def restore_expert_scores(self, scores: NDArray[np.float64]) -> None:
+    def restore_expert_scores(self, scores: NDArray[np.float64]) -> None:  # noqa: B027
         """Continue from the `expert_scores` of an earlier run. Safe on any thread."""
 
     @property

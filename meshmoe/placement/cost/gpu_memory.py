@@ -1,6 +1,6 @@
 """Predicts which experts each node keeps on its GPU, if they do not all fit there.
 
-A GPU keeps the experts that its node has called lately, so its memory goes to the layers that the routes give to that node.
+A GPU keeps the experts that its node is calling, so its memory goes to the layers that the routes give to that node.
 The routes in turn follow the GPUs, and they can settle in two ways. A node may compute all of its layers, each with a
 share of the experts on the GPU. Or several nodes *pool* their GPUs: each computes other layers, and the rest of its
 experts are second copies in RAM. All nodes predict the faster way from the same placement, so their routes agree.

@@ -5,6 +5,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.node.status.groups import GroupsStatus, GroupStatus
+from meshmoe.node.status.schema import GpuStatus
 from tests.api.serving import Served
 
 
@@ -61,6 +62,14 @@ def test_groups_have_metrics(served: Served) -> None:
         "meshmoe_group_failures_total": 3,
         "meshmoe_group_blocked_peers": 0,
     }
+
+
+def test_the_gpus_hit_ratio_appears_with_its_first_call(served: Served) -> None:
+    status = replace(served.service.status(), gpu=GpuStatus(name="a GPU", memory_bytes=8, experts=1, expert_bytes=2))
+    served.service.status = lambda: status
+    assert ("meshmoe_gpu_hit_ratio", "") not in scrape(served)
+    status.gpu.served_share = 0.93
+    assert scrape(served)["meshmoe_gpu_hit_ratio", ""] == 0.93
 
 
 def test_health(served: Served) -> None:

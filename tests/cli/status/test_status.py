@@ -21,6 +21,7 @@ from meshmoe.node.status.groups import GroupsStatus, GroupStatus
 from meshmoe.node.status.schema import (
     AgreementStatus,
     ExchangeStatus,
+    GpuStatus,
     LocalModelStatus,
     NodeStatus,
     PlacementStatus,
@@ -186,6 +187,15 @@ def shown(monkeypatch: pytest.MonkeyPatch, status: NodeStatus, width: int, *, ve
     monkeypatch.setattr(status_view, "Console", lambda **_options: console)
     show_status(status, verbose=verbose)
     return re.sub(r"\x1b\[\d+m", "", out.getvalue())
+
+
+def test_the_share_of_calls_that_gpus_serve_is_in_the_details(monkeypatch: pytest.MonkeyPatch) -> None:
+    status = healthy(2)
+    status.gpu = GpuStatus(name="a GPU", memory_bytes=8 << 30, experts=9, expert_bytes=1 << 30, served_share=0.934)
+    status.peers[1].gpu_served_share = 0.61
+    text = shown(monkeypatch, status, 160, verbose=True)
+    assert "which served 93% of the recent calls" in text
+    assert re.search(r"node-1 +NVIDIA GeForce RTX 4090 +61%", text)
 
 
 def test_unified_memory_is_not_shown_twice(monkeypatch: pytest.MonkeyPatch) -> None:

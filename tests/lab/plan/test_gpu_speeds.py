@@ -1,5 +1,6 @@
 """The predictions for an H200 against the measurements in docs/benchmarks.md. Only Qwen3-30B-A3B's were fitted."""
 
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -51,6 +52,7 @@ def predicted_tokens_per_s(name, on_gpu, rows):
     """A decode step of several requests is priced as a prompt of so many rows."""
     model = sizes_of(name)
     machine = with_gpu(Machine(model.total_bytes, 1 / CPU_BYTES_PER_S), int(on_gpu * model.total_bytes), 4800e9)
+    machine = replace(machine, gpu_miss_factor=100.0)  # Random weights route evenly, so no expert is worth following.
     graph = nx.Graph()
     graph.add_node("h200", **{MACHINE_KEY: machine})
     mesh = mesh_of(model, graph, prompt_rows=rows, response_tokens=1)

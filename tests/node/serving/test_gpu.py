@@ -7,6 +7,7 @@ import shutil
 from types import SimpleNamespace
 
 import msgspec
+import numpy as np
 import pytest
 import torch
 import trio
@@ -87,6 +88,29 @@ def test_a_node_serves_once_its_gpu_is_ready(tmp_path):
             assert compiled == known
 
     trio.run(main)
+
+
+@pytest.mark.slow
+def test_a_restarted_gpu_has_the_scores_of_its_last_run_and_peers_see_its_hits(tmp_path):
+    directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            node = await mesh.add("card", directory, 1.0, device=EmulatedGpu(), kv_cache_bytes=16 << 20)
+            plain = await mesh.add("plain", directory, 1.0)
+            await mesh.settle()
+            with trio.fail_after(60):
+                while not any(peer.gpu_served_share == 1 for peer in plain.status().peers):
+                    await written(node, PROMPT, GREEDY)
+            assert node.status().gpu.served_share == 1
+            backend = node.worker.engine.backend
+            await mesh.remove(plain)
+            await mesh.remove(node)
+            node = await mesh.add("card", directory, 1.0, device=EmulatedGpu(), kv_cache_bytes=16 << 20)
+            return backend.expert_scores, node.worker.engine.backend.expert_scores
+
+    before, after = trio.run(main)
+    assert np.corrcoef(before.ravel(), after.ravel())[0, 1] > 0.99
 
 
 @pytest.mark.slow

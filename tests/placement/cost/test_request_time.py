@@ -126,7 +126,7 @@ def test_a_request_keeps_its_route_if_a_node_does_not_share_its_kv_cache(keeper)
 
 def test_a_gpu_does_not_speed_up_the_decode_of_experts_that_its_node_pages():
     cpu = machine(0.5, disk_bytes_per_s=1e15)
-    gpu = replace(cpu, gpu_bytes=cpu.memory_bytes, gpu_s=1e-15)
+    gpu = replace(cpu, gpu_bytes=cpu.memory_bytes, gpu_s=1e-15, gpu_miss_factor=100.0)  # even routing
     meshes = (mesh_with(one, machine(0.52, 1e6)) for one in (cpu, gpu))
     on_cpu, on_gpu = (request_times(mesh, holding(WHOLE, [])) for mesh in meshes)
     # The CPU is left with half of the experts, which are two thirds of a layer.
