@@ -1,6 +1,7 @@
 """A machine counts as slow only while it is slow, whichever experts it holds and whichever peers it has."""
 
 import math
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -38,7 +39,7 @@ def test_a_change_of_experts_neither_causes_nor_hides_a_slowdown(monkeypatch, co
 
     monkeypatch.setattr(speed_watch, "time", SimpleNamespace(perf_counter=lambda: clock.now_s))
     engine = SimpleNamespace(
-        backend=SimpleNamespace(placed=held, sizes=SimpleNamespace(top_k=8), serve=serve),
+        backend=SimpleNamespace(placed=held, sizes=SimpleNamespace(top_k=8), measuring=nullcontext, serve=serve),
         model=SimpleNamespace(expert_bytes=[100, 100], shape=SimpleNamespace(expert_input_size=4), dtype=torch.float32),
         pool=SimpleNamespace(experts=held.copy),
         prepare_call=lambda *_: ([], []),
