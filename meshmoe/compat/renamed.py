@@ -286,8 +286,10 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.engine.engine": ("meshmoe.compat.retired.node.kv_budget",),
     "meshmoe.engine.backends.native.gpu": (
         "meshmoe.engine.backends.native.gpu_division",
+        "meshmoe.engine.backends.native.gpu_layers",
         "meshmoe.compat.retired.node.kv_budget",
     ),
+    "meshmoe.native.gpu": ("meshmoe.native.gpu_model", "meshmoe.native.gpu_sources"),
     "meshmoe.engine.scheduler.scheduler": (
         "meshmoe.engine.scheduler.chunking",
         "meshmoe.engine.scheduler.prefill",

@@ -42,7 +42,8 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import Trunk, load_trunk
 from meshmoe.native.cuda import CudaGpu, compile_ahead, find_compiler, open_gpus
-from meshmoe.native.gpu import PROBE_SOURCE, Device, GpuError, source_of, sources_of_shapes
+from meshmoe.native.gpu import Device, GpuError
+from meshmoe.native.gpu_sources import PROBE_SOURCE, source_of, sources_of_shapes
 from meshmoe.native.library import Kind, LayerTable, ModelTable, ThreadPool
 from meshmoe.native.matrix import Matrix, packed_kind
 from meshmoe.native.packed_files import SIZE_BYTES_MIN, PackedFiles

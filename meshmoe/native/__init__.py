@@ -4,7 +4,7 @@
 - ``kernels/`` holds the GPU kernels, which are compiled at run time. Start at ``kernels.h``.
 - `reference` defines the same arithmetic in plain numpy.
 - `elementary` has the exp, log, pow, sine and cosine from which tables and constants are made.
-- `build` and `library` compile and load the C library; `cuda`, `vulkan` and `gpu` do so for the GPU kernels.
+- `build` and `library` compile and load the C library; `cuda`, `vulkan` and `gpu*` do so for the GPU kernels.
 - `free_vram` asks Windows how much GPU memory is really free.
 - `matrix` converts weights to the kernels' layout, and the ``packed_*`` modules cache the result on disk.
 

@@ -20,7 +20,8 @@ from numpy.typing import NDArray
 
 from meshmoe.core.files import cache_dir, write_whole
 from meshmoe.native.build import source_files
-from meshmoe.native.gpu import KERNELS, PROBE_SOURCE, Device, GpuError, GpuMemory
+from meshmoe.native.gpu import Device, GpuError, GpuMemory
+from meshmoe.native.gpu_sources import KERNELS, PROBE_SOURCE
 from meshmoe.native.reference import fma
 
 SELF_TEST_VARIABLE = "MESHMOE_GPU_SELF_TEST"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from meshmoe.core.system import system
 from meshmoe.native.build import SOURCES
-from meshmoe.native.gpu import KERNELS
+from meshmoe.native.gpu_sources import KERNELS
 
 CACHE_BYTES_MAX = 256 << 20
 """The size limit of the kernel cache. The kernels for one GPU and one model take a few megabytes."""

@@ -313,6 +313,14 @@ class Matrix:
         """Size of the packed weights."""
         return int(self.table.panel_bytes) * -(-self.outputs // PANEL)
 
+    @property
+    def mapped_range(self) -> tuple[int, int] | None:
+        """The address and the size of the file that the matrix is mapped from; None if it is not."""
+        for kept in self._kept:
+            if isinstance(kept, mmap.mmap):
+                return np.frombuffer(kept, np.uint8).ctypes.data, len(kept)
+        return None
+
     def touch_pages(self) -> None:
         """Make the pages of a memory-mapped matrix's file resident. The page faults do not hold the GIL."""
         for kept in self._kept:

@@ -303,7 +303,8 @@ async def open_worker(
             engine.backend.remote_releases = releases
         # --capacity may exceed the RAM.
         in_ram = msgspec.structs.replace(offer.without_gpus(), capacity_bytes=None, capacity_share=None)
-        ram_bytes = pool.capacity_bytes if settings.capacity is None else expert_memory_bytes(in_ram, needs)
+        pool.ram_bytes = expert_memory_bytes(in_ram, needs)
+        ram_bytes = pool.capacity_bytes if settings.capacity is None else pool.ram_bytes
         conditions = await trio.to_thread.run_sync(_conditions, settings, source, model, files, pool, maps, ram_bytes)
         custody = CustodyDriver(
             network,

@@ -29,6 +29,7 @@ ELSEWHERE = {
     "bench gpu": "tests/lab/bench/test_gpu_llama.py, and an emulated GPU in tests/engine",
     "bench gpu-report": "tests/lab/bench/test_gpu_report.py",
     "bench lifecycle slower-disk": "the case of slow-disk, with another limit and the slow machine of unequal",
+    "bench offload": "tests/lab/bench/test_offload.py",
     "bench http": "tests/lab/bench/test_http.py",
     "bench links": "tests/lab/bench/test_links.py",
     "bench llama": "tests/lab/bench/test_bench_engine.py",

@@ -84,6 +84,8 @@ _VULKAN_SOURCES = (
     ".ci/vulkan",
     "meshmoe/engine/backends/native/gpu_blocks.py",
     "meshmoe/native/gpu.py",
+    "meshmoe/native/gpu_model.py",
+    "meshmoe/native/gpu_sources.py",
     "meshmoe/native/gpu_probe.py",
     "meshmoe/native/kernels",
     "meshmoe/native/source/gpu_host",

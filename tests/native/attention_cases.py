@@ -10,7 +10,8 @@ import torch
 
 from meshmoe.engine.backends.native.weights import cache_bytes
 from meshmoe.native import reference
-from meshmoe.native.gpu import GpuMemory, GpuModel
+from meshmoe.native.gpu import GpuMemory
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import (
     ROW,
     Kind,

@@ -8,7 +8,7 @@ import re
 import sys
 from ctypes import CDLL, byref, c_int64
 
-from meshmoe.native.gpu import KERNELS
+from meshmoe.native.gpu_sources import KERNELS
 from meshmoe.native.vulkan import api, compiler
 from meshmoe.native.vulkan.device import create_setup, rules_of
 from meshmoe.native.vulkan.matrices import with_matrices

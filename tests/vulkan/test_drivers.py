@@ -11,7 +11,7 @@ import pytest
 
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.native.build import SOURCES
-from meshmoe.native.gpu import POSITION_BIAS, PROBE_SOURCE, source_of
+from meshmoe.native.gpu_sources import POSITION_BIAS, PROBE_SOURCE, source_of
 from meshmoe.native.library import Kind
 from meshmoe.native.vulkan import compiler
 from meshmoe.native.vulkan.matrices import GPU_SHAPES, with_matrices

@@ -4,7 +4,7 @@ import pytest
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.native import gpu_probe
-from meshmoe.native.gpu import source_of
+from meshmoe.native.gpu_sources import source_of
 from meshmoe.native.library import Kind
 from meshmoe.native.vulkan import compiler, matrices
 from meshmoe.native.vulkan.device import open_gpus

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshmoe.native.gpu import source_of
+from meshmoe.native.gpu_sources import source_of
 from meshmoe.native.library import Kind
 from meshmoe.native.vulkan import compiler
 from meshmoe.native.vulkan.matrices import GPU_SHAPES, with_matrices

@@ -55,11 +55,13 @@ class ExpertPool:
 
     Attributes:
         capacity_bytes: The memory budget.
+        ram_bytes: The RAM that the experts may take without a GPU. If they all fit, they may be pinned for uploads.
         changes: The number of additions, replacements and evictions so far.
     """
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity_bytes = capacity_bytes
+        self.ram_bytes = 0
         self.changes = 0
         self._lock = threading.Lock()
         self._resident: dict[ExpertId, Expert] = {}

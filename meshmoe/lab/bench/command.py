@@ -14,6 +14,7 @@ from meshmoe.cli.options import MODEL, RenamedOption, hidden_alias, option
 from meshmoe.compat.retired.bench.commands import RETIRED_COMMANDS
 from meshmoe.lab.bench.console import EXISTING, turns_option
 from meshmoe.lab.bench.cpu.command import calls, cuda, decode, gpu, llama, make_model
+from meshmoe.lab.bench.gpu.offload_command import offload
 from meshmoe.lab.bench.gpu.report_command import gpu_report, gpu_serve, gpu_split
 from meshmoe.lab.bench.lifecycle.command import lifecycle, rivals
 from meshmoe.lab.bench.meshes.http_command import http
@@ -90,7 +91,7 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
 
 for command in (calls, cuda, decode, llama, make_model, *RETIRED_COMMANDS):
     bench.add_command(command)
-for command in (gpu, gpu_report, gpu_serve, gpu_split):
+for command in (gpu, gpu_report, gpu_serve, gpu_split, offload):
     bench.add_command(command)
 bench.add_command(http)
 bench.add_command(lifecycle)

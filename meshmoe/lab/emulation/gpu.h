@@ -4,7 +4,6 @@
 #pragma once
 #define GPU
 #include <immintrin.h>
-#include <malloc.h>
 #include <math.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -13,7 +12,6 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <functional>
-#include <mutex>
 
 #define __global__
 #define __device__
@@ -304,97 +302,3 @@ static __attribute__((noinline)) void emulated_mma_f16(float *c, const uint32_t 
     __syncwarp();
 }
 #define DYNAMIC_SMEM(name) uint8_t *const name = dynamic_smem
-
-/* -- the driver functions that meshmoe uses, under their CUDA names ------------------------------------------------ */
-
-static std::mutex one_at_a_time;
-extern "C" {
-int64_t emulated_bytes_max = INT64_MAX, emulated_bytes; /* total and allocated GPU memory */
-int emulated_failure;                                   /* the error code that calls return; 0 for success */
-int64_t emulated_shared_max = SMEM_BYTES_MAX;
-int64_t emulated_launches; /* number of kernel launches */
-int64_t emulated_copies;   /* number of copies between the host and the GPU, besides those by kernels */
-int64_t emulated_waits;    /* how often the host has waited for the GPU */
-int64_t emulated_sent;     /* uploads that contained the first bytes of `emulated_watched` */
-const void *emulated_watched;
-enum { WATCHED_BYTES = 64 };
-int cuLaunchKernel(void *kernel, unsigned x, unsigned y, unsigned z, unsigned bx, unsigned by, unsigned bz,
-                   unsigned room, void *, void **told, void **) {
-    std::lock_guard<std::mutex> guard(one_at_a_time);
-    if (emulated_failure) {
-        return emulated_failure;
-    }
-    if (room > emulated_shared_max || bx * by * bz > 1024 || y > 65535 || z > 65535) {
-        return 701;
-    }
-    emulated_launches++;
-    ((void (*)(dim3, dim3, unsigned, const void *))kernel)(dim3(x, y, z), dim3(bx, by, bz), room, told[0]);
-    return 0;
-}
-int cuLaunchKernelEx(const uint32_t *sizes, void *kernel, void **told, void **) {
-    return cuLaunchKernel(kernel, sizes[0], sizes[1], sizes[2], sizes[3], sizes[4], sizes[5], sizes[6], 0, told, 0);
-}
-int cuMemcpyHtoDAsync_v2(uint64_t to, const void *from, size_t size, void *) {
-    if (!to) {
-        return 1;
-    }
-    memcpy((void *)to, from, size);
-    emulated_copies++;
-    emulated_sent += emulated_watched && memmem(from, size, emulated_watched, WATCHED_BYTES);
-    return 0;
-}
-int cuMemcpyDtoHAsync_v2(void *to, uint64_t from, size_t size, void *) {
-    if (from) {
-        memcpy(to, (const void *)from, size);
-    }
-    emulated_copies++;
-    return !from;
-}
-int cuMemcpyDtoDAsync_v2(uint64_t to, uint64_t from, size_t size, void *) {
-    memcpy((void *)to, (const void *)from, size);
-    return 0;
-}
-int cuMemsetD8Async(uint64_t to, unsigned char value, size_t size, void *) {
-    memset((void *)to, value, size);
-    return 0;
-}
-int cuStreamSynchronize(void *) {
-    emulated_waits++;
-    return emulated_failure;
-}
-int cuMemAlloc_v2(uint64_t *at, size_t size) {
-    void *p;
-    if (emulated_failure) {
-        return emulated_failure;
-    }
-    if (emulated_bytes + (int64_t)size > emulated_bytes_max || posix_memalign(&p, 256, size)) {
-        return 2;
-    }
-    emulated_bytes += malloc_usable_size(p);
-    /* Poison the memory to expose uninitialized reads: a huge value shows in a maximum, and a NaN in a product with
-     * 0. */
-    memset(p, getenv("SHIM_NAN") ? 0xff : 0x7f, size);
-    *at = (uint64_t)p;
-    return 0;
-}
-int cuMemFree_v2(uint64_t at) {
-    emulated_bytes -= malloc_usable_size((void *)at), free((void *)at);
-    return 0;
-}
-int cuEventRecord(void *, void *) { return 0; }
-int cuEventSynchronize(void *) {
-    emulated_waits++;
-    return 0;
-}
-int cuCtxSetCurrent(void *) { return 0; }
-int64_t emulated_pinned_max = INT64_MAX;
-int64_t emulated_pinned; /* the largest request so far */
-int cuMemHostAlloc(void **at, size_t size, unsigned) {
-    emulated_pinned = (int64_t)size > emulated_pinned ? (int64_t)size : emulated_pinned;
-    return (int64_t)size > emulated_pinned_max || posix_memalign(at, 256, size) ? 2 : 0;
-}
-int cuMemFreeHost(void *at) {
-    free(at);
-    return 0;
-}
-}

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import ctypes
 import hashlib
 import os
 import shutil
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from ctypes import CDLL, byref, c_int, c_int64, c_size_t, c_uint64, c_void_p, cast
 from pathlib import Path
 from tempfile import NamedTemporaryFile
@@ -15,7 +14,8 @@ from uuid import uuid4
 
 from meshmoe.core.files import cache_dir
 from meshmoe.native.build import SOURCES, source_files
-from meshmoe.native.gpu import FUNCTIONS, KERNELS, DriverTable, GpuError
+from meshmoe.native.gpu import FUNCTIONS, MORE_FUNCTIONS, PINNING_FUNCTIONS, DriverTable, GpuError
+from meshmoe.native.gpu_sources import KERNELS
 
 _FLAGS = (
     "-x c++ -std=c++17 -O1 -fno-strict-aliasing -fno-gnu-unique -ffp-contract=off -mavx2 -mfma -mf16c -fPIC -shared -w"
@@ -41,13 +41,24 @@ class EmulatedGpu:
         self.memory_bytes = memory_bytes
         self.others_bytes = 0
         self._number = number
-        self.driver = DriverTable(shared_bytes=99 << 10, multiprocessors=4)
-        compiled = self._compile("")  # the driver alone
+        self.driver = DriverTable(shared_bytes=99 << 10, multiprocessors=4, upload_stream=1)
+        compiled = self._compile(Path(__file__).with_name("gpu_driver.h").read_text().replace("#pragma once", ""))
         with NamedTemporaryFile(dir=compiled.parent) as own:  # a copy has its own count of memory, and its own failure
             self._library = CDLL(shutil.copyfile(compiled, own.name))
-        for field, function in (FUNCTIONS | {"launch_early": "cuLaunchKernelEx"}).items():
-            setattr(self.driver, field, cast(getattr(self._library, function), c_void_p).value)
+        self._offer(FUNCTIONS | PINNING_FUNCTIONS | {"launch_early": "cuLaunchKernelEx"})
         self.take(0)
+
+    def _offer(self, functions: Mapping[str, str]) -> None:
+        for field, function in functions.items():
+            setattr(self.driver, field, cast(getattr(self._library, function), c_void_p).value)
+
+    def offer_graphs(self) -> None:
+        """Let the models that are loaded from now on record graphs. Only one thread may then use this GPU."""
+        self._offer(MORE_FUNCTIONS)
+
+    def delay(self, seed: int) -> None:
+        """Run kernels and copies late, in any order that the events allow. A seed of 0 ends that."""
+        c_uint64.in_dll(self._library, "emulated_delay_seed").value = seed
 
     def kernels(self, names: Iterable[str], source: str) -> list[int]:
         """See `Device`."""
@@ -73,10 +84,10 @@ class EmulatedGpu:
     def copy(self, to: int, source: int, size_bytes: int) -> None:
         """See `Device`."""
         self._check()
-        ctypes.memmove(to, source, size_bytes)
+        self._library.cuMemcpyDtoDAsync_v2(c_uint64(to), c_uint64(source), c_size_t(size_bytes), None)
 
     def count(self, what: str) -> int:
-        """Read a counter: ``launches``, ``copies``, ``waits``, ``bytes``, ``pinned``, or watched uploads (``sent``)."""
+        """Read a counter of ``gpu_driver.h``, such as ``launches``, ``bytes`` or watched uploads (``sent``)."""
         return c_int64.in_dll(self._library, f"emulated_{what}").value
 
     def watch(self, address: int) -> None:
@@ -112,7 +123,7 @@ class EmulatedGpu:
         emulator = Path(__file__).with_name("gpu.h")
         flags = f"{_FLAGS} {os.environ.get('SHIM_FLAGS', '')}"  # for `make sanitize`
         digest = hashlib.blake2b(source.encode() + flags.encode(), digest_size=8)
-        for path in (emulator, *sorted(KERNELS.rglob("*.h")), *source_files()):
+        for path in (emulator, *sorted(KERNELS.rglob("*.h")), *filter(_kernels_may_include, source_files())):
             digest.update(path.read_bytes())
         path = cache_dir() / "emulated" / f"{digest.hexdigest()}.so"
         if not path.exists():
@@ -130,3 +141,7 @@ class EmulatedGpu:
                 part.replace(own)
             path = own
         return path
+
+
+def _kernels_may_include(path: Path) -> bool:
+    return path.parent.name != "gpu_host" or path.name == "args.h"

@@ -37,10 +37,12 @@
 #elif !defined(VULKAN) /* emulated */
 #define KERNEL_OF(threads, blocks, name, Told, what) KERNEL(threads, name, Told, what)
 #define KERNEL(threads, name, Told, what)                                                                              \
-    extern "C" void name(dim3 grid, dim3 block, unsigned smem_bytes, const void *args) {                               \
+    extern "C" size_t name(dim3 grid, dim3 block, unsigned smem_bytes, const void *args) {                             \
         if (block.x > (unsigned)(threads))                                                                             \
             abort(); /* a real GPU refuses such a launch */                                                            \
-        run_grid(grid, block, smem_bytes, [&] { what(*(const Told *)args); });                                         \
+        if (args)                                                                                                      \
+            run_grid(grid, block, smem_bytes, [&] { what(*(const Told *)args); });                                     \
+        return sizeof(Told); /* for the driver, which copies the arguments */                                          \
     }
 #endif
 

@@ -24,7 +24,8 @@ from typing import Literal
 from meshmoe.core.files import cache_dir
 from meshmoe.core.process.installer import install_advice
 from meshmoe.native.build import LIBRARIES, SOURCES
-from meshmoe.native.gpu import KERNELS, POSITION_BIAS, PROBE_SOURCE, GpuError, NoCompilerError, mixed_source, source_of
+from meshmoe.native.gpu import GpuError, NoCompilerError
+from meshmoe.native.gpu_sources import KERNELS, POSITION_BIAS, PROBE_SOURCE, mixed_source, source_of
 from meshmoe.native.kernel_cache import STANDARD_HEADERS, keep, own_headers
 from meshmoe.native.library import Kind
 from meshmoe.native.vulkan.matrices import GPU_SHAPES, Shape, with_matrices

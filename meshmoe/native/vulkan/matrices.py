@@ -8,7 +8,7 @@ from collections.abc import Collection
 from typing import Literal, NamedTuple
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.native.gpu import PROBE_SOURCE
+from meshmoe.native.gpu_sources import PROBE_SOURCE
 from meshmoe.native.library import Kind
 
 MATRICES_VARIABLE = "MESHMOE_VULKAN_MATRICES"

@@ -104,7 +104,8 @@ def _pass_s(job: Job, engine: Engine, layers: range, count: int) -> float:
     try:
         rows = [Row(sequence, token % sizes.vocabulary, stats, logits=False) for token in range(count)]
         hidden = [torch.randn(count, sizes.hidden).to(sizes.dtype)] if layers.start else []
-        batch.compute_layers(rows, layers.start, layers.stop, hidden)
+        with engine.backend.measuring():
+            batch.compute_layers(rows, layers.start, layers.stop, hidden)
         return batch.computed_s
     finally:
         batch.close()

@@ -54,7 +54,7 @@ async def _record(engine: Engine, *, whole: bool) -> None:
     """Run the step shapes that requests will need. ``whole`` says whether all experts are on GPUs."""
     backend = engine.backend
     counts = [16, 8, 4, 2, 1]
-    if whole:  # otherwise no graphs are captured, and a long pass takes seconds
+    if whole:  # otherwise a long pass takes seconds, and the first one invalidates the graphs
         behind = [STEP_ROWS_MAX, *counts]  # attention uses different kernels and buffers for long sequences
         free = min(engine.model.context_length, backend.tokens_max - BLOCK_TOKENS) - sum(behind)
         if free > 0:
@@ -91,7 +91,8 @@ def _passes(job: Job, engine: Engine, lengths: Sequence[int], count: int = 1) ->
                 for at in range(length)
             ]
             hidden = [torch.randn(len(rows), sizes.hidden).to(sizes.dtype)] if run.start else []
-            batch.compute_layers(rows, run.start, run.stop, hidden)
+            with backend.measuring():
+                batch.compute_layers(rows, run.start, run.stop, hidden)
     finally:
         batch.close()
         for sequence in sequences:

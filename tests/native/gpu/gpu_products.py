@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from meshmoe.native.gpu import GpuModel
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import ROW, LayerTable, ModelTable, ThreadPool, WorkspaceTable, library
 from meshmoe.native.matrix import PANEL, pack, plain_matrix
 from tests.native.schemes import SCHEMES

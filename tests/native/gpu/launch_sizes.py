@@ -10,7 +10,8 @@ from meshmoe.engine.backends.native.compressed import CompressedTable, Compresso
 from meshmoe.engine.backends.native.gated import BlocksTable
 from meshmoe.engine.backends.native.inkling.attention import RelativeTable
 from meshmoe.engine.backends.native.inkling.residuals import ResidualsTable
-from meshmoe.native.gpu import FUNCTIONS, DriverTable, GpuModel
+from meshmoe.native.gpu import FUNCTIONS, DriverTable
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import (
     ROW,
     ExpertTable,

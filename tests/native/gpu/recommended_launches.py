@@ -23,7 +23,7 @@ from meshmoe.engine.backends.native import weights
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.formats.tensors import view_as
-from meshmoe.native.gpu import GpuModel
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import ROW, Kind, WorkspaceTable, library
 from meshmoe.native.matrix import Matrix, described
 from tests.native.gpu.launch_sizes import ANYWHERE, RecordingGpu, Sketch

@@ -7,7 +7,8 @@ from meshmoe.engine import loaded_model
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu
-from meshmoe.native.gpu import PROBE_SOURCE, GpuModel
+from meshmoe.native.gpu_model import GpuModel
+from meshmoe.native.gpu_sources import PROBE_SOURCE
 from tests.model.store.stores import small_gguf
 from tests.native.gpu.launch_sizes import RecordingGpu
 

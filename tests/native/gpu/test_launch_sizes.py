@@ -2,7 +2,8 @@
 
 import pytest
 
-from meshmoe.native.gpu import GENERAL, GpuError
+from meshmoe.native.gpu import GpuError
+from meshmoe.native.gpu_sources import GENERAL
 from meshmoe.native.library import Kind, QkNorm
 from tests.native.gpu.launch_sizes import RecordingGpu, Sketch
 

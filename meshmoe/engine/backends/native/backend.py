@@ -125,14 +125,14 @@ class NativeBackend(Backend):
     def rows_max(self) -> int:
         """See `Backend.rows_max`."""
         if self.gpu is not None:
-            return self.residents.rows_max
+            return self.residents.own_rows_max
         return max(self.residents.rows_max, min(CPU_CHUNK_ROWS_MAX, self._cpu_rows_max))
 
     @property
     def pipeline_rows_max(self) -> int:
         """See `Backend.pipeline_rows_max`. A CPU takes large chunks too, so that it does not hold back a GPU."""
         sizes = self.sizes
-        rows = self.rows_max if self.gpu is not None else self._cpu_rows_max
+        rows = self.residents.rows_max if self.gpu is not None else self._cpu_rows_max
         return max(ROWS_MAX, min(rows, _SENT_BYTES_MAX // (sizes.hidden * sizes.dtype.itemsize)))
 
     @property
@@ -178,8 +178,8 @@ class NativeBackend(Backend):
             self._leave_to_kv_cache(self.kv_cache_bytes)
 
     def measuring(self) -> AbstractContextManager[None]:
-        """See `Backend.measuring`. A GPU keeps those layers, because uploading them again would delay a request."""
-        return self.residents.releasing_new_layers() if self.gpu is None else super().measuring()
+        """See `Backend.measuring`."""
+        return self.residents.measuring()
 
     def _leave_to_kv_cache(self, kv_bytes: int) -> None:
         """Make the weights on the GPUs leave so much memory to the KV cache. Raises `GpuError`."""
@@ -333,6 +333,7 @@ class NativeBatch(Batch):
         sequences = self._columns.sequence
         passes = []
         whole = residents.addresses.all()
+        follows = residents.offloads
         workspace.stop = None
         try:
             while (tokens := choose(self._logits())) and whole:
@@ -348,6 +349,9 @@ class NativeBatch(Batch):
                 for one in sequences:
                     one.length = one.reading = one.length + 1
                 passes.append(self._chosen_view.copy())
+                if follows:
+                    residents.called(passes[-1], 0)
+                    residents.refresh()
         except NoBlocksError:
             pass  # an ordinary step frees blocks
         except GpuError as error:
@@ -358,7 +362,8 @@ class NativeBatch(Batch):
                 one.truncate(one.length)  # drops what a failed pass reserved
             if passes:
                 chosen = np.concatenate(passes, 1)
-                residents.called(chosen, 0)
+                if not follows:
+                    residents.called(chosen, 0)
                 self._count(chosen, [*self._columns.stats] * len(passes))
 
     def _write_row(
@@ -455,7 +460,8 @@ class NativeBatch(Batch):
             self.computed_s += perf_counter() - began
             if found == end:
                 moe = self._moe(begin, end)
-                residents.called(self._chosen_view[moe], moe.start)
+                decode = self._columns.decode
+                residents.called(self._chosen_view[moe], moe.start, None if all(decode) else np.logical_not(decode))
                 return
             if found == NO_MEMORY:
                 raise MemoryError

@@ -1,8 +1,8 @@
 """The native backend on GPUs: how a model is divided among them, and which experts are offloaded to the CPU.
 
 GPU memory (VRAM) holds the KV cache, then the trunk of the layers that the node computes (`GpuTrunk`), and in the rest
-the most used experts. The other experts stay in RAM, where the CPU computes them at the same time. `GpuLayers`
-periodically swaps the least used experts in VRAM for more used ones, and evicts experts when other programs need VRAM.
+the experts that the text needs (`meshmoe.engine.backends.native.offload`). The other experts stay in RAM, where the CPU
+computes them at the same time. `GpuLayers` evicts experts when other programs or a long prompt's buffers need VRAM.
 In a mesh, the layers that the routes give to this node come first.
 
 With several GPUs (`meshmoe.engine.backends.native.gpu_division`), hidden states pass between them through RAM. A model
@@ -18,273 +18,62 @@ it and prefills the running requests again.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from ctypes import POINTER, c_uint64, c_void_p, cast
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from ctypes import POINTER, c_int32, c_uint64, c_void_p, cast
 from functools import partial
 from time import perf_counter
+from weakref import proxy
 
 import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.units import format_size
-from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
+from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.drafters.gpu import DrafterParts, GpuDrafter
-from meshmoe.engine.backends.native.gpu_blocks import GpuBlocks, GpuSlabs, MultiGpuMemory, allocation_bytes_max, blame
+from meshmoe.engine.backends.native.gpu_blocks import GpuBlocks, GpuSlabs, MultiGpuMemory, blame
 from meshmoe.engine.backends.native.gpu_division import (
-    WORKING_SHARE,
     DivisionInputs,
     GpuShare,
     LayerBytes,
     divide,
-    expert_room_bytes,
     fitting_kv_bytes,
     free_bytes,
     names_of,
     own_bytes,
-    reserve_bytes,
 )
+from meshmoe.engine.backends.native.gpu_layers import ROWS_TELLING, GpuLayers
 from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.offload.policy import ExpertPolicy
+from meshmoe.engine.backends.native.offload.served import ServedCalls
 from meshmoe.engine.backends.native.residents import ResidentExperts
-from meshmoe.engine.backends.native.trunk.gpu_trunk import GpuTrunk
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, Memory
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.pages import Region
-from meshmoe.native.gpu import Device, GpuError, GpuModel, GpuUse
-from meshmoe.native.library import ModelTable, WorkspaceTable, library, locked_library
+from meshmoe.native.gpu import Device, GpuError, GpuUse
+from meshmoe.native.library import WorkspaceTable, library
 from meshmoe.native.matrix import Matrix
 
 _log = logging.getLogger(__name__)
 
 LOOK_S = 2.0
-"""How often the experts in VRAM are compared with their use, and free VRAM with what other programs need."""
-
-_MOVES_MAX = 64
-"""The most experts that are swapped at one such check. A typical one has 3 MB."""
+"""How often free VRAM is compared with what other programs need."""
 
 _FILL_S = 0.25
 """The most time between two passes that is spent copying experts to free VRAM."""
-
-_ROWS_TELLING = 64
-"""A pass with at least this many rows shows how much working memory longer passes need."""
-
-_HALF_LIFE_LOOKS = 30
-"""The number of checks after which a use of an expert counts half."""
-
-_EXPECTED_USES = 4.0
-"""An expert of a layer that the routes expect on the GPU counts as used so often. That displaces an unused one."""
 
 _DRAFTER_SHARE = 1 / 3
 """The share of the experts' VRAM that an MTP layer or an assistant may take."""
 
 
-class GpuLayers:
-    """A range of layers on one GPU, with those of their experts that fit in its memory.
+class GpuResidentExperts(ResidentExperts):
+    """The pool's experts, with copies of some on ``gpus``, which are in layer order.
 
     Attributes:
-        device: The GPU.
-        gpu: The layers' kernels on it.
-        trunk: The parts of their trunk that are in VRAM.
-        layers: The layer numbers.
-        placed: The experts in VRAM, with their sizes in bytes.
-        used_bytes: The sum of those sizes.
-        weights_bytes: The VRAM that the trunk and the experts share. The trunk goes first.
-        most_bytes: The most of it that experts may ever use.
-        reserved_bytes: The VRAM that stays free for working buffers and other programs.
-        room_bytes: The VRAM that experts may use at present.
+        policy: Chooses those.
+        served: How many decode calls they have served.
     """
-
-    def __init__(
-        self,
-        share: GpuShare,
-        model: ModelTable,
-        moe: Sequence[int],
-        calls: NDArray[np.float64],
-        uploaded: Callable[[int], None] | None = None,
-        sizes: LayerBytes | None = None,
-    ) -> None:
-        """Prepare the GPU for some layers. Their trunk is uploaded by the passes that need it.
-
-        Args:
-            share: The GPU's layers and expert memory.
-            model: The C library's description of the model, with this node's experts.
-            moe: The layer number of each MoE layer.
-            calls: The decayed count of each expert's uses.
-            uploaded: See `GpuModel`.
-            sizes: The model's sizes. Without them, experts get no more than their share beside the whole trunk.
-
-        Raises:
-            GpuError: The GPU has failed, or the kernels cannot be compiled.
-        """
-        self.device = share.device
-        self.layers = share.layers
-        self.reserved_bytes = reserve_bytes(share.device)
-        with blame(share.device):
-            self.gpu = GpuModel(share.device, model, share.layers, lazy=True)
-        self.trunk = GpuTrunk(self.gpu, model, share.layers, uploaded, share.expert_bytes)
-        self.placed: dict[ExpertId, int] = {}
-        self.used_bytes = 0
-        self.weights_bytes = self.trunk.most_bytes
-        self._share = share
-        self._sizes = sizes
-        self._drafters_bytes = 0
-        self.most_bytes = self._expert_room_bytes()
-        self.room_bytes = self.most_bytes
-        self._available_bytes = self.weights_bytes
-        """The VRAM that other programs left for the weights at the last check."""
-        self._at = moe
-        self._calls = calls
-        self._kept: Mapping[ExpertId, Expert] = {}
-        self._outside: list[ExpertId] = []
-        """Experts that are not in VRAM and may fit there, the most used last."""
-
-    @property
-    def filling(self) -> bool:
-        """Whether `fill` has experts to try."""
-        return bool(self._outside)
-
-    def take_in(self, kept: Mapping[ExpertId, Expert]) -> None:
-        """Update the set of experts that this node holds."""
-        self._kept = {expert: weights for expert, weights in kept.items() if self._at[expert.layer] in self.layers}
-        self._drop(self.placed.keys() - self._kept.keys())
-        self._outside = self._by_use(self._kept.keys() - self.placed.keys())
-
-    def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
-        """Call `GpuModel.run`, after uploading the parts of the trunk that are missing. Raises `GpuError`."""
-        return self.trunk.run(workspace, begin, end, self._make_room)
-
-    def make_room_for_drafter(self, size_bytes: int) -> None:
-        """Upload the head, and free some VRAM beside it. Raises `GpuError`."""
-        trunk = self.trunk
-        trunk.load(range(trunk.head, trunk.head + 1), self._make_room)
-        self._unload_layers_for(size_bytes)
-        self.room_bytes = min(self.room_bytes, self.most_bytes - size_bytes)
-        self._make_room(size_bytes)
-
-    def give_to_drafter(self, size_bytes: int) -> None:
-        """Take VRAM from the weights for good. The head then stays in place."""
-        self.trunk.keeps_head = True
-        self._drafters_bytes += size_bytes
-        self._take_from_weights(size_bytes)
-
-    def give_to_kv_cache(self, size_bytes: int) -> None:
-        """Free VRAM that the weights had, or give them more if the size is negative. Raises `GpuError`."""
-        if size_bytes > 0:  # An idle node has not checked.
-            self._measure_free_memory()
-        self._share = self._share._replace(expert_bytes=self._share.expert_bytes - size_bytes)
-        self._take_from_weights(size_bytes)
-        self._unload_layers_for(0)
-        self.room_bytes = self.most_bytes
-        self._make_room(0)
-
-    def _take_from_weights(self, size_bytes: int) -> None:
-        self.trunk.give_up(size_bytes)
-        self.weights_bytes -= size_bytes
-        self._available_bytes -= size_bytes
-        self.most_bytes = self._expert_room_bytes()
-
-    def _expert_room_bytes(self) -> int:
-        share = self._share
-        room_bytes = share.expert_bytes if self._sizes is None else expert_room_bytes(share, self._sizes)
-        return max(0, room_bytes - self._drafters_bytes)
-
-    def _unload_layers_for(self, size_bytes: int) -> None:
-        for layer in self.layers:
-            if self.trunk.used_bytes + size_bytes > self.weights_bytes:
-                self.trunk.unload(layer)
-
-    def _make_room(self, size_bytes: int) -> None:
-        """Evict experts until so many bytes are free beside them and the trunk."""
-        self.room_bytes = max(0, min(self.room_bytes, self._left_bytes() - size_bytes))
-        self.shrink()
-
-    def _left_bytes(self) -> int:
-        return min(self.weights_bytes, self._available_bytes) - self.trunk.used_bytes
-
-    @property
-    def beside_trunk_bytes(self) -> int:
-        """The VRAM that the whole trunk would leave for experts; negative if it does not fit."""
-        return self.weights_bytes - sum(self.trunk.sizes.values())
-
-    def rows_for(self, rows: int) -> int:
-        """Return how many rows a pass may have within the reserve, extrapolated from a pass of ``rows`` rows."""
-        most_bytes = min(WORKING_SHARE * self.reserved_bytes, allocation_bytes_max(self.device))
-        return int(most_bytes / max(1, self.gpu.working_bytes) * rows)
-
-    def fill(self, till_s: float) -> None:
-        """Copy experts to free VRAM until the ``perf_counter()`` time ``till_s``."""
-        while self._outside and perf_counter() < till_s:
-            if not self._place(self._outside.pop()):
-                self._outside.clear()
-
-    def _measure_free_memory(self) -> None:
-        """Find out how much VRAM other programs leave for the weights."""
-        # Working buffers are part of the reserve, but some of it always stays free.
-        least_bytes = int(self.reserved_bytes * (1 - WORKING_SHARE))
-        others_bytes = max(self.reserved_bytes - self.gpu.working_bytes, least_bytes)
-        left_bytes = self.trunk.used_bytes + self.used_bytes + self.device.free_bytes() + self.gpu.spare_bytes
-        self._available_bytes = left_bytes - others_bytes
-        self.trunk.note_available(left_bytes - least_bytes)
-
-    def look(self, till_s: float) -> None:
-        """Adapt to the VRAM that other programs use, and swap experts for more used ones."""
-        self._measure_free_memory()
-        self.room_bytes = max(0, min(self.most_bytes, self._left_bytes()))
-        self.shrink()
-        if len(self.placed) == len(self._kept):
-            return
-        self._outside = self._by_use(self._kept.keys() - self.placed.keys())
-        for there in self._by_use(self.placed)[:_MOVES_MAX]:
-            # A swap must repay its transfer, so the newcomer needs 1.5 times the uses.
-            best = self._outside[-1] if self._outside else there
-            if self._fits(best) or self._use(best) <= 1.5 * self._use(there) + 1:
-                return
-            if perf_counter() > till_s:  # weights may have to come from a disk
-                return
-            self._drop([there])
-            if not self._place(self._outside.pop()):
-                return
-
-    def shrink(self) -> None:
-        """Evict the least used experts until the rest fit."""
-        if self.used_bytes > self.room_bytes:
-            for expert in self._by_use(self.placed):
-                self._drop([expert])
-                if self.used_bytes <= self.room_bytes:
-                    return
-
-    def _fits(self, expert: ExpertId) -> bool:
-        size_bytes: int = self._kept[expert].size_bytes
-        return self.used_bytes + size_bytes <= self.room_bytes
-
-    def _place(self, expert: ExpertId) -> bool:
-        weights = self._kept[expert]
-        if not self._fits(expert):
-            return False
-        size_bytes = self.gpu.place(self._at[expert.layer], expert.index, weights.table)
-        if size_bytes:
-            self.placed[expert] = size_bytes
-            weights.up.release_pages()  # all of an expert's matrices are in one file
-            self.used_bytes += size_bytes
-        return size_bytes > 0
-
-    def _drop(self, experts: Iterable[ExpertId]) -> None:
-        for expert in experts:
-            self.gpu.place(self._at[expert.layer], expert.index, None)
-            self.used_bytes -= self.placed.pop(expert)
-
-    def _by_use(self, experts: Iterable[ExpertId]) -> list[ExpertId]:
-        """Sort experts, the least used first."""
-        calls = self._calls.tolist()  # indexing numpy is slow for single numbers
-        return sorted(experts, key=lambda expert: calls[expert.layer][expert.index])
-
-    def _use(self, expert: ExpertId) -> float:
-        return float(self._calls[expert.layer, expert.index])
-
-
-class GpuResidentExperts(ResidentExperts):
-    """The pool's experts, with copies of the most used ones on ``gpus``, which are in layer order."""
 
     def __init__(
         self,
@@ -303,11 +92,24 @@ class GpuResidentExperts(ResidentExperts):
         """
         super().__init__(model, pool)
         self._at = [at for at, moe in enumerate(model.moe) if moe >= 0]
-        self._calls: NDArray[np.float64] = np.zeros(self.addresses.shape)
-        self._calls_at = int(self._calls.ctypes.data)
-        self.gpus = [GpuLayers(share, self.model, self._at, self._calls, model.release_pages, sizes) for share in gpus]
+        self.policy = ExpertPolicy(*self.addresses.shape)
+        self.served = ServedCalls()
+        own = proxy(self)  # a cycle would delay freeing the GPU's memory
+        self.gpus = [
+            GpuLayers(share, self.model, self._at, lambda: own.policy.scores, model.release_pages, sizes)
+            for share in gpus
+        ]
         self._shares: tuple[float, ...] = ()
-        self._least_calls = np.zeros((len(self._calls), 1))
+        self._restored: NDArray[np.float64] | None = None
+        self._last_scores = self.policy.scores
+        """Other threads read these, because the policy computes its own on demand."""
+        self._is_decoding = False
+        self._has_stepped = False
+        """Whether a decode step has ended since the last refresh."""
+        self._stepped_s = 0.0
+        self._measurements = 0
+        self._served_layer = 0
+        self._loan_rows = 0
         self._seen = self._kept
         self._looked_s = -LOOK_S
         self._go_on = go_on
@@ -325,6 +127,21 @@ class GpuResidentExperts(ResidentExperts):
         return sum(one.used_bytes for one in self.gpus)
 
     @property
+    def own_rows_max(self) -> int:
+        """See `ResidentExperts.own_rows_max`."""
+        return max(self.rows_max, self._loan_rows)
+
+    @property
+    def expert_scores(self) -> NDArray[np.float64] | None:
+        """See `ResidentExperts.expert_scores`."""
+        restored = self._restored
+        return (self._last_scores if restored is None else restored).copy()
+
+    def restore_expert_scores(self, scores: NDArray[np.float64]) -> None:
+        """See `ResidentExperts.restore_expert_scores`."""
+        self._restored = scores
+
+    @property
     def mapped_trunk_bytes(self) -> int:
         """See `ResidentExperts.mapped_trunk_bytes`. The GPUs have the layers instead."""
         return 0
@@ -340,6 +157,10 @@ class GpuResidentExperts(ResidentExperts):
             with blame(one.device):
                 one.give_to_kv_cache(round(self.native.kv_share(one.layers) * size_bytes))
         self._looked_s = -LOOK_S
+        self._update_loan_rows()
+
+    def _update_loan_rows(self) -> None:
+        self._loan_rows = min(GPU_ROWS_MAX, *(one.rows_with_loan for one in self.gpus))
 
     def fitting_kv_bytes(self, wanted_bytes: int, present_bytes: int) -> int:
         """See `ResidentExperts.fitting_kv_bytes`."""
@@ -376,9 +197,10 @@ class GpuResidentExperts(ResidentExperts):
                 if found != stop:
                     return found
                 begin = stop
-        if workspace.count >= _ROWS_TELLING and self.rows_max < GPU_ROWS_MAX:
+        if workspace.count >= ROWS_TELLING and self.rows_max < GPU_ROWS_MAX:
             rows = min(one.rows_for(workspace.count) for one in self.gpus)
             self.rows_max = max(self.rows_max, min(GPU_ROWS_MAX, rows))
+            self._update_loan_rows()
         return begin
 
     def join(self, workspace: WorkspaceTable, layer: int) -> int:
@@ -390,11 +212,22 @@ class GpuResidentExperts(ResidentExperts):
     def serve(self, workspace: WorkspaceTable, layer: int, told: Sequence[int]) -> int:
         """See `ResidentExperts.serve`."""
         self.refresh()
-        asked = np.ctypeslib.as_array(cast(told[0], POINTER(c_uint64)), (told[2],))
-        self._calls[layer] += np.isin(self.addresses[layer], asked)
+        self._note_served(layer, workspace.count, told)
         one = next(one for one in self.gpus if self._at[layer] in one.layers)
         with blame(one.device):
             return one.gpu.serve(workspace, self._at[layer], told)
+
+    def _note_served(self, layer: int, rows: int, told: Sequence[int]) -> None:
+        """Record a peer's call like the router's choices. Which of the rows has called an expert does not matter."""
+        asked = np.ctypeslib.as_array(cast(told[0], POINTER(c_uint64)), (told[2],))
+        starts = np.ctypeslib.as_array(cast(told[1], POINTER(c_int32)), (told[2] + 1,))
+        matches = asked[:, None] == self.addresses[layer]
+        called = np.repeat(np.where(matches.any(1), matches.argmax(1), -1), np.diff(starts))
+        chosen = np.full((-(-len(called) // rows), rows), -1, np.int32)
+        chosen.ravel()[: len(called)] = called
+        self.called(chosen.T[None], layer, np.ones(rows, np.bool_) if rows >= ROWS_TELLING else None)
+        self._has_stepped &= layer <= self._served_layer  # a step has a call for each layer
+        self._served_layer = layer
 
     @property
     def run_by(self) -> tuple[c_void_p, int]:
@@ -424,26 +257,43 @@ class GpuResidentExperts(ResidentExperts):
         sizes = sum(one.memory_bytes for one in devices), sum(one.most_bytes for one in self.gpus)
         experts = sum(len(one.placed) for one in self.gpus)
         unified_bytes = sizes[0] - sum(map(own_bytes, devices))
-        return GpuUse(names_of(devices), *sizes, experts, self.used_bytes, unified_bytes)
+        return GpuUse(names_of(devices), *sizes, experts, self.used_bytes, unified_bytes, self.served.share)
 
-    def called(self, chosen: NDArray[np.int32], first: int) -> None:
+    @property
+    def offloads(self) -> bool:
+        """See `ResidentExperts.offloads`."""
+        return any(one.experts.offloads(one.trunk.held) for one in self.gpus)
+
+    @contextmanager
+    def measuring(self) -> Iterator[None]:
+        """Hide the calls of passes that serve no request from the policy. Their layers stay on the GPUs."""
+        self._measurements += 1
+        try:
+            yield
+        finally:
+            self._measurements -= 1
+
+    def called(self, chosen: NDArray[np.int32], first: int, prompt_rows: NDArray[np.bool_] | None = None) -> None:
         """See `ResidentExperts.called`."""
-        if chosen.shape[1] > ROWS_MAX and sum(len(one.placed) for one in self.gpus) == len(self._kept):
-            chosen = chosen[:, -ROWS_MAX:]  # while all experts fit, a sample of the prompt is enough
-        layers, rows, top_k = chosen.shape
-        wide = self._calls.shape[1]
-        chosen = np.ascontiguousarray(chosen, np.int32)
-        counts = self._calls_at + 8 * first * wide
-        locked_library().meshmoe_count_calls(chosen.ctypes.data, layers, rows * top_k, counts, wide)
+        if not chosen.size or self._measurements:
+            return
+        if chosen.shape[1] > ROWS_MAX and not self.offloads:  # a sample of the prompt is enough then
+            chosen = chosen[:, -ROWS_MAX:]
+            prompt_rows = None if prompt_rows is None else prompt_rows[-ROWS_MAX:]
+        self.policy.note(chosen, first, prompt_rows)
+        self._is_decoding = prompt_rows is None or not prompt_rows.all()
+        if self._is_decoding:
+            self._has_stepped = True
+            self._stepped_s = perf_counter()
+            decoded = chosen if prompt_rows is None else chosen[:, ~prompt_rows]
+            self.served.add(decoded, first, self.addresses, (one.experts.inside for one in self.gpus))
 
     def expect(self, shares: tuple[float, ...]) -> None:
         """See `ResidentExperts.expect`. Layers that have gone to other nodes lose their trunk and their uses."""
         if shares == self._shares:
             return
         self._shares = shares
-        by_layer = np.array(shares or [1.0] * len(self._calls))[:, None]
-        self._least_calls = _EXPECTED_USES * (by_layer - by_layer.min()) / max(1e-9, by_layer.max())
-        self._calls *= by_layer > 0
+        self.policy.expect(shares)
         self._looked_s = -LOOK_S
         if any(shares):
             for layer, share in zip(self._at, shares, strict=True):
@@ -459,6 +309,10 @@ class GpuResidentExperts(ResidentExperts):
     def after(self, error: GpuError) -> ResidentExperts:
         """See `ResidentExperts.after`. A GPU that ran out of memory evicts experts; one that failed is dropped."""
         one = next((one for one in self.gpus if one.device is error.device), self.gpus[0])
+        if error.out_of_memory and any(other.experts.pinned.size_bytes for other in self.gpus):
+            with suppress(GpuError):  # the error may be about pinned memory
+                for other in self.gpus:
+                    other.experts.pinned.give_up()
         if error.out_of_memory and one.placed:
             one.room_bytes = one.used_bytes // 2  # until the next check of free VRAM
             with suppress(GpuError):
@@ -479,30 +333,50 @@ class GpuResidentExperts(ResidentExperts):
         for there in self._memories:
             there.close()
         for one in self.gpus:
-            one.gpu.close()
+            one.close()
+
+    def keep_in_ram(self, one: GpuLayers) -> None:
+        """Keep the experts of a GPU's layers mapped and pinned, if the node's RAM holds all. Raises `GpuError`."""
+        fits_in_ram = self._pool.used_bytes <= self._pool.ram_bytes and not one.device.integrated
+        one.experts.keep_in_ram(one.trunk.held if fits_in_ram else ())
 
     def refresh(self) -> None:
-        """See `ResidentExperts.refresh`. Also copies experts to free VRAM, and swaps in more used ones."""
+        """See `ResidentExperts.refresh`. Also fills free VRAM with experts, and makes the policy's swaps."""
         super().refresh()
         for there in self._memories:
             there.check()
         now = perf_counter()
+        if (restored := self._restored) is not None:
+            self.policy.restore(restored)
+            self._last_scores = restored
+            self._restored = None
+            self._looked_s = -LOOK_S
         looks = now - self._looked_s >= LOOK_S
         changed = self._seen is not self._kept
+        has_stepped = self._has_stepped
         self._seen = self._kept
+        self._has_stepped = False
         if looks:
             self._looked_s = now
-            self._calls *= 0.5 ** (1 / _HALF_LIFE_LOOKS)
-            np.maximum(self._calls, self._least_calls, out=self._calls)
         for one in self.gpus:
-            if not (changed or looks or one.filling):
+            follows = has_stepped and not one.experts.is_settled
+            if not (changed or looks or follows or one.filling):
                 continue
             with blame(one.device):
                 if changed:
                     one.take_in(self._kept)
                 if looks:
-                    one.look(now + _FILL_S)
-                one.fill(now + _FILL_S)
+                    one.look()
+                if looks or changed:
+                    self.keep_in_ram(one)
+                if follows:
+                    one.experts.follow(self.policy)
+                elif now - self._stepped_s > LOOK_S or not self._is_decoding:
+                    one.fill(now + _FILL_S)
+        if looks:
+            self._update_loan_rows()
+        if looks or (has_stepped and self.offloads):
+            self._last_scores = self.policy.scores
 
 
 def on_gpus(

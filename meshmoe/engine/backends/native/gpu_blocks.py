@@ -10,7 +10,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from meshmoe.native.gpu import BlocksTable, Device, GpuError, GpuMemory, GpuModel
+from meshmoe.native.gpu import Device, GpuError, GpuMemory
+from meshmoe.native.gpu_model import BlocksTable, GpuModel
 
 _ZEROS_BYTES = 64 << 10
 

@@ -274,7 +274,7 @@ class Relay:
         """
         engine = self._engine
         first = sequence.length // BLOCK_TOKENS * BLOCK_TOKENS
-        if engine is None or sequence.lost or sequence.length == first:
+        if engine is None or sequence.lost or sequence.length == first or engine.residents.offloads:
             return
         if self._table.chosen_rows:
             engine.residents.called(self._chosen, 0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from ctypes import addressof, byref, c_void_p, cast
 
 import numpy as np
@@ -61,6 +61,24 @@ class ResidentExperts:
         return {}
 
     @property
+    def offloads(self) -> bool:
+        """Whether a GPU lacks experts in its layers. It then needs `called` and `refresh` after every decode step."""
+        return False
+
+    @property
+    def own_rows_max(self) -> int:
+        """Like `rows_max`, but with the memory that a pass can borrow at present. This may decrease."""
+        return self.rows_max
+
+    @property
+    def expert_scores(self) -> NDArray[np.float64] | None:
+        """A copy of `ExpertPolicy.scores`, or None without a GPU. Any thread may read this."""
+        return None
+
+    def restore_expert_scores(self, scores: NDArray[np.float64]) -> None:
+        """Continue from the `expert_scores` of an earlier run, at the next refresh. Any thread may call this."""
+
+    @property
     def mapped_trunk_bytes(self) -> int:
         """The RAM that the layers in use take of a mapped trunk. Any thread may read this."""
         return sum(self.native.layer_bytes[at] for at in self._use.layers) if self.native.mapped_files else 0
@@ -104,6 +122,10 @@ class ResidentExperts:
             if not self.addresses[moe].any():
                 self._release(self.native.moe.index(moe))
 
+    def measuring(self) -> AbstractContextManager[None]:
+        """See `Backend.measuring`."""
+        return self.releasing_new_layers()
+
     @contextmanager
     def releasing_new_layers(self) -> Iterator[None]:
         """Afterwards, release the trunk of the layers that were not in use before."""
@@ -138,8 +160,8 @@ class ResidentExperts:
         """Compute experts for a peer. `told` holds the last arguments of ``meshmoe_serve``."""
         return int(library().meshmoe_serve(byref(self.model), byref(workspace), *told))
 
-    def called(self, chosen: NDArray[np.int32], first: int) -> None:
-        """Record the router's choices: ``[MoE layers, rows, k]`` from the `first` layer on, with -1 for none."""
+    def called(self, chosen: NDArray[np.int32], first: int, prompt_rows: NDArray[np.bool_] | None = None) -> None:
+        """Record the router's choices in a pass: see `ExpertPolicy.note`."""
 
     def expect(self, shares: tuple[float, ...]) -> None:
         """Prefer the layers that the routes expect on the GPUs; see `RouteTable.gpu_shares`."""

@@ -18,6 +18,7 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from time import perf_counter
+from uuid import uuid4
 
 import msgspec
 import torch
@@ -282,7 +283,7 @@ def differences(family: str, *devices: Device, chunks: int = 0) -> list[str]:
     return found
 
 
-def _kv_bytes(model: LoadedModel, tokens: int) -> int:
+def kv_bytes_for(model: LoadedModel, tokens: int) -> int:
     """Size a KV cache for ``tokens`` tokens, and for the states and snapshots of 20 sequences, which get half of it."""
     assert model.native is not None
     return 2 * (model.cache.bytes_for(tokens) + 40 * model.native.state_bytes)
@@ -291,7 +292,7 @@ def _kv_bytes(model: LoadedModel, tokens: int) -> int:
 def passes(residents: ResidentExperts, model: LoadedModel, threads: int) -> Iterator[tuple[str, Tensor, Tensor]]:
     """Run forward passes of all sizes, and yield the name, logits and hidden states of each."""
     rng = random.Random(2)
-    room_bytes = _kv_bytes(model, BITS_FAR + 2 * sum(BITS_PASSES) + 20 * BLOCK_TOKENS)
+    room_bytes = kv_bytes_for(model, BITS_FAR + 2 * sum(BITS_PASSES) + 20 * BLOCK_TOKENS)
     with ThreadPool(threads) as pool:
         engine = NativeBackend(residents, None, room_bytes, pool)
         job: Job = _Alone()  # type: ignore[assignment]
@@ -379,7 +380,7 @@ class _Trial:
             times = await write(prompts, 1 if what == "read" else WRITTEN)
             if turn:  # the first pass of a new size includes one-time setup
                 firsts_s.append(max(own[0] for own in times))
-                rates.append(tokens / firsts_s[-1] if what == "read" else _rate(times))
+                rates.append(tokens / firsts_s[-1] if what == "read" else decode_rate(times))
         gpu = self._engine.backend.gpu
         like = ("read" if what == "read" else "write", texts, tokens)
         there = 0 if gpu is None else gpu.experts / len(model.experts)
@@ -403,27 +404,35 @@ class _Trial:
 
     async def _write(self, how: SamplingParams, prompts: list[list[int]], written: int) -> list[list[float]]:
         """Implement `Write` directly on the engine."""
-        sampling = msgspec.structs.replace(how, max_tokens=written, ignore_eos=True)
-        times = [list[float]() for _ in prompts]
-        self._generated = []
-        began_s = perf_counter()
-
-        async def write(prompt: list[int], own: list[float]) -> None:
-            # With a salt of its own, a repeated prompt is prefilled again, so that the MTP layer sees it.
-            request = GenerationRequest(prompt_ids=tuple(prompt), sampling=sampling, cache_salt=str(self._rng.random()))
-            async with self._engine.generate(request) as events:
-                async for event in events:
-                    if isinstance(event, TokenEvent):
-                        own.append(perf_counter() - began_s)
-                        self._generated.append(event.token_id)
-
-        async with trio.open_nursery() as nursery:
-            for pair in zip(prompts, times, strict=True):
-                nursery.start_soon(write, *pair)
+        times, self._generated = await timed_tokens(self._engine, how, prompts, written)
         return times
 
 
-def _rate(times: Sequence[Sequence[float]]) -> float:
+async def timed_tokens(
+    engine: Engine, how: SamplingParams, prompts: list[list[int]], written: int
+) -> tuple[list[list[float]], list[int]]:
+    """Run concurrent requests. Returns the seconds at which each one's tokens arrived, and all tokens."""
+    sampling = msgspec.structs.replace(how, max_tokens=written, ignore_eos=True)
+    times = [list[float]() for _ in prompts]
+    generated = list[int]()
+    began_s = perf_counter()
+
+    async def write(prompt: list[int], own: list[float]) -> None:
+        # With a salt of its own, a repeated prompt is prefilled again, so that the MTP layer sees it.
+        request = GenerationRequest(prompt_ids=tuple(prompt), sampling=sampling, cache_salt=uuid4().hex)
+        async with engine.generate(request) as events:
+            async for event in events:
+                if isinstance(event, TokenEvent):
+                    own.append(perf_counter() - began_s)
+                    generated.append(event.token_id)
+
+    async with trio.open_nursery() as nursery:
+        for pair in zip(prompts, times, strict=True):
+            nursery.start_soon(write, *pair)
+    return times, generated
+
+
+def decode_rate(times: Sequence[Sequence[float]]) -> float:
     """Compute tokens/s from token arrival times, from when all requests had started until all had finished."""
     begin = max(own[0] for own in times)
     end = max(own[-1] for own in times)
@@ -527,7 +536,7 @@ def _measure(
         tell(f"{path.stem}: rows beyond its context of {model.context_length:,} tokens are left out")
     if not rows:
         return []
-    kv_bytes = _kv_bytes(model, max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for _, texts, tokens in rows))
+    kv_bytes = kv_bytes_for(model, max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for _, texts, tokens in rows))
     limits = EngineLimits(threads=trial.threads, kv_cache_bytes=kv_bytes)
     theirs = dict[RowName, float]()
     figures = list[GpuFigure]()
@@ -567,7 +576,7 @@ def _measure(
         llama = LlamaBench(trial.llama, file, trial.threads, offloaded, trial.turns, tell)
         streams = [(texts, tokens) for what, texts, tokens in rows if what == "write"]
         theirs = llama.rates(streams, [tokens for what, _, tokens in rows if what == "read"], WRITTEN)
-    with _as_in_a_node(), ExitStack() as stack:
+    with as_in_a_node(), ExitStack() as stack:
         for device, free_bytes in zip(model.gpus, rooms, strict=True):
             if half and free_bytes > needed_bytes:  # emulate other programs using the rest
                 stack.enter_context(closing(GpuMemory(device, free_bytes - needed_bytes)))
@@ -577,7 +586,7 @@ def _measure(
 
 
 @contextmanager
-def _as_in_a_node() -> Iterator[None]:
+def as_in_a_node() -> Iterator[None]:
     """Use a node's settings for thread switching and garbage collection."""
     before_s = sys.getswitchinterval()
     sys.setswitchinterval(SWITCH_S)

@@ -104,6 +104,7 @@ void meshmoe_gpu_draft(Gpu *c, const Gpu *served, const Drafter *d, const Draft 
     TRY(c->driver.enter(c->driver.context));
     c->pages = d->first_layer ? served->pages : c->pages;
     reserve_gpu(c, draft->count);
+    update_tables(c);
     room_for_use(c, DRAFT_INPUTS, inputs.bytes);
     room_for_use(c, DRAFT_PAIRS, 4 * padded(2 * n) * draft->count * streams);
     uint8_t *back = pinned(c, STAGED_BACK, 8 * (int64_t)greater_of(1, draft->draws));

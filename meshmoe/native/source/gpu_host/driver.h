@@ -19,6 +19,13 @@ typedef struct {
     int (*unpin)(void *);
     int (*copy)(uint64_t, uint64_t, size_t, void *);
     int (*fill)(uint64_t, unsigned char, size_t, void *);
+    int (*new_event)(void **, unsigned);
+    int (*drop_event)(void *);
+    int (*query)(void *);                    /* DRIVER_NOT_READY until an event has happened */
+    int (*follow)(void *, void *, unsigned); /* makes a stream wait for an event */
+    /* Pin memory that exists already, and undo that. Null if unsupported. */
+    int (*lock)(void *, size_t, unsigned);
+    int (*unlock)(void *);
     int (*launch_early)(const void *, void *, void **,
                         void **); /* programmatic dependent launch; null if unsupported */
     /* Graph capture and replay. Null if unsupported. */
@@ -35,6 +42,7 @@ typedef struct {
     void *context;
     void *stream;
     void *event;
+    void *upload_stream;    /* for experts; the same as `stream` if copies cannot overlap kernels */
     int64_t shared_bytes;   /* the most shared memory per thread block */
     int64_t compiled_bytes; /* the kernels' SHARED_BYTES, if they were compiled for less than that; otherwise 0 */
     int64_t multiprocessors;
@@ -43,9 +51,10 @@ typedef struct {
     int64_t large_tiles_rows;     /* unless 0, batches of this many rows take the kernels of long prompts */
     int64_t few_registers;        /* whether to avoid the kernels that keep the most sums in registers */
 } Driver;
-enum { DRIVER_OUT_OF_MEMORY = 2 };
+enum { DRIVER_OUT_OF_MEMORY = 2, DRIVER_NOT_READY = 600 };
+enum { EVENT_WITHOUT_TIMING = 2 };
 
-/* Kernel indices, in the same order as in meshmoe.native.gpu. The kernels for each weight format follow GENERAL. */
+/* Kernel indices, in the same order as in meshmoe.native.gpu_sources. The kernels for each weight format follow GENERAL. */
 enum {
     ROUND,
     NORM,

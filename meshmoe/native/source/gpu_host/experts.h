@@ -1,9 +1,13 @@
-/* Storage of experts in GPU memory. meshmoe.engine.backends.native.gpu decides which experts go there. */
+/* Storage of experts in GPU memory. meshmoe.engine.backends.native.offload decides which experts go there.
+ *
+ * A kernel finds an expert through its layer's table. The tables change only between passes, and a pass begins by
+ * bringing the GPU's copy up to date. So no kernel reads a slot that an upload is writing. */
 #pragma once
-#include "gpu_host/memory.h"
+#include "gpu_host/launches.h"
 
 static int alike(const Matrix *a, const Matrix *b) {
-    return a->kind == b->kind && a->outputs == b->outputs && a->inputs == b->inputs && a->group == b->group && !b->perm;
+    return a->kind == b->kind && a->outputs == b->outputs && a->inputs == b->inputs && a->group == b->group &&
+           !b->perm && !a->bias == !b->bias;
 }
 static int like_others(const Expert *form, const Expert *e) {
     return alike(&form->up, &e->up) && alike(&form->gate, &e->gate) && alike(&form->down, &e->down);
@@ -50,110 +54,174 @@ static int64_t expert_bytes(const Expert *e) {
     expert_at(e, 0, &size);
     return size;
 }
-static void send_expert(Gpu *c, const Expert *e, const GpuExpert *to) {
+/* A contiguous part of an expert, and its offset within the expert's memory on a GPU. */
+typedef struct {
+    const void *from;
+    int64_t offset;
+    int64_t bytes;
+} ExpertArray;
+enum { ARRAYS_OF_EXPERT = 2 * PARTS_OF_EXPERT };
+/* List an expert's matrices and biases, and return their number. */
+static int arrays_of(const Expert *e, ExpertArray *parts) {
     const Matrix *of[] = {&e->up, &e->gate, &e->down};
-    for (int i = 0; i < 3; i++) {
-        if (to->panels[i]) {
-            TRY(c->driver.send((uint64_t)(uintptr_t)to->panels[i], of[i]->panels, (size_t)matrix_bytes(of[i]),
-                               c->driver.stream));
+    int64_t size;
+    const GpuExpert there = expert_at(e, 0, &size);
+    int count = 0;
+    for (int i = 0; i < PARTS_OF_EXPERT; i++) {
+        if (of[i]->outputs) {
+            parts[count++] = (ExpertArray){of[i]->panels, (int64_t)(uintptr_t)there.panels[i], matrix_bytes(of[i])};
         }
-        if (to->bias[i]) {
-            TRY(c->driver.send((uint64_t)(uintptr_t)to->bias[i], of[i]->bias, 4 * (size_t)of[i]->outputs,
-                               c->driver.stream));
+        if (of[i]->outputs && of[i]->bias) {
+            parts[count++] = (ExpertArray){of[i]->bias, (int64_t)(uintptr_t)there.bias[i], 4 * (int64_t)of[i]->outputs};
         }
     }
+    return count;
 }
-static void send_table_entry(Gpu *c, int at, int number) {
-    TRY(c->driver.send(c->tables[at] + sizeof(GpuExpert) * (uint64_t)number, c->experts[at] + number, sizeof(GpuExpert),
-                       c->driver.stream));
+/* Copy an expert to the GPU from where it is in RAM. Unless that is pinned, the host waits while the driver reads it. */
+static void send_expert(Gpu *c, const Expert *e, uint64_t to, void *stream) {
+    ExpertArray parts[ARRAYS_OF_EXPERT];
+    for (int i = 0, count = arrays_of(e, parts); i < count; i++) {
+        TRY(c->driver.send(to + (uint64_t)parts[i].offset, parts[i].from, (size_t)parts[i].bytes, stream));
+    }
 }
 
-/* Allocate a slot and return its address, or 0 if memory runs out. */
-static uint64_t take_slot(Gpu *c, int at, int number, int64_t bytes) {
+/* -- tables -------------------------------------------------------------------------------------------------------- */
+
+static int is_on_gpu(const Gpu *c, int at, int number) { return c->experts[at][number].panels[UP] != 0; }
+/* Change the host's copy of a table. */
+static void set_entry(Gpu *c, int at, int number, GpuExpert entry) {
+    const int place = at * c->table_stride + number;
+    c->held[at].there += (entry.panels[UP] != 0) - is_on_gpu(c, at, number);
+    c->experts[at][number] = entry;
+    if (!c->is_stale[place]) {
+        c->is_stale[place] = 1;
+        c->stale[c->stale_count++] = place;
+    }
+}
+/* Send the changed entries to the GPU. A kernel copies them, because a copy engine may be busy with experts. No earlier
+ * call's kernel may be pending, and a copy must follow before any kernel that reads a table. */
+static void send_entries(Gpu *c) {
+    const int count = c->stale_count;
+    GpuExpert *entries = (GpuExpert *)(void *)pinned(c, STAGED_ENTRIES, count * (int64_t)(sizeof *entries + 4));
+    if (!count || c->error) {
+        return;
+    }
+    int32_t *places = (int32_t *)(void *)(entries + count);
+    for (int i = 0; i < count; i++) {
+        places[i] = c->stale[i];
+        entries[i] = c->experts[places[i] / c->table_stride][places[i] % c->table_stride];
+    }
+    const GpuScatter scatter = {pinned_for_kernels(c, entries), pinned_for_kernels(c, places),
+                                (float *)(uintptr_t)c->all_tables, sizeof *entries / sizeof(float)};
+    launch_kernel(c, SCATTER, count, 1, 1, 512, 0, &scatter);
+    for (; c->stale_count && !c->error; c->stale_count--) {
+        c->is_stale[c->stale[c->stale_count - 1]] = 0;
+    }
+}
+/* Update `expected` for a layer. Each change invalidates the graphs, so a layer that has had only some of its experts
+ * must have all or none for `passes` passes first. */
+static void expect_experts(Gpu *c, int at, int passes) {
+    LayerExperts *held = c->held + at;
+    const int has_all = held->there == c->model->layers[at].expert_count;
+    const int actual = !held->there ? NO_EXPERTS : has_all ? ALL_EXPERTS : SOME_EXPERTS;
+    held->steady_passes = actual == held->expected ? 0 : held->steady_passes + 1;
+    if (actual != held->expected && (held->expected != SOME_EXPERTS || held->steady_passes > passes)) {
+        held->expected = actual;
+        c->memory++;
+    }
+}
+
+/* -- slots --------------------------------------------------------------------------------------------------------- */
+
+/* Return the slabs for experts of a size, or null if memory runs out. */
+static Slabs *slabs_for(Gpu *c, int64_t bytes) {
     enum { SLAB_BYTES = 64 << 20, SLOTS_MAX = 32 };
     Slabs *slabs = c->slabs;
     while (slabs && slabs->slot_bytes != bytes) {
         slabs = slabs->next;
     }
-    if (!slabs) {
-        slabs = malloc(sizeof *slabs + sizeof(Slot) * EXPERTS_MAX * (size_t)c->model->layer_count);
-        if (!slabs) {
-            return 0;
-        }
-        *slabs = (Slabs){c->slabs, bytes, least_of_two(SLOTS_MAX, greater_of(1, (int)(SLAB_BYTES / bytes))), 0};
+    if (!slabs && (slabs = malloc(sizeof *slabs + sizeof(Slot) * EXPERTS_MAX * (size_t)c->model->layer_count))) {
+        *slabs = (Slabs){c->slabs, bytes, least_of_two(SLOTS_MAX, greater_of(1, (int)(SLAB_BYTES / bytes)))};
         c->slabs = slabs;
     }
-    Slot *slot = slabs->slots + slabs->used;
-    *slot = (Slot){slabs->used % slabs->slots_per_slab ? slot[-1].address + (uint64_t)bytes : 0, at, number};
-    if (!slot->address && c->driver.allocate(&slot->address, (size_t)(bytes * slabs->slots_per_slab))) {
+    return slabs;
+}
+/* Return the first slot that is a hole, or that has this expert; null if there is none. */
+static Slot *find_slot(Slabs *slabs, int at, int number) {
+    for (Slot *slot = slabs->slots; slot < slabs->slots + slabs->used; slot++) {
+        if (slot->layer == at && (at == HOLE || slot->expert == number)) {
+            return slot;
+        }
+    }
+    return 0;
+}
+static int needs_slab(const Slabs *slabs) { return !slabs->holes && slabs->used % slabs->slots_per_slab == 0; }
+/* Allocate a slot and return its address, or 0 if memory runs out. */
+static uint64_t take_slot(Gpu *c, Slabs *slabs, int at, int number) {
+    Slot *slot = slabs->holes ? find_slot(slabs, HOLE, 0) : slabs->slots + slabs->used;
+    if (slabs->holes) {
+        slabs->holes--;
+    } else if (!needs_slab(slabs)) {
+        slot->address = slot[-1].address + (uint64_t)slabs->slot_bytes;
+        slabs->used++;
+    } else if (!c->driver.allocate(&slot->address, (size_t)(slabs->slot_bytes * slabs->slots_per_slab))) {
+        slabs->used++;
+    } else {
         return 0;
     }
-    slabs->used++;
+    slot->layer = at;
+    slot->expert = number;
     return slot->address;
 }
-/* Free a slot by moving the last slot's expert into it. */
-static void free_slot(Gpu *c, Slabs *slabs, Slot *slot) {
-    const Slot last = slabs->slots[--slabs->used];
-    const int64_t distance = (int64_t)(slot->address - last.address);
-    GpuExpert *moved = c->experts[last.layer] + last.expert;
-    if (distance) {
-        for (int i = 0; i < PARTS_OF_EXPERT; i++) {
-            moved->panels[i] += moved->panels[i] ? distance : 0;
-            moved->bias[i] += moved->bias[i] ? distance / 4 : 0;
-        }
-        *slot = (Slot){slot->address, last.layer, last.expert};
-        TRY(c->driver.copy(slot->address, last.address, (size_t)slabs->slot_bytes, c->driver.stream));
-        send_table_entry(c, last.layer, last.expert);
+/* Move an expert into a hole. */
+static void move_slot(Gpu *c, const Slabs *slabs, const Slot *from, Slot *hole) {
+    const int64_t distance = (int64_t)(hole->address - from->address);
+    GpuExpert moved = c->experts[from->layer][from->expert];
+    for (int i = 0; i < PARTS_OF_EXPERT; i++) {
+        moved.panels[i] += moved.panels[i] ? distance : 0;
+        moved.bias[i] += moved.bias[i] ? distance / 4 : 0;
     }
-    if (slabs->used % slabs->slots_per_slab == 0) {
-        TRY(c->driver.wait(c->driver.stream));
-        TRY(c->driver.release(last.address));
-    }
+    TRY(c->driver.copy(hole->address, from->address, (size_t)slabs->slot_bytes, c->driver.stream));
+    set_entry(c, from->layer, from->expert, moved);
+    *hole = (Slot){hole->address, from->layer, from->expert};
 }
-static void drop_expert(Gpu *c, int at, int number) {
-    for (Slabs *slabs = c->slabs; slabs; slabs = slabs->next) {
-        for (Slot *slot = slabs->slots; slot < slabs->slots + slabs->used; slot++) {
-            if (slot->layer == at && slot->expert == number) {
-                free_slot(c, slabs, slot);
-            }
+/* Move the last experts into the holes, and release the slabs that this empties. No upload may be under way. */
+static void close_holes(Gpu *c, Slabs *slabs) {
+    for (; slabs->holes && !c->error; slabs->holes--) {
+        const Slot *last = slabs->slots + --slabs->used;
+        if (last->layer != HOLE) {
+            move_slot(c, slabs, last, find_slot(slabs, HOLE, 0));
+        }
+        if (slabs->used % slabs->slots_per_slab == 0) {
+            TRY(c->driver.wait(c->driver.stream));
+            TRY(c->driver.release(last->address));
         }
     }
-    c->experts[at][number] = (GpuExpert){0};
-    c->there[at]--;
+    TRY(c->driver.wait(c->driver.stream)); /* an upload may take a slot that a copy still reads */
+}
+/* Remove an expert that has arrived on the GPU. This calls no driver function, and frees no memory for other uses. */
+void meshmoe_gpu_evict(Gpu *c, int at, int number) {
+    if (!is_on_gpu(c, at, number)) {
+        return;
+    }
+    for (Slabs *slabs = c->slabs; slabs; slabs = slabs->next) {
+        Slot *slot = find_slot(slabs, at, number);
+        if (slot) {
+            slot->layer = HOLE;
+            slabs->holes++;
+        }
+    }
+    set_entry(c, at, number, (GpuExpert){0});
 }
 /* Return the bytes of unused slots, which the driver counts as allocated. */
 int64_t meshmoe_gpu_spare_bytes(const Gpu *c) {
     int64_t found = 0;
     for (const Slabs *slabs = c->slabs; slabs; slabs = slabs->next) {
-        found +=
-            (divide_up(slabs->used, slabs->slots_per_slab) * slabs->slots_per_slab - slabs->used) * slabs->slot_bytes;
+        const int slots = divide_up(slabs->used, slabs->slots_per_slab) * slabs->slots_per_slab;
+        found += (slots - slabs->used + slabs->holes) * slabs->slot_bytes;
     }
     return found;
 }
-
-/* Copy an expert to the GPU, or remove it if `expert` is null. Returns the bytes that it takes there, or 0 if it does
- * not fit or its format differs from the layer's other experts. */
-int64_t meshmoe_gpu_place(Gpu *c, int at, int number, const Expert *expert) {
-    GpuExpert *own = c->experts[at] + number;
-    TRY(c->driver.enter(c->driver.context));
-    if (own->panels[UP]) {
-        drop_expert(c, at, number);
-    }
-    if (expert && !c->forms[at].up.outputs) {
-        c->forms[at] = *expert;
-    }
-    const uint64_t slot =
-        expert && like_others(c->forms + at, expert) ? take_slot(c, at, number, expert_bytes(expert)) : 0;
-    int64_t size = 0;
-    if (slot) {
-        *own = expert_at(expert, slot, &size);
-        const double began_s = now_s();
-        send_expert(c, expert, own);
-        TRY(c->driver.wait(c->driver.stream));
-        least_time(&c->send_s, began_s, (double)size);
-        c->there[at]++;
-    }
-    send_table_entry(c, at, number);
-    TRY(c->driver.wait(c->driver.stream));
-    return size;
-}
+/* Say that an expert's weights are pinned in RAM, or with null that they no longer are. */
+void meshmoe_gpu_note_pinned(Gpu *c, int at, int number, const Expert *expert) { c->held[at].pinned[number] = expert; }
+const OffloadMeasures *meshmoe_gpu_measures(const Gpu *c) { return &c->measures; }

@@ -4,6 +4,7 @@
  *     args.h      the kernels' argument structs, and the sizes that host and kernels share
  *     driver.h    the driver interface, and the kernels' indices
  *     memory.h    the model's trunk in GPU memory, and working buffers
+ *     launches.h  launches kernels, and sizes their buffers
  *     products.h  launches matrix multiplications and norms
  *     attention.h launches the attention kernels
  *     streams.h   launches hyper-connections and n-gram embeddings
@@ -11,7 +12,10 @@
  *     residuals.h launches the layers that have attention residuals
  *     layer.h     launches the router, the experts and their sum
  *     experts.h   stores experts in GPU memory
- *     offload.h   computes the experts that are only in host memory
+ *     uploads.h   uploads them beside the computation
+ *     guests.h    streams the other experts through the GPU in prefill
+ *     offload.h   computes those on the CPU
+ *     forward.h   launches the layers of a pass, directly or as graphs
  *     drafts.h    runs an MTP layer or an assistant with the functions of this file
  *     vulkan.h    the driver interface on Vulkan; CUDA's own functions fit it as they are
  *
@@ -19,7 +23,7 @@
  * over any part of the work with bit-identical results. Experts that do not fit on the GPU run on the CPU,
  * concurrently. */
 #pragma once
-#include "gpu_host/offload.h"
+#include "gpu_host/forward.h"
 
 /* Return the shared memory per thread block without which some pass of this model would fail. Launches that are not
  * counted here size themselves to fit in 32 KiB. */
@@ -339,135 +343,24 @@ static void fetch_previous_sums(Gpu *c, Workspace *b) {
         FETCH(b->layer_inputs, LAYER_INPUTS, 0, previous_sums_bytes(c->model, b->count));
     }
 }
-/* Compute the logits of the rows that ask for them. */
-static void compute_logits_gpu(Gpu *c, const int32_t *wanted, int count) {
-    const Model *m = c->model;
-    room_for_use(c, LOGITS, 4 * count * padded(m->head.outputs));
-    GpuNorm norm = norm_of(c, (const float *)(uintptr_t)c->norm, (const float *)(uintptr_t)c->norm_bias, F32);
-    norm.from = wanted;
-    launch_norm(c, &norm, count);
-    GpuProduct head = of_normed(c, &c->head, AT(float, LOGITS));
-    multiply_gpu(c, &head, 1, count);
-    const GpuCap cap = {AT(float, LOGITS), count * padded(m->head.outputs), m->logit_cap, 0};
-    if (m->logit_cap > 0) {
-        launch_kernel(c, CAP, (int)((cap.count + 255) / 256), 1, 1, 256, 0, &cap);
-    }
+/* For benchmarks: make the experts of `routing` replace the router's, or with null end that. See `replayed`. */
+void meshmoe_gpu_replay(Gpu *c, const int32_t *routing, int rows) {
+    c->replayed = routing;
+    c->replayed_rows = rows;
+    c->memory++; /* graphs have the kernels that replace them */
 }
-
-/* Route the rows and compute their experts: those in GPU memory on the GPU, and the rest concurrently on the CPU.
- * Returns whether some experts are not on this node at all. `layer_back` is the pinned buffer through which the CPU
- * gets its inputs. */
-static int experts_gpu(Gpu *c, Workspace *b, int at, uint8_t *layer_back) {
-    const Model *m = c->model;
-    const Layer *l = m->layers + at;
-    const int rows = b->count;
-    const int64_t picks = (int64_t)rows * m->top_k;
-    const int whole = c->there[at] == l->expert_count;
-    const GpuTiles tiles = choose_experts_gpu(c, at, rows);
-    if (!whole) {
-        transfer(c, 0,
-                 (GpuCopies){{{layer_back, AT(int32_t, CHOSEN) + l->moe * picks, 4 * picks},
-                              {layer_back + 4 * picks, AT(void, given_to(m, at).x), 4 * rows * padded(m->hidden)}}});
-        TRY(c->driver.record(c->driver.event, c->driver.stream));
-    }
-    if (c->there[at]) {
-        feed_gpu(c, at, tiles, rows * m->top_k);
-    }
-    feed_dense_gpu(c, c->layers + at, rows);
-    return !whole && compute_cpu_experts(c, b, at, layer_back);
-}
-
-/* Run layers for rows that have been uploaded. The return value is that of meshmoe_run. */
-static int forward_layers(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
-                          uint8_t *layer_back, int recorded) {
-    const Model *m = c->model;
-    const int rows = b->count;
-    int at = begin;
-    int normed = 0;
-    for (int done = 0; at < end && !c->error; done++, at = next_layer(m, at, b->visit)) {
-        const Layer *t = c->layers + at;
-        if (done && !recorded && b->stop && *b->stop) {
-            break;
-        }
-        if (t->residuals) {
-            residual_mixer_gpu(c, b, at);
-        } else if (t->mixer != NO_MIXER) {
-            mixer_gpu(c, t, b, normed);
-        }
-        router_gpu(c, at, rows);
-        if (t->moe >= 0 && experts_gpu(c, b, at, layer_back)) {
-            return -1 - at;
-        }
-        if (t->moe < 0) {
-            feed_dense_gpu(c, t, rows);
-        }
-        normed = at + 1 < end && !t->streams && !t->residuals;
-        join_gpu(c, at, normed ? at + 1 : m->layer_count, rows);
-        if (t->residuals) {
-            finish_residuals_gpu(c, b, at);
+static void send_replayed(Gpu *c, const Workspace *b) {
+    const int64_t top_k = c->model->top_k;
+    const int64_t bytes = 4 * top_k * b->count * b->moe_layers;
+    int32_t *staged = (int32_t *)(void *)pinned(c, STAGED_REPLAYED, bytes);
+    room_for_use(c, REPLAYED, bytes);
+    for (int64_t r = 0; r < b->count && !c->error; r++) {
+        const int32_t *from = c->replayed + b->rows[r].position % c->replayed_rows * b->moe_layers * top_k;
+        for (int moe = 0; moe < b->moe_layers; moe++) {
+            memcpy(staged + (moe * (int64_t)b->count + r) * top_k, from + moe * top_k, 4 * (size_t)top_k);
         }
     }
-    if (at == m->layer_count && count) {
-        if (count_streams(m)) {
-            read_streams_gpu(c, c->layers + at - 1, &c->layers[at - 1].streams->end, rows);
-        }
-        if (m->sum_count) {
-            end_residuals_gpu(c, rows);
-        }
-        compute_logits_gpu(c, wanted, count);
-    }
-    return at;
-}
-static int same(const Shape *a, const Shape *b) { return !memcmp(a, b, sizeof *a); }
-/* Like forward_layers(), but replays a CUDA graph if a pass of the same shape has run before. */
-static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
-                              uint8_t *layer_back) {
-    int whole = c->driver.capture && b->count <= FEW_ROWS && !c->error && !b->visit && !is_within_loop(c->model, begin);
-    for (int i = begin; i < end; i++) {
-        whole &= c->model->layers[i].moe < 0 || c->there[i] == c->model->layers[i].expert_count;
-    }
-    if (!whole) {
-        return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
-    }
-    Shape shape = {b->count, begin, end, count, last_of(b), has_runs(b), begin && b->picks_known, c->memory};
-    Graph *place = c->graphs;
-    while (place < c->graphs + GRAPHS && !same(&place->of, &shape)) {
-        place++;
-    }
-    if (place == c->graphs + GRAPHS) { /* a shape's first pass allocates memory, which capture does not allow */
-        const int found = forward_layers(c, b, begin, end, wanted, count, layer_back, 1);
-        place = c->graphs + c->graph_at++ % GRAPHS;
-        if (place->graph) {
-            c->driver.drop_graph(place->graph);
-        }
-        shape.memory = c->error ? -1 : c->memory;
-        *place = (Graph){shape, 0};
-        return found;
-    }
-    if (place->graph) {
-        TRY(c->driver.repeat(place->graph, c->driver.stream));
-        return end;
-    }
-    void *recording = 0;
-    void *graph = 0;
-    TRY(c->driver.capture(c->driver.stream, 2));
-    forward_layers(c, b, begin, end, wanted, count, layer_back, 1);
-    TRY(c->driver.captured(c->driver.stream, &recording));
-    if (!c->error) {
-        TRY(c->driver.make_graph(&graph, recording, 0));
-    }
-    if (recording) {
-        c->driver.drop_recording(recording);
-    }
-    if (c->error || !graph) { /* either the other graphs take all of their memory, or this driver has no graphs */
-        c->driver.capture = c->error == DRIVER_OUT_OF_MEMORY && drop_graphs(c) ? c->driver.capture : 0;
-        c->error = 0;
-        b->visit = 0;
-        return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
-    }
-    place->graph = graph;
-    TRY(c->driver.repeat(graph, c->driver.stream));
-    return end;
+    transfer(c, 1, (GpuCopies){{{AT(void, REPLAYED), staged, bytes}}});
 }
 
 /* If layer `at` reuses the previous layer's top-k selection and a call ends between the two, the host must keep the
@@ -516,7 +409,11 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
         begin_residuals(m, b);
     }
     reserve_gpu(c, rows);
+    update_tables(c);
     send_ngrams(c, b, begin, end);
+    if (c->replayed) {
+        send_replayed(c, b);
+    }
     const int32_t *wanted = send_rows(c, b, begin, end);
     if (m->layer_embedding.outputs) {
         const int64_t bytes = 4 * layer_inputs_at(m, rows, m->layer_count);
@@ -559,6 +456,7 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
         FETCH(b->topk_indices, PICKED, 0, picks_bytes);
     }
     fetch_previous_sums(c, b);
+    pump_uploads(c);
     TRY(c->driver.wait(c->driver.stream));
     if (c->error) {
         return NO_MEMORY;
@@ -617,6 +515,8 @@ int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts
     if (!left) {
         return 0;
     }
+    TRY(c->driver.enter(c->driver.context));
+    update_tables(c);
     int32_t *which = (int32_t *)(void *)(left + count);
     int32_t *left_starts = which + count;
     int32_t *row = left_starts + count + 1;
@@ -627,7 +527,7 @@ int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts
     for (int i = 0; i < count; i++) {
         which[i] = -1;
         for (int e = 0; e < l->expert_count && pairs <= PAIRS_MAX; e++) {
-            if (l->experts[e] == experts[i] && c->experts[at][e].panels[UP]) {
+            if (l->experts[e] == experts[i] && is_on_gpu(c, at, e)) {
                 which[i] = e;
                 there += starts[i + 1] - starts[i];
             }
@@ -657,7 +557,6 @@ int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts
     }
     uint8_t *back = 0;
     if (some) {
-        TRY(c->driver.enter(c->driver.context));
         reserve_gpu(c, rows > (pairs + m->top_k - 1) / m->top_k ? rows : (pairs + m->top_k - 1) / m->top_k);
         back = pinned(c, STAGED_BACK, 4 * there * stride);
         SEND(in.x, x, 4 * rows * stride);
@@ -680,9 +579,7 @@ int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts
         }
         done = done && feed_forward(b, m, (Pairs){left, left_starts, others, own_row, own_place}, x, b->q8, y);
     }
-    if (some) {
-        TRY(c->driver.wait(c->driver.stream));
-    }
+    TRY(c->driver.wait(c->driver.stream));
     for (int i = 0, n = 0; i < count && some && !c->error; i++) {
         for (int p = starts[i]; p < starts[i + 1] && which[i] >= 0; p++, n++) {
             memcpy(y + p * stride, back + 4 * n * stride, 4 * (size_t)stride);

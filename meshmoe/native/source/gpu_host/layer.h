@@ -84,9 +84,9 @@ static GpuTopK top_k_of(Gpu *c, int at, int rows) {
     const Layer *t = c->layers + at;
     const int plain = m->groups <= 1 && (m->router == SIGMOID || (m->router <= SOFTMAX_OF_CHOSEN && !t->correction));
     const int has_slices = m->router == NO_ROUTER;
-    if (rows > 1 || t->moe < 0 || !(plain || has_slices) || !c->driver.launch_early || c->there[at] < t->expert_count ||
-        t->expert_count > TOP_K_EXPERTS || t->top_k > 32 || reads_own(m, t) || !activates_at_once(c->forms + at) ||
-        !scoring_smem(c, t, 1, 0)) {
+    if (rows > 1 || t->moe < 0 || !(plain || has_slices) || !c->driver.launch_early ||
+        c->held[at].expected != ALL_EXPERTS || c->replayed || t->expert_count > TOP_K_EXPERTS || t->top_k > 32 ||
+        reads_own(m, t) || !activates_at_once(c->forms + at) || !scoring_smem(c, t, 1, 0)) {
         return (GpuTopK){0};
     }
     room_for_use(c, RANKED, 2 * 4 * TOP_K_EXPERTS);
@@ -211,7 +211,12 @@ static GpuTiles choose_experts_gpu(Gpu *c, int at, int rows) {
     const int warps =
         alone ? greater_of(rows, least_of_two(8, divide_up(l->expert_count, 32))) : least_of_two(4, fitting_rows);
     launch_kernel(c, ROUTE, divide_up(rows, warps), 1, 1, 32 * warps, least_of_two(rows, warps) * row_bytes, &routing);
-    if (!alone) {
+    if (c->replayed) {
+        const int64_t picks = (int64_t)rows * m->top_k;
+        const GpuCopies copies = {{{routing.tiling.chosen, AT(int32_t, REPLAYED) + l->moe * picks, 4 * picks}}};
+        launch_kernel(c, COPY, divide_up((int)picks, 256), 1, 1, 256, 0, &copies);
+    }
+    if (!alone || c->replayed) {
         launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &routing.tiling);
     }
     if (reads_own(m, l)) {

@@ -61,12 +61,23 @@ enum {
     SPILLED,
     DRAFT_INPUTS,
     DRAFT_PAIRS,
+    REPLAYED,
     PACKED,
     USES = PACKED + PRODUCTS
 };
 
 /* The staging buffers in pinned host memory. */
-enum { STAGED_ROWS, STAGED_BACK, STAGED_GUESTS, STAGED_OUTPUTS, STAGED_NGRAMS, STAGED_USES };
+enum {
+    STAGED_ROWS,
+    STAGED_BACK,
+    STAGED_GUESTS,
+    STAGED_OUTPUTS,
+    STAGED_NGRAMS,
+    STAGED_ENTRIES,
+    STAGED_UPLOADS,
+    STAGED_REPLAYED,
+    STAGED_USES
+};
 
 /* The key of a captured graph: the rows, layers and buffer generation of its pass. */
 typedef struct {
@@ -81,9 +92,11 @@ typedef struct {
 } Shape;
 typedef struct {
     Shape of;
-    void *graph; /* null until the second pass of this shape */
+    void **segments; /* the driver's graphs, between which the host works; none until the second pass of this shape */
+    int32_t count;
 } Graph;
 enum { GRAPHS = 128 };
+enum { LAUNCHING, RECORDING, REPLAYING };
 
 /* Maps the host's addresses of KV blocks or recurrent states to this GPU's part of each, which holds its layers. */
 typedef struct {
@@ -93,21 +106,55 @@ typedef struct {
     const uint64_t *to; /* [count]: the address of each block, since they may lie in several allocations */
 } GpuBlocks;
 
-/* Experts of one size are stored in slabs of several slots, because the driver rounds each allocation up to 2 MiB. The
- * used slots are always the first `used` ones, so everything except part of the last slab can be released to other
- * programs. */
+/* Experts of one size are stored in slabs of several slots, because the driver rounds each allocation up to 2 MiB. An
+ * evicted expert leaves a hole for the next one. meshmoe_gpu_trim() closes the holes, so that everything except part of
+ * the last slab can be released to other programs. */
+enum { HOLE = -1 };
 typedef struct {
     uint64_t address;
-    int32_t layer;
+    int32_t layer; /* or HOLE */
     int32_t expert;
 } Slot;
 typedef struct Slabs {
     struct Slabs *next;
     int64_t slot_bytes;
     int32_t slots_per_slab;
-    int32_t used;
+    int32_t used; /* with the holes */
+    int32_t holes;
     Slot slots[];
 } Slabs;
+
+/* How many of a layer's experts its launches expect on the GPU. SOME_EXPERTS is right for any number. */
+enum { NO_EXPERTS, SOME_EXPERTS, ALL_EXPERTS };
+typedef struct {
+    int32_t there; /* the number of its experts on this GPU */
+    int32_t expected;
+    int32_t steady_passes; /* since when it has had all or none */
+    const Expert **pinned; /* [experts]: those whose weights are pinned in RAM, and otherwise null */
+} LayerExperts;
+
+/* The ring of buffers in GUESTS through which prefill streams experts: see guests.h. */
+enum { GUEST_BUFFERS_MAX = 8 };
+typedef struct {
+    int64_t bytes_max; /* of the whole ring */
+    int64_t buffer_bytes;
+    int32_t buffers;
+    uint32_t next; /* the number of groups so far */
+    void *uploaded[2];
+    void *computed[GUEST_BUFFERS_MAX];
+} Guests;
+
+/* What has been measured about experts that are not on the GPU. Mirrored by meshmoe.native.gpu_model. */
+typedef struct {
+    /* The best seconds per byte of an expert so far: for uploading it, and for computing one row on the CPU in prefill.
+     * 0 until measured. */
+    double send_s;
+    double read_s;
+    /* The CPU's total time for experts in decode, and their total size. */
+    double decode_s;
+    double decode_bytes;
+    int64_t arrived; /* the uploads of meshmoe_gpu_upload() that have ended */
+} OffloadMeasures;
 
 /* A matrix of the trunk, or one for each attention head, whose panels are on the GPU while its part is. */
 typedef struct {
@@ -126,6 +173,11 @@ typedef struct {
     /* the next graph to replace; a generation number that grows with each allocation */
     int32_t graph_at;
     int32_t memory;
+    int32_t graph_use; /* LAUNCHING, RECORDING or REPLAYING `graph` */
+    int32_t segment;   /* the next one to replay */
+    int32_t is_muted;  /* whether launches are left out, because a graph has them */
+    int32_t is_capturing;
+    Graph *graph;
     void *const *kernels; /* GENERAL, then OF_KIND per format; null for formats that the model lacks */
     const Model *model;   /* with host addresses */
     Model rest;           /* the same model, with only the experts that are not on this GPU */
@@ -134,7 +186,14 @@ typedef struct {
     Layer *rest_layers;
     GpuExpert **experts; /* [layers][experts]: the host's copy of `tables` */
     uint64_t *tables;    /* [layers]: the expert tables in GPU memory */
-    Expert *forms;       /* [layers]: the shapes and formats common to a layer's experts */
+    /* All tables are in one allocation, with `table_stride` entries for each layer. `stale` lists the entries that have
+     * changed only on the host. */
+    uint64_t all_tables;
+    int32_t table_stride;
+    int32_t stale_count;
+    int32_t *stale;
+    uint8_t *is_stale;
+    Expert *forms; /* [layers]: the shapes and formats common to a layer's experts */
     GpuBlocks pages;
     GpuBlocks states;
     /* IN_ROWS has `layer_rows` rows for each layer from `rows_begin` on, or with 0 the same rows for all layers. */
@@ -155,13 +214,15 @@ typedef struct {
     uint8_t *has_part; /* [layers + 1] */
     uint8_t *staged[STAGED_USES];
     int64_t staged_sizes[STAGED_USES];
-    Slabs *slabs;   /* a linked list with one entry per expert size */
-    int32_t *there; /* [layers]: the number of experts on this GPU */
-    int picks_gpu;  /* whether a layer of this pass has made a top-k selection for the next one */
-    /* The best seconds per byte of an expert so far: for uploading it, and for computing one row on the CPU. 0 until
-     * measured. */
-    double send_s;
-    double read_s;
+    Slabs *slabs;            /* a linked list with one entry per expert size */
+    LayerExperts *held;      /* [layers] */
+    struct Uploads *uploads; /* null until the first: see uploads.h */
+    Guests guests;
+    OffloadMeasures measures;
+    /* For benchmarks: [replayed_rows][MoE layers][top k], the experts that replace the router's at each position. */
+    const int32_t *replayed;
+    int32_t replayed_rows;
+    int picks_gpu;         /* whether a layer of this pass has made a top-k selection for the next one */
     int32_t streamed;      /* layers whose expert streaming has been timed, up to STREAM_TRIALS */
     int32_t cannot_stream; /* the driver has refused the pinned memory that streaming experts needs */
     uint64_t kinds;        /* a bit for each weight format in the layers of the trunk */
@@ -342,18 +403,31 @@ static const Residuals *keep_residuals(Gpu *c, const Layer *l) {
     return there;
 }
 
+static void drop_graph(Gpu *c, Graph *graph) {
+    for (int i = 0; i < graph->count; i++) {
+        c->driver.drop_graph(graph->segments[i]);
+    }
+    free(graph->segments);
+    graph->segments = 0;
+    graph->count = 0;
+}
 /* Drop all graphs, and return whether there was any. */
 static int drop_graphs(Gpu *c) {
     int found = 0;
     for (Graph *one = c->graphs; one < c->graphs + GRAPHS; one++) {
-        if (one->graph) {
-            c->driver.drop_graph(one->graph);
-            one->graph = 0;
-            found = 1;
-        }
+        found |= one->count > 0;
+        drop_graph(c, one);
     }
     return found;
 }
+static void drop_events(Gpu *c, void **events, int count) {
+    for (int i = 0; i < count; i++) {
+        if (events[i]) {
+            c->driver.drop_event(events[i]);
+        }
+    }
+}
+static void close_uploads(Gpu *c);
 void meshmoe_gpu_free(Gpu *c) {
     if (!c) {
         return;
@@ -361,6 +435,9 @@ void meshmoe_gpu_free(Gpu *c) {
     if (c->driver.enter) {
         c->driver.enter(c->driver.context);
     }
+    close_uploads(c);
+    drop_events(c, c->guests.uploaded, 2);
+    drop_events(c, c->guests.computed, GUEST_BUFFERS_MAX);
     drop_graphs(c);
     for (int64_t i = 0; i < c->kept_count; i++) {
         c->driver.release(c->kept[i]);
@@ -385,6 +462,7 @@ void meshmoe_gpu_free(Gpu *c) {
         free((void *)c->layers[i].relative);
         free((void *)c->layers[i].residuals);
         free(c->experts[i]);
+        free(c->held[i].pinned);
         free((void *)c->rest_layers[i].experts);
     }
     while (c->slabs) {
@@ -403,13 +481,33 @@ void meshmoe_gpu_free(Gpu *c) {
     free(c->kept);
     free(c->trunk);
     free(c->has_part);
-    free(c->there);
+    free(c->held);
+    free(c->stale);
+    free(c->is_stale);
     for (int i = 0; i < STAGED_USES; i++) {
         if (c->staged[i]) {
             c->driver.unpin(c->staged[i]);
         }
     }
     free(c);
+}
+/* Allocate the layers' expert tables, without any expert. */
+static void make_tables(Gpu *c) {
+    const size_t entries = (size_t)c->model->layer_count * (size_t)c->table_stride;
+    if (!entries || c->error) {
+        return;
+    }
+    GpuExpert *empty = calloc(entries, sizeof *empty);
+    c->stale = calloc(entries, sizeof *c->stale);
+    c->is_stale = calloc(entries, 1);
+    if (!empty || !c->stale || !c->is_stale) {
+        c->error = -1;
+    }
+    c->all_tables = upload(c, empty, (int64_t)(entries * sizeof *empty));
+    for (int i = 0; i < c->model->layer_count; i++) {
+        c->tables[i] = c->all_tables + sizeof *empty * (uint64_t)(i * c->table_stride);
+    }
+    free(empty);
 }
 /* Whether both layer `at` and the one before it are looped. */
 static int is_within_loop(const Model *m, int at) { return at > m->loop_begin && at < m->loop_end; }
@@ -430,7 +528,7 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
     c->experts = calloc(layers, sizeof(void *));
     c->tables = calloc(layers, 8);
     c->forms = calloc(layers, sizeof(Expert));
-    c->there = calloc(layers, 4);
+    c->held = calloc(layers, sizeof *c->held);
     c->has_part = calloc(layers + 1, 1);
     TRY(c->driver.enter(c->driver.context));
     c->rest = *m;
@@ -527,12 +625,13 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         }
         c->experts[i] = calloc((size_t)l->expert_count, sizeof(GpuExpert));
         c->rest_layers[i].experts = calloc((size_t)l->expert_count, sizeof(Expert *));
-        if (!c->experts[i] || !c->rest_layers[i].experts) {
+        c->held[i].pinned = calloc((size_t)l->expert_count, sizeof(Expert *));
+        if (!c->experts[i] || !c->rest_layers[i].experts || !c->held[i].pinned) {
             c->error = -1;
-            break;
         }
-        c->tables[i] = upload(c, c->experts[i], (int64_t)sizeof(GpuExpert) * l->expert_count);
+        c->table_stride = l->expert_count > c->table_stride ? l->expert_count : c->table_stride;
     }
+    make_tables(c);
     *error = c->error;
     if (!c->error) {
         return c;
@@ -621,130 +720,24 @@ int64_t meshmoe_gpu_working_bytes(const Gpu *c) {
     }
     return found;
 }
+/* Free the large working buffers that a long pass has left. Later passes allocate what they need. */
+void meshmoe_gpu_free_buffers(Gpu *c) {
+    enum { KEPT_BYTES_MAX = 1 << 20 };
+    TRY(c->driver.enter(c->driver.context));
+    TRY(c->driver.wait(c->driver.stream));
+    for (int use = 0; use < USES && !c->error; use++) {
+        if (c->sizes[use] > KEPT_BYTES_MAX) {
+            TRY(c->driver.release(c->buffers[use]));
+            c->buffers[use] = 0;
+            c->sizes[use] = 0;
+        }
+    }
+    c->guests.buffers = 0;
+    c->memory++;
+}
 uint64_t meshmoe_gpu_kinds(const Gpu *c) { return c->kinds; }
 int meshmoe_gpu_error(Gpu *c) {
     int error = c->error;
     c->error = 0;
     return error;
 }
-
-/* -- launches and buffers ------------------------------------------------------------------------------------------ */
-
-/* Call this before a launch whose time grows with the size of a matrix or of the context. */
-static void expect_work(const Gpu *c, int64_t multiply_adds) {
-    if (c->driver.expect_work && !c->error) {
-        c->driver.expect_work(multiply_adds, c->driver.stream);
-    }
-}
-static void launch_kernel(Gpu *c, int kernel, int x, int y, int z, int threads, int64_t room, const void *args) {
-    void *arguments[] = {(void *)args};
-    if (c->error || x < 1 || y < 1 || z < 1) {
-        return;
-    }
-    if (!c->kernels[kernel]) {
-        c->error = -3;
-        return;
-    }
-    if (!c->driver.launch_early) {
-        TRY(c->driver.launch(c->kernels[kernel], (unsigned)x, (unsigned)y, (unsigned)z, (unsigned)threads, 1, 1,
-                             (unsigned)room, c->driver.stream, arguments, 0));
-        return;
-    }
-    /* a CUlaunchConfig with the attribute for programmatic dependent launch */
-    struct {
-        int32_t id;
-        int32_t room;
-        int32_t value[16];
-    } early = {6, 0, {1}};
-    const struct {
-        uint32_t grid[3];
-        uint32_t block[3];
-        uint32_t shared;
-        void *stream;
-        void *attributes;
-        uint32_t count;
-    } config = {{(uint32_t)x, (uint32_t)y, (uint32_t)z},
-                {(uint32_t)threads, 1, 1},
-                (uint32_t)room,
-                c->driver.stream,
-                &early,
-                1};
-    TRY(c->driver.launch_early(&config, c->kernels[kernel], arguments, 0));
-}
-static void room_for_use(Gpu *c, int use, int64_t bytes) {
-    if (bytes <= c->sizes[use] || c->error) {
-        return;
-    }
-    if (c->buffers[use]) {
-        TRY(c->driver.wait(c->driver.stream));
-        TRY(c->driver.release(c->buffers[use]));
-    }
-    c->buffers[use] = 0;
-    c->sizes[use] = 0;
-    TRY(c->driver.allocate(&c->buffers[use], (size_t)(bytes + bytes / 4 + 4096)));
-    c->memory++;
-    if (!c->error) {
-        c->sizes[use] = bytes + bytes / 4;
-    }
-}
-/* Like room_for_use(), for a buffer that kernels expect to be zeroed, and leave zeroed. */
-static void room_of_zeros(Gpu *c, int use, int64_t bytes) {
-    if (bytes > c->sizes[use]) {
-        room_for_use(c, use, 2 * bytes); /* sequences grow, and reallocating invalidates graphs */
-        TRY(c->driver.fill(c->buffers[use], 0, (size_t)c->sizes[use], c->driver.stream));
-    }
-}
-/* Have at least `bytes` of pinned memory, and `wanted` if the driver gives that much. Returns the driver's error. */
-static int try_pinning(Gpu *c, int use, int64_t bytes, int64_t wanted) {
-    if (bytes <= c->staged_sizes[use] || c->error) {
-        return 0;
-    }
-    if (c->staged[use]) {
-        TRY(c->driver.wait(c->driver.stream));
-        c->driver.unpin(c->staged[use]);
-    }
-    int error = c->driver.pin((void **)&c->staged[use], (size_t)wanted, 0);
-    if (error && wanted > bytes) {
-        wanted = bytes;
-        error = c->driver.pin((void **)&c->staged[use], (size_t)wanted, 0);
-    }
-    c->staged[use] = error ? 0 : c->staged[use];
-    c->staged_sizes[use] = error ? 0 : wanted;
-    return error;
-}
-/* Pinned memory without which a pass fails. It grows in doubling steps. */
-static uint8_t *pinned(Gpu *c, int use, int64_t bytes) {
-    const int error = try_pinning(c, use, bytes, 2 * bytes);
-    c->error = c->error ? c->error : error;
-    return c->staged[use];
-}
-static void *pinned_for_kernels(const Gpu *c, const void *at) {
-    return c->driver.pinned_address ? c->driver.pinned_address(at, c->driver.stream) : (void *)at;
-}
-static int divide_up(int a, int b) { return (a + b - 1) / b; }
-/* Copy to or from pinned memory: large copies through the driver, and small ones in a single kernel. */
-static void transfer(Gpu *c, int to_gpu, GpuCopies copies) {
-    enum { KERNEL_BYTES_MAX = 1 << 20 };
-    int64_t most = 0;
-    for (int i = 0; i < COPIES && !c->error; i++) {
-        const size_t bytes = (size_t)copies.of[i].bytes;
-        if (bytes > KERNEL_BYTES_MAX) {
-            TRY(to_gpu
-                    ? c->driver.send((uint64_t)(uintptr_t)copies.of[i].to, copies.of[i].from, bytes, c->driver.stream)
-                    : c->driver.fetch(copies.of[i].to, (uint64_t)(uintptr_t)copies.of[i].from, bytes,
-                                      c->driver.stream));
-            copies.of[i].bytes = 0;
-        }
-        if (to_gpu) {
-            copies.of[i].from = pinned_for_kernels(c, copies.of[i].from);
-        } else {
-            copies.of[i].to = pinned_for_kernels(c, copies.of[i].to);
-        }
-        update_max(&most, copies.of[i].bytes);
-    }
-    launch_kernel(c, COPY, divide_up((int)most, 4 * 256), COPIES, 1, 256, 0, &copies);
-}
-static int least_of_two(int a, int b) { return a < b ? a : b; }
-static int greater_of(int a, int b) { return a > b ? a : b; }
-static void at_least_int(int *most, int n) { *most = n > *most ? n : *most; }
-static int panels_of(int outputs) { return (outputs + PANEL - 1) / PANEL; }

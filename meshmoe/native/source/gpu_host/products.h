@@ -1,6 +1,6 @@
 /* Launches matrix multiplications and norms on a GPU: picks the kernel, and sizes its grid and shared memory. */
 #pragma once
-#include "gpu_host/memory.h"
+#include "gpu_host/launches.h"
 
 enum { FEW_ROWS = 32 }; /* up to this size, a pass is a chain of short kernels and launch overhead matters */
 

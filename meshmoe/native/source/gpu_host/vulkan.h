@@ -156,18 +156,22 @@ static int destroy_graph(Vulkan *v, VulkanBatch *graph) {
     free(graph);
     return vital(v, 0);
 }
-static int set_event(Vulkan *v) {
+static int set_event(Vulkan *v, VulkanEvent *event) {
     MUST(submit_with_receipt(v));
-    v->event = v->receipt;
+    event->receipt = v->receipt;
     return 0;
 }
 /* The host waits for an event to work beside the GPU, which therefore gets all later commands first. */
-static int await_event(Vulkan *v) {
+static int await_event(Vulkan *v, const VulkanEvent *event) {
     MUST(flush_batch(v));
-    return await_receipt(v, v->event);
+    return await_receipt(v, event->receipt);
+}
+static int query_event(Vulkan *v, const VulkanEvent *event) {
+    MUST(vital(v, VK(GetSemaphoreCounterValue, v->semaphore, &v->finished)));
+    return v->finished < event->receipt ? DRIVER_NOT_READY : await_receipt(v, event->receipt);
 }
 
-/* -- the driver's functions: the context, the stream and the event are all the Vulkan ------------------------------ */
+/* -- the driver's functions: the context and both streams are all the Vulkan --------------------------------------- */
 
 static int vulkan_launch(void *kernel, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned threads_y,
                          unsigned threads_z, unsigned shared_bytes, void *stream, void **arguments, void **more) {
@@ -202,12 +206,28 @@ static int vulkan_allocate(uint64_t *address, size_t bytes) {
 static int vulkan_release(uint64_t address) { return meshmoe_vulkan_release(current_vulkan, address); }
 static int vulkan_record(void *event, void *stream) {
     Vulkan *v = stream;
-    return UNLESS_LOST(set_event(v));
+    return UNLESS_LOST(set_event(v, event));
 }
 static int vulkan_await(void *event) {
-    Vulkan *v = event;
-    return UNLESS_LOST(await_event(v));
+    Vulkan *v = ((VulkanEvent *)event)->of;
+    return UNLESS_LOST(await_event(v, event));
 }
+static int vulkan_query(void *event) {
+    Vulkan *v = ((VulkanEvent *)event)->of;
+    return UNLESS_LOST(query_event(v, event));
+}
+static int vulkan_new_event(void **place, unsigned flags) {
+    VulkanEvent *event = malloc(sizeof *event);
+    MUST(event ? 0 : VULKAN_NO_MEMORY);
+    *event = (VulkanEvent){current_vulkan, 0};
+    *place = event;
+    return 0;
+}
+static int vulkan_drop_event(void *event) {
+    free(event);
+    return 0;
+}
+static int vulkan_follow(void *stream, void *event, unsigned flags) { return 0; } /* the one queue keeps its order */
 static int vulkan_enter(void *context) {
     current_vulkan = context;
     return 0;
@@ -339,6 +359,7 @@ int meshmoe_vulkan_open(const VulkanSetup *setup, Driver *driver) {
     pthread_mutex_init(&v->lock, 0);
     MUST(find_functions(v));
     v->batch = v->batches;
+    v->event.of = v;
     int error = create_queue(v);
     if (error || (error = create_uniforms(v))) {
         meshmoe_vulkan_close(v);
@@ -357,6 +378,10 @@ int meshmoe_vulkan_open(const VulkanSetup *setup, Driver *driver) {
                        .unpin = vulkan_unpin,
                        .copy = vulkan_copy,
                        .fill = vulkan_fill,
+                       .new_event = vulkan_new_event,
+                       .drop_event = vulkan_drop_event,
+                       .query = vulkan_query,
+                       .follow = vulkan_follow,
                        .capture = vulkan_capture,
                        .captured = vulkan_captured,
                        .make_graph = vulkan_make_graph,
@@ -367,7 +392,8 @@ int meshmoe_vulkan_open(const VulkanSetup *setup, Driver *driver) {
                        .expect_work = vulkan_expect_work,
                        .context = v,
                        .stream = v,
-                       .event = v};
+                       .event = &v->event,
+                       .upload_stream = v};
     return 0;
 }
 /* Return a kernel for `launch`, or null. `tables` is the GPU address of its constant tables. */

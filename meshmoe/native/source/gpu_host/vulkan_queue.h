@@ -5,7 +5,7 @@
  *
  * Windows and Linux's amdgpu reset a GPU that spends 2 s on one batch, so batches are also limited in their work. */
 #pragma once
-#include "gpu_host/memory.h"
+#include "gpu_host/launches.h"
 #include "gpu_host/vulkan_api.h"
 
 enum { VULKAN_INVALID = 1, VULKAN_NO_MEMORY = 2, VULKAN_NO_PIPELINE = 200, VULKAN_TOO_LARGE = 701, VULKAN_LOST = 719 };
@@ -86,6 +86,11 @@ typedef struct VulkanBatch {
 } VulkanBatch;
 
 typedef struct {
+    struct Vulkan *of;
+    uint64_t receipt; /* the semaphore's value once it has happened */
+} VulkanEvent;
+
+typedef struct Vulkan {
     VkFunctions f;
     VulkanSetup setup;
     pthread_mutex_t lock;
@@ -100,7 +105,8 @@ typedef struct {
     VulkanBatch *capture; /* the last one of the graph that is being recorded instead, or null */
     uint64_t next_work;   /* of the next launch */
     const VulkanBatch *page_owners[UNIFORM_PAGES];
-    uint64_t submitted, finished, event, receipt; /* values of the semaphore */
+    uint64_t submitted, finished, receipt; /* values of the semaphore */
+    VulkanEvent event;
     int lost;
     int hung; /* a wait has timed out, so the GPU may still be using everything */
 } Vulkan;

@@ -27,7 +27,8 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp import open_mtp
 from meshmoe.model.mtp_files import open_mtp_files
-from meshmoe.native.gpu import DrafterTable, GpuError, GpuModel
+from meshmoe.native.gpu import GpuError
+from meshmoe.native.gpu_model import DrafterTable, GpuModel
 from meshmoe.native.library import LayerTable, ModelTable, SamplingTable, ThreadPool
 from meshmoe.native.matrix import pack, plain_matrix
 from tests.engine.batches import IDS, NoJob

@@ -6,7 +6,7 @@ import trio
 
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.native.gpu import GpuModel
+from meshmoe.native.gpu_model import GpuModel
 from tests.engine.support import complete, pool_of
 
 PROMPT = (5, 17, 40, 8)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import math
 import shutil
 from types import SimpleNamespace
 
@@ -32,7 +31,8 @@ from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny_configs
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.native.gpu import GpuError, GpuMemory, GpuModel
+from meshmoe.native.gpu import GpuError, GpuMemory
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import ThreadPool
 from tests.engine.backends.gpu.gpu_loading import loaded
 from tests.engine.batches import IDS
@@ -109,7 +109,6 @@ def test_called_experts_come_and_others_give_way(qwen, monkeypatch):
     outside = next(expert for expert in model.experts if expert not in there)
     chosen = torch.full((1, 50, 1), outside.index, dtype=torch.int32).numpy()
     residents.called(chosen, outside.layer)
-    residents._looked_s = 0.0
     residents.refresh()
     assert outside in residents.placed and len(there - residents.placed.keys()) == 1
     gpu.take(gpu.free_bytes() - reserve_bytes(gpu) // 2)
@@ -336,7 +335,6 @@ def test_experts_travel_to_the_gpu_for_a_prompt(engines, qwen, gpu):
     model, pool = qwen
     sent = []
     engines[1].residents.refresh()
-    engines[1].residents._looked_s = math.inf  # what lies on the card stays there
     for engine in engines:
         batch, text = engine.batch(_Alone()), engine.sequence()
         outputs = []
@@ -345,7 +343,7 @@ def test_experts_travel_to_the_gpu_for_a_prompt(engines, qwen, gpu):
             outputs.append(batch.forward([Row(text, token, GenerationStats()) for token in ids]))
             if engine.placed:
                 away = [expert for expert in model.experts if expert not in engine.placed]
-                (weights,) = pool.take([max(away, key=engine.residents.gpus[0]._use)])
+                (weights,) = pool.take([max(away, key=engine.residents.policy.scores.__getitem__)])
                 gpu.watch(weights.table.up.panels)
         batch.close()
         engine.outputs = outputs

@@ -18,7 +18,7 @@ from meshmoe.lab.bench.gpu.measure import GpuTrial, parse_row, try_gpus
 from meshmoe.lab.bench.gpu.replay import drafts_on_gpu
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.native.gpu import GpuModel
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import SamplingTable
 from tests.engine.backends.gpu.gpu_drafts import (
     FAMILIES,

@@ -16,7 +16,8 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares, fill, model_differences, resident_pool
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.native.gpu import GpuError, GpuModel
+from meshmoe.native.gpu import GpuError
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import ThreadPool
 from tests.changed_models import make
 from tests.engine.backends.gpu.gpu_loading import loaded
@@ -173,7 +174,8 @@ def test_experts_that_move_to_free_places_keep_their_weights(tmp_path):
     while fill(residents):
         pass
     free_bytes = gpu.free_bytes()
-    there._drop(list(there.placed)[:20:2])
+    there.experts._evict(list(there.placed)[:20:2])
+    there.gpu.trim()
     there.most_bytes = there.room_bytes = there.used_bytes
     assert gpu.free_bytes() > free_bytes
     assert all(map(torch.equal, outputs(residents, [[40]]), outputs(ResidentExperts(model, pool), [[40]])))

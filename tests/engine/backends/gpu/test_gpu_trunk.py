@@ -27,7 +27,8 @@ from meshmoe.lab.models.random_gguf import byte_vocabulary
 from meshmoe.memory.division import divide_memory, kv_bytes_reserved
 from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.native.gpu import GpuError, GpuModel
+from meshmoe.native.gpu import GpuError
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.gpu_probe import SELF_TEST_VARIABLE
 from meshmoe.native.library import ThreadPool, library
 from meshmoe.native.packed_files import PackedFiles

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from ctypes import c_void_p
 from dataclasses import replace
 
@@ -27,6 +27,14 @@ from tests.engine.backends.gpu.gpu_drafts import (
     check_drafts_are_the_cpus,
     check_embedding,
     check_scripted_drafts,
+)
+from tests.engine.backends.gpu.gpu_offload import (
+    RestlessPolicy,
+    differing_passes,
+    mapped_model,
+    offloading,
+    pin_now,
+    run_passes,
 )
 from tests.engine.backends.gpu.gpu_outputs import DECODE, different, outputs, small_model
 from tests.engine.backends.native.windows import compare
@@ -120,6 +128,20 @@ def test_bits_of_published_replicas(key, gpu, tmp_path):
     model = load_model(checkpoint)
     passes = [*DECODE, [1], [1], [1200], [1], [1], [1], [4]]
     assert different(model.native, resident_pool(model, checkpoint), gpu, passes, kv_bytes=8 << 30) == []
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_bits_while_experts_come_and_go_in_published_layers(is_pinned, gpu, tmp_path):
+    """The long passes are first the trials of streaming, and then stream ahead of their routing."""
+    model, pool = mapped_model(published_layers(tmp_path, "qwen3-30b", "Q4_K_M", 3), tmp_path / "packed")
+    pool.ram_bytes = is_pinned * pool.used_bytes
+    passes = [[20], *[[256]] * 5, *[[1]] * 100, [0, 40], *[[1, 1, 1]] * 20, [0, 0, 256], *[[1]] * 20]
+    with closing(offloading(model, pool, gpu)) as residents:
+        residents.policy = RestlessPolicy(*residents.addresses.shape)
+        list(run_passes(residents, [[1]], pin_now))
+        assert residents.gpus[0].experts.pinned.size_bytes == pool.ram_bytes
+        assert differing_passes(residents, model, pool, passes) == []
+        assert residents.gpus[0].gpu.measures.arrived > 100
 
 
 def test_bits_behind_a_long_context(gpu, tmp_path):

@@ -24,7 +24,7 @@ from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.kvcache.blocks import KvSequence
 from meshmoe.engine.speculative import DraftSequence, common_length
 from meshmoe.model.mtp_files import MtpFiles
-from meshmoe.native.gpu import DrafterTable
+from meshmoe.native.gpu_model import DrafterTable
 from meshmoe.native.library import (
     ExpertTable,
     Kind,

@@ -20,7 +20,8 @@ from torch import Tensor
 
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.native.gpu_blocks import MultiGpuMemory
-from meshmoe.native.gpu import Device, DrafterTable, DraftTable, GpuError, GpuModel
+from meshmoe.native.gpu import Device, GpuError
+from meshmoe.native.gpu_model import DrafterTable, DraftTable, GpuModel
 from meshmoe.native.library import ROW, ModelTable, SamplingTable
 from meshmoe.native.matrix import PANEL
 

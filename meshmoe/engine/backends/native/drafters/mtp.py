@@ -36,7 +36,7 @@ from meshmoe.model.formats.tensors import aligned_buffer, bytes_of
 from meshmoe.model.mtp import MtpLayer
 from meshmoe.model.store.unit_names import digest_of
 from meshmoe.model.trunk import load_trunk
-from meshmoe.native.gpu import DrafterTable
+from meshmoe.native.gpu_model import DrafterTable
 from meshmoe.native.library import (
     ROW,
     ExpertTable,

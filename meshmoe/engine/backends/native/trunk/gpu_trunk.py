@@ -13,7 +13,7 @@ from ctypes import c_char
 
 import numpy as np
 
-from meshmoe.native.gpu import GpuModel
+from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import ROW, ModelTable, WorkspaceTable
 
 _log = logging.getLogger(__name__)

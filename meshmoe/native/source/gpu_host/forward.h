@@ -1,0 +1,210 @@
+/* Launches the layers of a pass, directly or as CUDA graphs.
+ *
+ * In a layer with offloaded experts, the host must read the routing and compute its part. A decode step is therefore
+ * recorded in segments, which end wherever the host has work. A replay runs the same code as a direct pass, but its
+ * launches are left out and each segment is launched as a whole. Without offloading, a step is a single segment. */
+#pragma once
+#include "gpu_host/offload.h"
+
+static void begin_segment(Gpu *c) {
+    if (c->graph_use == RECORDING && !c->error) {
+        TRY(c->driver.capture(c->driver.stream, 2));
+        c->is_capturing = !c->error;
+    }
+    if (c->graph_use == REPLAYING && !c->error) {
+        TRY(c->driver.repeat(c->graph->segments[c->segment++], c->driver.stream));
+        c->is_muted = 1;
+    }
+}
+static void end_segment(Gpu *c) {
+    Graph *graph = c->graph;
+    void *recording = 0;
+    c->is_muted = 0;
+    if (!c->is_capturing) {
+        return;
+    }
+    c->is_capturing = 0;
+    TRY(c->driver.captured(c->driver.stream, &recording));
+    void **longer = realloc(graph->segments, sizeof *longer * (size_t)(graph->count + 1));
+    TRY(longer ? 0 : -1);
+    graph->segments = longer ? longer : graph->segments;
+    if (!c->error) {
+        TRY(c->driver.make_graph(graph->segments + graph->count, recording, 0));
+        graph->count += !c->error;
+    }
+    if (recording) {
+        c->driver.drop_recording(recording);
+    }
+}
+
+/* Compute the logits of the rows that ask for them. */
+static void compute_logits_gpu(Gpu *c, const int32_t *wanted, int count) {
+    const Model *m = c->model;
+    room_for_use(c, LOGITS, 4 * count * padded(m->head.outputs));
+    GpuNorm norm = norm_of(c, (const float *)(uintptr_t)c->norm, (const float *)(uintptr_t)c->norm_bias, F32);
+    norm.from = wanted;
+    launch_norm(c, &norm, count);
+    GpuProduct head = of_normed(c, &c->head, AT(float, LOGITS));
+    multiply_gpu(c, &head, 1, count);
+    const GpuCap cap = {AT(float, LOGITS), count * padded(m->head.outputs), m->logit_cap, 0};
+    if (m->logit_cap > 0) {
+        launch_kernel(c, CAP, (int)((cap.count + 255) / 256), 1, 1, 256, 0, &cap);
+    }
+}
+
+/* Route the rows and compute their experts: those in GPU memory on the GPU, and the rest as guests or concurrently on
+ * the CPU. Returns whether some experts are not on this node at all. `layer_back` is the pinned buffer through which
+ * the CPU gets its inputs. */
+static int experts_gpu(Gpu *c, Workspace *b, int at, uint8_t *layer_back) {
+    const Model *m = c->model;
+    const int rows = b->count;
+    const int64_t picks = (int64_t)rows * m->top_k;
+    const int whole = c->held[at].expected == ALL_EXPERTS;
+    const int streams = !whole && streams_all(c, b, at);
+    const int needs_host = !whole && !streams;
+    const GpuTiles tiles = choose_experts_gpu(c, at, rows);
+    if (needs_host) {
+        transfer(c, 0,
+                 (GpuCopies){{{layer_back, AT(int32_t, CHOSEN) + m->layers[at].moe * picks, 4 * picks},
+                              {layer_back + 4 * picks, AT(void, given_to(m, at).x), 4 * rows * padded(m->hidden)}}});
+        end_segment(c);
+        TRY(c->graph_use == RECORDING ? 0 : c->driver.record(c->driver.event, c->driver.stream));
+    }
+    const int has_launches = c->held[at].expected != NO_EXPERTS || c->layers[at].dense.up.outputs;
+    if (needs_host && has_launches) {
+        begin_segment(c);
+    }
+    if (c->held[at].expected != NO_EXPERTS) {
+        feed_gpu(c, at, tiles, rows * m->top_k);
+    }
+    feed_dense_gpu(c, c->layers + at, rows);
+    if (streams) {
+        stream_all(c, b, at);
+    }
+    if (!needs_host) {
+        return 0;
+    }
+    end_segment(c);
+    if (c->graph_use != RECORDING && compute_cpu_experts(c, b, at, layer_back)) {
+        return 1;
+    }
+    begin_segment(c);
+    return 0;
+}
+
+/* Run layers for rows that have been uploaded. The return value is that of meshmoe_run. */
+static int forward_layers(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
+                          uint8_t *layer_back, int recorded) {
+    const Model *m = c->model;
+    const int rows = b->count;
+    int at = begin;
+    int normed = 0;
+    for (int done = 0; at < end && !c->error; done++, at = next_layer(m, at, b->visit)) {
+        const Layer *t = c->layers + at;
+        if (done && !recorded && b->stop && *b->stop) {
+            break;
+        }
+        if (t->residuals) {
+            residual_mixer_gpu(c, b, at);
+        } else if (t->mixer != NO_MIXER) {
+            mixer_gpu(c, t, b, normed);
+        }
+        router_gpu(c, at, rows);
+        if (t->moe >= 0 && experts_gpu(c, b, at, layer_back)) {
+            return -1 - at;
+        }
+        if (t->moe < 0) {
+            feed_dense_gpu(c, t, rows);
+        }
+        normed = at + 1 < end && !t->streams && !t->residuals;
+        join_gpu(c, at, normed ? at + 1 : m->layer_count, rows);
+        if (t->residuals) {
+            finish_residuals_gpu(c, b, at);
+        }
+    }
+    if (at == m->layer_count && count) {
+        if (count_streams(m)) {
+            read_streams_gpu(c, c->layers + at - 1, &c->layers[at - 1].streams->end, rows);
+        }
+        if (m->sum_count) {
+            end_residuals_gpu(c, rows);
+        }
+        compute_logits_gpu(c, wanted, count);
+    }
+    return at;
+}
+
+/* Return whether a pass can be replayed. With offloading that needs all experts on this node, and none may be guests. */
+static int suits_graphs(const Gpu *c, const Workspace *b, int begin, int end) {
+    int found = c->driver.capture && b->count <= FEW_ROWS && !c->error && !b->visit && !is_within_loop(c->model, begin);
+    for (int at = begin; at < end && found; at++) {
+        const Layer *l = c->model->layers + at;
+        for (int e = 0; l->moe >= 0 && c->held[at].expected != ALL_EXPERTS && e < l->expert_count; e++) {
+            found &= b->count < MANY_ROWS && l->experts[e];
+        }
+    }
+    return found;
+}
+/* Drop the graphs that can never be replayed. If the others have too many segments, drop those too. */
+static void make_room_for_graph(Gpu *c) {
+    enum { SEGMENTS_MAX = 1024 };
+    int segments = 0;
+    for (Graph *one = c->graphs; one < c->graphs + GRAPHS; one++) {
+        if (one->of.memory != c->memory) {
+            drop_graph(c, one);
+        }
+        segments += one->count;
+    }
+    if (segments > SEGMENTS_MAX) {
+        drop_graphs(c);
+    }
+}
+/* Call forward_layers() to record a graph, which computes nothing, or to replay it. */
+static int forward_segments(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
+                            uint8_t *layer_back, int use) {
+    c->graph_use = use;
+    c->segment = 0;
+    begin_segment(c);
+    const int found = forward_layers(c, b, begin, end, wanted, count, layer_back, 1);
+    end_segment(c);
+    c->graph_use = LAUNCHING;
+    return found;
+}
+/* Like forward_layers(), but replays a graph if a pass of the same shape has run before. */
+static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
+                              uint8_t *layer_back) {
+    if (!suits_graphs(c, b, begin, end)) {
+        return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
+    }
+    Shape shape = {b->count, begin, end, count, last_of(b), has_runs(b), begin && b->picks_known, c->memory};
+    Graph *graph = c->graphs;
+    while (graph < c->graphs + GRAPHS && memcmp(&graph->of, &shape, sizeof shape)) {
+        graph++;
+    }
+    if (graph == c->graphs + GRAPHS) { /* a shape's first pass allocates memory, which capture does not allow */
+        const int found = forward_layers(c, b, begin, end, wanted, count, layer_back, 1);
+        graph = c->graphs + c->graph_at++ % GRAPHS;
+        drop_graph(c, graph);
+        shape.memory = c->error ? -1 : c->memory;
+        graph->of = shape;
+        return found;
+    }
+    c->graph = graph;
+    if (!graph->count) {
+        make_room_for_graph(c);
+        forward_segments(c, b, begin, end, wanted, count, layer_back, RECORDING);
+        b->visit = 0;
+        c->picks_gpu = 0;
+    }
+    if (c->error) { /* either the other graphs take all of their memory, or this driver has no graphs */
+        drop_graph(c, graph);
+        c->driver.capture = c->error == DRIVER_OUT_OF_MEMORY && drop_graphs(c) ? c->driver.capture : 0;
+        c->error = 0;
+        return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
+    }
+    if (graph->count > 1) {
+        return forward_segments(c, b, begin, end, wanted, count, layer_back, REPLAYING);
+    }
+    TRY(c->driver.repeat(graph->segments[0], c->driver.stream));
+    return end;
+}
