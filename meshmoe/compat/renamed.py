@@ -286,7 +286,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.engine.engine": ("meshmoe.compat.retired.node.kv_budget",),
     "meshmoe.engine.backends.native.gpu": (
         "meshmoe.engine.backends.native.gpu_division",
-        "meshmoe.engine.backends.native.gpu_layers",
+        "meshmoe.engine.backends.native.offload.gpu_layers",
         "meshmoe.compat.retired.node.kv_budget",
     ),
     "meshmoe.native.gpu": ("meshmoe.native.gpu_model", "meshmoe.native.gpu_sources"),

@@ -158,7 +158,6 @@ class GpuUse(NamedTuple):
         experts: The number of experts in GPU memory.
         expert_bytes: Their size.
         unified_bytes: The part of ``memory_bytes`` that is the machine's RAM.
-        served_share: The share of the recent expert calls in decode that were in GPU memory; None before any.
     """
 
     name: str
@@ -167,7 +166,6 @@ class GpuUse(NamedTuple):
     experts: int
     expert_bytes: int
     unified_bytes: int = 0
-    served_share: float | None = None
 
 
 class GpuMemory:

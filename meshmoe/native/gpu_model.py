@@ -75,7 +75,7 @@ from meshmoe.native.library import (
 _SERVE = CFUNCTYPE(c_int, *(c_void_p, c_void_p, c_int), *(c_void_p, c_void_p, c_int, c_void_p, c_void_p, c_void_p))
 
 GUEST_BYTES_MAX = 512 << 20
-"""The largest useful `GpuModel.guest_bytes`: eight groups of 64 MiB, as in ``gpu_host/guests.h``."""
+"""The largest useful `GpuModel.guest_bytes`: eight groups of 64 MiB, as in ``gpu_host/offload/guests.h``."""
 
 
 class BlocksTable(Structure):

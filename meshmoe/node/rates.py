@@ -84,12 +84,13 @@ class MeasuredRates:
         """Update `gpu_misses` if this node is decoding. Call it about once a second."""
         engine = self._engine
         gpu = engine.backend.gpu
-        if gpu is None or gpu.served_share is None or not engine.is_decoding():
+        served_share = engine.backend.gpu_served_share
+        if gpu is None or served_share is None or not engine.is_decoding():
             return
         # The layers that the routes give to this node have the largest share.
         on_gpu = max(engine.backend.routes.gpu_shares or [gpu.experts / max(1, len(engine.pool.experts()))])
         expected = usual_miss_shares(self._placement.model, np.array(on_gpu))
-        self.gpu_misses.add(gpu.served_share, float(expected), trio.current_time())
+        self.gpu_misses.add(served_share, float(expected), trio.current_time())
 
     @property
     def read_bytes_per_s(self) -> int:

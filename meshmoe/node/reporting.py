@@ -295,7 +295,13 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
         kv_cache=None if worker.kv is None else worker.kv.status(),
         groups=None if worker.groups is None else worker.groups.status(),
         gpu_warning=worker.engine.backend.gpu_warning,
-        gpu=None if gpu is None else GpuStatus(**gpu._asdict(), memory_bytes_per_s=worker.rates.memory_bytes_per_s),
+        gpu=None
+        if gpu is None
+        else GpuStatus(
+            **gpu._asdict(),
+            memory_bytes_per_s=worker.rates.memory_bytes_per_s,
+            served_share=worker.engine.backend.gpu_served_share,
+        ),
         agreement=AgreementStatus(digest=view.holder_digest().hex(), equal=not differ, differ=differ),
         spot_checks=None
         if checks is None

@@ -675,6 +675,11 @@ class Backend(ABC):
         return ()
 
     @property
+    def gpu_served_share(self) -> float | None:
+        """The share of the recent expert calls in decode that GPUs served; None before any. Safe on any thread."""
+        return None
+
+    @property
     def expert_scores(self) -> NDArray[np.float64] | None:
         """A copy of the ``[MoE layers, experts]`` scores by which GPUs keep experts, or None. Safe on any thread."""
         return None

@@ -144,4 +144,4 @@ class EmulatedGpu:
 
 
 def _kernels_may_include(path: Path) -> bool:
-    return path.parent.name != "gpu_host" or path.name == "args.h"
+    return "gpu_host" not in path.relative_to(SOURCES).parts or path.name == "args.h"

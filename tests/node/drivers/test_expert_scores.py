@@ -5,7 +5,7 @@ import os
 import numpy as np
 import pytest
 import trio
-from trio.testing import MockClock
+from trio.testing import MockClock, wait_all_threads_completed
 
 from meshmoe.node.drivers.expert_scores import ExpertScoresFile
 
@@ -33,6 +33,7 @@ def run_node(state_dir, *scores, digest="model", shape=SCORES.shape, while_runni
             for at, one in enumerate(scores):
                 backend.expert_scores = one
                 await trio.sleep(1 if at == len(scores) - 1 else 600)
+            await wait_all_threads_completed()
             while_running()
             nursery.cancel_scope.cancel()
         return first

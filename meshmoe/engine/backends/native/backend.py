@@ -141,6 +141,11 @@ class NativeBackend(Backend):
         return self.residents.placed
 
     @property
+    def gpu_served_share(self) -> float | None:
+        """See `Backend.gpu_served_share`."""
+        return self.residents.served_share
+
+    @property
     def expert_scores(self) -> NDArray[np.float64] | None:
         """See `Backend.expert_scores`."""
         return self.residents.expert_scores

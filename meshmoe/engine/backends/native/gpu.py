@@ -43,8 +43,8 @@ from meshmoe.engine.backends.native.gpu_division import (
     names_of,
     own_bytes,
 )
-from meshmoe.engine.backends.native.gpu_layers import ROWS_TELLING, GpuLayers
 from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.offload.gpu_layers import ROWS_TELLING, GpuLayers
 from meshmoe.engine.backends.native.offload.policy import ExpertPolicy
 from meshmoe.engine.backends.native.offload.served import ServedCalls
 from meshmoe.engine.backends.native.residents import ResidentExperts
@@ -105,7 +105,7 @@ class GpuResidentExperts(ResidentExperts):
         """Other threads read these, because the policy computes its own on demand."""
         self._is_decoding = False
         self._has_stepped = False
-        """Whether a decode step has ended since the last refresh."""
+        """Whether a pass has ended since the last refresh."""
         self._stepped_s = 0.0
         self._measurements = 0
         self._served_layer = 0
@@ -257,7 +257,12 @@ class GpuResidentExperts(ResidentExperts):
         sizes = sum(one.memory_bytes for one in devices), sum(one.most_bytes for one in self.gpus)
         experts = sum(len(one.placed) for one in self.gpus)
         unified_bytes = sizes[0] - sum(map(own_bytes, devices))
-        return GpuUse(names_of(devices), *sizes, experts, self.used_bytes, unified_bytes, self.served.share)
+        return GpuUse(names_of(devices), *sizes, experts, self.used_bytes, unified_bytes)
+
+    @property
+    def served_share(self) -> float | None:
+        """See `ResidentExperts.served_share`."""
+        return self.served.share
 
     @property
     def offloads(self) -> bool:
@@ -282,8 +287,8 @@ class GpuResidentExperts(ResidentExperts):
             prompt_rows = None if prompt_rows is None else prompt_rows[-ROWS_MAX:]
         self.policy.note(chosen, first, prompt_rows)
         self._is_decoding = prompt_rows is None or not prompt_rows.all()
+        self._has_stepped = True
         if self._is_decoding:
-            self._has_stepped = True
             self._stepped_s = perf_counter()
             decoded = chosen if prompt_rows is None else chosen[:, ~prompt_rows]
             self.served.add(decoded, first, self.addresses, (one.experts.inside for one in self.gpus))
@@ -371,7 +376,7 @@ class GpuResidentExperts(ResidentExperts):
                     self.keep_in_ram(one)
                 if follows:
                     one.experts.follow(self.policy)
-                elif now - self._stepped_s > LOOK_S or not self._is_decoding:
+                if now - self._stepped_s > LOOK_S or not self._is_decoding:
                     one.fill(now + _FILL_S)
         if looks:
             self._update_loan_rows()

@@ -66,6 +66,11 @@ class ResidentExperts:
         return False
 
     @property
+    def served_share(self) -> float | None:
+        """See `Backend.gpu_served_share`."""
+        return None
+
+    @property
     def own_rows_max(self) -> int:
         """Like `rows_max`, but with the memory that a pass can borrow at present. This may decrease."""
         return self.rows_max

@@ -4,7 +4,7 @@
  * recorded in segments, which end wherever the host has work. A replay runs the same code as a direct pass, but its
  * launches are left out and each segment is launched as a whole. Without offloading, a step is a single segment. */
 #pragma once
-#include "gpu_host/offload.h"
+#include "gpu_host/offload/cpu.h"
 
 static void begin_segment(Gpu *c) {
     if (c->graph_use == RECORDING && !c->error) {

@@ -11,10 +11,7 @@
  *     mixers.h    launches the layers that have attention or a recurrent state
  *     residuals.h launches the layers that have attention residuals
  *     layer.h     launches the router, the experts and their sum
- *     experts.h   stores experts in GPU memory
- *     uploads.h   uploads them beside the computation
- *     guests.h    streams the other experts through the GPU in prefill
- *     offload.h   computes those on the CPU
+ *     offload/    stores experts in GPU memory, uploads them, and streams or computes those that are only in RAM
  *     forward.h   launches the layers of a pass, directly or as graphs
  *     drafts.h    runs an MTP layer or an assistant with the functions of this file
  *     vulkan.h    the driver interface on Vulkan; CUDA's own functions fit it as they are

@@ -133,7 +133,7 @@ typedef struct {
     const Expert **pinned; /* [experts]: those whose weights are pinned in RAM, and otherwise null */
 } LayerExperts;
 
-/* The ring of buffers in GUESTS through which prefill streams experts: see guests.h. */
+/* The ring of buffers in GUESTS through which prefill streams experts: see offload/guests.h. */
 enum { GUEST_BUFFERS_MAX = 8 };
 typedef struct {
     int64_t bytes_max; /* of the whole ring */
@@ -216,7 +216,7 @@ typedef struct {
     int64_t staged_sizes[STAGED_USES];
     Slabs *slabs;            /* a linked list with one entry per expert size */
     LayerExperts *held;      /* [layers] */
-    struct Uploads *uploads; /* null until the first: see uploads.h */
+    struct Uploads *uploads; /* null until the first: see offload/uploads.h */
     Guests guests;
     OffloadMeasures measures;
     /* For benchmarks: [replayed_rows][MoE layers][top k], the experts that replace the router's at each position. */

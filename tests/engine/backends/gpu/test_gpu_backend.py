@@ -21,6 +21,7 @@ from meshmoe.engine.backends.native.gpu_division import (
     idle_vram_bytes,
     reserve_bytes,
 )
+from meshmoe.engine.backends.native.offload.vram import VramExperts
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, Row
@@ -330,11 +331,12 @@ def test_peers_get_the_same_bits_of_single_experts(count, how, engines, qwen, gp
         assert not engine.placed
 
 
-def test_experts_travel_to_the_gpu_for_a_prompt(engines, qwen, gpu):
+def test_experts_travel_to_the_gpu_for_a_prompt(engines, qwen, gpu, monkeypatch):
     """Where many rows call them; the first ones tell how fast the processor is."""
     model, pool = qwen
     sent = []
     engines[1].residents.refresh()
+    monkeypatch.setattr(VramExperts, "follow", lambda *_: None)  # only streaming uploads experts
     for engine in engines:
         batch, text = engine.batch(_Alone()), engine.sequence()
         outputs = []

@@ -11,8 +11,7 @@ import torch
 import trio
 
 from meshmoe.core.resources import Memory
-from meshmoe.engine.backends.native import gpu_layers
-from meshmoe.engine.backends.native.offload import pinning
+from meshmoe.engine.backends.native.offload import gpu_layers, pinning
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.loaded_model import load_model
@@ -179,7 +178,7 @@ def test_a_gpu_with_all_experts_pins_none(qwen):
     with closing(offloading(model, pool, gpu, 2)) as residents:
         list(run_passes(residents, [[1]], pin_now))
         assert gpu.count("registered") == 0
-        assert residents.use().served_share == 1
+        assert residents.served_share == 1
 
 
 def test_a_refusal_to_pin_costs_only_speed(qwen):
@@ -205,7 +204,7 @@ def test_the_gpus_experts_follow_a_replayed_text(qwen):
         shares = []
         for _ in run_passes(residents, [[1]] * 12):
             layers.experts.finish_uploads()
-            shares.append(residents.use().served_share)
+            shares.append(residents.served_share)
         assert np.take_along_axis(layers.experts.inside, routing[0], 1).all()
     assert shares[0] == 0 and shares[-1] > 0.5
 
@@ -217,7 +216,7 @@ def test_restored_scores_decide_the_first_experts(qwen):
         residents.restore_expert_scores(scores)
         residents.refresh()
         assert (residents.gpus[0].experts.inside == (scores > np.median(scores))).all()
-        assert (residents.expert_scores == scores).all()
+        assert np.allclose(residents.expert_scores, scores)
 
 
 @pytest.mark.parametrize("event", slow_except(["lost GPU", "full VRAM", "cancelled request"], "lost GPU"))

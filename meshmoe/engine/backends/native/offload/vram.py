@@ -161,7 +161,7 @@ class VramExperts:
             self._note_arrival(expert, weights)
 
     def follow(self, policy: ExpertPolicy) -> None:
-        """After a decode step, queue the uploads that the policy wants, and then those that fill free VRAM."""
+        """After a pass, queue the uploads that the policy wants, and then those that fill free VRAM."""
         self._collect()
         if self.has_all:
             return
@@ -192,13 +192,25 @@ class VramExperts:
                 break
         self._gpu.trim()
 
+    def evict_unwanted(self) -> None:
+        """Evict the experts of layers that have gone to other nodes, as far as those of other layers lack VRAM."""
+        if self.has_all:
+            return
+        is_wanted = self._scores() >= 0
+        wanted_bytes = int((self._outside & is_wanted).sum(1) @ self._layer_bytes)
+        for expert in self._by_score(self.inside & ~is_wanted):
+            if self.used_bytes + wanted_bytes > self.room_bytes:
+                self._evict([expert])
+
     def keep_in_ram(self, layers: Collection[int]) -> None:
         """Keep the experts of some layers mapped and pinned, unless they all fit in VRAM.
 
         The caller names the layers that the GPU computes, or none if the node's RAM is too small for its experts.
         """
+        if self.has_all and not self._stays_mapped:
+            return
         wanted = {expert: weights for expert, weights in self._kept.items() if self._layers[expert.layer] in layers}
-        stays_mapped = not self.has_all and sum(weights.size_bytes for weights in wanted.values()) > self.room_bytes
+        stays_mapped = sum(weights.size_bytes for weights in wanted.values()) > self.room_bytes
         was_mapped = self._stays_mapped
         self._stays_mapped = stays_mapped
         if stays_mapped:  # the next prompt streams those that are not on the GPU

@@ -1,6 +1,6 @@
 /* Computes the experts that are only in host memory on the CPU, while the GPU computes its own. */
 #pragma once
-#include "gpu_host/guests.h"
+#include "gpu_host/offload/guests.h"
 
 /* Host copies for many rows take long enough to be worth parallelizing. */
 typedef struct {

@@ -9,7 +9,7 @@
  *
  * Only the compute thread calls the driver, so uploads cannot disturb the recording of a graph. */
 #pragma once
-#include "gpu_host/experts.h"
+#include "gpu_host/offload/experts.h"
 
 enum { UPLOADS_MAX = 512, STAGES_MAX = 8, STAGES_BYTES_MAX = 64 << 20 };
 

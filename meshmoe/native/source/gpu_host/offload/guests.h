@@ -8,7 +8,7 @@
  * while this one is computed. */
 #pragma once
 #include "gpu_host/layer.h"
-#include "gpu_host/uploads.h"
+#include "gpu_host/offload/uploads.h"
 
 enum { GROUP_GUESTS_MAX = 32, MANY_ROWS = 16 };
 /* The limit of a group, and so of each of the two staging buffers, unless one expert is larger. WSL2 pins about 500 MB

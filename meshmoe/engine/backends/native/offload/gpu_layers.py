@@ -99,10 +99,18 @@ class GpuLayers:
         """See `VramExperts`."""
         return self.experts.placed
 
+    @placed.setter
+    def placed(self, sizes: dict[ExpertId, int]) -> None:
+        self.experts.placed = sizes
+
     @property
     def used_bytes(self) -> int:
         """See `VramExperts`."""
         return self.experts.used_bytes
+
+    @used_bytes.setter
+    def used_bytes(self, size_bytes: int) -> None:
+        self.experts.used_bytes = size_bytes
 
     @property
     def room_bytes(self) -> int:
@@ -249,6 +257,7 @@ class GpuLayers:
         self._measure_free_memory()
         self.room_bytes = max(0, min(self.most_bytes, self._left_bytes()))
         self.shrink()
+        self.experts.evict_unwanted()
         self.experts.plan_filling()
 
     def shrink(self) -> None:
