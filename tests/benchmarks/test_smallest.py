@@ -100,6 +100,7 @@ CASES = {
     "compact_or_paged": ("{directory} --layers 2", {"WARM": 2, "TOKENS": 2, "DISKS_BYTES_PER_S": (1 << 30,)}),
     "consumer_gpus": ("", {"PUBLISHED": 1}),
     "gossip": ("1", {"RUNS": ((10, 0.0, 2),), "SIZES": (10,)}),
+    "gpu_policy": ("", {"BUSES": {"one upload a step": (1, 1.0)}}),
     "group_models": ("{directory}", {}),
     "group_wire": ("", {"TURNS": 1, "EXCHANGES": 5}),
     "half_memory": ("{gguf} {llama_bench}", {}),
