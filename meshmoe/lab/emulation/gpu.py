@@ -60,6 +60,11 @@ class EmulatedGpu:
         """Run kernels and copies late, in any order that the events allow. A seed of 0 ends that."""
         c_uint64.in_dll(self._library, "emulated_delay_seed").value = seed
 
+    def delay_fully(self) -> None:
+        """Run kernels and copies only when something waits for them. Uploads beside the passes then never arrive."""
+        self.delay(1)
+        c_int.in_dll(self._library, "emulated_is_lazy").value = 1
+
     def kernels(self, names: Iterable[str], source: str) -> list[int]:
         """See `Device`."""
         found = CDLL(str(self._compile(source)))
@@ -105,7 +110,7 @@ class EmulatedGpu:
         c_int64.in_dll(self._library, "emulated_shared_max").value = size_bytes
 
     def limit_pinned_memory(self, size_bytes: int) -> None:
-        """Refuse to pin more than this at once, as WSL2 does."""
+        """Refuse to pin more than this at once, as WSL2 does. What the host has registered counts too."""
         c_int64.in_dll(self._library, "emulated_pinned_max").value = size_bytes
 
     def fail(self, error: int = 719) -> None:

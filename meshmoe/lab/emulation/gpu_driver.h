@@ -30,6 +30,7 @@ int64_t emulated_pinned;     /* the largest request so far */
 int64_t emulated_registered; /* the size of the host's own memory that is pinned */
 int64_t emulated_direct;     /* bytes that were uploaded from that memory */
 uint64_t emulated_delay_seed;
+int emulated_is_lazy; /* whether delayed commands run only when something waits for them */
 }
 
 namespace {
@@ -82,7 +83,7 @@ void finish_all() {
 }
 /* Now and then, let one stream get ahead. */
 void run_some() {
-    if (emulated_delay_seed && random_number() % 16 == 0) {
+    if (emulated_delay_seed && !emulated_is_lazy && random_number() % 16 == 0) {
         const size_t stream = random_number() % STREAMS;
         for (int left = (int)(random_number() % 64); left && run_next(stream); left--) {
         }
@@ -196,7 +197,7 @@ int cuMemFree_v2(uint64_t at) {
 int cuMemHostAlloc(void **at, size_t size, unsigned) {
     Guard guard(one_at_a_time);
     emulated_pinned = (int64_t)size > emulated_pinned ? (int64_t)size : emulated_pinned;
-    if ((int64_t)size > emulated_pinned_max || posix_memalign(at, 256, size)) {
+    if (emulated_registered + (int64_t)size > emulated_pinned_max || posix_memalign(at, 256, size)) {
         return NO_MEMORY;
     }
     own_ranges[(uintptr_t)*at] = size;

@@ -29,7 +29,7 @@ DECODE = ([1], [1], [3], [1, 1], [1] * 4, [2, 1, 7], [1] * 16)
 """Passes: the rows of each text."""
 
 
-def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, kinds=(), **how):
+def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, kinds=(), layers=1, **how):
     """`kinds` has pairs of a part of a tensor's name and its type."""
     settings = {
         "attention.head_count": heads,
@@ -49,10 +49,10 @@ def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, 
         | _norms(attn_q_norm=head_dim, attn_k_norm=head_dim),
         experts=_experts(experts, hidden, hidden) | _norms(attn_norm=hidden, ffn_norm=hidden),
     )
-    tensors = quantized_tensors(shape.tensors(1), 1, weights)
+    tensors = quantized_tensors(shape.tensors(layers), layers, weights)
     for part, kind in kinds:
         tensors |= {name: replace(tensor, kind=kind) for name, tensor in tensors.items() if part in name}
-    write_random_gguf(tmp_path / "small.gguf", shape.metadata(1) | byte_vocabulary(shape.vocabulary), tensors)
+    write_random_gguf(tmp_path / "small.gguf", shape.metadata(layers) | byte_vocabulary(shape.vocabulary), tensors)
     checkpoint = Checkpoint.open(tmp_path / "small.gguf")
     model = load_model(checkpoint, **how)
     return model.native, resident_pool(model, checkpoint)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from contextlib import closing
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,10 +12,12 @@ import torch
 import trio
 
 from meshmoe.core.resources import Memory
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.offload import gpu_layers, pinning
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.bench.gpu.measure import equal_shares, resident_pool
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
@@ -26,7 +29,9 @@ from tests.engine.backends.gpu.gpu_offload import (
     pin_now,
     run_passes,
 )
+from tests.engine.backends.gpu.gpu_outputs import small_model
 from tests.engine.support import complete
+from tests.remote.kv.support import long_model
 from tests.variants import slow_except
 
 STEPS = [[1]] * 6
@@ -46,6 +51,12 @@ def qwen(_qwen):
     model, pool = _qwen
     pool.ram_bytes = 0
     return model, pool
+
+
+def _qwen_with(path, **changes):
+    checkpoint = Checkpoint.open(long_model("qwen3_moe", path, **changes))
+    model = load_model(checkpoint)
+    return model, resident_pool(model, checkpoint)
 
 
 def _late_gpu(seed=1):
@@ -118,6 +129,20 @@ def test_swaps_leave_the_graphs_in_use(qwen):
     assert max(np.diff(direct[-10:])) <= 3 + len(model.native.layers)
 
 
+def test_a_group_of_guests_overwrites_no_buffer_that_an_earlier_one_needs(tmp_path):
+    """A layer has more groups than the ring and the staging buffers hold together."""
+    model, pool = _qwen_with(tmp_path, num_hidden_layers=1, num_experts=256, num_experts_per_tok=16)
+    gpu = EmulatedGpu(1 << 30)
+    gpu.delay_fully()
+    with closing(offloading(model, pool, gpu, 0.02)) as residents:
+        residents.gpus[0].gpu.measures.read_s = 1.0
+        copies = []
+        passes = [[1], [24]]
+        assert differing_passes(residents, model, pool, passes, lambda _: copies.append(gpu.count("copies"))) == []
+    assert copies[1] - copies[0] > 4
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_a_long_pass_streams_its_experts_without_waiting_for_the_routing(is_pinned, qwen, monkeypatch):
     model, pool = qwen
@@ -190,6 +215,34 @@ def test_a_refusal_to_pin_costs_only_speed(qwen):
         assert differing_passes(residents, model, pool, [[2], *STEPS * 2], pin_now) == []
         assert residents.gpus[0].gpu.measures.arrived > 0
         assert gpu.count("registered") == 0
+
+
+@pytest.mark.slow
+def test_layers_whose_experts_have_different_formats_and_sizes_share_the_gpu(tmp_path):
+    kinds = [(f"blk.1.ffn_{part}_exps", "Q8_0") for part in ("gate", "up", "down")]
+    native, pool = small_model(tmp_path, "Q4_0", kinds=kinds, layers=2)
+    assert len(set(pool.experts().values())) == 2
+    model = SimpleNamespace(native=native)
+    with closing(_restless(offloading(model, pool, _late_gpu()))) as residents:
+        layers = residents.gpus[0]
+        assert differing_passes(residents, model, pool, [[16], *STEPS, [0, 17], *STEPS], pin_now) == []
+        assert layers.gpu.measures.arrived > 0 and layers.gpu.guest_bytes > 0
+        assert 0 < layers.used_bytes <= layers.room_bytes
+
+
+def test_two_gpus_each_swap_and_pin_the_experts_of_their_own_layers(qwen):
+    model, pool = qwen
+    gpus = [_late_gpu(1), _late_gpu(2)]
+    pool.ram_bytes = pool.used_bytes
+    shares = equal_shares(model.native, pool.used_bytes // 3, *gpus)
+    with closing(_restless(GpuResidentExperts(model.native, pool, shares))) as residents:
+        assert differing_passes(residents, model, pool, [[5], *STEPS * 2], pin_now) == []
+        for layers in residents.gpus:
+            layers.experts.finish_uploads()
+            layers.experts.pinned.wait()
+            assert layers.gpu.measures.arrived > 0
+            assert {expert.layer for expert in layers.placed} <= set(layers.layers)
+        assert sum(layers.experts.pinned.size_bytes for layers in residents.gpus) == pool.used_bytes
 
 
 def test_the_gpus_experts_follow_a_replayed_text(qwen):
