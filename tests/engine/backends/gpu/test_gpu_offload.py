@@ -17,7 +17,7 @@ from meshmoe.engine.backends.native.offload import gpu_layers, pinning
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.gpu.measure import equal_shares, resident_pool
+from meshmoe.lab.bench.gpu.measure import equal_shares, fill, resident_pool
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
@@ -215,6 +215,21 @@ def test_a_refusal_to_pin_costs_only_speed(qwen):
         assert differing_passes(residents, model, pool, [[2], *STEPS * 2], pin_now) == []
         assert residents.gpus[0].gpu.measures.arrived > 0
         assert gpu.count("registered") == 0
+
+
+@pytest.mark.parametrize("share", [0.4, 2])
+def test_the_slices_of_a_dense_model_fill_the_gpu_although_only_the_first_has_a_bias(share, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.model.slices._WIDTH_MIN", 32)
+    path = long_model("llama", tmp_path / "model", intermediate_size=128, mlp_bias=True)
+    model, pool = mapped_model(path, tmp_path / "packed", dtype=torch.float32)
+    assert {bool(weights.table.down.bias) for weights in pool.weights().values()} == {False, True}
+    with closing(_restless(offloading(model, pool, _late_gpu(), share))) as residents:
+        while fill(residents):
+            pass
+        layers = residents.gpus[0]
+        assert layers.used_bytes > min(layers.room_bytes, pool.used_bytes) - max(pool.experts().values())
+        assert differing_passes(residents, model, pool, [[16], [0, 17], *STEPS]) == []
+        assert (layers.gpu.guest_bytes > 0) == (share < 1)
 
 
 @pytest.mark.slow

@@ -6,8 +6,7 @@
 #include "gpu_host/launches.h"
 
 static int alike(const Matrix *a, const Matrix *b) {
-    return a->kind == b->kind && a->outputs == b->outputs && a->inputs == b->inputs && a->group == b->group &&
-           !b->perm && !a->bias == !b->bias;
+    return a->kind == b->kind && a->outputs == b->outputs && a->inputs == b->inputs && a->group == b->group && !b->perm;
 }
 static int like_others(const Expert *form, const Expert *e) {
     return alike(&form->up, &e->up) && alike(&form->gate, &e->gate) && alike(&form->down, &e->down);
@@ -53,6 +52,15 @@ static int64_t expert_bytes(const Expert *e) {
     int64_t size;
     expert_at(e, 0, &size);
     return size;
+}
+/* Return the most bytes that an expert like this one takes. Of a dense block's slices, only the first has DOWN's bias. */
+static int64_t expert_bytes_max(const Expert *form) {
+    const Matrix *of[] = {&form->up, &form->gate, &form->down};
+    int64_t found = expert_bytes(form);
+    for (int i = 0; i < PARTS_OF_EXPERT; i++) {
+        found += of[i]->bias ? 0 : in_lines(4 * (int64_t)of[i]->outputs);
+    }
+    return found;
 }
 /* A contiguous part of an expert, and its offset within the expert's memory on a GPU. */
 typedef struct {

@@ -79,14 +79,14 @@ static void stage_guests(void *what, int begin, int end) {
 static void send_guests(Gpu *c, const Workspace *b, int at, const int32_t *guests, int count, uint64_t to,
                         uint8_t *staged) {
     const Layer *l = c->model->layers + at;
-    const int64_t size = expert_bytes(c->forms + at);
     GpuExpert *table = (GpuExpert *)(void *)staged;
     GuestCopies copies = {.to = staged};
     int64_t staged_end = guest_table_bytes(c);
-    int64_t direct_begin = staged_end + count * size;
+    int64_t direct_begin = staged_end + count * expert_bytes_max(c->forms + at);
     memset(table, 0, (size_t)staged_end);
     for (int i = 0; i < count; i++) {
         const Expert *e = l->experts[guests[i]];
+        const int64_t size = expert_bytes(e);
         int64_t offset = staged_end;
         if (c->held[at].pinned[guests[i]] == e) {
             direct_begin -= size;
@@ -130,7 +130,7 @@ static void feed_group(Gpu *c, const Workspace *b, int at, const int32_t *guests
 }
 /* Compute guests in groups of equal size. `called` has each expert's rows, or is null if the host does not know them. */
 static void feed_guests(Gpu *c, const Workspace *b, int at, const int32_t *guests, int count, const int32_t *called) {
-    const int64_t fitting = (c->guests.buffer_bytes - guest_table_bytes(c)) / expert_bytes(c->forms + at);
+    const int64_t fitting = (c->guests.buffer_bytes - guest_table_bytes(c)) / expert_bytes_max(c->forms + at);
     const int groups = divide_up(count, least_of_two(GROUP_GUESTS_MAX, (int)fitting));
     for (int group = 0; group < groups && !c->error; group++) {
         const int begin = group * count / groups;

@@ -90,7 +90,7 @@ static void *run_stager(void *of) {
 static int64_t largest_expert_bytes(const Gpu *c) {
     int64_t found = 0;
     for (int at = 0; at < c->model->layer_count; at++) {
-        update_max(&found, c->experts[at] ? expert_bytes(c->forms + at) : 0);
+        update_max(&found, c->experts[at] ? expert_bytes_max(c->forms + at) : 0);
     }
     return found;
 }
