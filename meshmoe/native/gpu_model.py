@@ -174,6 +174,11 @@ class GpuModel:
         return int(library().meshmoe_gpu_spare_bytes(self.address))
 
     @property
+    def trimmable_bytes(self) -> int:
+        """The part of `spare_bytes` that `trim` would free."""
+        return int(locked_library().meshmoe_gpu_trimmable_bytes(self.address))
+
+    @property
     def working_bytes(self) -> int:
         """GPU memory of the working buffers that passes have needed so far."""
         return int(library().meshmoe_gpu_working_bytes(self.address))

@@ -217,6 +217,24 @@ def test_a_refusal_to_pin_costs_only_speed(qwen):
         assert gpu.count("registered") == 0
 
 
+def test_the_slots_of_evicted_experts_are_freed_when_others_need_the_vram(tmp_path):
+    """The routes give the GPU other layers, whose experts have not arrived yet."""
+    model, pool = _qwen_with(tmp_path, num_hidden_layers=2, num_experts=64)
+    gpu = EmulatedGpu(1 << 30)
+    with closing(offloading(model, pool, gpu, 0.505)) as residents:
+        layers = residents.gpus[0]
+        residents.expect((1.0, 0.0))
+        while fill(residents):
+            pass
+        filled_bytes = gpu.count("bytes")
+        given_bytes = layers.used_bytes // 2
+        residents.expect((0.0, 1.0))
+        layers.look()
+        assert layers.used_bytes < given_bytes
+        residents.give_to_kv_cache(given_bytes)
+        assert gpu.count("bytes") <= filled_bytes - given_bytes
+
+
 @pytest.mark.parametrize("share", [0.4, 2])
 def test_the_slices_of_a_dense_model_fill_the_gpu_although_only_the_first_has_a_bias(share, tmp_path, monkeypatch):
     monkeypatch.setattr("meshmoe.model.slices._WIDTH_MIN", 32)

@@ -182,14 +182,14 @@ class VramExperts:
         self._page_in(evicted)
 
     def shrink(self) -> None:
-        """Evict the experts with the lowest scores until the rest fit, and free their VRAM."""
-        if self.used_bytes <= self.room_bytes:
+        """Free VRAM until the experts take no more than their room: first unused slots, then the lowest scores."""
+        if self.used_bytes + self._gpu.trimmable_bytes <= self.room_bytes:
             return
         self.finish_uploads()
         for expert in self._by_score(self.inside):
-            self._evict([expert])
             if self.used_bytes <= self.room_bytes:
                 break
+            self._evict([expert])
         self._gpu.trim()
 
     def evict_unwanted(self) -> None:

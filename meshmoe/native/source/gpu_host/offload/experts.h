@@ -230,6 +230,16 @@ int64_t meshmoe_gpu_spare_bytes(const Gpu *c) {
     }
     return found;
 }
+/* Return the part of those that meshmoe_gpu_trim() would release. */
+int64_t meshmoe_gpu_trimmable_bytes(const Gpu *c) {
+    int64_t found = 0;
+    for (const Slabs *slabs = c->slabs; slabs; slabs = slabs->next) {
+        const int allocated = divide_up(slabs->used, slabs->slots_per_slab);
+        const int needed = divide_up(slabs->used - slabs->holes, slabs->slots_per_slab);
+        found += (allocated - needed) * slabs->slots_per_slab * slabs->slot_bytes;
+    }
+    return found;
+}
 /* Say that an expert's weights are pinned in RAM, or with null that they no longer are. */
 void meshmoe_gpu_note_pinned(Gpu *c, int at, int number, const Expert *expert) { c->held[at].pinned[number] = expert; }
 const OffloadMeasures *meshmoe_gpu_measures(const Gpu *c) { return &c->measures; }
