@@ -13,7 +13,7 @@ import trio
 
 from meshmoe.core.resources import Memory
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
-from meshmoe.engine.backends.native.offload import gpu_layers, pinning
+from meshmoe.engine.backends.native.offload import gpu_layers, pinning, vram
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.loaded_model import load_model
@@ -261,6 +261,19 @@ def test_layers_whose_experts_have_different_formats_and_sizes_share_the_gpu(tmp
         assert differing_passes(residents, model, pool, [[16], *STEPS, [0, 17], *STEPS], pin_now) == []
         assert layers.gpu.measures.arrived > 0 and layers.gpu.guest_bytes > 0
         assert 0 < layers.used_bytes <= layers.room_bytes
+
+
+def test_a_pause_between_requests_does_not_make_uploads_seem_free(monkeypatch):
+    """The CPU computes experts for half of each step."""
+    now_s = 0.0
+    monkeypatch.setattr(vram, "perf_counter", lambda: now_s)
+    measures = SimpleNamespace(decode_s=0.0, decode_bytes=0.0, send_s=0.0)
+    meter = vram._SpeedMeter(SimpleNamespace(measures=measures))
+    for step_s in [0.02] * 50 + [600.0] + [0.02] * 5:
+        now_s += step_s
+        measures.decode_s += 0.01
+        speeds = meter.step()
+    assert speeds.cpu_share > 0.4
 
 
 def test_two_gpus_each_swap_and_pin_the_experts_of_their_own_layers(qwen):

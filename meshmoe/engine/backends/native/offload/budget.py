@@ -7,7 +7,7 @@ from typing import NamedTuple
 _BUS_SHARE = 0.5
 """The share of PCIe's time that uploads may take. Each layer's routing and CPU outputs cross it too."""
 
-_STEP_S_MAX = 0.1
+STEP_S_MAX = 0.1
 """A longer time between two steps is a pause, and no reason to queue more uploads."""
 
 _BOOKKEEPING_COST = 0.3
@@ -35,7 +35,7 @@ class StepSpeeds(NamedTuple):
 
 def upload_budget_bytes(speeds: StepSpeeds, queued_bytes: int, expert_bytes: int) -> int:
     """Return how much may be queued after a step, beside what is still queued. An idle bus always takes one expert."""
-    step_bytes = _BUS_SHARE * min(speeds.step_s, _STEP_S_MAX) / speeds.upload_byte_s if speeds.upload_byte_s else 0
+    step_bytes = _BUS_SHARE * min(speeds.step_s, STEP_S_MAX) / speeds.upload_byte_s if speeds.upload_byte_s else 0
     return max(int(step_bytes) - queued_bytes, 0 if queued_bytes else expert_bytes)
 
 

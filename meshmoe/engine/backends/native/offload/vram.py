@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import Expert
-from meshmoe.engine.backends.native.offload.budget import StepSpeeds, upload_budget_bytes, upload_cost
+from meshmoe.engine.backends.native.offload.budget import STEP_S_MAX, StepSpeeds, upload_budget_bytes, upload_cost
 from meshmoe.engine.backends.native.offload.pinning import PinnedExperts
 from meshmoe.engine.backends.native.offload.policy import ExpertPolicy
 from meshmoe.native.gpu import Device
@@ -50,6 +50,7 @@ class _SpeedMeter:
         totals = np.array([perf_counter(), measures.decode_s, measures.decode_bytes])
         added = totals - self._last
         self._last = totals
+        added[0] = min(added[0], added[1] + STEP_S_MAX)  # A pause would make the CPU seem idle for the next response.
         self._recent = _KEPT_PER_STEP * self._recent + added
         wall_s, cpu_s, cpu_bytes = self._recent.tolist()
         return StepSpeeds(float(added[0]), cpu_s / max(1e-9, wall_s), cpu_s / max(1.0, cpu_bytes), measures.send_s)
