@@ -107,7 +107,10 @@ class DraftTable(Structure):
 class OffloadMeasures(Structure):
     """Mirrors ``OffloadMeasures`` in C: the speeds of uploads and of the CPU's experts, and the finished uploads."""
 
-    _fields_ = (*((name, c_double) for name in ("send_s", "read_s", "decode_s", "decode_bytes")), ("arrived", c_int64))
+    _fields_ = (
+        *((name, c_double) for name in ("send_s", "read_s", "decode_s", "decode_bytes")),
+        *((name, c_int64) for name in ("arrived", "refused_stages")),
+    )
 
 
 class GpuModel:

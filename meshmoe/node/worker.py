@@ -39,7 +39,7 @@ from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.drivers.custody.spare_experts import SpareExperts
 from meshmoe.node.drivers.expert_scores import ExpertScoresFile
 from meshmoe.node.drivers.group.driver import GroupDriver
-from meshmoe.node.drivers.memory import MemoryDriver, release_buffers
+from meshmoe.node.drivers.memory import MemoryDriver, release_buffers, release_pinned_memory
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.node.drivers.plan_file import PlanFile
 from meshmoe.node.drivers.routes import PipelineRoutes
@@ -159,6 +159,7 @@ class Worker:
             nursery.start_soon(self.serving.keep_history)
             nursery.start_soon(self._warm_up)
             nursery.start_soon(release_buffers, self.placement.peers)
+            nursery.start_soon(release_pinned_memory, self.engine)
             if self.disk is not None:
                 nursery.start_soon(self.disk.run, lambda: self.placement.is_moving, self._doubts_disk)
             await self.rates.run()

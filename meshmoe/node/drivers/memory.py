@@ -12,6 +12,7 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.system import system
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.remote import local_layers
@@ -27,6 +28,21 @@ _RETRY_S = 60.0
 
 _SETTLED_S = 2.0
 """Weights have stopped moving when no node's experts have changed for this long."""
+
+_PINNED_CHECK_S = 2.0
+"""How often a node with a GPU checks whether other programs need the RAM that it has pinned."""
+
+
+async def release_pinned_memory(engine: Engine) -> None:
+    """Have an idle node unpin its experts when RAM is short, as a busy one does between passes. Works until cancelled.
+
+    The system cannot reclaim pinned pages, so it would otherwise end a program for lack of memory.
+    """
+    backend = engine.backend
+    while isinstance(backend, NativeBackend) and backend.gpu is not None:
+        await trio.sleep(_PINNED_CHECK_S)
+        if backend.residents.should_unpin:
+            engine.compute.job_loop.tell(lambda _: backend.refresh(), None)
 
 
 async def release_buffers(peers: Peers) -> None:

@@ -12,7 +12,10 @@ import pytest
 import torch
 import trio
 
+from meshmoe.core.resources import Memory
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.offload import pinning
+from meshmoe.engine.backends.native.offload.gpu_layers import GpuLayers
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.loaded_model import load_model
@@ -129,6 +132,35 @@ def test_a_node_goes_on_whose_gpu_fails_while_it_is_idle(tmp_path, monkeypatch):
             await mesh.add("plain", directory, 1.0)
             with trio.fail_after(60):
                 while node.status().gpu is not None:
+                    await trio.sleep(0.01)
+            assert await written(node, PROMPT, GREEDY) == expected
+
+    trio.run(main)
+
+
+@pytest.mark.slow
+def test_an_idle_node_unpins_its_experts_when_other_programs_need_the_ram(tmp_path, monkeypatch):
+    directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
+    device = EmulatedGpu()
+    monkeypatch.setattr("meshmoe.engine.loaded_model.SIZE_BYTES_MIN", 0)
+    monkeypatch.setattr("meshmoe.native.packed_files.SIZE_BYTES_MIN", 0)
+    monkeypatch.setattr("meshmoe.engine.backends.native.gpu.LOOK_S", 0.0)
+    monkeypatch.setattr("meshmoe.node.drivers.memory._PINNED_CHECK_S", 0.01)
+    # News of the mesh would wake the node too.
+    monkeypatch.setattr("meshmoe.node.serving.relay_links.RelayLinks.run", staticmethod(trio.sleep_forever))
+    monkeypatch.setattr(GpuLayers, "_expert_room_bytes", lambda _: 0)
+    monkeypatch.setattr(pinning, "memory", lambda: Memory(32 << 30, 16 << 30))
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            node = await mesh.add("card", directory, 1.0, device=device, kv_cache_bytes=16 << 20)
+            await mesh.settle()
+            expected = await written(node, PROMPT, GREEDY)
+            with trio.fail_after(60):
+                while device.count("registered") < node.worker.pool.used_bytes:
+                    await trio.sleep(0.01)
+                monkeypatch.setattr(pinning, "memory", lambda: Memory(32 << 30, 1 << 30))
+                while device.count("registered"):
                     await trio.sleep(0.01)
             assert await written(node, PROMPT, GREEDY) == expected
 

@@ -107,6 +107,7 @@ class GpuResidentExperts(ResidentExperts):
         self._has_stepped = False
         """Whether a pass has ended since the last refresh."""
         self._stepped_s = 0.0
+        self._may_pin = True
         self._measurements = 0
         self._served_layer = 0
         self._loan_rows = 0
@@ -269,6 +270,11 @@ class GpuResidentExperts(ResidentExperts):
         """See `ResidentExperts.offloads`."""
         return any(one.experts.offloads(one.trunk.held) for one in self.gpus)
 
+    @property
+    def should_unpin(self) -> bool:
+        """See `ResidentExperts.should_unpin`."""
+        return any(one.experts.pinned.should_unpin for one in self.gpus)
+
     @contextmanager
     def measuring(self) -> Iterator[None]:
         """Hide the calls of passes that serve no request from the policy. Their layers stay on the GPUs."""
@@ -314,10 +320,11 @@ class GpuResidentExperts(ResidentExperts):
     def after(self, error: GpuError) -> ResidentExperts:
         """See `ResidentExperts.after`. A GPU that ran out of memory evicts experts; one that failed is dropped."""
         one = next((one for one in self.gpus if one.device is error.device), self.gpus[0])
-        if error.out_of_memory and any(other.experts.pinned.size_bytes for other in self.gpus):
+        if error.out_of_memory and any(other.experts.pinned.has_any for other in self.gpus):
             with suppress(GpuError):  # the error may be about pinned memory
-                for other in self.gpus:
-                    other.experts.pinned.give_up()
+                self._stop_pinning()
+                if not one.placed:
+                    return self
         if error.out_of_memory and one.placed:
             one.room_bytes = one.used_bytes // 2  # until the next check of free VRAM
             with suppress(GpuError):
@@ -330,6 +337,14 @@ class GpuResidentExperts(ResidentExperts):
             with suppress(GpuError):
                 return self._go_on(others)[0]
         return ResidentExperts(self.native, self._pool)
+
+    def _stop_pinning(self) -> None:
+        """Leave all pinned memory to the passes. The system has one limit for all GPUs. Raises `GpuError`."""
+        for one in self.gpus:
+            with blame(one.device):
+                one.experts.pinned.give_up()
+            one.gpu.measures.refused_stages = 0
+        self._may_pin = False
 
     def close(self) -> None:
         """Free the memory of all GPUs, including the KV cache."""
@@ -359,10 +374,11 @@ class GpuResidentExperts(ResidentExperts):
         looks = now - self._looked_s >= LOOK_S
         changed = self._seen is not self._kept
         has_stepped = self._has_stepped
-        self._seen = self._kept
         self._has_stepped = False
         if looks:
             self._looked_s = now
+            if self._may_pin and any(one.gpu.measures.refused_stages for one in self.gpus):
+                self._stop_pinning()
         for one in self.gpus:
             follows = has_stepped and not one.experts.is_settled
             if not (changed or looks or follows or one.filling):
@@ -378,6 +394,7 @@ class GpuResidentExperts(ResidentExperts):
                     one.experts.follow(self.policy)
                 if now - self._stepped_s > LOOK_S or not self._is_decoding:
                     one.fill(now + _FILL_S)
+        self._seen = self._kept  # only now, because after an error the other GPUs have not seen the change
         if looks:
             self._update_loan_rows()
         if looks or (has_stepped and self.offloads):

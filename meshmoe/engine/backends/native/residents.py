@@ -66,6 +66,11 @@ class ResidentExperts:
         return False
 
     @property
+    def should_unpin(self) -> bool:
+        """Whether others need the RAM that is pinned for uploads, which `refresh` frees. Any thread may read this."""
+        return False
+
+    @property
     def served_share(self) -> float | None:
         """See `Backend.gpu_served_share`."""
         return None

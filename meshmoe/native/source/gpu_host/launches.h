@@ -88,6 +88,14 @@ static int try_pinning(Gpu *c, int use, int64_t bytes, int64_t wanted) {
     c->staged_sizes[use] = error ? 0 : wanted;
     return error;
 }
+static int is_refused(const Gpu *c, int use) { return c->measures.refused_stages >> use & 1; }
+/* Have pinned memory without which a pass is only slower. Returns whether that has worked. */
+static int pin_if_possible(Gpu *c, int use, int64_t bytes) {
+    if (!is_refused(c, use) && try_pinning(c, use, bytes, bytes)) {
+        c->measures.refused_stages |= 1 << use;
+    }
+    return bytes <= c->staged_sizes[use];
+}
 /* Pinned memory without which a pass fails. It grows in doubling steps. */
 static uint8_t *pinned(Gpu *c, int use, int64_t bytes) {
     const int error = try_pinning(c, use, bytes, 2 * bytes);

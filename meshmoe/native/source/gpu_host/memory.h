@@ -154,6 +154,8 @@ typedef struct {
     double decode_s;
     double decode_bytes;
     int64_t arrived; /* the uploads of meshmoe_gpu_upload() that have ended */
+    /* A bit for each optional staging buffer that the driver has refused to pin. Clearing it allows another try. */
+    int64_t refused_stages;
 } OffloadMeasures;
 
 /* A matrix of the trunk, or one for each attention head, whose panels are on the GPU while its part is. */
@@ -222,11 +224,10 @@ typedef struct {
     /* For benchmarks: [replayed_rows][MoE layers][top k], the experts that replace the router's at each position. */
     const int32_t *replayed;
     int32_t replayed_rows;
-    int picks_gpu;         /* whether a layer of this pass has made a top-k selection for the next one */
-    int32_t streamed;      /* layers whose expert streaming has been timed, up to STREAM_TRIALS */
-    int32_t cannot_stream; /* the driver has refused the pinned memory that streaming experts needs */
-    uint64_t kinds;        /* a bit for each weight format in the layers of the trunk */
-    int error;             /* the driver's error code for the first call that failed */
+    int picks_gpu;    /* whether a layer of this pass has made a top-k selection for the next one */
+    int32_t streamed; /* layers whose expert streaming has been timed, up to STREAM_TRIALS */
+    uint64_t kinds;   /* a bit for each weight format in the layers of the trunk */
+    int error;        /* the driver's error code for the first call that failed */
 } Gpu;
 
 #define TRY(call)                                                                                                      \

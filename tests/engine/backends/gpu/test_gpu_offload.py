@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import random
+import threading
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -21,6 +23,7 @@ from meshmoe.lab.bench.gpu.measure import equal_shares, fill, resident_pool
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.matrix import Matrix
 from tests.engine.backends.gpu.gpu_offload import (
     RestlessPolicy,
     differing_passes,
@@ -215,6 +218,48 @@ def test_a_refusal_to_pin_costs_only_speed(qwen):
         assert differing_passes(residents, model, pool, [[2], *STEPS * 2], pin_now) == []
         assert residents.gpus[0].gpu.measures.arrived > 0
         assert gpu.count("registered") == 0
+
+
+def test_pinned_experts_give_way_to_the_buffers_of_prefill(qwen):
+    """The system's limit holds all experts, but nothing more."""
+    model, pool = qwen
+    gpu = _late_gpu()
+    pool.ram_bytes = pool.used_bytes
+    with closing(offloading(model, pool, gpu)) as residents:
+        layers = residents.gpus[0]
+        streamed = []
+
+        def between(_):
+            pin_now(residents)
+            if not streamed:
+                gpu.limit_pinned_memory(gpu.count("registered") + pool.used_bytes // 8)
+            streamed.append(layers.gpu.guest_bytes > 0)
+
+        assert differing_passes(residents, model, pool, [[1], [16], [0, 16]], between) == []
+        assert streamed == [False, False, True]
+        assert gpu.count("registered") == 0
+
+
+def test_a_dropped_model_frees_its_vram_without_waiting_for_the_pinning(qwen, monkeypatch):
+    model, pool = qwen
+    gpu = EmulatedGpu(1 << 30)
+    residents = offloading(model, pool, gpu)
+    list(run_passes(residents, [[1]]))
+    has_read = threading.Event()
+    touched = []
+    monkeypatch.setattr(Matrix, "touch_pages", lambda matrix: touched.append(has_read.wait()))
+    pool.ram_bytes = pool.used_bytes
+    residents.keep_in_ram(residents.gpus[0])
+    thread = residents.gpus[0].experts.pinned._thread
+    try:
+        del residents
+        gc.collect()
+        assert gpu.count("bytes") == 0
+    finally:
+        has_read.set()
+        thread.join()
+    assert len(touched) <= 1
+    assert gpu.count("registered") == 0
 
 
 def test_the_slots_of_evicted_experts_are_freed_when_others_need_the_vram(tmp_path):

@@ -44,8 +44,37 @@ def _unpin(driver: DriverTable, address: int, _weights: Expert) -> None:
     _WITH_HANDLE(driver.unlock)(address)
 
 
+def _is_ram_short() -> bool:
+    ram = memory()
+    return ram.available_bytes < _AVAILABLE_SHARE_MIN * ram.total_bytes
+
+
+def _pin_waiting(
+    driver: DriverTable,
+    waiting: deque[tuple[ExpertId, Expert]],
+    finished: deque[tuple[ExpertId, _Pin]],
+    refused: threading.Event,
+) -> None:
+    """Pin experts until none waits. The thread has no reference to the GPU's model, whose VRAM must not wait for it."""
+    _WITH_HANDLE(driver.enter)(driver.context)
+    while not refused.is_set():
+        try:
+            expert, weights = waiting.popleft()
+        except IndexError:
+            return
+        mapped = weights.up.mapped_range  # all of an expert's matrices are in one file
+        if mapped is None:
+            continue
+        weights.up.touch_pages()  # the driver would hold its lock during the page faults
+        if error := _LOCK(driver.lock)(*mapped, _READ_ONLY):
+            _log.info("the GPU's driver cannot pin the experts (error %d), so uploads copy them first", error)
+            refused.set()
+        else:
+            finished.append((expert, _Pin(driver, weights, mapped[0])))
+
+
 class PinnedExperts:
-    """The experts that are pinned for one GPU. Only the compute thread may use it.
+    """The experts that are pinned for one GPU. Only the compute thread may call its methods.
 
     Attributes:
         size_bytes: Their size.
@@ -57,21 +86,33 @@ class PinnedExperts:
         self._driver = driver
         self._gpu = gpu
         self._layers = layers
-        self._is_refused = not driver.lock
+        self._refused = threading.Event()
         self._pins = dict[ExpertId, _Pin]()
         self._waiting = deque[tuple[ExpertId, Expert]]()
         self._finished = deque[tuple[ExpertId, _Pin]]()
         self._thread: threading.Thread | None = None
         gpu.in_use.append(self._pins)
+        finalize(self, self._refused.set)
+        if not driver.lock:
+            self._refused.set()
+
+    @property
+    def has_any(self) -> bool:
+        """Whether an expert is pinned, even if `collect` has not seen it yet."""
+        return bool(self._pins or self._finished)
+
+    @property
+    def should_unpin(self) -> bool:
+        """Whether `keep` would unpin all experts now. Any thread may read this."""
+        return self.has_any and (self._refused.is_set() or _is_ram_short())
 
     def keep(self, wanted: Mapping[ExpertId, Expert]) -> None:
         """Begin to pin these experts in their order, and unpin all others. Raises `GpuError`."""
         self._waiting.clear()
         self.wait()
-        if wanted and not self._is_refused:
-            ram = memory()
-            self._is_refused = ram.available_bytes < _AVAILABLE_SHARE_MIN * ram.total_bytes
-        if self._is_refused:
+        if wanted and not self._refused.is_set() and _is_ram_short():
+            self._refused.set()
+        if self._refused.is_set():
             wanted = {}
         unwanted = [expert for expert, pin in self._pins.items() if wanted.get(expert) is not pin.weights]
         if unwanted:
@@ -83,12 +124,13 @@ class PinnedExperts:
             pin.close()
         self._waiting.extend(pair for pair in wanted.items() if pair[0] not in self._pins)
         if self._waiting:
-            self._thread = threading.Thread(target=self._pin_waiting, name="meshmoe-pin", daemon=True)
+            arguments = self._driver, self._waiting, self._finished, self._refused
+            self._thread = threading.Thread(target=_pin_waiting, args=arguments, name="meshmoe-pin", daemon=True)
             self._thread.start()
 
     def give_up(self) -> None:
         """Unpin all experts for good. Raises `GpuError`."""
-        self._is_refused = True
+        self._refused.set()
         self.keep({})
 
     def collect(self) -> None:
@@ -108,7 +150,7 @@ class PinnedExperts:
 
     def close(self) -> None:
         """Unpin all experts, after the GPU's memory has been freed."""
-        self._is_refused = True
+        self._refused.set()
         self._waiting.clear()
         if self._thread is not None:
             self._thread.join()
@@ -117,21 +159,3 @@ class PinnedExperts:
         self._pins.clear()
         self._finished.clear()
         self.size_bytes = 0
-
-    def _pin_waiting(self) -> None:
-        driver = self._driver
-        _WITH_HANDLE(driver.enter)(driver.context)
-        while not self._is_refused:
-            try:
-                expert, weights = self._waiting.popleft()
-            except IndexError:
-                return
-            mapped = weights.up.mapped_range  # all of an expert's matrices are in one file
-            if mapped is None:
-                continue
-            weights.up.touch_pages()  # the driver would hold its lock during the page faults
-            if error := _LOCK(driver.lock)(*mapped, _READ_ONLY):
-                _log.info("the GPU's driver cannot pin the experts (error %d), so uploads copy them first", error)
-                self._is_refused = True
-            else:
-                self._finished.append((expert, _Pin(driver, weights, mapped[0])))

@@ -29,7 +29,7 @@ static int can_be_guest(const Gpu *c, int at, const Expert *e) {
 }
 static int may_stream(const Gpu *c, const Workspace *b, int at) {
     return b->count >= MANY_ROWS && c->forms[at].up.outputs && c->measures.send_s && c->measures.read_s &&
-           !c->cannot_stream;
+           !is_refused(c, STAGED_GUESTS);
 }
 static int is_trial(const Gpu *c, const Workspace *b) {
     return c->streamed < STREAM_TRIALS && b->count >= LONG_PASS_ROWS;
@@ -51,9 +51,9 @@ static int prepare_guests(Gpu *c, const Workspace *b) {
         return !c->error;
     }
     TRY(c->driver.wait(c->driver.stream)); /* every upload so far has a kernel that waits for it */
-    if (try_pinning(c, STAGED_GUESTS, 2 * bytes, 2 * bytes)) {
-        c->cannot_stream = 1; /* the CPU computes these experts instead */
-        return 0;
+    if (!pin_if_possible(c, STAGED_GUESTS, 2 * bytes)) {
+        g->buffers = 0;
+        return 0; /* the CPU computes these experts instead */
     }
     if (buffers * bytes > c->sizes[GUESTS]) {
         reallocate(c, GUESTS, buffers * bytes);

@@ -94,20 +94,26 @@ static int64_t largest_expert_bytes(const Gpu *c) {
     }
     return found;
 }
-/* Return the queue, or null if memory runs out. Without a thread or pinned memory, all its uploads are direct. */
+/* Enlarge the staging buffers for the largest expert. Without a thread or pinned memory, all uploads are direct. */
+static void fit_stages(Gpu *c, Uploads *u) {
+    if (u->copied < u->queued || !u->has_thread) {
+        return;
+    }
+    const int64_t largest = largest_expert_bytes(c);
+    u->stage_count = least_of_two(STAGES_MAX, greater_of(2, (int)(STAGES_BYTES_MAX / largest)));
+    u->stage_bytes = pin_if_possible(c, STAGED_UPLOADS, u->stage_count * largest) ? largest : 0;
+    u->stages = c->staged[STAGED_UPLOADS];
+}
+/* Return the queue, or null if memory runs out. */
 static Uploads *open_uploads(Gpu *c) {
     if (c->uploads || !(c->uploads = calloc(1, sizeof *c->uploads))) {
         return c->uploads;
     }
     Uploads *u = c->uploads;
-    const int64_t largest = largest_expert_bytes(c);
-    u->stage_count = least_of_two(STAGES_MAX, greater_of(2, (int)(STAGES_BYTES_MAX / largest)));
-    try_pinning(c, STAGED_UPLOADS, u->stage_count * largest, u->stage_count * largest);
-    u->stages = c->staged[STAGED_UPLOADS];
+    u->stage_count = STAGES_MAX;
     pthread_mutex_init(&u->lock, 0);
     pthread_cond_init(&u->changed, 0);
     u->has_thread = !start_thread(&u->thread, run_stager, u);
-    u->stage_bytes = u->stages && u->has_thread ? largest : 0;
     return u;
 }
 static void close_uploads(Gpu *c) {
@@ -268,6 +274,9 @@ int64_t meshmoe_gpu_upload(Gpu *c, int at, int number, const Expert *expert) {
         return 0;
     }
     const int64_t size = expert_bytes(expert);
+    if (size > c->uploads->stage_bytes) {
+        fit_stages(c, c->uploads);
+    }
     const int is_direct = c->held[at].pinned[number] == expert || size > c->uploads->stage_bytes;
     enqueue(c->uploads, (Upload){expert, slot, at, number, is_direct});
     return size;
