@@ -107,7 +107,10 @@ class DraftTable(Structure):
 class OffloadMeasures(Structure):
     """Mirrors ``OffloadMeasures`` in C: the speeds of uploads and of the CPU's experts, and the finished uploads."""
 
-    _fields_ = (*((name, c_double) for name in ("send_s", "read_s", "decode_s", "decode_bytes")), ("arrived", c_int64))
+    _fields_ = (
+        *((name, c_double) for name in ("send_s", "read_s", "decode_s", "decode_bytes")),
+        *((name, c_int64) for name in ("arrived", "refused_stages")),
+    )
 
 
 class GpuModel:
@@ -172,6 +175,11 @@ class GpuModel:
     def spare_bytes(self) -> int:
         """GPU memory that is allocated for experts but holds none yet."""
         return int(library().meshmoe_gpu_spare_bytes(self.address))
+
+    @property
+    def trimmable_bytes(self) -> int:
+        """The part of `spare_bytes` that `trim` would free."""
+        return int(locked_library().meshmoe_gpu_trimmable_bytes(self.address))
 
     @property
     def working_bytes(self) -> int:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import random
+import threading
 from contextlib import closing
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,13 +14,16 @@ import torch
 import trio
 
 from meshmoe.core.resources import Memory
-from meshmoe.engine.backends.native.offload import gpu_layers, pinning
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.offload import gpu_layers, pinning, vram
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.bench.gpu.measure import equal_shares, fill, resident_pool
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.matrix import Matrix
 from tests.engine.backends.gpu.gpu_offload import (
     RestlessPolicy,
     differing_passes,
@@ -26,7 +32,9 @@ from tests.engine.backends.gpu.gpu_offload import (
     pin_now,
     run_passes,
 )
+from tests.engine.backends.gpu.gpu_outputs import small_model
 from tests.engine.support import complete
+from tests.remote.kv.support import long_model
 from tests.variants import slow_except
 
 STEPS = [[1]] * 6
@@ -46,6 +54,12 @@ def qwen(_qwen):
     model, pool = _qwen
     pool.ram_bytes = 0
     return model, pool
+
+
+def _qwen_with(path, **changes):
+    checkpoint = Checkpoint.open(long_model("qwen3_moe", path, **changes))
+    model = load_model(checkpoint)
+    return model, resident_pool(model, checkpoint)
 
 
 def _late_gpu(seed=1):
@@ -118,6 +132,20 @@ def test_swaps_leave_the_graphs_in_use(qwen):
     assert max(np.diff(direct[-10:])) <= 3 + len(model.native.layers)
 
 
+def test_a_group_of_guests_overwrites_no_buffer_that_an_earlier_one_needs(tmp_path):
+    """A layer has more groups than the ring and the staging buffers hold together."""
+    model, pool = _qwen_with(tmp_path, num_hidden_layers=1, num_experts=256, num_experts_per_tok=16)
+    gpu = EmulatedGpu(1 << 30)
+    gpu.delay_fully()
+    with closing(offloading(model, pool, gpu, 0.02)) as residents:
+        residents.gpus[0].gpu.measures.read_s = 1.0
+        copies = []
+        passes = [[1], [24]]
+        assert differing_passes(residents, model, pool, passes, lambda _: copies.append(gpu.count("copies"))) == []
+    assert copies[1] - copies[0] > 4
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_a_long_pass_streams_its_experts_without_waiting_for_the_routing(is_pinned, qwen, monkeypatch):
     model, pool = qwen
@@ -190,6 +218,122 @@ def test_a_refusal_to_pin_costs_only_speed(qwen):
         assert differing_passes(residents, model, pool, [[2], *STEPS * 2], pin_now) == []
         assert residents.gpus[0].gpu.measures.arrived > 0
         assert gpu.count("registered") == 0
+
+
+def test_pinned_experts_give_way_to_the_buffers_of_prefill(qwen):
+    """The system's limit holds all experts, but nothing more."""
+    model, pool = qwen
+    gpu = _late_gpu()
+    pool.ram_bytes = pool.used_bytes
+    with closing(offloading(model, pool, gpu)) as residents:
+        layers = residents.gpus[0]
+        streamed = []
+
+        def between(_):
+            pin_now(residents)
+            if not streamed:
+                gpu.limit_pinned_memory(gpu.count("registered") + pool.used_bytes // 8)
+            streamed.append(layers.gpu.guest_bytes > 0)
+
+        assert differing_passes(residents, model, pool, [[1], [16], [0, 16]], between) == []
+        assert streamed == [False, False, True]
+        assert gpu.count("registered") == 0
+
+
+def test_a_dropped_model_frees_its_vram_without_waiting_for_the_pinning(qwen, monkeypatch):
+    model, pool = qwen
+    gpu = EmulatedGpu(1 << 30)
+    residents = offloading(model, pool, gpu)
+    list(run_passes(residents, [[1]]))
+    has_read = threading.Event()
+    touched = []
+    monkeypatch.setattr(Matrix, "touch_pages", lambda matrix: touched.append(has_read.wait()))
+    pool.ram_bytes = pool.used_bytes
+    residents.keep_in_ram(residents.gpus[0])
+    thread = residents.gpus[0].experts.pinned._thread
+    try:
+        del residents
+        gc.collect()
+        assert gpu.count("bytes") == 0
+    finally:
+        has_read.set()
+        thread.join()
+    assert len(touched) <= 1
+    assert gpu.count("registered") == 0
+
+
+def test_the_slots_of_evicted_experts_are_freed_when_others_need_the_vram(tmp_path):
+    """The routes give the GPU other layers, whose experts have not arrived yet."""
+    model, pool = _qwen_with(tmp_path, num_hidden_layers=2, num_experts=64)
+    gpu = EmulatedGpu(1 << 30)
+    with closing(offloading(model, pool, gpu, 0.505)) as residents:
+        layers = residents.gpus[0]
+        residents.expect((1.0, 0.0))
+        while fill(residents):
+            pass
+        filled_bytes = gpu.count("bytes")
+        given_bytes = layers.used_bytes // 2
+        residents.expect((0.0, 1.0))
+        layers.look()
+        assert layers.used_bytes < given_bytes
+        residents.give_to_kv_cache(given_bytes)
+        assert gpu.count("bytes") <= filled_bytes - given_bytes
+
+
+@pytest.mark.parametrize("share", [0.4, 2])
+def test_the_slices_of_a_dense_model_fill_the_gpu_although_only_the_first_has_a_bias(share, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.model.slices._WIDTH_MIN", 32)
+    path = long_model("llama", tmp_path / "model", intermediate_size=128, mlp_bias=True)
+    model, pool = mapped_model(path, tmp_path / "packed", dtype=torch.float32)
+    assert {bool(weights.table.down.bias) for weights in pool.weights().values()} == {False, True}
+    with closing(_restless(offloading(model, pool, _late_gpu(), share))) as residents:
+        while fill(residents):
+            pass
+        layers = residents.gpus[0]
+        assert layers.used_bytes > min(layers.room_bytes, pool.used_bytes) - max(pool.experts().values())
+        assert differing_passes(residents, model, pool, [[16], [0, 17], *STEPS]) == []
+        assert (layers.gpu.guest_bytes > 0) == (share < 1)
+
+
+@pytest.mark.slow
+def test_layers_whose_experts_have_different_formats_and_sizes_share_the_gpu(tmp_path):
+    kinds = [(f"blk.1.ffn_{part}_exps", "Q8_0") for part in ("gate", "up", "down")]
+    native, pool = small_model(tmp_path, "Q4_0", kinds=kinds, layers=2)
+    assert len(set(pool.experts().values())) == 2
+    model = SimpleNamespace(native=native)
+    with closing(_restless(offloading(model, pool, _late_gpu()))) as residents:
+        layers = residents.gpus[0]
+        assert differing_passes(residents, model, pool, [[16], *STEPS, [0, 17], *STEPS], pin_now) == []
+        assert layers.gpu.measures.arrived > 0 and layers.gpu.guest_bytes > 0
+        assert 0 < layers.used_bytes <= layers.room_bytes
+
+
+def test_a_pause_between_requests_does_not_make_uploads_seem_free(monkeypatch):
+    """The CPU computes experts for half of each step."""
+    now_s = 0.0
+    monkeypatch.setattr(vram, "perf_counter", lambda: now_s)
+    measures = SimpleNamespace(decode_s=0.0, decode_bytes=0.0, send_s=0.0)
+    meter = vram._SpeedMeter(SimpleNamespace(measures=measures))
+    for step_s in [0.02] * 50 + [600.0] + [0.02] * 5:
+        now_s += step_s
+        measures.decode_s += 0.01
+        speeds = meter.step()
+    assert speeds.cpu_share > 0.4
+
+
+def test_two_gpus_each_swap_and_pin_the_experts_of_their_own_layers(qwen):
+    model, pool = qwen
+    gpus = [_late_gpu(1), _late_gpu(2)]
+    pool.ram_bytes = pool.used_bytes
+    shares = equal_shares(model.native, pool.used_bytes // 3, *gpus)
+    with closing(_restless(GpuResidentExperts(model.native, pool, shares))) as residents:
+        assert differing_passes(residents, model, pool, [[5], *STEPS * 2], pin_now) == []
+        for layers in residents.gpus:
+            layers.experts.finish_uploads()
+            layers.experts.pinned.wait()
+            assert layers.gpu.measures.arrived > 0
+            assert {expert.layer for expert in layers.placed} <= set(layers.layers)
+        assert sum(layers.experts.pinned.size_bytes for layers in residents.gpus) == pool.used_bytes
 
 
 def test_the_gpus_experts_follow_a_replayed_text(qwen):
