@@ -1,5 +1,7 @@
 """The context belongs to the route: each node's KV cache has only its own layers, and of some only a window."""
 
+import threading
+
 import httpx
 import msgspec
 import pytest
@@ -11,6 +13,7 @@ from meshmoe.client.answer import NO_TLS
 from meshmoe.core.errors import CapacityError, RequestError
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.scheduler.layer_server import LayerServer
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.model.checkpoint import Checkpoint
 from tests.node.support import SEEDED
@@ -94,6 +97,21 @@ def test_requests_take_turns_in_a_peers_smaller_cache(tmp_path, four_layers):
         assert [answer.stats.retries for answer in answers] == [0] * 4
 
     run_mesh(tmp_path, four_layers, case, b={"kv_cache_bytes": kv_bytes_for(four_layers, 400)})
+
+
+def test_a_release_does_not_wait_for_an_event_loop_that_the_next_step_bypasses(tmp_path, four_layers, monkeypatch):
+    """If that step came first, a full peer would evict a running request in place of the one that has ended."""
+    arrived = threading.Event()
+    monkeypatch.setattr(LayerServer, "release", lambda _server, _home, name: name == 7 and arrived.set())
+
+    async def case(mesh, a, b):
+        await divide(a, b)
+        await ask(a, LONG[:8])
+        backend = a.worker.engine.backend
+        backend.remote_cache.release(7, backend.routes.usual)
+        assert arrived.wait(20)  # Both nodes have this event loop, which is blocked meanwhile.
+
+    run_mesh(tmp_path, four_layers, case)
 
 
 @pytest.mark.slow

@@ -73,7 +73,7 @@ FAULTS = {
     "silent-call-not-failed": ("remote/progress.py", "self._calls.settle(number, call.nodes[0], error)", "pass"),
     "release-not-sent": (
         "remote/releases.py",
-        "self._messenger.try_post(node, Lane.DATA, KvRelease(sequence))",
+        "self._messenger.try_post(node, Lane.DATA, message)",
         "pass",
     ),
 }
