@@ -354,7 +354,7 @@ class Planner:
         if (view.moving or is_unsure) and works(mesh, current):
             return
         proposed, gain = best_plan(mesh, current, self._rng)
-        # A smaller gain may be noise: test_a_second_machine_fetches_each_expert_once_and_a_power_cut_moves_nothing.
+        # A smaller gain may be an error of measurement: test_a_gain_that_may_be_noise_moves_no_weights.
         if gain < SETTINGS.margin:
             self._rest(mesh, current, now)
             return

@@ -13,6 +13,7 @@ from meshmoe.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse
 from meshmoe.placement.cost.token_time import token_times
 from meshmoe.placement.messages import pack_held
 from meshmoe.placement.planner import Planner, Wake
+from meshmoe.placement.search.plan import first_choice, shrunk
 from meshmoe.placement.settings import SETTINGS
 from meshmoe.placement.view import PlannerView
 from tests.placement.wired_meshes import GBE, graph_of, skewed_calls
@@ -52,6 +53,18 @@ def test_a_node_fetches_only_what_it_keeps_and_a_third_moves_nothing_between_the
     assert (after[:2] == before[:2]).all()
     assert added(mesh, "n02") == after[2].sum() > 0
     assert after.sum(axis=0).max() == 2, "its copies go to experts that had only one holder"
+
+
+def test_a_node_that_pages_everything_keeps_what_the_new_member_of_its_group_lacks():
+    """With a range of layers instead, the new member would have to exchange the experts that it has just fetched."""
+    mesh = mesh_of(MODEL, wired(2))
+    held = np.stack([MODEL.exists, ~MODEL.exists])
+    held[1] = first_choice(mesh, held, 1, np.random.default_rng(0))
+    kept = shrunk(mesh, held, 0)
+    assert kept is not None
+    held[0] = kept
+    assert held.any(axis=0).all()
+    assert [group.layers for group in token_times(mesh, held).groups] == [range(8)]
 
 
 @pytest.mark.slow

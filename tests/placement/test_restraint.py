@@ -219,6 +219,23 @@ def test_a_node_fetches_no_layer_only_to_drop_it(share, changes):
     assert sum(isinstance(effect, Changed) for effect in effects) == changes
 
 
+@pytest.mark.parametrize(("faster", "is_clear"), [(1.04, False), (1.5, True)])
+def test_a_gain_that_may_be_noise_moves_no_weights(faster, is_clear):
+    """Node ``a`` seems faster than its peer, and could load one of that one's layers from its own disk."""
+    graph = nx.complete_graph("ab")
+    machines = {"a": replace(timed.machine(0.63, faster * 10e9, 1e8), stores_model=True), "b": timed.machine(0.5)}
+    nx.set_node_attributes(graph, machines, MACHINE_KEY)
+    graph.edges["a", "b"].update(rtt_s=0.3e-3, rate_bytes_per_s=125e6)
+    held = timed.holding(range(4), range(4, 8))
+    view = PlannerView(graph, {"b": Plan(1, pack_held(held[1]))}, {}, OwnUse(prompt_rows=1.0), whole=True)
+    _, gain = best_plan(view.mesh(timed.MODEL), held, np.random.default_rng(0))
+    assert gain > 0
+    planner = Planner("a", timed.MODEL, np.random.default_rng(0), 0.0, held[0])
+    planner.handle(view, 0.0)
+    effects = planner.handle(view, 1.0) + planner.handle(Wake(), 60.0)
+    assert any(isinstance(effect, Send | Changed) for effect in effects) == is_clear
+
+
 def test_another_sample_of_the_same_workload_moves_few_of_a_teams_experts():
     current = np.zeros((2, *MODEL.expert_bytes.shape), bool)
     for calls in np.split(skewed_calls(MODEL), 2):

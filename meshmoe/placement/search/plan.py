@@ -242,7 +242,7 @@ def shrunk(mesh: MeshCosts, current: Mask, node: int) -> Mask | None:
     plans = [own_choice(mesh, current, node)]
     if mesh.wires is not None:
         # What this node keeps decides whether the others must fetch again for a group:
-        # test_two_machines_that_join_a_group_together_fetch_each_expert_once.
+        # test_a_node_that_pages_everything_keeps_what_the_new_member_of_its_group_lacks.
         plans.append(_refilled(mesh, current, [node]))
     allowed = [
         _priced(mesh, held, current)

@@ -52,7 +52,7 @@ RULES = {
     "passes-take-turns": Rule(
         "placement/planner.py", "wait_s + SETTINGS.turn_s * names.index(self._node)", "wait_s", "both_page_everything"
     ),
-    "plan-saves-margin": Rule("placement/planner.py", "gain < SETTINGS.margin", "gain <= 0", "a_second_machine"),
+    "plan-saves-margin": Rule("placement/planner.py", "gain < SETTINGS.margin", "gain <= 0", "may_be_noise"),
     "peers-must-see-a-gain": Rule(
         "placement/planner.py",
         "cost_s(mesh, proposed, current) >= cost_s(mesh, current, current)",
@@ -89,7 +89,7 @@ RULES = {
     ),
     "first-plan-joins-group": Rule("placement/search/plan.py", "if fits and any(", "if False and any(", "fetches_only"),
     "shrinking-prepares-group": Rule(
-        "placement/search/plan.py", "plans.append(_refilled(mesh, current, [node]))", "pass", "join_a_group_together"
+        "placement/search/plan.py", "plans.append(_refilled(mesh, current, [node]))", "pass", "its_group_lacks"
     ),
     "shrinking-costs-no-more": Rule(
         "placement/search/plan.py", "if SETTINGS.is_no_slower(plan.cost_s, unchanged.cost_s)]", "]", "have_one_holder"
