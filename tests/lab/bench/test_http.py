@@ -15,6 +15,7 @@ from meshmoe.lab.bench.meshes import http_servers
 from meshmoe.lab.bench.openai_stream import ServerError
 from meshmoe.model.bundled import bundled_model_dir
 from tests.benchmarks import fake_llama
+from tests.namespaces import skip_without_namespaces
 
 BRIEFLY = ("--tokens", "40", "--max-tokens", "4", "--streams", "2", "--seconds", "0", "--json")
 
@@ -55,6 +56,15 @@ def test_a_mesh_is_started_measured_and_restarted(tmp_path):
     logs = sorted((tmp_path / "logs").iterdir())
     assert [log.name for log in logs] == [f"{at}.log" for at in range(nodes)]
     assert f"n{nodes - 1} serves" in logs[-1].read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("one_core_for_all")
+def test_a_mesh_on_an_emulated_link_reports_its_longest_pause(tmp_path):
+    skip_without_namespaces()
+    figures = figures_of(tmp_path, "--nodes", 2, "--link", "gbe", "--row", "pause", "--turns", 1)
+    assert list(figures) == ["first start", "longest pause in a burst of 2"]
+    assert "n1 is here (10.77.0.2:" in (tmp_path / "logs" / "0.log").read_text()
 
 
 def test_another_checkout_is_the_server_even_inside_this_one(tmp_path, monkeypatch):

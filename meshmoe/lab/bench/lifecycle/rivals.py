@@ -21,8 +21,7 @@ from meshmoe.lab.bench.lifecycle.llama import LlamaMachine, LlamaPrograms, Llama
 from meshmoe.lab.bench.lifecycle.machine import POLL_S, Host, Machine, drop_from_page_cache, free_port
 from meshmoe.lab.bench.lifecycle.rival_table import ALONE, APART, LIMIT, MESHMOE, PACKING, RivalFigures
 from meshmoe.lab.bench.llama_builds import IK_LLAMA, LLAMA
-from meshmoe.lab.emulation.wires.wires import Wires, open_wires
-from meshmoe.lab.topology import parse_topology
+from meshmoe.lab.emulation.wires.wires import Wires, open_gigabit
 from meshmoe.model.gguf.files import GgufFiles, find_gguf
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.node.status.schema import NodeStatus
@@ -37,14 +36,6 @@ for a repacked copy and the page cache."""
 
 _PIPELINE_MEMORY = 0.6
 """The same in the row ``memory``, whose nodes must lack memory for the whole trunk."""
-
-_GIGABIT = """
-[default_link]
-rtt = "0.1ms"
-rate = "1Gbit/s"
-[nodes.a]
-[nodes.b]
-"""
 
 _SHORT_PROMPT_TOKENS = 8
 _CONCURRENT_REQUESTS = 4
@@ -135,7 +126,7 @@ class Rivals:
             with ExitStack() as cleanup:
                 wires = None
                 if link == "gbe":
-                    wires = cleanup.enter_context(open_wires(parse_topology(_GIGABIT, link), "--link gbe"))
+                    wires = cleanup.enter_context(open_gigabit("ab"))
                 found += [self._two_nodes(link, wires), *self._llamas(link, wires)]
                 if "memory" in self._rows:
                     _merge_memory(found, self._memory(link, wires))

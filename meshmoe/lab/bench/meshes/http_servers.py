@@ -10,20 +10,25 @@ import sys
 import tempfile
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import httpx
 import psutil
 import trio
 
+from meshmoe.client.transport import async_socket_transport
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import NO_SETTINGS_VARIABLE
+from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
 from meshmoe.lab.bench.lifecycle.llama import LlamaPrograms
 from meshmoe.lab.bench.llama_builds import project_of
-from meshmoe.lab.bench.openai_stream import ServerError
+from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, node_server
+from meshmoe.lab.emulation.wires.namespaces import inside
+from meshmoe.lab.emulation.wires.wires import Wires
 from meshmoe.lab.local_mesh import LocalNode, Running
 
 _HOST = "127.0.0.1"
@@ -64,6 +69,18 @@ def _on_cores(cores: Sequence[int]) -> Iterator[None]:
         process.cpu_affinity(before)
 
 
+def node_name(at: int) -> NodeId:
+    """Return the name of a mesh's node, counted from 0."""
+    return NodeId(f"n{at}")
+
+
+def client_of(address: ServerAddress, timeout_s: float = 5.0) -> httpx.AsyncClient:
+    """Return a client that takes paths on a server."""
+    transport = async_socket_transport(Path(address.socket_path)) if address.socket_path else None
+    url = f"http://{address.host}:{address.port or 80}"
+    return httpx.AsyncClient(base_url=url, transport=transport, timeout=timeout_s, trust_env=False)
+
+
 def _free_port() -> int:
     with socket.create_server((_HOST, 0)) as listener:
         return int(listener.getsockname()[1])
@@ -74,14 +91,14 @@ class Server(ABC):
 
     Attributes:
         name: The program's name.
-        url: The address of the API while it runs.
+        address: Where its API listens while it runs.
     """
 
     name: str
 
     def __init__(self, model: Path, cores: Sequence[Sequence[int]], directory: Path, flags: Sequence[str]) -> None:
         """``cores`` has an item for each process, and ``directory`` gets a log for each."""
-        self.url = ""
+        self.address = ServerAddress("")
         self._model = model
         self._cores = cores
         self._directory = directory
@@ -108,6 +125,9 @@ class Server(ABC):
     @abstractmethod
     async def start(self) -> None:
         """Start all processes, and wait until they accept requests. Raises `ServerError` if they do not."""
+
+    async def wait_until_loaded(self) -> None:  # noqa: B027
+        """Wait until no more weights are being loaded. A node serves before that, and more slowly."""
 
     async def stop(self) -> None:
         """Ask the processes to end, as a service manager would, and wait for that."""
@@ -143,21 +163,25 @@ class Server(ABC):
                 await trio.sleep(_POLL_S)
         raise ServerError(f"{self.name} did not start within {_START_S_MAX:.0f} s: see the logs in {self._directory}")
 
-    async def _wait_until_healthy(self, ports: Sequence[int]) -> None:
-        async with httpx.AsyncClient(trust_env=False) as client:
+    async def _wait_until_healthy(self, addresses: Sequence[ServerAddress]) -> None:
+        async def is_healthy(client: httpx.AsyncClient) -> bool:
+            return '"ok"' in (await client.get("/health")).text
 
-            async def is_healthy(port: int) -> bool:
-                return '"ok"' in (await client.get(f"http://{_HOST}:{port}/health")).text
-
-            for port in ports:
-                await self._wait_for(partial(is_healthy, port))
-        self.url = f"http://{_HOST}:{ports[0]}"
+        for address in addresses:
+            async with client_of(address) as client:
+                await self._wait_for(partial(is_healthy, client))
+        self.address = addresses[0]
 
 
 class MeshServer(Server):
-    """Nodes that all have the model's file. The first one gets the requests."""
+    """Nodes that all have the model's file. The first one gets the requests.
+
+    Attributes:
+        wires: Emulated links between the nodes, which then run in network namespaces. With None, they use loopback.
+    """
 
     name = "meshmoe"
+    wires: Wires | None = None
 
     def __init__(
         self, model: Path, cores: Sequence[Sequence[int]], directory: Path, flags: Sequence[str], checkout: Path | None
@@ -166,6 +190,7 @@ class MeshServer(Server):
         super().__init__(model, cores, directory, flags)
         self._source = (checkout or Path(__file__).parents[4]).absolute()
         self._sockets = directory
+        self._nodes = list[LocalNode]()
         if not (self._source / "meshmoe" / "cli" / "main.py").is_file():
             raise ConfigError(f"--checkout: {checkout} has no package meshmoe: give the top directory of a checkout")
         if checkout is not None:
@@ -187,25 +212,43 @@ class MeshServer(Server):
     async def start(self) -> None:
         """See `Server`."""
         ports = [_free_port() for _ in self._cores]
-        first = self._start_node(0, ports[0])
+        nodes = [self._start_node(0, ports[0])]
         if len(ports) > 1:
-            token = await first.join_token(_START_S_MAX)
-            for at, port in enumerate(ports[1:], start=1):
-                self._start_node(at, port, "--peer", token)
-        await self._wait_until_healthy(ports)
+            token = await nodes[0].join_token(_START_S_MAX)
+            nodes += [self._start_node(at, port, "--peer", token) for at, port in enumerate(ports[1:], start=1)]
+        self._nodes = nodes
+        if self.wires is None:
+            await self._wait_until_healthy([ServerAddress(self.name, _HOST, port) for port in ports])
+        else:  # A port in a namespace cannot be reached from here.
+            await self._wait_until_healthy([node_server(self.name, node.socket_path) for node in nodes])
+
+    async def wait_until_loaded(self) -> None:
+        """See `Server`."""
+
+        def is_loaded(status: dict[str, Any]) -> bool:
+            has_plan = status["placement"] and status["placement"]["plan_version"]  # Until then, it wants no expert.
+            return bool(has_plan and status["peers"][0]["experts_held"] >= status["experts_wanted"])
+
+        for node in self._nodes:
+            await node.wait_status(is_loaded, "loaded", _START_S_MAX)
 
     def _start_node(self, at: int, port: int, *more: str) -> LocalNode:
         def launch(_: Sequence[str], arguments: Sequence[str], *__: object) -> Running:
-            return self._launch(at, [sys.executable, "-m", "meshmoe.cli.main", *arguments], self._environment(at))
+            with self._in_network(at):
+                return self._launch(at, [sys.executable, "-m", "meshmoe.cli.main", *arguments], self._environment(at))
 
+        host = _HOST if self.wires is None else self.wires.host(node_name(at))
         flags = ["--model", str(self._model), "--drafts", "off", "--no-discovery"]
-        flags += ["--listen", f"{_HOST}:0", "--http", f"{_HOST}:{port}"]
-        node = LocalNode(f"n{at}", self._home / str(at), flags, {})
+        flags += ["--listen", f"{host}:0", "--http", f"{_HOST}:{port}"]
+        node = LocalNode(node_name(at), self._home / str(at), flags, {})
         node.socket_path = self._sockets / f"{at}.sock"
         node.log_path = self._logs[at]
         node.launch = launch
         node.start(*more, *self._flags)
         return node
+
+    def _in_network(self, at: int) -> AbstractContextManager[None]:
+        return nullcontext() if self.wires is None else inside(self.wires.namespace(node_name(at)))
 
     def _environment(self, at: int) -> dict[str, str]:
         home = self._home / str(at)
@@ -248,4 +291,4 @@ class LlamaServer(Server):
         workers = ["--rpc", ",".join(f"{_HOST}:{port}" for port in ports[1:])] if len(ports) > 1 else []
         address = "--host", _HOST, "--port", ports[0]
         self._launch(0, [self._build.server, "-m", self._model, *address, *threads, *workers, *self._flags], os.environ)
-        await self._wait_until_healthy(ports[:1])
+        await self._wait_until_healthy([ServerAddress(self.name, _HOST, ports[0])])

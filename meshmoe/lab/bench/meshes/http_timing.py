@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from statistics import median
 from typing import Any
 
@@ -13,8 +14,8 @@ import msgspec
 import trio
 
 from meshmoe.lab.bench.console import show_progress
-from meshmoe.lab.bench.meshes.http_servers import Server
-from meshmoe.lab.bench.openai_stream import ServerError
+from meshmoe.lab.bench.meshes.http_servers import Server, client_of
+from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask
 
 _BURST_PROMPT_TOKENS = 128
 _RESPONSE_S_MAX = 900.0
@@ -54,9 +55,8 @@ class HttpFigure(msgspec.Struct):
 class _Client:
     """Sends prompts of random tokens, which no prefix cache can have."""
 
-    def __init__(self, server: Server, http: httpx.AsyncClient, fields: Mapping[str, Any]) -> None:
+    def __init__(self, server: Server, fields: Mapping[str, Any]) -> None:
         self._server = server
-        self._http = http
         self._fields = fields
         self._random = random.Random(0)
 
@@ -71,18 +71,30 @@ class _Client:
         """Return the seconds until all of some concurrent requests have ended. Raises `ServerError` if one fails."""
         prompts = [self._random.choices(_TOKEN_IDS, k=prompt_tokens) for _ in range(streams)]
         failures = list[str]()
-        began_s = trio.current_time()
-        async with trio.open_nursery() as nursery:
+        async with client_of(self._server.address, _RESPONSE_S_MAX) as http, trio.open_nursery() as nursery:
+            began_s = trio.current_time()
             for prompt in prompts:
-                nursery.start_soon(self._complete, prompt, response_tokens, failures)
+                nursery.start_soon(self._complete, http, prompt, response_tokens, failures)
         if failures:
             raise ServerError(f"{self._server.name} did not generate {response_tokens} tokens: {failures[0]}")
         return trio.current_time() - began_s
 
-    async def _complete(self, prompt: list[int], tokens: int, failures: list[str]) -> None:
+    async def longest_pause(self, prompt_tokens: int, response_tokens: int, streams: int) -> float:
+        """Return the most seconds between two tokens of any of some concurrent responses, or raise `ServerError`."""
+        answers = [StreamedAnswer(0.0) for _ in range(streams)]
+        async with trio.open_nursery() as nursery:
+            for answer in answers:
+                prompt = self._random.choices(_TOKEN_IDS, k=prompt_tokens)
+                nursery.start_soon(ask, self._server.address, prompt, response_tokens, answer)
+        for answer in answers:
+            if answer.error:
+                raise ServerError(f"{self._server.name} did not stream {response_tokens} tokens: {answer.error}")
+        return max((later - earlier for one in answers for earlier, later in pairwise(one.arrivals_s)), default=0.0)
+
+    async def _complete(self, http: httpx.AsyncClient, prompt: list[int], tokens: int, failures: list[str]) -> None:
         body = {"prompt": prompt, "max_tokens": tokens, "ignore_eos": True, **self._fields}
         try:
-            response = await self._http.post(f"{self._server.url}/v1/completions", json=body)
+            response = await http.post("/v1/completions", json=body)
         except httpx.TransportError as error:
             failures.append(str(error) or type(error).__name__)
             return
@@ -109,6 +121,9 @@ async def measure(server: Server, workload: Workload) -> list[HttpFigure]:
         took_s = await client.time_requests(_BURST_PROMPT_TOKENS, workload.response_tokens, workload.streams)
         return workload.streams * workload.response_tokens / took_s
 
+    async def pause() -> float:
+        return await client.longest_pause(_BURST_PROMPT_TOKENS, workload.response_tokens, workload.streams)
+
     async def restart() -> float:
         await server.stop()
         return await client.time_start()
@@ -118,15 +133,18 @@ async def measure(server: Server, workload: Workload) -> list[HttpFigure]:
         "decode": ("decode", decode),
         "burst": (f"burst of {workload.streams}", burst),
     }
-    async with server.installed(), httpx.AsyncClient(timeout=_RESPONSE_S_MAX, trust_env=False) as http:
-        client = _Client(server, http, workload.fields)
+    async with server.installed():
+        client = _Client(server, workload.fields)
         await add_row("first start", "s", 1, client.time_start)
+        await server.wait_until_loaded()
         warm_at_s = trio.current_time() + workload.warm_up_s
         while trio.current_time() < warm_at_s:
             await client.time_requests(64, 32)
         for row, (name, sample) in speeds.items():
             if row in workload.rows:
                 await add_row(name, "tokens/s", workload.turns, sample)
+        if "pause" in workload.rows:
+            await add_row(f"longest pause in a burst of {workload.streams}", "s", workload.turns, pause)
         if "restart" in workload.rows:
             await add_row("restart", "s", workload.restarts, restart)
     return figures

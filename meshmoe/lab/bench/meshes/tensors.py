@@ -26,11 +26,12 @@ import trio
 
 from meshmoe.core.files import cache_dir
 from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask, node_server
+from meshmoe.lab.emulation.wires.wires import GIGABIT
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
 from meshmoe.model.checkpoint import Checkpoint
 
-_LINKS = {"gbe": 'rtt = "0.1ms"\nrate = "1Gbit/s"'} | {name: f'preset = "{name}"' for name in ("lan", "edge", "wifi")}
-"""The emulated links, as a topology file describes them. ``gbe`` is gigabit Ethernet with 50 µs each way."""
+_LINKS = {"gbe": GIGABIT} | {name: f'preset = "{name}"' for name in ("lan", "edge", "wifi")}
+"""The emulated links, as a topology file describes them."""
 
 _APART = "none"
 """With this link the nodes form no mesh, and each decodes the whole request at the same time. The slowest one's speed,

@@ -12,8 +12,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -35,13 +35,16 @@ from meshmoe.lab.emulation.wires.namespaces import (
     require_namespaces,
     space_name,
 )
-from meshmoe.lab.topology import Topology
+from meshmoe.lab.topology import Topology, parse_topology
 from meshmoe.native.build import NativeError
 
 START_S_MAX = 120.0
 """Enough for many nodes on a busy machine: each node takes four runs of ``ip``."""
 
 _STOP_S_MAX = 10.0
+
+GIGABIT = 'rtt = "0.1ms"\nrate = "1Gbit/s"'
+"""The benchmarks' link ``gbe``, as a topology file describes it: gigabit Ethernet with 50 µs each way."""
 
 
 class WiresError(MeshmoeError):
@@ -130,6 +133,12 @@ def open_wires(topology: Topology, flag: str = "--links namespaces") -> Iterator
                 process.kill()
                 process.wait()
             remove_spaces(process.pid)  # in case it was killed before it could clean up
+
+
+def open_gigabit(nodes: Iterable[str]) -> AbstractContextManager[Wires]:
+    """Like `open_wires`, with a `GIGABIT` link between every two nodes."""
+    text = f"[default_link]\n{GIGABIT}\n" + "".join(f"[nodes.{name}]\n" for name in nodes)
+    return open_wires(parse_topology(text, "gbe"), "--link gbe")
 
 
 def _processor_s(process: int) -> float:
