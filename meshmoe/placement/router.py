@@ -32,6 +32,9 @@ _SPARE_ROUTES_MAX = 7
 
 _LOGIT_BYTES = 4
 
+_HEAD_ROWS_MAX = 16
+"""A peer returns logits for no more rows."""
+
 _WITHOUT_RELAY_S = 1e-3
 """About what a decode step takes longer through Python. The relay carries no logits."""
 
@@ -411,6 +414,10 @@ def _remote_head_rows(mesh: MeshCosts, home: NodeId, last: NodeId) -> int:
     there = mesh.nodes.index(last)
     if here == there or mesh.has_gpu[there] or mesh.lacks_layers[there] or not mesh.model.vocabulary:
         return 0
-    row_s = _LOGIT_BYTES * mesh.model.vocabulary * mesh.byte_s[there, here]
-    spare_s = 2 * mesh.head_s[here] - mesh.head_s[there] - _WITHOUT_RELAY_S
-    return max(0, int(spare_s / max(row_s, 1e-9)))
+    assert mesh.prefill is not None
+    rows = np.arange(1, _HEAD_ROWS_MAX + 1)
+    # Beyond a few rows, multiplying takes longer than reading the head's weights.
+    head_s = np.maximum(mesh.head_s[:, None], mesh.model.head_bytes * mesh.prefill.byte_s[:, None] * rows)
+    sent_s = rows * _LOGIT_BYTES * mesh.model.vocabulary * mesh.byte_s[there, here]
+    lost_s = head_s[there] + sent_s + _WITHOUT_RELAY_S - head_s[here]
+    return int(np.cumprod(lost_s <= head_s[here]).sum())
