@@ -162,14 +162,20 @@ def node_flags(case: str, shares: dict[str, str], directory: Path) -> list[str]:
 
 
 async def run_case(
-    case: str, tokens: int, expected: list[list[int]], nodes: int = 4, flags: Sequence[str] = ()
+    case: str,
+    tokens: int,
+    expected: list[list[int]],
+    nodes: int = 4,
+    flags: Sequence[str] = (),
+    prefixes: dict[str, list[str]] | None = None,
 ) -> Outcome:
-    """Run one; ``flags`` are further ones of all nodes."""
+    """Run one; ``flags`` are further ones of all nodes, and ``prefixes`` are as for `start`."""
     shares = node_shares(case, nodes)
     with tempfile.TemporaryDirectory() as directory:
         async with open_local_mesh(Path(directory)) as mesh:
             flags = [*node_flags(case, shares, Path(directory)), *flags]
-            await start(mesh, {name: share for name, share in shares.items() if case != "join" or name != "dog"}, flags)
+            first = {name: share for name, share in shares.items() if case != "join" or name != "dog"}
+            await start(mesh, first, flags, prefixes)
             victim = mesh.nodes["dog"] if case != "join" else None
             if case in ("kill", VERIFY, "stop"):
                 await wait_for_copies(mesh.nodes["ant"], "dog")
@@ -179,6 +185,7 @@ async def run_case(
                 address = await mesh.join_token("ant")
                 if case == "join":
                     newcomer = mesh.add("dog", "--capacity", shares["dog"], "--threads", "1", *flags)
+                    newcomer.prefix = (prefixes or {}).get("dog", [])
                     newcomer.start("--peer", address)
                     return
                 assert victim is not None
@@ -233,12 +240,19 @@ def main() -> int:
     parser.add_argument("--tokens", type=int, default=TOKENS)
     parser.add_argument("--nodes", type=int, action="append", help="how many; repeat for several (3, 5 and 7)")
     parser.add_argument("--join", default="", metavar="FLAGS", help="further flags of meshmoe join for all nodes")
+    parser.add_argument("--checkout", type=Path, metavar="DIR", help="run one node from this other version's source")
+    parser.add_argument("--other", default="bee", choices=NAMES, help="that node; the faults happen to dog")
     parser.add_argument("cases", nargs="*", default=[*CASES, LAST_HOLDER], help="the last one has two nodes")
     arguments = parser.parse_args()
+    prefixes = {}
+    if arguments.checkout is not None:
+        if not (arguments.checkout / "meshmoe" / "cli" / "main.py").is_file():
+            parser.error(f"--checkout: {arguments.checkout} has no package meshmoe")
+        prefixes[arguments.other] = ["env", f"PYTHONPATH={arguments.checkout.absolute()}", "PYTHONSAFEPATH=1"]
     expected = trio.run(tokens_alone, arguments.tokens)
     several = [(case, nodes) for nodes in arguments.nodes or (3, 5, 7) for case in arguments.cases if case in CASES]
     for case, nodes in several + [(LAST_HOLDER, 2)] * (LAST_HOLDER in arguments.cases):
-        outcome = trio.run(run_case, case, arguments.tokens, expected, nodes, shlex.split(arguments.join))
+        outcome = trio.run(run_case, case, arguments.tokens, expected, nodes, shlex.split(arguments.join), prefixes)
         sys.stdout.write(f"{outcome}\n")
         sys.stdout.flush()
     return 0
