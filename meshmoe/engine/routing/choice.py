@@ -20,7 +20,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
-from meshmoe.engine.kvcache.remote import Route
+from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
@@ -30,6 +30,10 @@ from meshmoe.transport.messages import LayerRange
 
 _PIPELINE_FAILURES_MAX = 8
 """After this many pipeline failures with no token in between, a request stops using pipelines."""
+
+_PIPELINE_SLOWER_MAX = 1.25
+"""Long prompts follow each other on their route if it takes at most so many times as long as separate routes would,
+each with one prompt."""
 
 
 class Reason(Enum):
@@ -110,12 +114,14 @@ class Loads:
         prefixes: Knows which prefixes each route has been given.
         is_split: The latest result of `splits_group`.
         lends_followers: Whether another request's long prompt is using this node's followers as stages.
+        has_long_prompt: Whether a prompt is under way on the route for long prompts.
     """
 
     queues: Mapping[Route, RouteLoad] = field(default_factory=dict)
     prefixes: Balancer[Route] = field(default_factory=lambda: Balancer(BLOCK_TOKENS))
     is_split: bool = False
     lends_followers: bool = False
+    has_long_prompt: bool = False
 
 
 def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoided: Avoided) -> Choice:
@@ -221,7 +227,10 @@ def _prefill_saved_s(
     before = history.before
     if history.running_on is not None:  # A prompt that has begun stays where it is.
         return before.saved_s if before is not None and before.reason is Reason.LONG_PROMPT else None
-    if loads.is_split or any(queue != table.usual for queue in loads.queues):  # Those requests use the same nodes.
+    # A prompt that has begun there leaves no node free, so this one follows it unless that would waste their time.
+    follows = loads.has_long_prompt and _keeps_up(route, table.width, needs.tokens)
+    is_spread = any(queue != table.usual for queue in loads.queues)
+    if loads.is_split or (is_spread and not follows):  # Those requests use the same nodes.
         return None
     if table.prefill_bypasses_group and not loads.lends_followers and _is_group_busy(table, history, loads):
         return None
@@ -229,6 +238,13 @@ def _prefill_saved_s(
     cached = history.cached_tokens.get(route.pipelines, usual_cached)  # Until it has been tried, copying succeeds.
     saved_s = route.saved_s(needs.tokens - cached, needs.tokens - usual_cached)
     return saved_s if saved_s > 0 else None
+
+
+def _keeps_up(route: PrefillRoute, width: int, tokens: int) -> bool:
+    """Return whether a full pipeline computes further prompts nearly as fast as ``width`` separate routes would."""
+    together = width * tokens
+    apart = int(_PIPELINE_SLOWER_MAX * tokens)
+    return route.saved_s(2 * together, 2 * apart) > route.saved_s(together, apart)
 
 
 def _is_group_busy(table: RouteTable, history: History, loads: Loads) -> bool:

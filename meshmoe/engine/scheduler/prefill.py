@@ -1,7 +1,7 @@
 """Chooses the prompt chunks of a prefill step.
 
 Prompts are prefilled in the order of their arrival, and what one leaves of a step's token budget goes to the next. A
-request with the same prefix as an earlier one therefore finds it cached.
+request with the same prefix as an earlier one waits for that, also in a pipeline, and then finds it cached.
 
 A *short* prompt, which has at most `_SHORT_SHARE` of an older one's uncached tokens, goes first. It also overtakes
 a large chunk in progress. So a chat message waits for one layer of that, and not for all of an agent's long prompt.
@@ -10,6 +10,7 @@ half of the tokens.
 
 Prompts that arrive together are all prefilled before their responses begin, within limits. The responses then share
 their decode steps. Otherwise the first would end before the last began, and each would read the weights for itself.
+Responses that are *held* in this way still get a token about every `HELD_S_MAX`.
 
 `meshmoe.engine.scheduler.chunking` decides the size of each chunk.
 """
@@ -21,7 +22,7 @@ from collections.abc import Sequence
 from time import perf_counter
 
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, GPU_ROWS_MAX
 from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.chunking import chunk_size, fitted_size
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
@@ -29,6 +30,10 @@ from meshmoe.engine.scheduler.request import Request
 
 TOGETHER_S = 0.25
 """For so long after its arrival, a response may wait for any prompts. A user does not notice that."""
+
+HELD_S_MAX = 1.0
+"""Held responses get one decode step after waiting so long. A lower value takes more time from the prompts, in steps
+with few requests."""
 
 _APART_S_MAX = 1.0
 """Requests arrive together if they do so within this time. A node whose cores all compute is slow to parse them."""
@@ -40,6 +45,9 @@ With longer prompts, batching gains little beside the prefill."""
 
 _SHORT_SHARE = 0.25
 """A higher value lets more prompts overtake, and computes more of a prefix twice if they share it with the long one."""
+
+_AWAITED_BLOCKS_MIN = 2
+"""A prompt waits for an older one that is about to compute so many of its KV blocks. Fewer are not worth a step."""
 
 LEAD_TOKENS = 1024
 """A short prompt of up to this many uncached tokens is prefilled without a chunk of the long one in between."""
@@ -79,9 +87,9 @@ class PrefillPlanner:
         return perf_counter() - oldest.arrived_s + wait_s < TOGETHER_S or self.are_together(requests)
 
     def are_together(self, requests: Sequence[Request]) -> bool:
-        """Return whether some requests have arrived together, have prompts of similar lengths, and no response yet."""
+        """Return whether some requests have arrived together, with similar prompts, and no response streams yet."""
         decoding = [request for request in requests if request.decoding]
-        if any(request.stats.completion_tokens > 1 for request in decoding):
+        if any(request.is_streaming for request in decoding):
             return False
         if not self._backend.is_batch_invariant or requests[-1].arrived_s - requests[0].arrived_s > _APART_S_MAX:
             return False
@@ -124,6 +132,8 @@ class PrefillPlanner:
             if request.busy and (overtakes or not request.follows):
                 continue
             if not request.busy and not request.sequence.reading:
+                if self._awaits_prefix(request, prompts):
+                    continue
                 # A long prompt that started before an older one would only be preempted by it.
                 if (is_full and request not in short and not request.running) or not self._transfers.ready(request):
                     continue
@@ -150,6 +160,22 @@ class PrefillPlanner:
                 short[request] = tokens
             longest = max(longest, tokens)
         return sorted(short, key=short.__getitem__)
+
+    def _awaits_prefix(self, request: Request, prompts: Sequence[Request]) -> bool:
+        """Return whether a request should let an older one of these prompts compute their common prefix first."""
+        digests = request.digests()
+        for older in prompts[: prompts.index(request)]:
+            pipelines = older.pipelines if older.running else older.route.now.pipelines
+            if pipelines != request.route.now.pipelines or older.transfer.repair is not None:
+                continue
+            left = older.unprefilled if older.running else self._transfers.uncached_tokens(older)
+            computed = len(older.emitter.ids) - left
+            last = computed // BLOCK_TOKENS + _AWAITED_BLOCKS_MIN - 1
+            is_common = last < len(digests) and digests[last] in older.digests()[last : last + 1]
+            # A short prompt computes the prefix sooner than the other's large chunk would end.
+            if is_common and len(request.emitter.ids) - computed > _SHORT_SHARE * left:
+                return True
+        return False
 
     def _tokens_left(self, request: Request) -> int:
         if request.running:

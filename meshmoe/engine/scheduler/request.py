@@ -54,6 +54,7 @@ class Request:
         flight: Its steps in flight. While there are any, nothing else may touch the sequence, except that the next
             prompt chunk, or a step ahead, may follow one that waits for peers.
         turn: The serial number of its latest step.
+        is_streaming: Whether its response has had a decode step without being held for other prompts.
         cancelled: Whether the client has cancelled it.
         done: Set when the request has ended, for whatever reason.
         failure: The error that stopped it.
@@ -83,6 +84,7 @@ class Request:
         self.running = False
         self.flight = StepsInFlight()
         self.turn = 0
+        self.is_streaming = False
         self.cancelled = False
         self.done = trio.Event()
         self.failure: Exception | None = None

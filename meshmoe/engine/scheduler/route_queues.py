@@ -39,6 +39,7 @@ class RouteQueue:
         requests: Its requests, oldest first.
         chunk_rows: Sizes the prefill chunks on that route.
         decode_s: The time that this node computes in one of its decode steps; 0 before the first.
+        held_until_s: While its responses wait for its prompts, the ``perf_counter()`` time of their next step.
     """
 
     def __init__(self, route: Route, chunk_rows: ChunkRows | None = None) -> None:
@@ -46,10 +47,12 @@ class RouteQueue:
         self.requests: list[Request] = []
         self.chunk_rows = chunk_rows or ChunkRows()
         self.decode_s = 0.0
+        self.held_until_s = math.inf
 
     def decoded(self, took_s: float) -> None:
         """Record this node's time for a decode step."""
         self.decode_s += (took_s - self.decode_s) / (8 if self.decode_s else 1)
+        self.held_until_s = math.inf
 
     @property
     def load(self) -> RouteLoad:
@@ -98,7 +101,10 @@ class RouteQueues:
         return len(self._queues) > (self._table.usual in self._queues)
 
     def in_use(self) -> list[RouteQueue]:
-        """Return the queues that have requests. This node's own route is last, so peers get their work first."""
+        """Return the queues that have requests. This node's own route is last, so peers get their work first.
+
+        Safe on any thread.
+        """
         queues = list(self._queues.values())
         if len(queues) > 1:
             queues.sort(key=lambda queue: (not queue.route, queue.route == self._table.usual))
@@ -231,7 +237,8 @@ class RouteQueues:
             return _IDLE
         queues = {route: queue.load for route, queue in self._queues.items()}
         lends_followers = any(_borrows_followers(request.route) for request in self._due_tokens)
-        return Loads(queues, self._balancer, self._is_split, lends_followers)
+        has_long_prompt = any(one.running and one.route.reason is Reason.LONG_PROMPT for one in self._due_tokens)
+        return Loads(queues, self._balancer, self._is_split, lends_followers, has_long_prompt)
 
     def _route(self, request: Request, before: Choice | None, loads: Loads) -> None:
         """Choose and assign a request's route. Without a choice from ``before``, it must be in no queue."""

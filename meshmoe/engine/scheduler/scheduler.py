@@ -50,10 +50,14 @@ from meshmoe.engine.scheduler.stall_watch import Activity, StallWatch
 from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
 from meshmoe.engine.scheduler.step_planner import WORKERS, StepPlanner
 from meshmoe.engine.scheduler.transfer_state import Phase
+from meshmoe.transport.base import next_beat
 
 MULTI_STEP_S = 0.03
 _MULTI_STEP_TOKENS_MAX = 15
 """Limits of a multi-step: how long it may hold tokens back, and tokens per request (an event queue fits two)."""
+
+_HELD_CHECK_S = 0.2
+"""The interval at which held responses are checked for their next step."""
 
 _log = logging.getLogger(__name__)
 
@@ -454,10 +458,18 @@ class Scheduler:
             worker.bell.ring()
 
     async def _watch(self) -> None:
-        try:
-            await self.stalls.run(self._compute, lambda: self._serving > 0)
-        finally:
-            self._is_watched = False
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._check_held_responses)
+            try:
+                await self.stalls.run(self._compute, lambda: self._serving > 0)
+            finally:
+                self._is_watched = False
+            nursery.cancel_scope.cancel()
+
+    async def _check_held_responses(self) -> None:
+        while True:
+            await next_beat(_HELD_CHECK_S)
+            self._steps.check_held_responses()
 
     async def _drive(self, worker: Worker) -> None:
         """Keep a worker running as long as there are requests. An error outside a step fails all of them."""

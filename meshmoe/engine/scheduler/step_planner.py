@@ -13,6 +13,7 @@ only further chunks of its prompt may be scheduled. A request that has the pipel
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from time import perf_counter
 
@@ -22,7 +23,7 @@ from meshmoe.engine.runtime.job import JobLoop, Priority
 from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.chunking import is_large, step_budget
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
-from meshmoe.engine.scheduler.prefill import PrefillPlanner
+from meshmoe.engine.scheduler.prefill import HELD_S_MAX, PrefillPlanner
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.route_queues import RouteQueue, RouteQueues
 from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
@@ -31,7 +32,8 @@ from meshmoe.engine.scheduler.transfer_state import Phase
 from meshmoe.placement.cost.inputs import CHUNKS_IN_FLIGHT
 
 WORKERS = CHUNKS_IN_FLIGHT
-"""The number of a queue's steps that can wait for peers at the same time. One more may overtake large chunks."""
+"""The number of a queue's steps that can wait for peers at the same time. One more may overtake large chunks, or
+decode for held responses."""
 
 _PREFILLS_BESIDE_MAX = 2
 """Maximum number of prefill steps in flight while requests decode, so that a worker stays free for decoding."""
@@ -78,6 +80,7 @@ class StepPlanner:
         self._prefill = PrefillPlanner(backend, requests, account, transfers)
         self._wake_workers = wake_workers
         self._has_other_work = has_other_work
+        self._checked_s = -math.inf
         self.workers = [Worker() for _ in range(WORKERS)]
         self.queues = RouteQueues(backend, requests)
         transfers.queues = self.queues
@@ -92,7 +95,8 @@ class StepPlanner:
         workers = [one for one in self.workers if self._works_in(one, queue)]
         is_full = len(workers) >= WORKERS
         has_large_chunk = any(one.step is not None and is_large(sum(one.step.chunks)) for one in workers)
-        if is_full and (len(workers) > WORKERS or not has_large_chunk):
+        is_due = queue.held_until_s <= self._checked_s
+        if is_full and (len(workers) > WORKERS or not (has_large_chunk or is_due)):
             return None
         computing = [one.step for one in workers if one.step is not None and one.computing]
         for step in computing:
@@ -103,9 +107,21 @@ class StepPlanner:
         if all(isinstance(step, LargeStep) for step in computing) and len(decoding) < len(queue.requests):
             prefill = self._next_prefill(queue, decoding, overtakes=is_full or bool(computing))
         is_held = bool(decoding) and self._prompts_advance(queue, workers) and self._holds_back(queue, decoding[0])
-        if prefill is None and is_held:
-            return None
-        return prefill or self._next_decode(queue, decoding) or self._next_ahead()
+        if is_held:
+            queue.held_until_s = min(queue.held_until_s, perf_counter() + HELD_S_MAX)
+        if prefill is not None or (is_held and not is_due):
+            return prefill
+        step = self._next_decode(queue, decoding)
+        if step is not None and not is_held:
+            for request in step.requests:
+                request.is_streaming = True
+        return step or self._next_ahead()
+
+    def check_held_responses(self) -> None:
+        """Have those that are due decoded, which no worker would notice during a chunk. Safe on any thread."""
+        self._checked_s = perf_counter()
+        if any(queue.held_until_s <= self._checked_s for queue in self.queues.in_use()):
+            self._wake_workers()
 
     def _works_in(self, worker: Worker, queue: RouteQueue) -> bool:
         """Return whether a worker's step belongs to a queue, or has a request that has moved there since it began."""

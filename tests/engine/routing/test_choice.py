@@ -142,6 +142,16 @@ def test_the_route_and_its_reason(inputs, reason, pipelines):
     assert (choice.reason, choice.now.pipelines) == (reason, pipelines)
 
 
+def test_a_long_prompt_follows_another_unless_their_route_gains_little():
+    loads = Loads({HERE: RouteLoad(1, 4000)}, has_long_prompt=True)
+    queued = replace(loads, queues={**loads.queues, B: RouteLoad(1, 4000)})
+    assert choose(TWO, LONG, History(), loads, Avoided()).queue == B
+    choice = choose(TWO, LONG, History(before=ON_SPARE), queued, Avoided())
+    assert (choice.reason, choice.now.pipelines, choice.decode.pipelines) == (Reason.LONG_PROMPT, HALF_B, B)
+    slight = PrefillRoute(HALF_B, lambda tokens, usual_tokens: 0.01 * usual_tokens - 0.008 * tokens)
+    assert choose(replace(TWO, prefill=slight), LONG, History(before=ON_SPARE), queued, Avoided()).now.pipelines == B
+
+
 def test_the_output_heads_of_other_routes_count_as_this_nodes_load():
     queues = {HERE: ONE, B: ONE}
     assert choose(*case(replace(TWO, head_s=0.02), queues=queues)).queue == B

@@ -9,115 +9,20 @@ from functools import partial
 from itertools import pairwise
 from random import Random
 
-import networkx as nx
-import numpy as np
 import pytest
 import trio
 
-from meshmoe.core.ids import NodeId
-from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
-from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.runtime import job as job_module
 from meshmoe.engine.scheduler import kv_transfers, step_planner
 from meshmoe.engine.scheduler.scheduler import Scheduler
-from meshmoe.engine.speculative import OFF
-from meshmoe.lab.sim.engine import nodes as simulated
-from meshmoe.lab.sim.engine.models import load_kind
-from meshmoe.lab.sim.engine.network import Network
-from meshmoe.lab.sim.engine.threads import Simulation
-from meshmoe.node.drivers.routes import pipelines_of, route_offers
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes
-from meshmoe.placement.router import Router
+from meshmoe.node.drivers.routes import pipelines_of
 from meshmoe.remote.kv.exchange import KvExchange
 from meshmoe.remote.server import Server
+from tests.engine.scheduler.virtual_mesh import CPU, FAST_CPU, GPU, burst_of, note_tokens, tokens
 from tests.engine.support import complete
 
 pytestmark = pytest.mark.xdist_group("engine simulation")  # They share their models.
-
-CPU = 0.02, 1 / 8
-GPU = 0.002, 1 / 100
-"""The time of a layer, and the share of it that each row adds."""
-
-
-def tokens(seed, count):
-    return tuple(Random(seed).choices(range(3, 259), k=count))
-
-
-def offer_routes(home, layers_s, row_share, moves_kv, with_prefill_route):
-    """Give the home node the routes that the router finds for machines of these speeds."""
-    backend = home.engine.backend
-    layers = len(backend.sizes.moe)
-    model = ModelBytes(np.full((layers, 32), 25_000), trunk_bytes=50_000, row_bytes=128, top_k=2, kv_bytes=1024)
-    graph = nx.complete_graph(list(layers_s))
-    for name, layer_s in layers_s.items():
-        graph.nodes[name][MACHINE_KEY] = Machine(
-            10**9, layer_s / model.layer_bytes, row_share=row_share, moves_kv=moves_kv
-        )
-    nx.set_edge_attributes(graph, 3e-4, "rtt_s")
-    nx.set_edge_attributes(graph, 125e6, "rate_bytes_per_s")
-    router = Router(home.node, backend.sizes.moe)
-    router.update(mesh_of(model, graph), np.ones((len(graph), layers, 32), bool), [])
-    prefill = router.routes.prefill if with_prefill_route else None
-    backend.routes = replace(
-        backend.routes,
-        offers=route_offers(home.node, router.speeds, []),
-        prefill=prefill and PrefillRoute(pipelines_of(home.node, prefill.nodes), prefill.saved_s),
-        prefill_decodes_slowly=router.prefill_decodes_slowly,
-        chunk_rows={pipelines_of(home.node, nodes): choice.rows for nodes, choice in router.chunks.items()},
-        compute_bound={pipelines_of(home.node, nodes) for nodes in router.compute_bound},
-    )
-
-
-@pytest.fixture
-def on_a_mesh(monkeypatch):
-    def run(case, slower=(1,), device=CPU, kind="full attention", moves_kv=True, with_prefill_route=False):
-        """Return the result of ``case(home engine, mesh)`` on nodes that take so many times as long as the device."""
-        layer_s, row_share = device
-        monkeypatch.setattr(simulated, "_ROW_SHARE", row_share)
-        if device == GPU:  # The scheduler then prefills the requests that arrive together before any decodes.
-            monkeypatch.setattr(Backend, "gpu_only", True)
-        model = load_kind(kind)
-        simulation = Simulation(0)
-        limits = EngineLimits(drafts=OFF, kv_cache_bytes=2000 * model.plain.native.block_bytes)
-        layers_s = {NodeId(f"n{at}"): factor * layer_s for at, factor in enumerate(slower)}
-        machine = simulated.Machine(NodeId("n0"), model.plain, limits, model.plain.experts, layer_s, 0.0)
-
-        async def main():
-            network = Network(Random(0), 1e-4, 125e6)
-            mesh = simulated.Mesh(simulation, network, model, Random(0))
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(network.run)
-                for name, own_s in layers_s.items():
-                    await nursery.start(simulated.Node(mesh, replace(machine, name=name, layer_s=own_s)).run)
-                offer_routes(mesh.members["n0"], layers_s, row_share, moves_kv, with_prefill_route)
-                with trio.fail_after(5000):
-                    result = await case(mesh.members["n0"].engine, mesh)
-                nursery.cancel_scope.cancel()
-            return result
-
-        return simulation.run(main)
-
-    return run
-
-
-def burst_of(count, prompt_tokens=96, max_tokens=8):
-    async def case(engine, _mesh):
-        found = {}
-
-        async def one(seed):
-            result = await complete(engine, tokens(seed, prompt_tokens), max_tokens=max_tokens, ignore_eos=True)
-            found[seed] = result.ids, result.logprobs
-
-        began_s = trio.current_time()
-        async with trio.open_nursery() as nursery:
-            for seed in range(count):
-                nursery.start_soon(one, seed)
-        return trio.current_time() - began_s, found
-
-    return case
 
 
 @pytest.mark.slow
@@ -348,9 +253,6 @@ def large_chunk(monkeypatch):
     return wait
 
 
-FAST_CPU = 0.01, 1 / 16
-
-
 def test_chunks_beside_a_response_are_large_enough_to_share_the_experts_reads(on_a_mesh, monkeypatch):
     sizes = []
     forward = Scheduler._forward
@@ -431,15 +333,6 @@ def test_the_size_of_chunks_changes_no_bit(on_a_mesh, kind):
     devices = (0.1, 1.0), FAST_CPU, (1e-6, math.ulp(1.0))
     first, *others = (on_a_mesh(burst_of(1, 1500), device=device, kind=kind)[1] for device in devices)
     assert others == [first, first]
-
-
-async def note_tokens(engine, times_s, max_tokens):
-    """Answer a short prompt, and append the time of each token."""
-    sampling = SamplingParams(max_tokens=max_tokens, ignore_eos=True)
-    async with engine.generate(GenerationRequest(prompt_ids=tokens(1, 8), sampling=sampling)) as events:
-        async for event in events:
-            if isinstance(event, TokenEvent):
-                times_s.append(trio.current_time())
 
 
 async def prefill_until_cancelled(engine, seed, task_status):
@@ -582,6 +475,34 @@ def arriving(lengths, apart_s):
     return case
 
 
+@pytest.fixture
+def held_without_limit(monkeypatch):
+    monkeypatch.setattr(step_planner, "HELD_S_MAX", math.inf)
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_responses_that_wait_for_the_rest_of_a_burst_get_a_token_every_second(on_a_mesh, monkeypatch, count):
+    pauses_s = []
+
+    async def respond(engine, seed):
+        times_s = []
+        await note_tokens(engine, times_s, 40, tokens(seed, 96))
+        pauses_s.extend(later - earlier for earlier, later in pairwise(times_s))
+
+    async def case(engine, _mesh):
+        async with trio.open_nursery() as nursery:
+            for seed in range(24):
+                nursery.start_soon(respond, engine, seed)
+        return trio.current_time()
+
+    took_s = on_a_mesh(case, [1] * count)
+    assert max(pauses_s) < 3  # A layer of a chunk, and the step itself, come on top.
+    monkeypatch.setattr(step_planner, "HELD_S_MAX", math.inf)
+    assert took_s < 1.05 * on_a_mesh(case, [1] * count)
+    assert max(pauses_s) > 5
+
+
+@pytest.mark.usefixtures("held_without_limit")
 @pytest.mark.parametrize("count", [1, 2])
 def test_prompts_that_arrive_together_share_all_decode_steps(on_a_mesh, monkeypatch, count):
     sizes = decode_batches(monkeypatch)
@@ -589,12 +510,14 @@ def test_prompts_that_arrive_together_share_all_decode_steps(on_a_mesh, monkeypa
     assert sizes == [6 // count] * 8 * count
 
 
+@pytest.mark.usefixtures("held_without_limit")
 def test_so_do_many_short_ones(on_a_mesh, monkeypatch):
     sizes = decode_batches(monkeypatch)
     on_a_mesh(arriving([96] * 16, 0.02))
     assert sizes == [16] * 8
 
 
+@pytest.mark.usefixtures("held_without_limit")
 def test_they_do_so_although_peers_are_slow_to_look_for_a_prefix(on_a_mesh, monkeypatch):
     async def gather(*_):
         await trio.sleep(next(waits_s))
