@@ -213,6 +213,7 @@ def _with_gossip(peer: PeerStatus, view: NodeView | None) -> PeerStatus:
             cpu_taken_percent=load.cpu_taken_percent,
             disk_problem=load.disk_problem,
             memory_offer=load.offer,
+            gpu_served_share=None if load.gpu_served_percent is None else load.gpu_served_percent / 100,
         )
     speed = {"expert_call_us": info.expert_call_us, "read_bytes_per_s": info.read_bytes_per_s}
     return replace(peer, software=info.software, slowdown=info.slowdown_percent / 100, **speed, **asdict(info.hardware))
@@ -294,7 +295,13 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
         kv_cache=None if worker.kv is None else worker.kv.status(),
         groups=None if worker.groups is None else worker.groups.status(),
         gpu_warning=worker.engine.backend.gpu_warning,
-        gpu=None if gpu is None else GpuStatus(**gpu._asdict(), memory_bytes_per_s=worker.rates.memory_bytes_per_s),
+        gpu=None
+        if gpu is None
+        else GpuStatus(
+            **gpu._asdict(),
+            memory_bytes_per_s=worker.rates.memory_bytes_per_s,
+            served_share=worker.engine.backend.gpu_served_share,
+        ),
         agreement=AgreementStatus(digest=view.holder_digest().hex(), equal=not differ, differ=differ),
         spot_checks=None
         if checks is None

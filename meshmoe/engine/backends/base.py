@@ -675,6 +675,19 @@ class Backend(ABC):
         return ()
 
     @property
+    def gpu_served_share(self) -> float | None:
+        """The share of the recent expert calls in decode that GPUs served; None before any. Safe on any thread."""
+        return None
+
+    @property
+    def expert_scores(self) -> NDArray[np.float64] | None:
+        """A copy of the ``[MoE layers, experts]`` scores by which GPUs keep experts, or None. Safe on any thread."""
+        return None
+
+    def restore_expert_scores(self, scores: NDArray[np.float64]) -> None:  # noqa: B027
+        """Continue from the `expert_scores` of an earlier run. Safe on any thread."""
+
+    @property
     def pipelines(self) -> tuple[Pipeline, ...]:
         """The usual route."""
         return self.routes.usual
