@@ -111,11 +111,11 @@ class StepPlanner:
             queue.held_until_s = min(queue.held_until_s, perf_counter() + HELD_S_MAX)
         if prefill is not None or (is_held and not is_due):
             return prefill
-        step = self._next_decode(queue, decoding)
-        if step is not None and not is_held:
-            for request in step.requests:
+        decode = self._next_decode(queue, decoding)
+        if decode is not None and not is_held:
+            for request in decode.requests:
                 request.is_streaming = True
-        return step or self._next_ahead()
+        return decode or self._next_ahead()
 
     def check_held_responses(self) -> None:
         """Have those that are due decoded, which no worker would notice during a chunk. Safe on any thread."""
