@@ -350,7 +350,9 @@ INLINE_FN void merge_chunks(GpuAttention a) {
             thread < count ? load_four(part_of(a, head, first + thread)) : float4{NOTHING_SEEN, 0, 0, 0};
         float warp_top;
         Softmax own = {fmaxf(max_before(summary.x, &warp_top), softmax.top), 0};
-        warp_tops[warp_index()] = warp_top;
+        if (warp_lane() == 0) {
+            warp_tops[warp_index()] = warp_top;
+        }
         __syncthreads();
         for (int i = 0; i < threads / 32; i++) {
             own.top = i < warp_index() ? fmaxf(own.top, warp_tops[i]) : own.top;
