@@ -34,8 +34,8 @@ from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
 from meshmoe.core.system import UserDir, system
 from meshmoe.core.tcp import has_listener
 from meshmoe.core.units import format_size
-from meshmoe.native.cuda import CudaGpu
-from meshmoe.native.gpu import GpuError
+from meshmoe.native.cuda import CudaGpu, gpu_count
+from meshmoe.native.gpu import RESERVE_BYTES_MIN, GpuError
 from meshmoe.native.vulkan import api as vulkan_api
 from meshmoe.native.vulkan.device import VulkanGpu
 from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
@@ -239,9 +239,7 @@ def _gpus() -> Iterator[Finding]:
     found = list[Finding]()
     none = None
     try:
-        gpus = [CudaGpu()]
-        gpus += [CudaGpu(number) for number in range(1, gpus[0].count)]
-        found += map(_gpu, gpus)
+        found += map(_cuda_gpu, range(max(1, gpu_count())))
     except GpuError as error:
         none = Finding(_GPU, "ok" if error.no_gpu else "note", f"none: {error}")
     found += _vulkan_gpus(without_nvidia=any(finding.state == "ok" for finding in found))
@@ -250,6 +248,13 @@ def _gpus() -> Iterator[Finding]:
     elif none is not None and none.state != "ok":
         yield none
     yield from found
+
+
+def _cuda_gpu(number: int) -> Finding:
+    try:
+        return _gpu(CudaGpu(number))
+    except GpuError as error:
+        return Finding(_GPU, "note", f"number {number}, not used", str(error))
 
 
 def _vulkan_gpus(*, without_nvidia: bool) -> Iterator[Finding]:
@@ -274,7 +279,8 @@ def _gpu(gpu: CudaGpu | VulkanGpu) -> Finding:
 
     words = gpu.name
     try:
-        words += f", {format_size(gpu.free_bytes())} free of {format_size(gpu.memory_bytes)}"
+        free_bytes = gpu.free_bytes()
+        words += f", {format_size(free_bytes)} free of {format_size(gpu.memory_bytes)}"
         if isinstance(gpu, CudaGpu):
             words += f" at {gpu.rate_bytes_per_s() / 1e9:,.0f} GB/s"
         gpu_probe.load_probe(gpu)
@@ -285,6 +291,9 @@ def _gpu(gpu: CudaGpu | VulkanGpu) -> Finding:
         return Finding(_GPU, "note", f"{words}, not used", f"its bits differ from the CPU's in {', '.join(wrong)}")
     if problems := gpu_probe.known_problems(gpu):
         return Finding(_GPU, "note", words, problems[0])
+    if free_bytes <= RESERVE_BYTES_MIN:
+        advice = f"a node that starts now cannot use it, because {format_size(RESERVE_BYTES_MIN)} must stay free"
+        return Finding(_GPU, "note", words, f"{advice}: stop the programs that use its memory")
     if gpu.integrated:
         words += ", shared with the CPU"
         if isinstance(gpu, VulkanGpu) and not vulkan_api.is_worth_using(gpu.adapter):

@@ -62,6 +62,9 @@ MORE_FUNCTIONS = {
 """The CUDA graph functions, which speed up decode steps. A device has all of them or none."""
 
 
+RESERVE_BYTES_MIN = 512 << 20
+"""The least memory that a node leaves free on a GPU, for working buffers and other programs."""
+
 NO_GPU = 100
 """The driver's error code for a machine without a GPU."""
 

@@ -42,7 +42,7 @@ def test_a_driver_that_lacks_a_function_is_named(lacking, tmp_path, monkeypatch)
 def test_compiled_kernels_are_kept_whole_and_bounded(tmp_path, monkeypatch):
     made = []
     monkeypatch.setattr(cuda, "cache_dir", lambda: tmp_path)
-    monkeypatch.setattr(cuda, "compiler_version", lambda: 13)
+    monkeypatch.setattr(cuda, "_compiler_release", lambda: "13.0")
     monkeypatch.setattr(cuda, "translate", lambda source, kind: made.append((source, kind)) or source.encode() * 100)
     for _ in range(2):
         assert cuda.compiled("one", "sm_86") == b"one" * 100
@@ -62,12 +62,14 @@ def test_compiled_kernels_are_kept_whole_and_bounded(tmp_path, monkeypatch):
     assert len(left) == 3 and path not in left
 
 
-def test_kernels_are_compiled_where_the_cache_cannot_be_written(tmp_path, monkeypatch):
+def test_kernels_are_compiled_once_where_the_cache_cannot_be_written(tmp_path, monkeypatch):
+    made = []
     (tmp_path / "kernels").write_text("a file")
     monkeypatch.setattr(cuda, "cache_dir", lambda: tmp_path)
-    monkeypatch.setattr(cuda, "compiler_version", lambda: 13)
-    monkeypatch.setattr(cuda, "translate", lambda source, kind: source.encode())
-    assert cuda.compiled("one", "sm_86") == b"one"
+    monkeypatch.setattr(cuda, "_compiler_release", lambda: "13.0")
+    monkeypatch.setattr(cuda, "translate", lambda source, kind: made.append(source) or source.encode())
+    assert cuda.compiled("one", "sm_86") == cuda.compiled("one", "sm_86") == b"one"
+    assert made == ["one"]
 
 
 @pytest.mark.parametrize(
@@ -103,7 +105,7 @@ def test_a_source_that_is_being_compiled_ahead_is_not_compiled_again(tmp_path, m
         return source.encode()
 
     monkeypatch.setattr(cuda, "cache_dir", lambda: tmp_path)
-    monkeypatch.setattr(cuda, "compiler_version", lambda: 13)
+    monkeypatch.setattr(cuda, "_compiler_release", lambda: "13.0")
     monkeypatch.setattr(cuda, "translate", translate)
     cuda.compile_ahead(["one"], "sm_86")
     assert has_begun.wait(60)

@@ -19,6 +19,7 @@ from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
 from meshmoe.memory import needs
 from meshmoe.memory.division import CONTEXT_TOKENS_WANTED, TRUNK_SHARE_MIN, NodeMemory, divide_memory
+from meshmoe.native.gpu import RESERVE_BYTES_MIN as RESERVE_BYTES_MIN
 from meshmoe.native.gpu import Device, GpuError
 
 _WORKING_BYTES_MAX = 3 << 30
@@ -31,9 +32,8 @@ WORKING_SHARE = _WORKING_BYTES_MAX / (_WORKING_BYTES_MAX + _MARGIN_BYTES_MAX)
 """The share of a reserve that is for working buffers."""
 
 _RESERVE_SHARE = 0.1
-RESERVE_BYTES_MIN = 512 << 20
-"""Where memory is scarce, the reserve is cut to this share of what is free, but not below this size. Passes then have
-fewer rows, which costs less speed than moving weights off the GPU would."""
+"""Where memory is scarce, the reserve is cut to this share of what is free, but not below `RESERVE_BYTES_MIN`.
+Passes then have fewer rows, which costs less speed than moving weights off the GPU would."""
 
 _KV_SHARE_MIN = 0.5
 """The least that remains of an automatic KV cache for the sake of a GPU with many of the layers with full attention."""
