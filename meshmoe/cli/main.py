@@ -188,9 +188,12 @@ def main() -> None:
 
 
 def _has_abandoned_thread() -> bool:
-    """Return whether one of trio's threads still works for a task that was cancelled, such as on an image."""
+    """Return whether a thread still works for nobody, and Python would wait for it or abort.
+
+    That is one of trio's whose task was cancelled, such as on an image, or one inside NVIDIA's driver or compiler.
+    """
     frames = (frame for top in sys._current_frames().values() for frame, _ in traceback.walk_stack(top))
-    return any(frame.f_globals.get("__name__") == "trio._threads" for frame in frames)
+    return any(frame.f_globals.get("__name__") in ("trio._threads", "meshmoe.native.cuda") for frame in frames)
 
 
 def _exit_without_finalizing(code: int) -> None:

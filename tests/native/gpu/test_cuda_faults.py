@@ -4,6 +4,7 @@ import ctypes
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -122,3 +123,31 @@ def test_a_new_minor_release_of_the_compiler_reuses_no_code_and_no_self_test(mac
         assert cuda.compiled("one", "sm_86") == f"13.{minor}".encode()
         identities.add(cuda.CudaGpu().identity)
     assert len(identities) == 2
+
+
+NEVER_ENDS = """
+import sys, threading
+from meshmoe.cli import main
+from meshmoe.native import cuda
+
+has_begun = threading.Event()
+
+def block(*_):
+    has_begun.set()
+    threading.Event().wait()
+
+def command():
+    {call}
+    has_begun.wait()
+    sys.exit(130)
+
+cuda.open_gpus = cuda.compiled = block
+main.cli = command
+main.main()
+"""
+
+
+@pytest.mark.parametrize("call", ["cuda.start_driver()", "cuda.compile_ahead(['one'], 'sm_86')"])
+def test_an_interrupted_start_does_not_wait_for_work_that_was_begun_ahead(call):
+    done = subprocess.run([sys.executable, "-c", NEVER_ENDS.format(call=call)], capture_output=True, timeout=120)
+    assert (done.returncode, done.stderr) == (130, b"")
