@@ -283,7 +283,7 @@ def differences(family: str, *devices: Device, chunks: int = 0) -> list[str]:
     return found
 
 
-def kv_bytes_for(model: LoadedModel, tokens: int) -> int:
+def _kv_bytes(model: LoadedModel, tokens: int) -> int:
     """Size a KV cache for ``tokens`` tokens, and for the states and snapshots of 20 sequences, which get half of it."""
     assert model.native is not None
     return 2 * (model.cache.bytes_for(tokens) + 40 * model.native.state_bytes)
@@ -292,7 +292,7 @@ def kv_bytes_for(model: LoadedModel, tokens: int) -> int:
 def passes(residents: ResidentExperts, model: LoadedModel, threads: int) -> Iterator[tuple[str, Tensor, Tensor]]:
     """Run forward passes of all sizes, and yield the name, logits and hidden states of each."""
     rng = random.Random(2)
-    room_bytes = kv_bytes_for(model, BITS_FAR + 2 * sum(BITS_PASSES) + 20 * BLOCK_TOKENS)
+    room_bytes = _kv_bytes(model, BITS_FAR + 2 * sum(BITS_PASSES) + 20 * BLOCK_TOKENS)
     with ThreadPool(threads) as pool:
         engine = NativeBackend(residents, None, room_bytes, pool)
         job: Job = _Alone()  # type: ignore[assignment]
@@ -536,7 +536,7 @@ def _measure(
         tell(f"{path.stem}: rows beyond its context of {model.context_length:,} tokens are left out")
     if not rows:
         return []
-    kv_bytes = kv_bytes_for(model, max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for _, texts, tokens in rows))
+    kv_bytes = _kv_bytes(model, max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for _, texts, tokens in rows))
     limits = EngineLimits(threads=trial.threads, kv_cache_bytes=kv_bytes)
     theirs = dict[RowName, float]()
     figures = list[GpuFigure]()

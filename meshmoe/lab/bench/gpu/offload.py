@@ -261,7 +261,7 @@ def measure_offload(open_gpu: Callable[[], Device], trial: OffloadTrial, tell: P
         _require_fit(model, trial)
         pool = resident_pool(model, checkpoint)
         pool.ram_bytes = ram_bytes
-        limits = EngineLimits(threads=trial.threads, kv_cache_bytes=model.cache.bytes_for(trial.context_tokens))
+        limits = EngineLimits(threads=trial.threads, context_tokens=trial.context_tokens)
 
         async def run() -> list[OffloadFigure]:
             async with open_engine(model, pool, limits=limits) as engine:
