@@ -60,7 +60,10 @@ INLINE_FN void attend_floats(const GpuAttention &a) {
             values[thread] =
                 floats_at(a, row, true, kv, position) + position % PAGE * (a.latent ? a.head_dim : a.value_dim);
         }
-        warp_tops[warp_index()] = warp_max_float(score);
+        const float warp_top = warp_max_float(score);
+        if (warp_lane() == 0) {
+            warp_tops[warp_index()] = warp_top;
+        }
         __syncthreads();
         const float earlier = top;
         for (int i = 0; i < CHUNK / 32; i++) {
