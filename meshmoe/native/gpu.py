@@ -41,12 +41,16 @@ FUNCTIONS = {
     "unpin": "cuMemFreeHost",
     "copy": "cuMemcpyDtoDAsync_v2",
     "fill": "cuMemsetD8Async",
+}
+"""The driver's functions as CUDA calls them."""
+
+EVENT_FUNCTIONS = {
     "new_event": "cuEventCreate",
     "drop_event": "cuEventDestroy_v2",
     "query": "cuEventQuery",
     "follow": "cuStreamWaitEvent",
 }
-"""The driver's functions as CUDA calls them."""
+"""The functions that let uploads overlap kernels. A device has all of them, and an ``upload_stream``, or none."""
 
 PINNING_FUNCTIONS = {"lock": "cuMemHostRegister_v2", "unlock": "cuMemHostUnregister"}
 """The functions that pin existing memory, so that uploads need no staging copy. A device has both or neither."""
@@ -125,7 +129,7 @@ class Device(Protocol):
 
     Attributes:
         name: The name shown to users.
-        driver: The driver's `FUNCTIONS`, and perhaps its `MORE_FUNCTIONS`.
+        driver: The driver's `FUNCTIONS`, and perhaps the other groups of functions.
         memory_bytes: Total GPU memory.
         integrated: Whether the GPU shares the machine's RAM (unified memory).
     """

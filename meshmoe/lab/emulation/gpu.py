@@ -14,7 +14,7 @@ from uuid import uuid4
 
 from meshmoe.core.files import cache_dir
 from meshmoe.native.build import SOURCES, source_files
-from meshmoe.native.gpu import FUNCTIONS, MORE_FUNCTIONS, PINNING_FUNCTIONS, DriverTable, GpuError
+from meshmoe.native.gpu import EVENT_FUNCTIONS, FUNCTIONS, MORE_FUNCTIONS, PINNING_FUNCTIONS, DriverTable, GpuError
 from meshmoe.native.gpu_sources import KERNELS
 
 _FLAGS = (
@@ -45,7 +45,7 @@ class EmulatedGpu:
         compiled = self._compile(Path(__file__).with_name("gpu_driver.h").read_text().replace("#pragma once", ""))
         with NamedTemporaryFile(dir=compiled.parent) as own:  # a copy has its own count of memory, and its own failure
             self._library = CDLL(shutil.copyfile(compiled, own.name))
-        self._offer(FUNCTIONS | PINNING_FUNCTIONS | {"launch_early": "cuLaunchKernelEx"})
+        self._offer(FUNCTIONS | EVENT_FUNCTIONS | PINNING_FUNCTIONS | {"launch_early": "cuLaunchKernelEx"})
         self.take(0)
 
     def _offer(self, functions: Mapping[str, str]) -> None:

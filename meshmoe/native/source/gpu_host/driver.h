@@ -19,10 +19,12 @@ typedef struct {
     int (*unpin)(void *);
     int (*copy)(uint64_t, uint64_t, size_t, void *);
     int (*fill)(uint64_t, unsigned char, size_t, void *);
+    /* Further events. Null if unsupported; everything then goes through `stream` and `event`. */
     int (*new_event)(void **, unsigned);
     int (*drop_event)(void *);
-    int (*query)(void *);                    /* DRIVER_NOT_READY until an event has happened */
-    int (*follow)(void *, void *, unsigned); /* makes a stream wait for an event */
+    int (*query)(void *); /* DRIVER_NOT_READY until an event has happened */
+    /* Makes a stream wait for an event. Null if there is only one stream, so that copies cannot overlap kernels. */
+    int (*follow)(void *, void *, unsigned);
     /* Pin memory that exists already, and undo that. Null if unsupported. */
     int (*lock)(void *, size_t, unsigned);
     int (*unlock)(void *);
@@ -42,7 +44,7 @@ typedef struct {
     void *context;
     void *stream;
     void *event;
-    void *upload_stream;    /* for experts; the same as `stream` if copies cannot overlap kernels */
+    void *upload_stream;    /* for experts; `stream` takes its place if there is no `follow` */
     int64_t shared_bytes;   /* the most shared memory per thread block */
     int64_t compiled_bytes; /* the kernels' SHARED_BYTES, if they were compiled for less than that; otherwise 0 */
     int64_t multiprocessors;

@@ -107,10 +107,18 @@ static void *pinned_for_kernels(const Gpu *c, const void *at) {
 }
 /* Return the event at this place, which is created at its first use. */
 static void *event_at(Gpu *c, void **place) {
+    if (!c->driver.new_event) {
+        return c->driver.event; /* a wait for it then also waits for later commands */
+    }
     if (!*place) {
         TRY(c->driver.new_event(place, EVENT_WITHOUT_TIMING));
     }
     return *place;
+}
+static void follow_event(Gpu *c, void *stream, void *event) {
+    if (c->driver.follow) {
+        TRY(c->driver.follow(stream, event, 0));
+    }
 }
 static int divide_up(int a, int b) { return (a + b - 1) / b; }
 /* Copy to or from pinned memory: large copies through the driver, and small ones in a single kernel. */

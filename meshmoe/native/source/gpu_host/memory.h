@@ -522,6 +522,7 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         return 0;
     }
     c->driver = *driver;
+    c->driver.upload_stream = driver->follow ? driver->upload_stream : driver->stream;
     c->model = m;
     c->kernels = kernels;
     c->layers = calloc(layers, sizeof(Layer));

@@ -171,7 +171,7 @@ static int query_event(Vulkan *v, const VulkanEvent *event) {
     return v->finished < event->receipt ? DRIVER_NOT_READY : await_receipt(v, event->receipt);
 }
 
-/* -- the driver's functions: the context and both streams are all the Vulkan --------------------------------------- */
+/* -- the driver's functions: the context and the stream are both the Vulkan ---------------------------------------- */
 
 static int vulkan_launch(void *kernel, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned threads_y,
                          unsigned threads_z, unsigned shared_bytes, void *stream, void **arguments, void **more) {
@@ -227,7 +227,6 @@ static int vulkan_drop_event(void *event) {
     free(event);
     return 0;
 }
-static int vulkan_follow(void *stream, void *event, unsigned flags) { return 0; } /* the one queue keeps its order */
 static int vulkan_enter(void *context) {
     current_vulkan = context;
     return 0;
@@ -381,7 +380,6 @@ int meshmoe_vulkan_open(const VulkanSetup *setup, Driver *driver) {
                        .new_event = vulkan_new_event,
                        .drop_event = vulkan_drop_event,
                        .query = vulkan_query,
-                       .follow = vulkan_follow,
                        .capture = vulkan_capture,
                        .captured = vulkan_captured,
                        .make_graph = vulkan_make_graph,
@@ -392,8 +390,7 @@ int meshmoe_vulkan_open(const VulkanSetup *setup, Driver *driver) {
                        .expect_work = vulkan_expect_work,
                        .context = v,
                        .stream = v,
-                       .event = &v->event,
-                       .upload_stream = v};
+                       .event = &v->event};
     return 0;
 }
 /* Return a kernel for `launch`, or null. `tables` is the GPU address of its constant tables. */

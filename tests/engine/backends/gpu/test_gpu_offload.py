@@ -23,6 +23,7 @@ from meshmoe.lab.bench.gpu.measure import equal_shares, fill, resident_pool
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.gpu import EVENT_FUNCTIONS, PINNING_FUNCTIONS
 from meshmoe.native.matrix import Matrix
 from tests.engine.backends.gpu.gpu_offload import (
     RestlessPolicy,
@@ -334,6 +335,16 @@ def test_two_gpus_each_swap_and_pin_the_experts_of_their_own_layers(qwen):
             assert layers.gpu.measures.arrived > 0
             assert {expert.layer for expert in layers.placed} <= set(layers.layers)
         assert sum(layers.experts.pinned.size_bytes for layers in residents.gpus) == pool.used_bytes
+
+
+def test_a_driver_with_one_stream_and_one_event_offloads_too(qwen):
+    model, pool = qwen
+    gpu = _late_gpu()
+    for name in EVENT_FUNCTIONS | PINNING_FUNCTIONS:
+        setattr(gpu.driver, name, None)
+    with closing(_restless(offloading(model, pool, gpu))) as residents:
+        assert differing_passes(residents, model, pool, [[20], [20], *STEPS, [20], *STEPS]) == []
+        assert residents.gpus[0].gpu.measures.arrived > 0
 
 
 def test_the_gpus_experts_follow_a_replayed_text(qwen):

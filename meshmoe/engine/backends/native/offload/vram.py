@@ -88,7 +88,7 @@ class VramExperts:
         self._gpu = gpu
         self._layers = layers
         self._scores = scores
-        self._overlaps = device.driver.upload_stream != device.driver.stream
+        self._overlaps = bool(device.driver.follow)
         self._kept: Mapping[ExpertId, Expert] = {}
         self._layer_bytes = np.zeros(len(layers), np.int64)
         """The size of one expert in each MoE layer."""

@@ -118,10 +118,10 @@ static void feed_group(Gpu *c, const Workspace *b, int at, const int32_t *guests
     }
     g->next++;
     TRY(c->driver.await(uploaded)); /* the group before the last had this staging buffer */
-    TRY(c->driver.follow(c->driver.upload_stream, computed, 0));
+    follow_event(c, c->driver.upload_stream, computed);
     send_guests(c, b, at, guests, count, to, c->staged[STAGED_GUESTS] + stage * g->buffer_bytes);
     TRY(c->driver.record(uploaded, c->driver.upload_stream));
-    TRY(c->driver.follow(c->driver.stream, uploaded, 0));
+    follow_event(c, c->driver.stream, uploaded);
     GpuTiling tiling = tiling_of(c, at, b->count, pairs, count);
     tiling.experts = (const GpuExpert *)(uintptr_t)to;
     launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &tiling);
@@ -189,7 +189,7 @@ static int stream_called(Gpu *c, const Workspace *b, int at, const int32_t *call
     const double began_s = now_s();
     feed_guests(c, b, at, guests, count, called);
     if (trial && !c->error) {
-        TRY(c->driver.await(c->guests.uploaded[(c->guests.next - 1) % 2]));
+        TRY(c->driver.await(event_at(c, c->guests.uploaded + (c->guests.next - 1) % 2)));
         least_time(&c->measures.send_s, began_s, (double)(count * expert_bytes(c->forms + at)));
         c->streamed++;
     }

@@ -138,13 +138,13 @@ static void close_uploads(Gpu *c) {
 static void send_upload(Gpu *c, Uploads *u) {
     const Upload *one = upload_at(u, u->sent);
     void *stream = c->driver.upload_stream;
-    void *event = one->to ? event_at(c, u->events + u->sent % u->stage_count) : 0;
-    if (event && one->is_direct) {
-        send_expert(c, one->expert, one->to, stream);
-    } else if (event) {
-        TRY(c->driver.send(one->to, stage_of(u, u->sent), (size_t)expert_bytes(one->expert), stream));
-    }
-    if (event) {
+    void *event = event_at(c, u->events + u->sent % u->stage_count);
+    if (one->to && !c->error) {
+        if (one->is_direct) {
+            send_expert(c, one->expert, one->to, stream);
+        } else {
+            TRY(c->driver.send(one->to, stage_of(u, u->sent), (size_t)expert_bytes(one->expert), stream));
+        }
         TRY(c->driver.record(event, stream));
     }
     u->sent += !c->error;
@@ -154,8 +154,8 @@ static int is_copied(Gpu *c, Uploads *u, int waits) {
     if (!upload_at(u, u->copied)->to) {
         return 1;
     }
-    void *event = u->events[u->copied % u->stage_count];
-    const int state = waits ? c->driver.await(event) : c->driver.query(event);
+    void *event = event_at(c, u->events + u->copied % u->stage_count);
+    const int state = waits || !c->driver.query ? c->driver.await(event) : c->driver.query(event);
     TRY(state == DRIVER_NOT_READY ? 0 : state);
     return !state;
 }
