@@ -43,7 +43,7 @@ from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
 from meshmoe.engine.runtime.job import Job
-from meshmoe.native.gpu import MORE_FUNCTIONS, Device, GpuError
+from meshmoe.native.gpu import EVENT_FUNCTIONS, MORE_FUNCTIONS, PINNING_FUNCTIONS, Device, GpuError
 from meshmoe.native.gpu_probe import (
     SELF_TEST_VARIABLE,
     SelfTestResult,
@@ -200,8 +200,9 @@ def _fault_of(compare: Callable[[], str]) -> str:
 
 
 def _use_plain_launches(devices: Sequence[Device]) -> bool:
-    """Turn off overlapped launches, the kernels that need them, and CUDA graphs. Returns whether any was on."""
-    fields = [(device.driver, name) for device in devices for name in ("launch_early", *MORE_FUNCTIONS)]
+    """Turn off CUDA graphs, and launches and uploads that overlap. Returns whether any was on."""
+    names = "launch_early", *MORE_FUNCTIONS, *EVENT_FUNCTIONS, *PINNING_FUNCTIONS
+    fields = [(device.driver, name) for device in devices for name in names]
     was_on = any(getattr(driver, name) for driver, name in fields)
     for driver, name in fields:
         setattr(driver, name, None)
