@@ -8,7 +8,8 @@ import torch
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import ResidentExperts
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.native.gpu import DriverTable, NoCompilerError, _trunk_modules
+from meshmoe.native.gpu import DriverTable, NoCompilerError
+from meshmoe.native.gpu_sources import trunk_modules
 from meshmoe.native.library import Kind
 from meshmoe.native.vulkan import compiler
 from meshmoe.native.vulkan.translator.kernel import Kernel, translate
@@ -52,7 +53,7 @@ def test_installed_kernels_serve_a_model(family, sizes, translated, tmp_path):
     model = load_model(make(tmp_path / "model", family, sizes), torch.bfloat16, "lean")
     residents = ResidentExperts(model.native, ExpertPool(1))
     driver = DriverTable(shared_bytes=64 << 10, compiled_bytes=compiler.SHARED_BYTES)
-    for module in _trunk_modules(residents.model, [Kind.Q6_K, Kind.Q4_K], driver):
+    for module in trunk_modules(residents.model, [Kind.Q6_K, Kind.Q4_K], driver):
         compiler.compiled(module.source, "PORTABLE")
     assert translated == []
 

@@ -276,6 +276,8 @@ def differences(family: str, *devices: Device, chunks: int = 0) -> list[str]:
         expected = list(outputs(ResidentExperts(model.native, pool), ids, chunks))
         for where, room_bytes in (("", 2 * pool.used_bytes), (" with half of the experts", pool.used_bytes // 2)):
             residents = GpuResidentExperts(model.native, pool, equal_shares(model.native, room_bytes, *devices))
+            while fill(residents):
+                pass
             pairs = zip(outputs(residents, ids, chunks), expected, strict=True)
             found += [f"output {at}{where}" for at, (ours, theirs) in enumerate(pairs) if not torch.equal(ours, theirs)]
             if not residents.placed or (len(residents.placed) < len(model.experts)) != bool(where):

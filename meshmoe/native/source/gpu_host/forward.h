@@ -145,11 +145,14 @@ static int suits_graphs(const Gpu *c, const Workspace *b, int begin, int end) {
     }
     return found;
 }
-/* Drop the graphs that can never be replayed. If the others have too many segments, drop those too. */
-static void make_room_for_graph(Gpu *c) {
+/* Drop the graphs that can never be replayed, and the others too if they have too many segments. Returns whether there
+ * was any graph. */
+static int make_room_for_graph(Gpu *c) {
     enum { SEGMENTS_MAX = 1024 };
     int segments = 0;
+    int found = 0;
     for (Graph *one = c->graphs; one < c->graphs + GRAPHS; one++) {
+        found |= one->count > 0;
         if (one->of.memory != c->memory) {
             drop_graph(c, one);
         }
@@ -158,6 +161,7 @@ static void make_room_for_graph(Gpu *c) {
     if (segments > SEGMENTS_MAX) {
         drop_graphs(c);
     }
+    return found;
 }
 /* Call forward_layers() to record a graph, which computes nothing, or to replay it. */
 static int forward_segments(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
@@ -190,15 +194,16 @@ static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const in
         return found;
     }
     c->graph = graph;
+    int had_others = 0;
     if (!graph->count) {
-        make_room_for_graph(c);
+        had_others = make_room_for_graph(c);
         forward_segments(c, b, begin, end, wanted, count, layer_back, RECORDING);
         b->visit = 0;
         c->picks_gpu = 0;
     }
     if (c->error) { /* either the other graphs take all of their memory, or this driver has no graphs */
-        drop_graph(c, graph);
-        c->driver.capture = c->error == DRIVER_OUT_OF_MEMORY && drop_graphs(c) ? c->driver.capture : 0;
+        drop_graphs(c);
+        c->driver.capture = c->error == DRIVER_OUT_OF_MEMORY && had_others ? c->driver.capture : 0;
         c->error = 0;
         return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
     }

@@ -412,14 +412,10 @@ static void drop_graph(Gpu *c, Graph *graph) {
     graph->segments = 0;
     graph->count = 0;
 }
-/* Drop all graphs, and return whether there was any. */
-static int drop_graphs(Gpu *c) {
-    int found = 0;
+static void drop_graphs(Gpu *c) {
     for (Graph *one = c->graphs; one < c->graphs + GRAPHS; one++) {
-        found |= one->count > 0;
         drop_graph(c, one);
     }
-    return found;
 }
 static void drop_events(Gpu *c, void **events, int count) {
     for (int i = 0; i < count; i++) {
@@ -428,15 +424,8 @@ static void drop_events(Gpu *c, void **events, int count) {
         }
     }
 }
-static void close_uploads(Gpu *c);
-void meshmoe_gpu_free(Gpu *c) {
-    if (!c) {
-        return;
-    }
-    if (c->driver.enter) {
-        c->driver.enter(c->driver.context);
-    }
-    close_uploads(c);
+/* Free all but the uploads, which meshmoe_gpu_free() ends first. */
+static void free_gpu(Gpu *c) {
     drop_events(c, c->guests.uploaded, 2);
     drop_events(c, c->guests.computed, GUEST_BUFFERS_MAX);
     drop_graphs(c);
@@ -638,7 +627,7 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
     if (!c->error) {
         return c;
     }
-    meshmoe_gpu_free(c);
+    free_gpu(c);
     return 0;
 }
 /* Return the size of a part of the trunk. */

@@ -134,6 +134,16 @@ static void close_uploads(Gpu *c) {
     pthread_mutex_destroy(&u->lock);
     free(u);
 }
+void meshmoe_gpu_free(Gpu *c) {
+    if (!c) {
+        return;
+    }
+    if (c->driver.enter) {
+        c->driver.enter(c->driver.context);
+    }
+    close_uploads(c);
+    free_gpu(c);
+}
 
 static void send_upload(Gpu *c, Uploads *u) {
     const Upload *one = upload_at(u, u->sent);
