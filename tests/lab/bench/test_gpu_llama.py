@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.gpu.llama import LlamaBench, llama_directory
-from meshmoe.lab.bench.gpu.measure import GpuFigure, GpuReport, GpuTrial, _parts, _rate, parse_row
+from meshmoe.lab.bench.gpu.measure import GpuFigure, GpuReport, GpuTrial, _parts, decode_rate, parse_row
 
 SINGLE = """case "$*" in
 *"-ngl 99 -fa 1 -t 3 -ncmoe 24 -p 0 -n 8 -d 64 "*) echo '{"n_prompt": 0, "n_depth": 64, "samples_ts": [ 1, 300 ]}';;
@@ -69,4 +69,4 @@ def test_a_row_has_the_ratio():
 
 
 def test_tokens_that_come_together_do_not_flatter_the_rate():
-    assert _rate([[0.5, 2.0, 2.0, 3.0, 3.0], [1.0, 2.0, 2.0, 3.0, 3.0]]) == 4.0
+    assert decode_rate([[0.5, 2.0, 2.0, 3.0, 3.0], [1.0, 2.0, 2.0, 3.0, 3.0]]) == 4.0

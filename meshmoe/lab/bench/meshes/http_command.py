@@ -95,7 +95,7 @@ def http(
     if program is not None and (join or checkout):
         raise click.UsageError("--program replaces meshmoe, so give its flags with --program-options")
     if program is not None and link != "loopback":
-        raise click.UsageError("--link is only for meshmoe; `meshmoe bench rivals` gives llama.cpp such a link")
+        raise click.UsageError("--link is only for meshmoe: omit it, or use the benchmark `rivals`")
     if program is None and program_options:
         raise click.UsageError("--program-options needs --program")
     try:
