@@ -49,7 +49,7 @@ def test_published_shapes(shared_kib, compiled_kib):
             sketch.run(gpu, PASSES)
             assert too_large(gpu) == {}, (name, kind)
             launched |= gpu.most_bytes.keys()
-    without_dynamic_memory = {"scatter_row_", "give_row_", "add_narrow_", "cap_all_", "gate_ngram_", "add_ngrams_"}
+    without_dynamic_memory = {"give_row_", "add_narrow_", "cap_all_", "gate_ngram_", "add_ngrams_"}
     without_dynamic_memory |= {"gate_messages_", "restart_loop_", "begin_draft_", "draw_draft_"}
     assert set(GENERAL) - launched == without_dynamic_memory
 

@@ -18,6 +18,7 @@ it and prefills the running requests again.
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from ctypes import POINTER, c_int32, c_uint64, c_void_p, cast
@@ -101,8 +102,8 @@ class GpuResidentExperts(ResidentExperts):
         ]
         self._shares: tuple[float, ...] = ()
         self._restored: NDArray[np.float64] | None = None
-        self._last_scores = self.policy.scores
-        """Other threads read these, because the policy computes its own on demand."""
+        self._scores_lock = threading.Lock()
+        """Held while the policy's counts change, because other threads may compute its scores."""
         self._is_decoding = False
         self._has_stepped = False
         """Whether a pass has ended since the last refresh."""
@@ -135,8 +136,8 @@ class GpuResidentExperts(ResidentExperts):
     @property
     def expert_scores(self) -> NDArray[np.float64] | None:
         """See `ResidentExperts.expert_scores`."""
-        restored = self._restored
-        return (self._last_scores if restored is None else restored).copy()
+        with self._scores_lock:
+            return (self.policy.scores if self._restored is None else self._restored).copy()
 
     def restore_expert_scores(self, scores: NDArray[np.float64]) -> None:
         """See `ResidentExperts.restore_expert_scores`."""
@@ -291,7 +292,8 @@ class GpuResidentExperts(ResidentExperts):
         if chosen.shape[1] > ROWS_MAX and not self.offloads:  # a sample of the prompt is enough then
             chosen = chosen[:, -ROWS_MAX:]
             prompt_rows = None if prompt_rows is None else prompt_rows[-ROWS_MAX:]
-        self.policy.note(chosen, first, prompt_rows)
+        with self._scores_lock:
+            self.policy.note(chosen, first, prompt_rows)
         self._is_decoding = prompt_rows is None or not prompt_rows.all()
         self._has_stepped = True
         if self._is_decoding:
@@ -304,7 +306,8 @@ class GpuResidentExperts(ResidentExperts):
         if shares == self._shares:
             return
         self._shares = shares
-        self.policy.expect(shares)
+        with self._scores_lock:
+            self.policy.expect(shares)
         self._looked_s = -LOOK_S
         if any(shares):
             for layer, share in zip(self._at, shares, strict=True):
@@ -367,9 +370,9 @@ class GpuResidentExperts(ResidentExperts):
             there.check()
         now = perf_counter()
         if (restored := self._restored) is not None:
-            self.policy.restore(restored)
-            self._last_scores = restored
-            self._restored = None
+            with self._scores_lock:
+                self.policy.restore(restored)
+                self._restored = None
             self._looked_s = -LOOK_S
         looks = now - self._looked_s >= LOOK_S
         changed = self._seen is not self._kept
@@ -397,8 +400,6 @@ class GpuResidentExperts(ResidentExperts):
         self._seen = self._kept  # only now, because after an error the other GPUs have not seen the change
         if looks:
             self._update_loan_rows()
-        if looks or (has_stepped and self.offloads):
-            self._last_scores = self.policy.scores
 
 
 def on_gpus(
