@@ -147,6 +147,8 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     gpu_miss_percent: Annotated[int, Meta(ge=1, le=MISS_PERCENT_MAX)] = MISS_PERCENT_MAX
     """The expert calls that miss its GPU, in percent of the cost model's estimate for a GPU that follows the text.
     Nodes that omit this field keep the most used experts instead, which is the cost model's upper limit."""
+    cpu_kind: ShortText = ""
+    """Its CPU's model and its number of compute threads, to recognize identical machines by; empty if unknown."""
 
 
 DISK_PROBLEM_CHARS_MAX = 400

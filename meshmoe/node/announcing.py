@@ -82,6 +82,7 @@ def announce(
         kv_blocks_bytes=worker.kv_blocks_bytes if worker is not None else 0,
         memory=worker.memory.offer if worker is not None and worker.memory is not None else None,
         gpu_miss_percent=worker.rates.gpu_misses.miss_percent if worker is not None else 100,
+        cpu_kind=worker.rates.cpu_kind if worker is not None else "",
     )
     network.gossip.publish(info)
     if worker is None:

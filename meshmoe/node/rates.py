@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import cached_property
 
 import numpy as np
 import trio
@@ -91,6 +92,11 @@ class MeasuredRates:
         on_gpu = max(engine.backend.routes.gpu_shares or [gpu.experts / max(1, len(engine.pool.experts()))])
         expected = usual_miss_shares(self._placement.model, np.array(on_gpu))
         self.gpu_misses.add(served_share, float(expected), trio.current_time())
+
+    @cached_property
+    def cpu_kind(self) -> str:
+        """The same on all machines whose CPUs should prefill equally fast; empty if that is unknown."""
+        return self._speeds.cpu_kind(self._engine.backend.threads.size)
 
     @property
     def read_bytes_per_s(self) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import networkx as nx
@@ -33,6 +33,10 @@ from meshmoe.placement.settings import SETTINGS
 
 _UNMEASURED_SLOWER = 20.0
 """About how much slower the weakest machine of a home is than the strongest."""
+
+_NOISE_FACTOR_MAX = 1.5
+"""Identical machines have measured prefill speeds that differ by a factor of 1.36. A larger one has a lasting cause,
+such as a battery's power limit."""
 
 _SETTLE_S_MIN = 2.0
 """Even a single expert's move is signalled for this long, so that everything that polls the signal notices it."""
@@ -143,14 +147,15 @@ def planner_view_of(
 ) -> PlannerView:
     """Build one node's view from all nodes' gossip state. ``link`` returns its measurement of a link, if any."""
     serving = {name: view for name, view in views.items() if view.info is not None and view.info.state == "serving"}
-    rates = [view.info.read_bytes_per_s for view in serving.values() if view.info and view.info.read_bytes_per_s]
+    infos = [view.info for view in serving.values() if view.info is not None]
+    rates = [info.read_bytes_per_s for info in infos if info.read_bytes_per_s]
     usual = float(np.median(rates)) if rates else READ_BYTES_PER_S  # assumed for nodes that have not measured
     demand = {name: _demand(model, view) for name, view in serving.items()}
     graph: nx.Graph[NodeId] = nx.Graph()
     for name, view in serving.items():
         assert view.info is not None
         rows_per_s = float(demand[name].sum()) / int(model.layer_top_k.sum())
-        machine = _machine(model, view.info, usual)
+        machine = _machine(model, view.info, usual, _expert_rows_per_s(view.info, infos))
         graph.add_node(name, **{MACHINE_KEY: _with_load(machine, view.load or Load(0, 0), rows_per_s)})
     measured = {name: link(name) for name in views if name != me}
     own = {name: found or UNKNOWN for name, found in measured.items()}
@@ -206,7 +211,20 @@ def _add_exchanges(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) ->
                 graph.edges[one, other].update(always=True, exchange=(0.0, 0.0))
 
 
-def _machine(model: ModelBytes, info: NodeInfo, usual: float) -> Machine:
+def _expert_rows_per_s(info: NodeInfo, infos: Sequence[NodeInfo]) -> int:
+    """Return a node's prefill speed: the best that a machine with the same CPU has measured, if that is close enough.
+
+    The slowest stage sets a pipeline's pace, so a layer that noise gives to one of two equal machines slows down every
+    long prompt. Noise only lowers a measurement.
+    """
+    own = info.expert_rows_per_s
+    if not info.cpu_kind or info.hardware.gpu_name:
+        return own
+    alike = (one.expert_rows_per_s for one in infos if one.cpu_kind == info.cpu_kind and not one.hardware.gpu_name)
+    return max(rows_per_s for rows_per_s in alike if rows_per_s <= _NOISE_FACTOR_MAX * own)
+
+
+def _machine(model: ModelBytes, info: NodeInfo, usual: float, expert_rows_per_s: int) -> Machine:
     """Build a `Machine` from a node's published properties. ``usual`` is the read rate of one that has not measured."""
     fast_s = 1 / (info.read_bytes_per_s or usual)
     read_s = max(fast_s, 1 / (info.memory_bytes_per_s or READ_BYTES_PER_S)) if info.card_bytes else fast_s
@@ -223,7 +241,7 @@ def _machine(model: ModelBytes, info: NodeInfo, usual: float) -> Machine:
         spans=info.spans,
         gpu_bytes=info.card_bytes,
         gpu_s=slowdown * fast_s,
-        row_share=row_share(info.expert_rows_per_s, fast_s),
+        row_share=row_share(expert_rows_per_s, fast_s),
         compact_share=info.compact_percent / 100,
         stores_model=info.stores_model,
         cpu_row_share=row_share(info.memory_rows_per_s, read_s),

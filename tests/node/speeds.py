@@ -57,6 +57,9 @@ class FixedSpeeds(SpeedSource):
     async def gpu_prefill(self, engine, model):
         return GpuPrefill()
 
+    def cpu_kind(self, threads):
+        return ""
+
     def disk_bytes_per_s(self, directory):
         return self.disk_rate_bytes_per_s
 

@@ -1,15 +1,20 @@
 """What a node sees: links as measured here, else as told; boxes alike until measured; no plan that cannot be."""
 
 import zlib
+from collections import Counter
 
 import numpy as np
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from meshmoe.gossip.messages import Link
+from meshmoe.gossip.messages import Hardware, Link
 from meshmoe.gossip.store import NodeView
-from meshmoe.placement.cost.inputs import ROW_SHARE, UNKNOWN, ModelBytes
+from meshmoe.placement.cost.inputs import ROW_SHARE, UNKNOWN, ModelBytes, OwnUse
 from meshmoe.placement.messages import pack_held, unpack_held
+from meshmoe.placement.router import Router
+from meshmoe.placement.view import planner_view_of
 from tests.placement.views import MODEL, A, B, C, see, view
 
 
@@ -32,6 +37,43 @@ def test_a_gpu_has_a_speed_of_its_own():
     machine, plain = (see(views, {B: (1e-3, 1e8)}).graph.nodes[name]["box"] for name in (A, B))
     assert (machine.read_s, machine.gpu_bytes, machine.gpu_s, machine.row_share) == (1 / 5, 4000, 1 / 100, 0.1)
     assert (plain.read_s, plain.gpu_bytes, plain.row_share) == (1 / 20, 0, ROW_SHARE)
+
+
+def measured(name, rows_per_s, cpu_kind="N100, 4 threads", gpu_name=""):
+    one = view(name, rate=8_000_000_000)
+    fields = {"expert_rows_per_s": rows_per_s, "cpu_kind": cpu_kind, "hardware": Hardware(gpu_name=gpu_name)}
+    return replace(one, info=replace(one.info, capacity_bytes=1 << 34, **fields))
+
+
+def mesh_of_two(*views):
+    model = ModelBytes(np.full((12, 128), 3_000_000), 12_000_000, 4096, 8)
+    return planner_view_of(A, model, {one.node: one for one in views}, {B: (1e-4, 1e8)}.get, OwnUse()).mesh(model)
+
+
+@given(st.integers(8000, 12000), st.integers(8000, 12000))
+@example(8579, 10420)
+@example(11689, 8579)
+def test_identical_machines_divide_a_long_prompts_layers_equally_whatever_they_have_measured(here, there):
+    mesh = mesh_of_two(measured(A, here), measured(B, there))
+    routes = Router(A, range(12)).update(mesh, np.ones((2, 12, 128), bool), ())
+    assert Counter(routes.prefill.nodes) == {A: 6, B: 6}
+    assert mesh.prefill.expert_s.tolist() == pytest.approx([1 / max(here, there)] * 2)
+
+
+@pytest.mark.parametrize(
+    ("here", "there"),
+    [
+        (measured(A, 8000), measured(B, 10000, "N305, 4 threads")),
+        (measured(A, 8000, ""), measured(B, 10000, "")),
+        (measured(A, 8000), measured(B, 10000, gpu_name="RTX 3060")),
+        (measured(A, 8000, gpu_name="RTX 3050"), measured(B, 10000)),
+        (measured(A, 8000), measured(B, 13000)),
+    ],
+    ids=["another CPU", "unknown CPUs", "a GPU there", "a GPU here", "throttled"],
+)
+def test_machines_that_differ_keep_their_own_prefill_speeds(here, there):
+    expected_s = [1 / one.info.expert_rows_per_s for one in (here, there)]
+    assert mesh_of_two(here, there).prefill.expert_s.tolist() == pytest.approx(expected_s)
 
 
 def test_who_leaves_is_not_planned_for_and_who_is_unknown_is_waited_for():

@@ -211,6 +211,8 @@ def test_the_machine_is_described():
     assert 0 < system.memory().available_bytes <= system.memory().total_bytes
     assert 1 <= system.compute_cores() <= system.cores()
     assert system.cpu_flags() & {"ssse3", "asimd"}
+    assert system.cpu_name() == system.cpu_name().strip()
+    assert system.cpu_name() or "asimd" in system.cpu_flags()
     assert system.machine_id() == system.machine_id()
     assert system.descriptor_limit(100) == 100
     assert system.is_clock_synchronized() in (True, False, None)

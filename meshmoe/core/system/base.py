@@ -332,6 +332,10 @@ class System(ABC):
     def cpu_flags(self) -> set[str]:
         """Return the CPU's instruction set extensions under their Linux names. Empty if they cannot be detected."""
 
+    def cpu_name(self) -> str:
+        """Return the CPU's model, as its maker names it. Empty if the system does not report it."""
+        return ""
+
     @abstractmethod
     def machine_id(self) -> bytes:
         """Return an id of this machine that survives a change of its host name. Empty if there is none."""

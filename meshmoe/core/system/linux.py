@@ -165,9 +165,10 @@ class Linux(Posix):
         return max(1, int(count))
 
     def cpu_flags(self) -> set[str]:
-        lines = _text(_PROC.parent / "cpuinfo").splitlines()
-        named = next((line for line in lines if line.lower().startswith(("flags", "features"))), "")
-        return set(named.partition(":")[2].split())
+        return set(_cpu_info("flags", "features").split())
+
+    def cpu_name(self) -> str:
+        return _cpu_info("model name").strip()
 
     def machine_id(self) -> bytes:
         return _text(Path("/etc/machine-id")).encode()
@@ -306,6 +307,13 @@ def _text(path: Path) -> str:
         return path.read_text("utf-8", "replace").strip()
     except OSError:
         return ""
+
+
+def _cpu_info(*names: str) -> str:
+    """Return the value of the first line of ``/proc/cpuinfo`` that has one of these names; empty if none has."""
+    lines = _text(_PROC.parent / "cpuinfo").splitlines()
+    named = next((line for line in lines if line.lower().startswith(names)), "")
+    return named.partition(":")[2]
 
 
 def _require_no_desktop() -> None:

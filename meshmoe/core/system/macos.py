@@ -126,6 +126,9 @@ class MacOS(Posix):
     def cpu_flags(self) -> set[str]:
         return {flag for flag, name in _CPU_FLAGS.items() if self._number(f"hw.optional.{name}")}
 
+    def cpu_name(self) -> str:
+        return self._sysctl("machdep.cpu.brand_string").rstrip(b"\0").decode(errors="replace")
+
     def machine_id(self) -> bytes:
         uuid = ctypes.create_string_buffer(16)
         timeout = (ctypes.c_int64 * 2)(1, 0)  # a timespec of one second

@@ -282,6 +282,12 @@ class Windows(System):
             return set().union(*present)
         return {_NUMPY_FLAGS.get(name, name.lower()) for name, is_present in features.items() if is_present}
 
+    def cpu_name(self) -> str:
+        path = r"HARDWARE\DESCRIPTION\System\CentralProcessor\0"
+        with suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, path) as key:
+            return str(winreg.QueryValueEx(key, "ProcessorNameString")[0]).strip()
+        return ""
+
     def machine_id(self) -> bytes:
         with suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, r"SOFTWARE\Microsoft\Cryptography") as key:
             return str(winreg.QueryValueEx(key, "MachineGuid")[0]).encode()

@@ -8,6 +8,7 @@ from pathlib import Path
 from meshmoe.core.disk_speed import read_bytes_per_s
 from meshmoe.core.ids import NodeId
 from meshmoe.core.slowdown import Slowdown
+from meshmoe.core.system import system
 from meshmoe.engine.engine import Engine
 from meshmoe.gossip.store import View
 from meshmoe.membership.machine import Membership
@@ -18,6 +19,8 @@ from meshmoe.node.measure.gpu_prefill import GpuPrefill, measure_gpu_prefill
 from meshmoe.node.measure.speed_watch import later_measurements, watch_speed
 from meshmoe.placement.cost.inputs import ModelBytes
 from meshmoe.remote.client import Client
+
+_CPU_NAME_CHARS_MAX = 100
 
 
 class SpeedSource:
@@ -47,6 +50,11 @@ class SpeedSource:
     async def gpu_prefill(self, engine: Engine, model: ModelBytes) -> GpuPrefill:
         """Return the speeds of the GPU's prefill."""
         return await measure_gpu_prefill(engine, model)
+
+    def cpu_kind(self, threads: int) -> str:
+        """Return a text that is the same on all machines that should prefill equally fast; empty if that is unknown."""
+        name = system.cpu_name()[:_CPU_NAME_CHARS_MAX]
+        return f"{name}, {threads} threads" if name else ""
 
     def disk_bytes_per_s(self, directory: Path) -> int:
         """Return the read rate of a directory's disk; 0 if that is unknown. It blocks."""

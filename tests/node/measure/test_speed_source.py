@@ -24,6 +24,7 @@ def test_a_node_measures_itself_and_its_links(tmp_path, tiny):
                 await until(lambda: published(a, "b").read_bytes_per_s and a.network.peers.link_s("b"))
             assert published(a, "b").expert_call_us > 0
             assert published(a, "b").expert_rows_per_s > 0
+            assert published(a, "b").cpu_kind == published(a, "a").cpu_kind == SpeedSource().cpu_kind(1)
             assert b.worker.engine.backend.routes.prefill_token_s > 0
 
     trio.run(main)
