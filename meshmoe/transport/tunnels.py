@@ -126,14 +126,15 @@ class Tunnels:
         """The call-backs that this node listens for, by secret."""
         self._requested: dict[bytes, _Awaited] = {}
         """The tunnels that this node has asked members for, by secret."""
-        self._listener: SocketType | None = None
+        self._listeners: dict[int, SocketType] = {}
+        """The sockets that wait for call-backs, by port."""
         self._strangers = 0
         self._served: Counter[NodeId] = Counter()
 
     @property
     def is_listening(self) -> bool:
         """Whether this node is waiting for a call-back, and so may be using the port below its control port."""
-        return self._listener is not None
+        return bool(self._listeners)
 
     def can_call_back(self, peer: NodeId) -> bool:
         """Return whether `call_back` may succeed."""
@@ -184,24 +185,31 @@ class Tunnels:
                     with trio.move_on_after(_ASK_AGAIN_S):
                         await awaited.arrived.wait()
         finally:
-            if not self._expected and self._listener is not None:
-                self._listener.close()
-                self._listener = None
+            while self._listeners and not self._expected:
+                self._listeners.popitem()[1].close()
         assert awaited.connection is not None
         return awaited.connection
 
     def _listen(self) -> int:
-        """Listen unless this node already does, and return the port."""
-        if self._listener is None:
-            plain = listen_beside(self._neighbors.endpoints)
-            system.limit_segment_size(plain.fileno(), SEGMENT_BYTES_MAX)
-            self._listener = trio.socket.from_stdlib_socket(plain)
-            start_unless_closed(self._nursery, self._accept, self._listener)
-        port: int = self._listener.getsockname()[1]
+        """Listen unless this node already does, and return the port.
+
+        A firewall allows only the usual port. So if that was taken, each further call-back tries it again.
+        """
+        usual_port = self._neighbors.endpoints.control_port - 1
+        if usual_port in self._listeners:
+            return usual_port
+        plain = listen_beside(self._neighbors.endpoints)
+        port: int = plain.getsockname()[1]
+        if port != usual_port and self._listeners:
+            plain.close()
+            return next(iter(self._listeners))
+        system.limit_segment_size(plain.fileno(), SEGMENT_BYTES_MAX)
+        self._listeners[port] = trio.socket.from_stdlib_socket(plain)
+        start_unless_closed(self._nursery, self._accept, self._listeners[port])
         return port
 
     async def _accept(self, listener: SocketType) -> None:
-        while listener is self._listener:
+        while listener in self._listeners.values():
             try:
                 connection, _ = await listener.accept()
             except (OSError, trio.ClosedResourceError):

@@ -4,14 +4,15 @@ Attempts start one after the other, without waiting for earlier ones to fail (RF
 successful handshake wins and the other attempts are dropped. With keys, the handshake authenticates the peer, so an
 address that belongs to another machine on this network is not mistaken for the peer's.
 
-libzmq retries every address that it was given until it is told to stop. A broken connection is therefore retried at
-the same address first, and shortly afterwards at the others too. The local end of a tunnel
-(`meshmoe.transport.detour`) is one more address.
+libzmq retries every address that it was given until it is told to stop, or meets a protocol error there. A broken
+connection is therefore retried at the same address first, and shortly afterwards at the others too. The local end of a
+tunnel (`meshmoe.transport.detour`) is one more address.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import math
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -47,6 +48,8 @@ class Dialler:
         self._detour: str | None = None
         self._assign(hosts)
         self._tried: list[str] = []
+        self._ended_s: dict[str, float] = {}
+        """When the connection to an address has ended, unless libzmq has since reported that it will try again."""
         self._found = trio.Event()
         self.kept: str | None = None
         """The address that answers, or did last."""
@@ -85,6 +88,11 @@ class Dialler:
         """Whether the address that answers, or did last, is that of a `detour`."""
         return self._detour is not None and self.kept == self._detour
 
+    @property
+    def given_up_s(self) -> float:
+        """Since when libzmq has not retried one of the addresses, by trio's clock; infinite if it retries all."""
+        return min(self._ended_s.values(), default=math.inf)
+
     async def wait(self, within_s: float) -> None:
         """Wait until an address answers, or the time has passed."""
         await _happens(self._found, within_s)
@@ -117,6 +125,7 @@ class Dialler:
         try:
             yield
         finally:
+            self._ended_s.pop(address, None)
             if address in self._tried:
                 self._tried.remove(address)
                 self._socket.disconnect_from(address)
@@ -140,6 +149,7 @@ class Dialler:
             return address == self.kept
         self.kept = address
         self._found.set()
+        self._ended_s.clear()
         for other in [tried for tried in self._tried if tried != address]:
             self._tried.remove(other)
             self._socket.disconnect_from(other)
@@ -151,6 +161,15 @@ class Dialler:
             return False
         self._found = trio.Event()
         return True
+
+    def note_end(self, address: str) -> None:
+        """Record that a connection or a handshake has ended. Without `note_retry`, libzmq has given the address up."""
+        if (tried := self._as_tried(address)) in self._tried:
+            self._ended_s[tried] = trio.current_time()
+
+    def note_retry(self, address: str) -> None:
+        """Record that libzmq will try an address again. It reports that as soon as a connection has ended."""
+        self._ended_s.pop(self._as_tried(address), None)
 
     def stop(self) -> None:
         """Let `search` end."""

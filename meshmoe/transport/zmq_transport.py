@@ -72,6 +72,9 @@ _CALL_BACKS_MAX = 256
 _PATH_CONNECT_S = 3.0
 """How long a peer has to answer at one chosen address."""
 
+_REDIAL_S = 10.0
+"""How long a lane may search its other addresses after libzmq has given one up. It then gets a new socket."""
+
 _DRAIN_S = 20.0
 """How long a lane that has been replaced may still send its parcels: as long as a requester waits for weights."""
 
@@ -418,10 +421,20 @@ class ZmqTransport:
                     logger.warning("%s wrote to a send-only connection: closing its %s lane", peer, lane.name.lower())
                     lanes.pop(lane).close()
                     self._lost(peer, lane)
+                for lane in [lane for lane, outbound in lanes.items() if outbound.needs_new_socket]:
+                    self._redial(peer, lane)
                 stranded = [lane for lane, outbound in lanes.items() if outbound.needs_detour]
                 if stranded and (self.has_caller(peer) or self.tunnels.paths.through(peer)):
                     for lane in stranded:
                         lanes[lane].start_detour(self.tunnels, peer, lane, TUNNEL_WAYS)
+
+    def _redial(self, peer: NodeId, lane: Lane) -> None:
+        """Replace a lane's socket, so that all of the peer's addresses are tried again."""
+        lanes = self._outbound[peer]
+        old = lanes[lane]
+        with suppress(UnreachableError):  # The process is out of descriptors, and the next check tries again.
+            lanes[lane] = self._open_outbound(peer, lane, self._target(peer, lane))
+            lanes[lane].take_over(old)
 
     def _read(self, peer: NodeId, lane: Lane, outbound: _OutboundLane) -> bool:
         """Serve a peer's requests to call back. Returns False if it has written anything else, or too many of them."""
@@ -496,7 +509,7 @@ class ZmqTransport:
             # pyzmq's get_monitor_socket names the channel after the descriptor. A new socket can get that descriptor
             # before libzmq has released the old channel, which fails with "address in use".
             channel = f"inproc://monitor-{identity.connection}"
-            raw.monitor(channel, zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)
+            raw.monitor(channel, zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED)
             monitor = undo.enter_context(self._context.socket(zmq.PAIR))
             monitor.set(zmq.LINGER, 0)
             monitor.connect(channel)
@@ -643,6 +656,22 @@ class _OutboundLane:
         """Whether the lane is not connected, and no tunnel is being tried."""
         return not self.connected and (self.detour is None or self.detour.is_over)
 
+    @property
+    def needs_new_socket(self) -> bool:
+        """Whether libzmq has given up an address, and nothing else has answered since.
+
+        It does so after a protocol error, as when another program has the peer's port for a moment. A first attempt at
+        a tunnel may finish, because that program may have the port for good.
+        """
+        if self.connected or not (self.needs_detour or self._dialler.keeps_detour):
+            return False
+        return trio.current_time() >= self._dialler.given_up_s + _REDIAL_S
+
+    def take_over(self, old: _OutboundLane) -> None:
+        """Close the lane that this one replaces. If that was unreachable, so is this one until the peer answers."""
+        self._lost = old._lost
+        old.close()
+
     def start_detour(self, tunnels: Tunnels, peer: NodeId, lane: Lane, ways: Sequence[str]) -> None:
         """Try to connect through a tunnel."""
         self.detour = Detour(tunnels, peer, lane, self._dialler, ways)
@@ -744,10 +773,14 @@ class _OutboundLane:
                         self._lost = False
                         if self.detour is not None and not self._dialler.keeps_detour:
                             self.detour.close()
-                elif self.connected and self._dialler.breaks(address.decode()):
-                    self.connected = False
-                    self._connection_lost()
-                    self._search()
+                elif event == zmq.EVENT_CONNECT_RETRIED:
+                    self._dialler.note_retry(address.decode())
+                else:
+                    self._dialler.note_end(address.decode())
+                    if self.connected and self._dialler.breaks(address.decode()):
+                        self.connected = False
+                        self._connection_lost()
+                        self._search()
         except trio.ClosedResourceError:
             self.connected = False  # The lane was closed.
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import socket
 import threading
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -60,6 +61,66 @@ async def assert_carries(sender, name, receiver, its_name):
             await sender.send(its_name, lane, frames)
         got = [await receiver.receive(lane) for _ in sent]
         assert [(one.sender, one.guest, contents(one)) for one in got] == [(name, "", frames) for frames in sent]
+
+
+async def answer_as_a_web_server(listener):
+    connection, _ = await listener.accept()
+    with connection:
+        await connection.send(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        with suppress(OSError):
+            while await connection.recv(4096):
+                pass
+
+
+@trio_test
+async def test_a_lane_comes_back_after_another_program_has_answered_at_the_peers_port(monkeypatch):
+    monkeypatch.setattr(zmq_transport, "_REDIAL_S", 0.1)
+    port = free_port()
+    async with transport(B) as b:
+        async with transport(A, 1, port) as a:
+            await dial(b, a, A)
+            await until(lambda: b.connected(A, Lane.CONTROL))
+        with trio.socket.from_stdlib_socket(socket.create_server(("127.0.0.1", port))) as listener:
+            for _ in range(2):  # libzmq itself would connect only once.
+                await answer_as_a_web_server(listener)
+        assert not b.reachable(A, Lane.CONTROL)
+        async with transport(A, 2, port) as a:
+            await assert_carries(b, B, a, A)
+
+
+@trio_test
+async def test_a_lane_that_libzmq_retries_keeps_its_socket_and_its_queue(monkeypatch):
+    monkeypatch.setattr(zmq_transport, "_REDIAL_S", 0.1)
+    port = free_port()
+    async with transport(A, 1, port) as a:
+        endpoints = a.endpoints
+    async with transport(B) as b:
+        with trio.socket.from_stdlib_socket(socket.create_server(("127.0.0.1", port))) as listener:
+            b.connect(A, endpoints)
+            b.post(A, Lane.CONTROL, [b"early"])
+            for _ in range(3):
+                connection, _ = await listener.accept()
+                connection.close()
+        async with transport(A, 2, port) as a:
+            assert contents(await a.receive(Lane.CONTROL)) == [b"early"]
+
+
+@trio_test
+async def test_call_backs_return_to_the_usual_port_once_it_is_free():
+    async with transport(A, port=free_port(4) + 1) as a, transport(B) as b, trio.open_nursery() as nursery:
+        ports = {}
+        b.tunnels.serve = lambda _, message: ports.update({message.lane: message.port})
+        await dial(b, a, A)
+        usual_port = a.endpoints.control_port - 1
+        with socket.create_server(("127.0.0.1", usual_port)):
+            for lane in (Lane.CONTROL, Lane.DATA):
+                nursery.start_soon(a.tunnels.call_back, B, lane)
+            await until(lambda: len(ports) == 2)
+        nursery.start_soon(a.tunnels.call_back, B, Lane.BULK)
+        await until(lambda: len(ports) == 3)
+        assert ports[Lane.CONTROL] == ports[Lane.DATA] != usual_port == ports[Lane.BULK]
+        socket.create_connection(("127.0.0.1", ports[Lane.DATA])).close()  # The earlier ones may still be answered.
+        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("secured", [True, False])
