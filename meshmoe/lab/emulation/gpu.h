@@ -48,10 +48,9 @@ static inline float __fsub_rn(float a, float b) { return a - b; }
 static inline float __fmul_rn(float a, float b) { return a * b; }
 static inline float __fmaf_rn(float a, float b, float c) { return __builtin_fmaf(a, b, c); }
 static inline int __dp4a(int a, int b, int c) {
-    for (int i = 0; i < 4; i++) {
-        c += (int8_t)(a >> 8 * i) * (int8_t)(b >> 8 * i);
-    }
-    return c;
+    const __m128i sums =
+        _mm_madd_epi16(_mm_cvtepi8_epi16(_mm_cvtsi32_si128(a)), _mm_cvtepi8_epi16(_mm_cvtsi32_si128(b)));
+    return c + _mm_cvtsi128_si32(sums) + _mm_extract_epi32(sums, 1);
 }
 static inline uint32_t __byte_perm(uint32_t a, uint32_t b, uint32_t s) {
     uint64_t both = (uint64_t)b << 32 | a;
@@ -69,21 +68,32 @@ enum { READY, AT_BLOCK, AT_WARP, ENDED };
 struct Fiber {
     void *sp;
     int state;
-    unsigned from;
+    int exchanges;
+};
+/* What a thread passes to its warp. Successive exchanges alternate between two buffers, so one barrier is enough. */
+struct Lane {
     uint32_t given[6];
 };
+static Lane lanes[2][FIBERS];
 static Fiber fibers[FIBERS];
 static void *fiber_home;
 static int fiber_now;
 static const std::function<void()> *fiber_work;
 
-extern "C" void fiber_switch(void **from, void *to);
-__asm__(".text\n.globl fiber_switch\nfiber_switch:\n"
-        "push %rbp\npush %rbx\npush %r12\npush %r13\npush %r14\npush %r15\n"
-        "mov %rsp, (%rdi)\nmov %rsi, %rsp\n"
-        "pop %r15\npop %r14\npop %r13\npop %r12\npop %rbx\npop %rbp\nret\n");
+/* This jumps instead of calling and returning, because the CPU would mispredict every return on another stack. The
+ * compiler saves the registers, except for the frame pointer. The 128 bytes are the red zone. */
+static __forceinline__ void fiber_switch(void **from, void *to) {
+    __asm__ volatile("sub $128, %%rsp\npush %%rbp\nlea 1f(%%rip), %%rax\npush %%rax\n"
+                     "mov %%rsp, (%0)\nmov %1, %%rsp\npop %%rax\njmp *%%rax\n"
+                     "1: pop %%rbp\nadd $128, %%rsp\n"
+                     : "+D"(from), "+S"(to)
+                     :
+                     : "rax", "rbx", "rcx", "rdx", "r8", "r9", "r10", "r11", "r12", "r13", "r14", "r15", "xmm0", "xmm1",
+                       "xmm2", "xmm3", "xmm4", "xmm5", "xmm6", "xmm7", "xmm8", "xmm9", "xmm10", "xmm11", "xmm12",
+                       "xmm13", "xmm14", "xmm15", "memory", "cc");
+}
 
-static void fiber_rest(int state) {
+static __attribute__((noinline)) void fiber_rest(int state) {
     Fiber *f = fibers + fiber_now;
     f->state = state;
     fiber_switch(&f->sp, fiber_home);
@@ -96,13 +106,15 @@ static void fiber_begin() {
 static inline void __syncthreads() { fiber_rest(AT_BLOCK); }
 static inline void __threadfence() {}
 static inline void __syncwarp(unsigned = 0xffffffffu) { fiber_rest(AT_WARP); }
-static inline uint32_t shuffled(uint32_t v, int from) { /* all 32 of a warp take part */
-    fibers[fiber_now].given[0] = v;
+/* Pass words to the warp, and return those of its 32 threads. All of them must take part. */
+template <class... Words> static __forceinline__ const Lane *exchange_in_warp(Words... words) {
+    Lane *const all = lanes[fibers[fiber_now].exchanges++ & 1];
+    uint32_t *to = all[fiber_now].given;
+    ((*to++ = words), ...);
     __syncwarp();
-    uint32_t r = fibers[fiber_now / 32 * 32 + (from & 31)].given[0];
-    __syncwarp();
-    return r;
+    return all + (fiber_now & ~31);
 }
+static inline uint32_t shuffled(uint32_t v, int from) { return exchange_in_warp(v)[from & 31].given[0]; }
 template <class T> static inline T __shfl_xor_sync(unsigned, T v, int with) {
     uint32_t u;
     memcpy(&u, &v, 4);
@@ -111,12 +123,10 @@ template <class T> static inline T __shfl_xor_sync(unsigned, T v, int with) {
     return v;
 }
 template <class T, class Join> static T reduced(T v, Join join) {
-    fibers[fiber_now].given[0] = v;
-    __syncwarp();
+    const Lane *warp = exchange_in_warp(v);
     for (int away = 1; away < 32; away++) {
-        v = join(v, (T)fibers[fiber_now ^ away].given[0]);
+        v = join(v, (T)warp[(fiber_now & 31) ^ away].given[0]);
     }
-    __syncwarp();
     return v;
 }
 static uint32_t __reduce_max_sync(unsigned, uint32_t v) {
@@ -129,27 +139,26 @@ static uint32_t __ballot_sync(unsigned, bool yes) {
 }
 
 /* With SHIM_ORDER=1, warps and threads run in reverse order. A missing barrier then changes the results. */
-static int whose_turn(int turn, int count) {
-    static const int backwards = getenv("SHIM_ORDER") && atoi(getenv("SHIM_ORDER"));
-    return backwards ? count - 1 - turn : turn;
-}
+static const bool runs_backwards = getenv("SHIM_ORDER") && atoi(getenv("SHIM_ORDER"));
+static __forceinline__ int whose_turn(int turn, int count) { return runs_backwards ? count - 1 - turn : turn; }
 /* Run a warp as far ahead of the others as a GPU could, which is to the block's next barrier. Returns the number of
  * threads waiting there. */
 static int run_warp(int first, int threads) {
     for (;;) {
-        int counts[ENDED + 1] = {0};
+        int at_warp = 0, at_block = 0;
         for (int turn = 0; turn < threads; turn++) {
             fiber_now = first + whose_turn(turn, threads);
             if (fibers[fiber_now].state != ENDED) {
                 threadIdx = dim3(fiber_now, 0, 0);
                 fiber_switch(&fiber_home, fibers[fiber_now].sp);
             }
-            counts[fibers[fiber_now].state]++;
+            at_warp += fibers[fiber_now].state == AT_WARP;
+            at_block += fibers[fiber_now].state == AT_BLOCK;
         }
-        if (!counts[AT_WARP]) {
-            return counts[AT_BLOCK];
+        if (!at_warp) {
+            return at_block;
         }
-        if (counts[AT_BLOCK]) {
+        if (at_block) {
             fprintf(stderr, "shim: threads wait for each other\n");
             abort();
         }
@@ -161,9 +170,7 @@ static void run_block(int threads) {
     for (int i = 0; i < threads; i++) {
         void **sp = (void **)(stacks + (size_t)(i + 1) * FIBER_STACK - 64);
         *--sp = 0, *--sp = (void *)fiber_begin;
-        sp -= 6;
-        memset(sp, 0, 48);
-        fibers[i].sp = sp, fibers[i].state = READY;
+        fibers[i] = {sp, READY, 0};
     }
     const int warps = (threads + 31) / 32;
     for (int left = threads; left;) {
@@ -231,15 +238,8 @@ template <int LEFT> static inline void cp_async_wait(void) {}
 static inline void launch_dependents(void) {}
 static inline void grid_dependency_wait(void) {}
 template <bool PLAIN> static __attribute__((noinline)) void mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) {
-    Fiber *warp = fibers + fiber_now / 32 * 32;
+    const Lane *warp = exchange_in_warp(a[0], a[1], a[2], a[3], b[0], b[1]);
     const int g = fiber_now % 32 / 4, t = fiber_now % 4;
-    for (int i = 0; i < 4; i++) {
-        fibers[fiber_now].given[i] = a[i];
-    }
-    for (int i = 0; i < 2; i++) {
-        fibers[fiber_now].given[4 + i] = b[i];
-    }
-    __syncwarp();
     for (int i = 0; i < 4; i++) {
         __m128i sum = _mm_setzero_si128();
         for (int k = 0; k < 4; k++) {
@@ -252,7 +252,6 @@ template <bool PLAIN> static __attribute__((noinline)) void mma_s8(int32_t *c, c
         sum = _mm_hadd_epi32(sum, sum);
         c[i] += _mm_cvtsi128_si32(_mm_hadd_epi32(sum, sum));
     }
-    __syncwarp();
 }
 template <bool PLAIN> static inline void mma_s8_from(int32_t from, int32_t *c, const uint32_t *a, const uint32_t *b) {
     for (int i = 0; i < 4; i++) {
@@ -267,11 +266,8 @@ static int emulated_sum_bits = 24;
 #define EMULATED_TENSOR_CORE
 static __attribute__((noinline)) void emulated_mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
     typedef int32_t Eight __attribute__((vector_size(32)));
-    const auto *warp = fibers + fiber_now / 32 * 32;
+    const Lane *warp = exchange_in_warp(a[0], a[1], a[2], a[3], b0, b1);
     const int g = fiber_now % 32 / 4, t = fiber_now % 4;
-    const uint32_t given[6] = {a[0], a[1], a[2], a[3], b0, b1};
-    memcpy(fibers[fiber_now].given, given, sizeof given);
-    __syncwarp();
     auto eight_of = [&](int row, int word) {
         const auto *of = warp + 4 * row;
         return _mm_setr_epi32(of[0].given[word], of[1].given[word], of[2].given[word], of[3].given[word]);
@@ -299,6 +295,5 @@ static __attribute__((noinline)) void emulated_mma_f16(float *c, const uint32_t 
         }
         c[i] = (float)(sum / steps);
     }
-    __syncwarp();
 }
 #define DYNAMIC_SMEM(name) uint8_t *const name = dynamic_smem
