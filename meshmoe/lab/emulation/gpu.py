@@ -133,12 +133,8 @@ class EmulatedGpu:
         path = cache_dir() / "emulated" / f"{digest.hexdigest()}.so"
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
-            part = path.with_suffix(f".{uuid4()}")
-            command = ["g++", *flags.split(), "-include", emulator, "-I", KERNELS, "-I", SOURCES, "-o", part, "-"]
-            done = subprocess.run(list(map(str, command)), input=source, text=True, capture_output=True)
-            if done.returncode:
-                raise GpuError(f"kernels do not compile: {done.stderr[:1000]}")
-            part.replace(path)
+            header = _precompiled(emulator, flags, path.parent)
+            _run_compiler([*flags.split(), "-include", header, "-I", KERNELS, "-I", SOURCES, "-"], path, source)
         if self._number:  # the same code with variables of its own
             own = path.with_suffix(f".{self._number}.so")
             if not own.exists():
@@ -146,6 +142,27 @@ class EmulatedGpu:
                 part.replace(own)
             path = own
         return path
+
+
+def _precompiled(header: Path, flags: str, directory: Path) -> Path:
+    """Return a copy of a header beside its precompiled form, because parsing it takes most of a small kernel's time."""
+    text = header.read_text()
+    copy = directory / f"{hashlib.blake2b((text + flags).encode(), digest_size=8).hexdigest()}.h"
+    if not copy.exists():
+        _run_compiler([*flags.split(), "-x", "c++-header", "-c", header], copy.with_suffix(".h.gch"))
+        shutil.copyfile(header, part := copy.with_suffix(f".{uuid4()}"))
+        part.replace(copy)
+    return copy
+
+
+def _run_compiler(arguments: Iterable[str | Path], output: Path, source: str = "") -> None:
+    """Run g++ with ``source`` as its input. Other processes see the output file only when it is complete."""
+    part = output.with_suffix(f".{uuid4()}")
+    command = ["g++", *arguments, "-o", part]
+    done = subprocess.run(list(map(str, command)), input=source, text=True, capture_output=True)
+    if done.returncode:
+        raise GpuError(f"kernels do not compile: {done.stderr[:1000]}")
+    part.replace(output)
 
 
 def _kernels_may_include(path: Path) -> bool:
