@@ -555,9 +555,8 @@ def experts(x: Floats, w: Weights, eps: float, top_k: int) -> Floats:
     normed = rms_norm(x, w["post_norm"], eps)
     chosen, weights = route(_router_scores(normed, w["router"]), top_k)
     added = np.zeros_like(x)
-    for token in range(len(x)):
-        for expert, weight in zip(chosen[token], weights[token], strict=True):
-            gate, up, down = w["experts"][expert]
-            y = linear(silu(linear(normed[token], gate)) * linear(normed[token], up), down)
-            added[token] = fma(weight, y, added[token])
+    for expert, (gate, up, down) in enumerate(w["experts"]):
+        tokens, places = np.nonzero(chosen == expert)
+        y = linear(silu(linear(normed[tokens], gate)) * linear(normed[tokens], up), down)
+        added[tokens] = fma(weights[tokens, places, None], y, added[tokens])
     return x + added
