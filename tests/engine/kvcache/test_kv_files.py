@@ -28,6 +28,7 @@ BLOCKS = len(IDS) // BLOCK_TOKENS
 @pytest.fixture(autouse=True)
 def shorter(monkeypatch):
     monkeypatch.setattr(disk_module, "LONG_BLOCKS", 8)
+    monkeypatch.setattr(disk_module, "_IDLE_S", 0.01)
 
 
 @pytest.fixture(autouse=True)
@@ -176,7 +177,8 @@ def test_on_a_nearly_full_disk_new_files_replace_old_ones(tmp_path, monkeypatch)
     assert live(tmp_path, IDS[::-1])[0][1] == BLOCKS * BLOCK_TOKENS
 
 
-def test_a_conversation_is_saved_again_after_its_directory_was_deleted(tmp_path, caplog):
+def test_a_conversation_is_saved_again_after_its_directory_was_deleted(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(disk_module, "_BUSY_WAIT_S", 0.05)  # The requests below leave the node no idle moment.
     directory = tmp_path / "state" / "kv"
 
     async def case(ask):
