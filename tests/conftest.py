@@ -8,6 +8,7 @@ one worker more than there are cores.
 from __future__ import annotations
 
 import gc
+import inspect
 import math
 import os
 import signal
@@ -21,6 +22,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from meshmoe.core.system import system
+from tests.certificates import NO_AUTHORITIES
 from tests.chance import seed_draws
 from tests.late_loop import late_loops
 from tests.skips import is_expected
@@ -30,6 +32,8 @@ from tests.worker_crashes import WorkerCrashes
 TESTS = Path(__file__).parent
 
 _TIME_LIMIT = pytest.StashKey[TimeLimit]()
+
+_DIRECTORIES = {name: os.environ.get(name) for name in ("XDG_CACHE_HOME", "TMPDIR")}
 
 EARLY = ("remote",)
 """Directories of long files that mostly wait: at the end they would leave the cores idle."""
@@ -79,6 +83,21 @@ def pytest_configure(config: pytest.Config) -> None:
     config.stash[_TIME_LIMIT] = TimeLimit(config)
     config.pluginmanager.register(config.stash[_TIME_LIMIT])
     config.pluginmanager.register(WorkerCrashes())
+    if _leaves_out_slow_tests(config):  # Only slow tests download anything.
+        os.environ.update(NO_AUTHORITIES)
+
+
+def _leaves_out_slow_tests(config: pytest.Config) -> bool:
+    return config.getoption("markexpr").startswith("not slow and ")
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_pycollect_makeitem(collector: pytest.Collector, obj: object) -> Generator[None, object, object]:
+    """Do not let schemathesis spend seconds on generating cases that will be deselected."""
+    made = yield
+    if inspect.isfunction(obj) and isinstance(made, pytest.Collector) and _leaves_out_slow_tests(collector.config):
+        return [] if any(mark.name == "slow" for mark in getattr(obj, "pytestmark", ())) else made
+    return made
 
 
 @pytest.hookimpl(wrapper=True)
@@ -159,6 +178,27 @@ def pytest_collection_finish() -> None:
     """Have no collection of garbage look at a million objects that stay until the end."""
     gc.freeze()
     gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
+    """Keep a file from slowing down the files that follow it in the same worker."""
+    try:
+        return (yield)
+    finally:
+        if nextitem is None or nextitem.path != item.path:
+            _restore_directories()
+            gc.collect()
+            gc.freeze()  # The file may have imported more modules, and a node that switches models unfreezes all.
+
+
+def _restore_directories() -> None:
+    """Undo what a node in this process has set. With another cache, all GPU kernels would be compiled again."""
+    for name, value in _DIRECTORIES.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
 
 
 @pytest.hookimpl(tryfirst=True)  # before any fixture is built

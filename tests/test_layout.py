@@ -1,6 +1,7 @@
 """The package stays easy to survey: small directories, and imports that run one way."""
 
 import ast
+import re
 from pathlib import Path
 
 import grimp
@@ -24,7 +25,10 @@ def test_no_directory_has_more_than_twenty_source_files(root):
 def test_no_file_imports_a_test_file():
     test_files = {".".join(path.relative_to(TESTS.parent).with_suffix("").parts) for path in TESTS.rglob("test_*.py")}
     for path in TESTS.rglob("*.py"):
-        for node in ast.parse(path.read_bytes()).body:
+        source = path.read_bytes()
+        if not re.search(rb"\btest_", source.replace(b"def test_", b"")):  # Parsing every file takes seconds.
+            continue
+        for node in ast.parse(source).body:
             if isinstance(node, ast.ImportFrom):
                 imported = {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
                 assert not imported & test_files, f"{path}: move what it needs into a helper module"

@@ -8,7 +8,7 @@ from itertools import product
 
 import numpy as np
 import pytest
-import scipy.stats
+import scipy  # It imports `scipy.stats`, which takes seconds, on first use.
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -18,6 +18,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from meshmoe.lab.local_mesh import Running
+from tests.certificates import NO_AUTHORITIES
 from tests.forked import fork, run
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
@@ -237,6 +238,7 @@ def open_hub(repository: Path, name: str = REPO) -> Iterator[Hub]:
 def environment(hub: Hub, target: Path) -> dict[str, str]:
     return {
         **os.environ,
+        **NO_AUTHORITIES,
         "HF_ENDPOINT": hub.url,
         "HF_HOME": str(target.parent / "hf"),
         "XDG_DATA_HOME": str(target.parent / "data"),

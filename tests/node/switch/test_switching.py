@@ -40,6 +40,12 @@ from tests.node.support import GREEDY, READY_TIMEOUT_S, make_node, open_test_mes
 PROMPT = (5, 90, 17, 44, 201, 8)
 
 
+@pytest.fixture(autouse=True)
+def _suite_stays_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These nodes freeze nothing. Unfreezing the suite's objects would add seconds to each garbage collection."""
+    monkeypatch.setattr(gc, "unfreeze", lambda: None)
+
+
 @pytest.fixture(scope="module")
 def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """``m1`` and ``m2`` have the same shapes, so that a mix of them would go unnoticed but for its tokens."""
