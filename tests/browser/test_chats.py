@@ -167,6 +167,7 @@ NO_FORMULAS = [
 ]
 
 
+@pytest.mark.slow
 def test_formulas_are_typeset_prices_are_not_and_code_has_colors(url, opened):
     code = f'def f(): return "\\(x\\) $y$ &amp; {HOSTILE}"'
     fenced = [f"```{language}\n{code}\n```" for language in ("python", "constructor", HOSTILE.replace(" ", "/"))]

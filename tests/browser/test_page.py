@@ -19,7 +19,6 @@ from meshmoe.node.status.slowdowns import find_slowdowns
 from tests.api.scripted import tokenizer
 from tests.api.serving import Served
 from tests.browser.support import Opened, ThreeNodes, assert_accessible, chat_of, limit, send, url_of
-from tests.variants import slow_except
 
 
 def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
@@ -154,6 +153,7 @@ def test_a_system_prompt_and_sampling_outlast_a_reload_and_commands_are_refused(
         assert "one\ntwo" in served.service.prompt()
 
 
+@pytest.mark.slow
 def test_a_conversation_goes_on_after_a_reload(opened: Opened, tmp_path: Path) -> None:
     with chat_of("<think>What was it?</think>A *net*.", "No.", "Yes.", path=tmp_path) as served:
         page = opened(url_of(served))
@@ -321,8 +321,9 @@ def test_by_keyboard_alone(url: str, opened: Opened) -> None:
     expect(page.locator("#heat-reading")).to_have_text("Layer 1, expert 3: no node holds it")
 
 
-@pytest.mark.parametrize("scheme", slow_except(["light", "dark"], "light"))
-@pytest.mark.parametrize("width", slow_except([1280, 390], 1280))
+@pytest.mark.slow
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize("width", [1280, 390])
 def test_accessible(url: str, opened: Opened, service: ThreeNodes, scheme: str, width: int) -> None:
     page = opened(url, color_scheme=scheme, viewport={"width": width, "height": 900}, reduced_motion="reduce")
     page.locator("#mode").select_option("chat")
@@ -355,6 +356,7 @@ def test_the_node_goes_and_comes_back(service: ThreeNodes, opened: Opened, tmp_p
     opened.problems.clear()  # type: ignore[attr-defined]  # Chromium reports refused connections
 
 
+@pytest.mark.slow
 def test_a_page_that_asks_for_its_key(service: ThreeNodes, opened: Opened, tmp_path: Path) -> None:
     key = "0123456789abcdef0123"
     with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0), api_key=key) as served:

@@ -67,6 +67,7 @@ def python(tmp_path):
     return python
 
 
+@pytest.mark.slow
 def test_a_function_that_pytest_did_not_select_is_named_and_fails(tmp_path, python):
     (tmp_path / "deep").mkdir()
     (tmp_path / "deep/test_it.py").write_text("def test_one(): pass\nclass TestIt:\n    def test_two(self): pass\n")
@@ -81,6 +82,7 @@ def test_a_function_that_pytest_did_not_select_is_named_and_fails(tmp_path, pyth
     assert python("tests.ci.census").returncode == 0
 
 
+@pytest.mark.slow
 def test_a_module_that_skips_itself_on_import_is_named_and_fails(tmp_path, python):
     (tmp_path / "test_runs.py").write_text("def test_one(): pass\n")
     (tmp_path / "test_skips.py").write_text("import pytest\npytest.importorskip('absent')\ndef test_two(): pass\n")
@@ -90,6 +92,7 @@ def test_a_module_that_skips_itself_on_import_is_named_and_fails(tmp_path, pytho
     assert done.stdout.splitlines()[-1] == "NO STAGE HAS RUN test_skips.py"
 
 
+@pytest.mark.slow
 def test_an_expected_failure_counts_only_if_pytest_runs_it(tmp_path, python):
     functions = [f"@pytest.mark.xfail(run={run})\ndef test_{run}(): assert False\n" for run in (True, False)]
     (tmp_path / "test_it.py").write_text("import pytest\n" + "".join(functions))

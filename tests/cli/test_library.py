@@ -77,6 +77,7 @@ def test_a_users_model_has_the_registrys_host_in_its_name(registry, invoke):
     assert "ollama.com/ann/tiny:1b" in listed(invoke)
 
 
+@pytest.mark.slow
 def test_the_modelfile_is_part_of_the_model_and_an_update_of_it_fetches_no_weights(registry, invoke, tmp_path):
     def opened():
         return Checkpoint.open(MODEL.convert("tiny", None, None), cache_dir=tmp_path)

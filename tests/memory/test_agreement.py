@@ -157,6 +157,7 @@ def layers_with_context(node, tokens, context):
     return max((share for share, size_bytes in sizes if size_bytes <= node.kv_bytes + 64), default=0)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=70)
 @given(MODELS, st.lists(ANY, min_size=1, max_size=3), ANY)
 @example("gemma4:26b", [Machine(34, 12)], Machine(34, 8))

@@ -18,6 +18,7 @@ from meshmoe.model.layout import plan_layout
 from tests.variants import slow_except
 
 
+@pytest.mark.slow_after(4)
 @pytest.mark.parametrize("family", slow_except(TINY_FAMILIES, *TINY_FAMILIES[::4]))
 def test_trunk_and_experts_are_everything(tiny, family):
     directory = tiny(family)

@@ -33,7 +33,7 @@ def logits_of(model, ids):
 
 
 @pytest.mark.parametrize("family", [*NAMED_FAMILIES, *OTHER_FAMILIES])
-@pytest.mark.slow_after(8)
+@pytest.mark.slow_after(3)
 def test_logits_are_the_stock_models(tiny, family):
     directory = tiny(family)
     checkpoint = Checkpoint.open(directory)

@@ -27,6 +27,7 @@ def stored(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_both_nodes_go_on_and_fetch_nothing_again(stored: Path) -> None:
     (directory,) = (stored / "st-b" / "models").iterdir()
     before = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}

@@ -69,7 +69,7 @@ async def regrouped(node):
     await until(lambda: len(running) == 1 and (not running[0].running or running[0].followers))
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 def test_a_burst_uses_the_members_as_copies_and_the_last_request_returns_to_the_group(
     tmp_path, either_model, monkeypatch
 ):
@@ -109,7 +109,7 @@ def test_a_burst_uses_the_members_as_copies_and_the_last_request_returns_to_the_
     run(tmp_path, either_model, case)
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 def test_a_long_prompt_takes_a_pipeline_through_the_members_and_decodes_in_the_group(tmp_path, either_model):
     async def case(_, a, b):
         await formed(a, b)

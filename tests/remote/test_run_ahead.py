@@ -211,6 +211,7 @@ def test_many_more_runs(plain, case):
     check_run(plain, *case)
 
 
+@pytest.mark.slow
 def test_several_steps_are_in_flight_unless_the_model_is_recurrent(plain):
     stats, link = check_run(plain, 0, 0.85, 0, 1, Pace(3, 2, 0.0, 0.0), slow_link=True)
     if plain[0].cache.fixed_bytes:
@@ -229,7 +230,7 @@ def test_a_step_that_fails_while_the_next_one_is_drafted(plain, seed):
     assert stats.retries > 0 or plain[0].cache.fixed_bytes  # A recurrent model drafts with no step in flight.
 
 
-@pytest.mark.slow_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_an_mtp_layer_drafts_ahead_too(tmp_path, seed):
     plain = plain_run(make_with_mtp("glm4_moe", tmp_path))

@@ -117,6 +117,7 @@ def events_of(text):
     return [json.loads(data) for data in re.findall(r"^data: (\{.*)", text, re.MULTILINE)]
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("path", ROUTES)
 @settings(max_examples=4)
 @given(failures=st.lists(st.tuples(st.integers(0, 65), st.booleans()), min_size=1, max_size=3))

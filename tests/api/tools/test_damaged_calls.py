@@ -207,6 +207,7 @@ def respond(name, api, text, reason, rng, opening=""):
     return calls
 
 
+@pytest.mark.slow_after(8)
 @pytest.mark.parametrize("rounds", slow_except([2, 20], 2))
 @pytest.mark.parametrize("name", MARKS)
 def test_a_damaged_call_is_repaired_or_invalid(name, rounds):

@@ -93,6 +93,7 @@ def test_muse_glimmer_scales_and_caps_its_logits(decode, tmp_path):
     assert found.logprobs == pytest.approx(logprobs, abs=2e-5)
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize("name", ["qwen3vl", "gemma4-e2b", "muse-glimmer", "laguna", "cohere2moe", "afmoe", "hy_v3"])
 def test_a_file_of_llama_cpp_computes_the_model_it_was_made_from(name):
     """The tolerance is for 8-bit weights and activations in layers that are only 32 wide."""

@@ -81,6 +81,7 @@ def test_float32_tokens_are_those_of_transformers(whole):
     assert native_calls == calls
 
 
+@pytest.mark.slow_after(2)
 def test_bfloat16_tokens_part_from_the_exact_ones_only_at_near_ties(whole):
     """Coarse rounding: where the texts part, both tokens are about as likely."""
     exact, native = whole(torch.float32, "generic")[0], whole(torch.bfloat16, "lean")[0]

@@ -215,6 +215,7 @@ def converse(pool, ids):
     return cached
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(("tokens", "subagents"), [(20_000, 3), (30_000, 6)])
 def test_the_windows_of_short_conversations_do_not_evict_a_long_one(tokens, subagents):
     pool = pool_like_gemma()

@@ -102,6 +102,7 @@ def test_a_short_prompt_passes_a_long_one_that_waits_for_blocks(chunks):
     assert long_ones == sorted(long_ones, reverse=True)
 
 
+@pytest.mark.slow
 def test_short_prompts_cannot_starve_a_long_one(chunks):
     async def case(engine, nursery):
         async def flood(client):
@@ -137,6 +138,7 @@ def test_drafts_take_no_block_that_a_token_needs():
     on_a_node(case, blocks=7, layer_s=0.001, drafts=parse_draft_mode("lookup"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("output_tokens", [1, 40], ids=["snapshots of prompts", "snapshots of responses"])
 def test_a_busy_conversation_does_not_evict_the_snapshot_of_another(output_tokens):
     state_bytes = load_kind("linear attention").plain.native.state_bytes

@@ -480,6 +480,7 @@ def held_without_limit(monkeypatch):
     monkeypatch.setattr(step_planner, "HELD_S_MAX", math.inf)
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("count", [1, 2])
 def test_responses_that_wait_for_the_rest_of_a_burst_get_a_token_every_second(on_a_mesh, monkeypatch, count):
     pauses_s = []

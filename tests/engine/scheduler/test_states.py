@@ -70,6 +70,7 @@ def test_the_last_rows_can_be_taken_back(model):
         assert sequence.length == begin + right
 
 
+@pytest.mark.slow_after(2)
 def test_what_cannot_be_taken_back_is_read_again(model):
     bench = Bench(*model)
     sequence = bench.engine.sequence()

@@ -36,6 +36,7 @@ def one_core_for_all(monkeypatch):
     monkeypatch.setattr(http_servers, "divide_cores", lambda nodes, _: [[core]] * nodes)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("one_core_for_all")
 def test_llama_cpp_is_measured_with_its_rpc_servers(tmp_path):
     for name in ("llama-server", "rpc-server"):

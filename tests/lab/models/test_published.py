@@ -8,6 +8,7 @@ OFTEN = ("deepseek-ai/DeepSeek-V3", "nvidia/Gemma-4-26B-A4B-NVFP4", "openai/gpt-
 REFUSED = {"moonshotai/Kimi-K3": "'kimi_k3'"}
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[] if name in OFTEN else pytest.mark.slow) for name in published()]
 )

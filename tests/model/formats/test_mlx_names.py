@@ -52,6 +52,7 @@ async def generate(directory: Path) -> object:
         return model.native is None, (await complete(engine, tuple(range(3, 30)), max_tokens=8, ignore_eos=True)).ids
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("family", ["glm4_moe_lite", "nemotron_h", "lfm2_moe", "kimi_linear"])
 def test_the_tokens_are_those_of_the_original(tiny, copied, family: str) -> None:
     directory = copied(family)

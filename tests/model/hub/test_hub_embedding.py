@@ -30,6 +30,7 @@ VECTORS = [0.016608, 0.052779, 0.000613, -0.022076, 0.003739, 0.027484]
 SCORES = [10.1939, -11.0923]
 
 
+@pytest.mark.slow
 def test_the_steps_after_the_transformer_are_fetched_and_updated(hub, tmp_path):
     for number, options in enumerate(({"dense": True}, {"pooling": "cls"})):
         hub.directory = make_model(tmp_path / str(number), **options)

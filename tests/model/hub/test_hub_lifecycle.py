@@ -39,7 +39,8 @@ def test_random_sequences(user, seed: int) -> None:
         one.check()
 
 
-@pytest.mark.parametrize("kind", slow_except(["gguf", "safetensors"], "gguf"))
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["gguf", "safetensors"])
 def test_an_update_goes_beside_the_revision_that_a_mesh_needs(user, kind: str) -> None:
     one = user(kind)
     one.names = [REPO]

@@ -38,6 +38,7 @@ def free_ports() -> int:
     raise AssertionError("no ports")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "told"),
     [

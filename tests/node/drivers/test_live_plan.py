@@ -57,6 +57,7 @@ def test_a_mesh_serves_while_nodes_come_die_and_leave_and_no_token_changes(tmp_p
     assert status.placement.exchanges[0].partner is None and len(status.placement.exchanges[0].adds) > 100
 
 
+@pytest.mark.slow
 def test_a_request_that_arrives_while_experts_are_loaded_again_waits_for_them(tmp_path):
     async def live():
         async with open_test_mesh(tmp_path) as mesh:

@@ -55,6 +55,7 @@ async def overlapping(node, requests, gap_s=3.0):
     return responses
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(machines=st.lists(MACHINES, min_size=1, max_size=3), added=MACHINES, requests=REQUESTS, restarts=st.booleans())
 @example([Machine((CHAT, FINDER), memory=1)], Machine((OTHER_FINDER,)), DURING_A_CHAT, False)

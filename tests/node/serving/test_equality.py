@@ -58,7 +58,8 @@ def test_any_number_of_nodes_writes_what_one_writes(tmp_path, count):
     assert [token for token, _ in alone[0]] == stock_greedy(directory, PROMPTS[0])
 
 
-@pytest.mark.parametrize("family", slow_except(FAMILIES, "minimax"))
+@pytest.mark.slow
+@pytest.mark.parametrize("family", FAMILIES)
 def test_every_family_in_a_mesh_writes_what_transformers_writes(tmp_path, family):
     directory = make_tiny_checkpoint(family, tmp_path / "model")
 

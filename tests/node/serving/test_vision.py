@@ -291,6 +291,7 @@ def _network(**holders: Checkpoint) -> Any:
     return SimpleNamespace(peers=peers, unit_client=SimpleNamespace(fetch_to=fetch_to))
 
 
+@pytest.mark.slow
 def test_an_encoder_is_checked_against_the_digest_from_the_welcome(
     whole: Checkpoint, retrained: Checkpoint, tmp_path: Path
 ) -> None:

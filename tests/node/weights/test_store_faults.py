@@ -45,7 +45,6 @@ from meshmoe.node.weights.pacing import WeightPacer
 from meshmoe.node.weights.unit_intake import ExpertIntake
 from tests.model.store.stores import as_format_2, fill, map_small_experts, small_gguf
 from tests.node.weights.faulty_disk import FaultyDisk
-from tests.variants import slow_except
 
 EXPERTS = [ExpertId(0, 0), ExpertId(0, 1), ExpertId(1, 2), ExpertId(1, 3)]
 SEEDS = int(os.environ.get("MESHMOE_STORE_SEEDS", "6"))
@@ -250,8 +249,8 @@ def live(weights: Weights, directory: Path, seeds: range, monkeypatch) -> Counte
     return seen
 
 
-@pytest.mark.parametrize("kind", slow_except(KINDS, "IQ1_M", "8bit"))
-@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 def test_no_claimed_expert_is_lost_and_no_wrong_byte_is_returned(kind, tiny, tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
     seen = live(Weights(kind, tiny, tmp_path, monkeypatch), tmp_path, range(SEEDS), monkeypatch)

@@ -46,6 +46,7 @@ def four_layers(tmp_path_factory):
     return long_model("qwen3_moe", tmp_path_factory.mktemp("context") / "model", num_hidden_layers=4)
 
 
+@pytest.mark.slow
 def test_two_nodes_hold_twice_the_context_and_one_says_that_it_cannot(tmp_path, four_layers, monkeypatch):
     monkeypatch.setattr("meshmoe.engine.scheduler.kv_transfers._ROOM_WAIT_S", 0.0)
 

@@ -16,7 +16,6 @@ from meshmoe.node.models.needs import placement_sizes
 from tests.engine.batches import IDS, Bench, NoJob, digests_of
 from tests.engine.support import pool_of
 from tests.model.inkling_models import LOOP, inkling_model, save_inkling
-from tests.variants import slow_except
 
 
 def bench_of(directory, dtype, threads=1, **options):
@@ -45,7 +44,8 @@ FORMS = {
 }
 
 
-@pytest.mark.parametrize("form", slow_except(FORMS, "looped"))
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
 def test_float32_logits_are_those_of_transformers(form, tmp_path):
     reference = inkling_model(**FORMS[form])
     with torch.no_grad():

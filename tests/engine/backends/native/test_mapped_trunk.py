@@ -98,6 +98,7 @@ def test_files_of_other_options_are_deleted_once_no_node_uses_them(tmp_path, tin
     assert not any(tmp_path.glob("packed/*/trunk-*"))
 
 
+@pytest.mark.slow
 @needs_linux
 def test_only_the_layers_that_are_computed_stay_in_memory(tmp_path, load_mapped, monkeypatch):
     monkeypatch.setattr(layer_use, "UNUSED_PASSES", 40)

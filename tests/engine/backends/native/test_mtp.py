@@ -84,6 +84,7 @@ def reference(directory, ids, count):
             hidden = torch.cat([hidden, states[-1:]])
 
 
+@pytest.mark.slow_after(1)
 def test_its_drafts_equal_those_of_a_plain_reference(directory):
     checkpoint = Checkpoint.open(directory)
     model = load_model(checkpoint, torch.float32, decode="lean")

@@ -14,6 +14,7 @@ from meshmoe.native.packed_files import PackedFiles
 from tests.engine.support import edge
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("weights", ["published", "4bit"])
 def test_an_expert_is_packed_once(weights, tmp_path, monkeypatch):
     checkpoint, expert = edge()[0], ExpertId(3, 5)
