@@ -13,7 +13,7 @@ from meshmoe.lab.local_mesh import NodeFailedError, open_local_mesh
 from meshmoe.lab.models.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
 from tests.mesh.conftest import TOKENS
-from tests.mesh.failover import start, stream_all
+from tests.mesh.failover import PROMPTS, start, stream_all
 from tests.mesh.memory_limit import HOG, WITH_FREE_HEAP, choose_first, deny_memory, memory_group
 
 pytestmark = pytest.mark.mesh
@@ -63,7 +63,10 @@ def test_the_kernel_kills_a_node_for_memory(tmp_path, expected):
 
 @pytest.mark.slow
 def test_a_node_that_gets_no_more_memory(tmp_path, expected):
-    """Its own requests are refused, or it ends; streams elsewhere go on, with experts of others in place of its own."""
+    """Streams elsewhere go on, with experts of others in place of its own.
+
+    Its own request is refused or ends it, unless the route that it has measured as fastest needs no new memory here.
+    """
 
     async def main():
         async with open_local_mesh(tmp_path) as mesh:
@@ -74,9 +77,15 @@ def test_a_node_that_gets_no_more_memory(tmp_path, expected):
                 deny_memory(victim.pid)
 
             streams = await stream_all(staying, TOKENS, fault)
-            with pytest.raises((NodeFailedError, httpx.TransportError)) as refused:
-                await victim.complete({"model": "default", "prompt": "a", "max_tokens": 4})
-            assert "no memory left" in str(refused.value) or await victim.wait(60) is not None
+            body = {"model": "default", "prompt": PROMPTS[0], "max_tokens": 4, "temperature": 0, "ignore_eos": True}
+            try:
+                answer = await victim.complete(body)
+            except (NodeFailedError, httpx.TransportError) as error:
+                refusal = str(error)
+            else:
+                refusal = None
+                assert answer["choices"][0]["meshmoe"]["token_ids"] == expected[0][:4]
+            assert refusal is None or "no memory left" in refusal or await victim.wait(60) is not None
             return [stream.tokens for stream in streams]
 
     assert trio.run(main) == expected

@@ -31,10 +31,10 @@ def offloading_speeds(monkeypatch):
     """An emulator's speeds mean nothing, so the nodes plan for GPUs that hold half of the model, on a slow bus."""
     published = view._machine
 
-    def machine(model, info, usual):
+    def machine(model, *arguments):
         layer_s = 1 / model.layer_bytes
         speeds = {"read_s": layer_s, "gpu_s": 0.02 * layer_s, "bus_s": layer_s, "row_share": 1e-4, "cpu_row_share": 0.1}
-        return replace(published(model, info, usual), gpu_bytes=model.total_bytes // 2, **speeds)
+        return replace(published(model, *arguments), gpu_bytes=model.total_bytes // 2, **speeds)
 
     monkeypatch.setattr(view, "_machine", machine)
     monkeypatch.setattr("meshmoe.node.measure.warm_up.STEP_ROWS_MAX", 2)
