@@ -125,10 +125,8 @@ class Dialler:
         try:
             yield
         finally:
-            self._ended_s.pop(address, None)
             if address in self._tried:
-                self._tried.remove(address)
-                self._socket.disconnect_from(address)
+                self._drop(address)
 
     async def search(self) -> None:
         """Try more and more addresses until one answers, or `stop` is called."""
@@ -149,10 +147,8 @@ class Dialler:
             return address == self.kept
         self.kept = address
         self._found.set()
-        self._ended_s.clear()
         for other in [tried for tried in self._tried if tried != address]:
-            self._tried.remove(other)
-            self._socket.disconnect_from(other)
+            self._drop(other)
         return True
 
     def breaks(self, address: str) -> bool:
@@ -160,6 +156,7 @@ class Dialler:
         if self._as_tried(address) != self.kept or not self._found.is_set():
             return False
         self._found = trio.Event()
+        self._ended_s = dict.fromkeys(self._ended_s, trio.current_time())  # The kept address gets time to come back.
         return True
 
     def note_end(self, address: str) -> None:
@@ -169,7 +166,9 @@ class Dialler:
 
     def note_retry(self, address: str) -> None:
         """Record that libzmq will try an address again. It reports that as soon as a connection has ended."""
-        self._ended_s.pop(self._as_tried(address), None)
+        address = self._as_tried(address)
+        if self._ended_s.pop(address, None) is not None and address not in self._tried:
+            self._socket.disconnect_from(address)  # It was dropped between the two reports.
 
     def stop(self) -> None:
         """Let `search` end."""
@@ -179,6 +178,16 @@ class Dialler:
         if not self._socket.closed:
             self._socket.connect_to(address)
             self._tried.append(address)
+
+    def _drop(self, address: str) -> None:
+        """Stop trying an address, unless libzmq may have stopped by itself.
+
+        libzmq 4.3.5 keeps a pointer to the freed session of an address that it has given up. Disconnecting from that
+        address ends whichever session has reused the memory, often the one that works, and no event reports it.
+        """
+        self._tried.remove(address)
+        if address not in self._ended_s:
+            self._socket.disconnect_from(address)
 
     def _as_tried(self, address: str) -> str:
         """Normalize an address, because libzmq may spell it differently from how it was given."""

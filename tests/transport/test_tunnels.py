@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from meshmoe.core.ids import node_id
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.transport import splice, tunnels, zmq_options, zmq_transport
 from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS
 from meshmoe.transport.callers import placeholder_for
@@ -22,7 +22,9 @@ from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.tunnel_messages import CallBack, TunnelRequest
 from meshmoe.transport.tunnels import Paths
+from meshmoe.transport.zmq_dialling import Dialler
 from meshmoe.transport.zmq_options import ZmqKnobs
+from meshmoe.transport.zmq_socket import ZmqSocket
 from meshmoe.transport.zmq_transport import open_zmq_transport
 from tests.transport.support import HOLE, LENIENT_KNOBS, A, B, C, black_hole, contents, free_port, trio_test, until
 
@@ -86,6 +88,39 @@ async def test_a_lane_comes_back_after_another_program_has_answered_at_the_peers
         assert not b.reachable(A, Lane.CONTROL)
         async with transport(A, 2, port) as a:
             await assert_carries(b, B, a, A)
+
+
+@trio_test
+async def test_another_program_at_the_first_address_does_not_end_the_connection_to_the_second(monkeypatch):
+    disconnected = []
+    monkeypatch.setattr(ZmqSocket, "disconnect_from", lambda _, address: disconnected.append(address))
+    monkeypatch.setattr(zmq_transport, "_REDIAL_S", 60.0)
+    port = free_port()
+    async with transport(B) as b:
+        with trio.socket.from_stdlib_socket(socket.create_server(("127.0.0.1", port))) as listener:
+            b.connect(A, Endpoints("127.0.0.1", port, others=("127.0.0.2",)))
+            await answer_as_a_web_server(listener)
+        async with transport(A, 1, port, host="127.0.0.2") as a:
+            await until(lambda: b.connected(A, Lane.CONTROL))
+            assert not disconnected, "libzmq would end whichever connection has reused that one's memory"
+            b.post(A, Lane.CONTROL, [b"x"])
+            assert contents(await a.receive(Lane.CONTROL)) == [b"x"]
+        monkeypatch.setattr(zmq_transport, "_REDIAL_S", 0.1)
+        async with transport(A, 2, port):
+            await until(lambda: b.address_of(A) == f"127.0.0.1:{port}")
+
+
+@trio_test
+async def test_an_address_whose_retry_is_reported_after_another_has_answered_is_dropped():
+    disconnected = []
+    dealer = SimpleNamespace(closed=False, connect_to=lambda _: None, disconnect_from=disconnected.append)
+    dialler = Dialler(dealer, ["127.0.0.1", "127.0.0.2"], 7)
+    await dialler.search()
+    dialler.note_end("tcp://127.0.0.1:7")
+    assert dialler.answers("tcp://127.0.0.2:7")
+    for _ in range(2):
+        dialler.note_retry("tcp://127.0.0.1:7")
+    assert disconnected == ["tcp://127.0.0.1:7"]
 
 
 @trio_test
