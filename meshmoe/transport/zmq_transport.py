@@ -512,6 +512,7 @@ class ZmqTransport:
             raw.monitor(channel, zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED)
             monitor = undo.enter_context(self._context.socket(zmq.PAIR))
             monitor.set(zmq.LINGER, 0)
+            monitor.set(zmq.RCVHWM, 0)  # A full monitor would block libzmq's I/O thread, and so all other lanes.
             monitor.connect(channel)
             outbound = _OutboundLane(
                 raw,

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import socket
+import time
+from dataclasses import replace
 
 import pytest
 import trio
+import zmq
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
@@ -13,7 +16,19 @@ from meshmoe.transport import zmq_dialling
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.zmq_dialling import address_of
 from meshmoe.transport.zmq_transport import open_zmq_transport
-from tests.transport.support import HOLE, A, B, black_hole, contents, resolve_no_names, trio_test, until
+from tests.transport.support import (
+    HOLE,
+    LENIENT_KNOBS,
+    A,
+    B,
+    C,
+    black_hole,
+    contents,
+    free_port,
+    resolve_no_names,
+    trio_test,
+    until,
+)
 
 
 def under(endpoints: Endpoints, *hosts: str) -> Endpoints:
@@ -88,6 +103,24 @@ async def test_a_peer_that_goes_on_elsewhere_is_found_at_its_other_address():
         async with open_zmq_transport(A, 2, "127.0.0.3", places.control_port):
             await until(lambda: b.connected(A, Lane.CONTROL))
             assert b.address_of(A) == f"127.0.0.3:{places.control_port}"
+
+
+@trio_test
+async def test_retries_that_pile_up_while_the_event_loop_is_blocked_do_not_stop_other_lanes(monkeypatch):
+    monkeypatch.setattr(zmq_dialling, "_STAGGER_S", 0.001)
+    knobs = replace(LENIENT_KNOBS, reconnect_ms=1, reconnect_ms_max=1)
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
+        port = router.bind_to_random_port("tcp://127.0.0.1")
+        async with open_zmq_transport(B, 1, knobs=knobs) as b:
+            b.connect(A, Endpoints("127.0.0.2", free_port(), others=("127.0.0.3", "127.0.0.4", "127.0.0.5")))
+            b.connect(C, Endpoints("127.0.0.1", port))
+            await until(lambda: b.connected(C, Lane.CONTROL))
+            await trio.sleep(0.1)
+            time.sleep(1.5)  # noqa: ASYNC251 - Enough for the 2,000 events that a monitor holds by default.
+            b.post(C, Lane.CONTROL, [b"x"])
+            has_arrived = router.poll(5000)
+            await trio.sleep(0.1)  # Closing a lane whose monitor is full would hang.
+    assert has_arrived
 
 
 def test_an_address_is_written_in_one_way():
