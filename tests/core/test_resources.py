@@ -84,6 +84,24 @@ def test_version_1_without_limits(kernel: Path) -> None:
     assert resources.cores() == 8
 
 
+@pytest.mark.parametrize(
+    ("cores", "name"),
+    [
+        (["model name\t: Intel(R) N100"] * 2, "Intel(R) N100"),
+        (["CPU implementer\t: 0x41\nCPU part\t: 0xd0b"] * 2, "ARM 0x41 0xd0b"),
+        ([f"CPU implementer\t: 0x41\nCPU part\t: {part}" for part in ("0xd05", "0xd0b")], "ARM 0x41 0xd05 0xd0b"),
+        (["isa\t: rv64imafdc"], ""),
+    ],
+    ids=["x86", "Raspberry Pi 5", "two kinds of core", "unknown"],
+)
+def test_a_cpu_is_named_by_its_model_or_else_its_part_numbers(
+    kernel: Path, monkeypatch: pytest.MonkeyPatch, cores: list[str], name: str
+) -> None:
+    monkeypatch.setattr(linux, "_PROC", kernel / "self")
+    (kernel / "cpuinfo").write_text("".join(f"processor\t: {at}\n{core}\n\n" for at, core in enumerate(cores)))
+    assert linux.Linux().cpu_name() == name
+
+
 def test_this_machine() -> None:
     found = resources.memory()
     assert 0 < found.available_bytes <= found.total_bytes

@@ -168,7 +168,12 @@ class Linux(Posix):
         return set(_cpu_info("flags", "features").split())
 
     def cpu_name(self) -> str:
-        return _cpu_info("model name").strip()
+        if name := _cpu_info("model name").strip():
+            return name
+        # A 64-bit ARM kernel reports only the numbers of each core's maker and design.
+        lines = _text(_PROC.parent / "cpuinfo").splitlines()
+        numbers = {line.partition(":")[2].strip() for line in lines if line.startswith(("CPU implementer", "CPU part"))}
+        return " ".join(["ARM", *sorted(numbers)]) if numbers else ""
 
     def machine_id(self) -> bytes:
         return _text(Path("/etc/machine-id")).encode()
