@@ -333,7 +333,7 @@ def check_ports(http: tuple[str, int] | None, listen: tuple[str, int | None]) ->
     """Bind and release the ports of ``--http`` and ``--listen``. Raises `ConfigError`."""
     import zmq
 
-    from meshmoe.transport.zmq_options import DEFAULT_KNOBS, bind_lanes
+    from meshmoe.transport.zmq.options import DEFAULT_KNOBS, bind_lanes
 
     if http is not None:
         listen_http(*http, keyed=True).close()  # parsing has checked for the key

@@ -113,7 +113,7 @@ async def _live_announced(
     reading.enter_context(reading_ahead(settings))
     with waiting(console, "starting"), interruptible(), start_phase("imports"):
         gc.disable()
-        import meshmoe.transport.zmq_transport  # a short import, but long enough to discover a node with our name
+        import meshmoe.transport.zmq.transport  # a short import, but long enough to discover a node with our name
 
         if beacon is not None and not known and (other := beacon.namesake()) is not None:
             raise JoinError(f"{other.address}: {name_taken(settings.node)}")

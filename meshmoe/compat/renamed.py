@@ -253,6 +253,11 @@ MODULES: dict[str, str] = {
     "meshmoe.placement.token_time": "meshmoe.placement.cost.token_time",
     "meshmoe.sim": "meshmoe.lab.sim",
     "meshmoe.switching.fit": "meshmoe.memory.division",
+    "meshmoe.transport.detour": "meshmoe.transport.zmq.detour",
+    "meshmoe.transport.zmq_dialling": "meshmoe.transport.zmq.dialling",
+    "meshmoe.transport.zmq_options": "meshmoe.transport.zmq.options",
+    "meshmoe.transport.zmq_socket": "meshmoe.transport.zmq.socket",
+    "meshmoe.transport.zmq_transport": "meshmoe.transport.zmq.transport",
 }
 """Released module name to current module name."""
 

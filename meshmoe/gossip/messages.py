@@ -113,7 +113,7 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     stranded: Annotated[tuple[tuple[LayerIndex, ExpertIndex], ...], Meta(max_length=STRANDED_MAX)] = ()
     """The first few experts that are on its disk, do not fit in its memory, and have no other known source."""
     hardware: Hardware = Hardware()
-    """Only for display. Older nodes omit this field and ignore it."""
+    """For display, and for `cpu_kind`. Older nodes omit this field and ignore it."""
     mtp_digest: Digest | None = None
     """The digest of the multi-token prediction layer or assistant that peers can fetch from it."""
     compact_percent: Annotated[int, Meta(ge=1, le=100)] = 100

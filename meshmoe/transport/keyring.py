@@ -196,7 +196,7 @@ class Identity(NamedTuple):
     The lane exposes a connection to the wrong port. The generation gives a restarted node a new identity, so that it is
     accepted at once, before the connections of its previous process have timed out. The connection number does the same
     within one process: when a second connection with the same identity takes over (see ROUTER_HANDOVER in
-    `meshmoe.transport.zmq_options`), libzmq discards the unread messages of the first.
+    `meshmoe.transport.zmq.options`), libzmq discards the unread messages of the first.
     """
 
     lane: Lane

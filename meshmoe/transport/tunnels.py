@@ -35,7 +35,7 @@ from meshmoe.transport.base import Transport, UnreachableError, start_unless_clo
 from meshmoe.transport.callers import names_caller
 from meshmoe.transport.splice import splice
 from meshmoe.transport.tunnel_messages import SECRET_BYTES, CallBack, TunnelRequest
-from meshmoe.transport.zmq_options import SEGMENT_BYTES_MAX
+from meshmoe.transport.zmq.options import SEGMENT_BYTES_MAX
 
 logger = logging.getLogger(__name__)
 

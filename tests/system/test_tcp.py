@@ -12,7 +12,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.system import system
 from meshmoe.core.tcp import connect_failure, has_listener
 from meshmoe.node.cluster import reachability
-from meshmoe.transport.zmq_options import DEFAULT_KNOBS, bind_lanes
+from meshmoe.transport.zmq.options import DEFAULT_KNOBS, bind_lanes
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0", "::"])

@@ -19,7 +19,7 @@ import trio
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.transport.soak_peer import REQUEST_DEADLINE_S, SoakPeer
 from tests.transport.soak_world import World
 from tests.transport.support import free_port

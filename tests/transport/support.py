@@ -17,8 +17,8 @@ from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.messages import Lane
 from meshmoe.lab.emulation.links import open_impaired_transport
 from meshmoe.transport.base import Parcel, QueueFullError, Transport
-from meshmoe.transport.zmq_options import DEFAULT_KNOBS
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.options import DEFAULT_KNOBS
+from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.transport.memory import MemoryHub
 
 A, B, C = node_id("a"), node_id("b"), node_id("c")

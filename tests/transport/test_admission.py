@@ -12,7 +12,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.transport.base import UnreachableError
 from meshmoe.transport.keyring import GuestRateLimiter, Keyring, new_key_pair
-from meshmoe.transport.zmq_transport import Identity, identity_bytes, open_zmq_transport
+from meshmoe.transport.zmq.transport import Identity, identity_bytes, open_zmq_transport
 from tests.transport.support import A, B, C, contents, trio_test, until
 
 KEYS = {name: new_key_pair() for name in (A, B, C)}

@@ -15,17 +15,20 @@ import trio
 
 from meshmoe.core.ids import node_id
 from meshmoe.core.messages import Endpoints, Lane
-from meshmoe.transport import splice, tunnels, zmq_options, zmq_transport
+from meshmoe.transport import splice, tunnels
 from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS
 from meshmoe.transport.callers import placeholder_for
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.tunnel_messages import CallBack, TunnelRequest
 from meshmoe.transport.tunnels import Paths
-from meshmoe.transport.zmq_dialling import Dialler
-from meshmoe.transport.zmq_options import ZmqKnobs
-from meshmoe.transport.zmq_socket import ZmqSocket
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq import options as zmq_options
+from meshmoe.transport.zmq import outbound as zmq_outbound
+from meshmoe.transport.zmq import transport as zmq_transport
+from meshmoe.transport.zmq.dialling import Dialler
+from meshmoe.transport.zmq.options import ZmqKnobs
+from meshmoe.transport.zmq.socket import ZmqSocket
+from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.transport.support import HOLE, LENIENT_KNOBS, A, B, C, black_hole, contents, free_port, trio_test, until
 
 D = node_id("d")
@@ -76,7 +79,7 @@ async def answer_as_a_web_server(listener):
 
 @trio_test
 async def test_a_lane_comes_back_after_another_program_has_answered_at_the_peers_port(monkeypatch):
-    monkeypatch.setattr(zmq_transport, "_REDIAL_S", 0.1)
+    monkeypatch.setattr(zmq_outbound, "_REDIAL_S", 0.1)
     port = free_port()
     async with transport(B) as b:
         async with transport(A, 1, port) as a:
@@ -94,7 +97,7 @@ async def test_a_lane_comes_back_after_another_program_has_answered_at_the_peers
 async def test_another_program_at_the_first_address_does_not_end_the_connection_to_the_second(monkeypatch):
     disconnected = []
     monkeypatch.setattr(ZmqSocket, "disconnect_from", lambda _, address: disconnected.append(address))
-    monkeypatch.setattr(zmq_transport, "_REDIAL_S", 60.0)
+    monkeypatch.setattr(zmq_outbound, "_REDIAL_S", 60.0)
     port = free_port()
     async with transport(B) as b:
         with trio.socket.from_stdlib_socket(socket.create_server(("127.0.0.1", port))) as listener:
@@ -105,7 +108,7 @@ async def test_another_program_at_the_first_address_does_not_end_the_connection_
             assert not disconnected, "libzmq would end whichever connection has reused that one's memory"
             b.post(A, Lane.CONTROL, [b"x"])
             assert contents(await a.receive(Lane.CONTROL)) == [b"x"]
-        monkeypatch.setattr(zmq_transport, "_REDIAL_S", 0.1)
+        monkeypatch.setattr(zmq_outbound, "_REDIAL_S", 0.1)
         async with transport(A, 2, port):
             await until(lambda: b.address_of(A) == f"127.0.0.1:{port}")
 
@@ -125,7 +128,7 @@ async def test_an_address_whose_retry_is_reported_after_another_has_answered_is_
 
 @trio_test
 async def test_a_lane_that_libzmq_retries_keeps_its_socket_and_its_queue(monkeypatch):
-    monkeypatch.setattr(zmq_transport, "_REDIAL_S", 0.1)
+    monkeypatch.setattr(zmq_outbound, "_REDIAL_S", 0.1)
     port = free_port()
     async with transport(A, 1, port) as a:
         endpoints = a.endpoints

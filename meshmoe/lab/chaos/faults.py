@@ -35,7 +35,7 @@ from meshmoe.transport.base import QueueFullError
 from meshmoe.transport.codec import CODEC, Frame
 from meshmoe.transport.keyring import KeyPair, Keyring, new_key_pair
 from meshmoe.transport.messages import CallCancel, ExpertCall, ExpertRows, Hello, JoinProof
-from meshmoe.transport.zmq_transport import ZmqTransport, open_zmq_transport
+from meshmoe.transport.zmq.transport import ZmqTransport, open_zmq_transport
 
 _LINK = {"rtt": "1.2ms", "rate": "500Mbit/s", "jitter": "0.2ms", "loss": "0%"}
 """The shape of a healthy link."""

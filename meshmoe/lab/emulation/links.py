@@ -43,11 +43,11 @@ from meshmoe.transport.base import (
 )
 from meshmoe.transport.codec import Frame
 from meshmoe.transport.keyring import Keyring
-from meshmoe.transport.zmq_socket import ZmqSocket
-from meshmoe.transport.zmq_transport import RelaySocket, ZmqTransport
+from meshmoe.transport.zmq.socket import ZmqSocket
+from meshmoe.transport.zmq.transport import RelaySocket, ZmqTransport
 
 BREAK_AFTER_S = 2.0
-"""Heartbeat interval + timeout of the real transport (`meshmoe.transport.zmq_options`)."""
+"""Heartbeat interval + timeout of the real transport (`meshmoe.transport.zmq.options`)."""
 
 
 @asynccontextmanager

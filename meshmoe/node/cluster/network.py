@@ -54,7 +54,7 @@ from meshmoe.transport.messages import (
 )
 from meshmoe.transport.messenger import Messenger
 from meshmoe.transport.tunnels import TunnelingTransport
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.transport import open_zmq_transport
 
 logger = logging.getLogger(__name__)
 

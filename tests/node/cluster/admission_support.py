@@ -13,7 +13,7 @@ from meshmoe.node import handshake
 from meshmoe.node.node import Node
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.node.support import make_node, settings
 
 

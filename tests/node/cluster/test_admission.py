@@ -24,7 +24,7 @@ from meshmoe.node.cluster.security import Security
 from meshmoe.node.node import Node
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.messages import CallCancel
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.node.cluster.admission_support import impostor, present, reason_of_end, refused, unanswered, until
 from tests.node.support import READY_TIMEOUT_S, make_node, open_test_mesh, settings
 

@@ -17,7 +17,7 @@ from meshmoe.transport.codec import CODEC
 from meshmoe.transport.link_rates import SAMPLES_KEPT
 from meshmoe.transport.messages import LinkProbed
 from meshmoe.transport.messenger import Messenger
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.transport.support import A, B, contents, trio_test, until
 
 WIFI = (4e-3, 6e6)

@@ -12,10 +12,10 @@ import zmq
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
-from meshmoe.transport import zmq_dialling
 from meshmoe.transport.keyring import Keyring, new_key_pair
-from meshmoe.transport.zmq_dialling import address_of
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq import dialling as zmq_dialling
+from meshmoe.transport.zmq.dialling import address_of
+from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.transport.support import (
     HOLE,
     LENIENT_KNOBS,

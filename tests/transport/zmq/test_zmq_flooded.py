@@ -11,8 +11,8 @@ import zmq
 
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.transport.base import QueueFullError
-from meshmoe.transport.zmq_options import DEFAULT_KNOBS
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.options import DEFAULT_KNOBS
+from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.transport.support import A, B, free_port, trio_test, until
 
 BREAKS_S = 3 * DEFAULT_KNOBS.heartbeat_interval_ms / 1000

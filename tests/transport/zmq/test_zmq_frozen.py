@@ -14,8 +14,8 @@ import trio
 from meshmoe.core.ids import node_id
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.transport.base import QueueFullError, UnreachableError
-from meshmoe.transport.zmq_options import DEFAULT_KNOBS, ZmqKnobs
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.options import DEFAULT_KNOBS, ZmqKnobs
+from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.transport.support import LENIENT_KNOBS, A, B, C, contents, free_port, receive_all, trio_test, until
 
 PATIENT = node_id("patient")
@@ -28,8 +28,8 @@ from contextlib import suppress
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.ids import NodeId
 from meshmoe.transport.base import UnreachableError
-from meshmoe.transport.zmq_options import ZmqKnobs
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.options import ZmqKnobs
+from meshmoe.transport.zmq.transport import open_zmq_transport
 
 async def serve(transport, lane):
     while True:

@@ -6,7 +6,7 @@ import trio.lowlevel
 import zmq
 from trio.testing import wait_all_tasks_blocked
 
-from meshmoe.transport.zmq_socket import ZERO_COPY_BYTES_MIN, ZmqSocket
+from meshmoe.transport.zmq.socket import ZERO_COPY_BYTES_MIN, ZmqSocket
 from tests.transport.support import trio_test
 
 

@@ -55,7 +55,7 @@ from meshmoe.node.settings import NodeSettings
 from meshmoe.remote.calls import pack_tensor, unpack_tensor
 from meshmoe.transport.codec import CODEC, Frame, seal, unseal
 from meshmoe.transport.messages import ExpertCall, ExpertReply, ExpertRows, LayerRange, SequenceRows
-from meshmoe.transport.zmq_transport import open_zmq_transport
+from meshmoe.transport.zmq.transport import open_zmq_transport
 
 HIDDEN = 4096
 """In bfloat16 a row is 8 KiB."""

@@ -48,7 +48,7 @@ from meshmoe.transport.keyring import (
     parse_identity,
     zap_domain,
 )
-from meshmoe.transport.zmq_options import connect_to_tunnel
+from meshmoe.transport.zmq.options import connect_to_tunnel
 
 logger = logging.getLogger(__name__)
 

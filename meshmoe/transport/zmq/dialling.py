@@ -6,7 +6,7 @@ address that belongs to another machine on this network is not mistaken for the 
 
 libzmq retries every address that it was given until it is told to stop, or meets a protocol error there. A broken
 connection is therefore retried at the same address first, and shortly afterwards at the others too. The local end of a
-tunnel (`meshmoe.transport.detour`) is one more address.
+tunnel (`meshmoe.transport.zmq.detour`) is one more address.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ import trio
 
 from meshmoe.core.messages import Lane, is_address
 from meshmoe.core.resources import with_zone
-from meshmoe.transport.zmq_options import zmq_address
-from meshmoe.transport.zmq_socket import ZmqSocket
+from meshmoe.transport.zmq.options import zmq_address
+from meshmoe.transport.zmq.socket import ZmqSocket
 
 _STAGGER_S = 0.25
 """Delay between the starts of two attempts; RFC 8305, section 5."""

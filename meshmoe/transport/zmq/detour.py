@@ -20,8 +20,8 @@ from meshmoe.core.messages import Lane
 from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS, UnreachableError, next_beat
 from meshmoe.transport.splice import splice
 from meshmoe.transport.tunnels import OPEN_S, Tunnels
-from meshmoe.transport.zmq_dialling import Dialler
-from meshmoe.transport.zmq_options import TUNNEL_BUFFER_BYTES, TUNNEL_HANDSHAKE_S
+from meshmoe.transport.zmq.dialling import Dialler
+from meshmoe.transport.zmq.options import TUNNEL_BUFFER_BYTES, TUNNEL_HANDSHAKE_S
 
 logger = logging.getLogger(__name__)
 

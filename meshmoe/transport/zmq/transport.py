@@ -2,10 +2,10 @@
 
 Sockets are one-way for three reasons. A DEALER that only sends needs no task to read from it. Its queue holds all of
 its traffic. And a reply uses the replier's own connection, whose state reflects the replier's view of this node. With
-one direction and one task per socket, ZeroMQ's edge-triggered descriptor (see `meshmoe.transport.zmq_socket`) is also
+one direction and one task per socket, ZeroMQ's edge-triggered descriptor (see `meshmoe.transport.zmq.socket`) is also
 much easier to handle. docs/decisions/transport-one-way-lanes.md has the reasons.
 
-A lane whose peer cannot be dialed is connected through a tunnel (`meshmoe.transport.detour`).
+A lane whose peer cannot be dialed is connected through a tunnel (`meshmoe.transport.zmq.detour`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 import math
 import secrets
-import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
@@ -31,29 +30,24 @@ from meshmoe.transport.base import (
     LANE_LIMITS,
     THROUGH_MEMBERS,
     TUNNEL_WAYS,
-    LaneLimits,
     LinkStats,
     LossListener,
     Parcel,
-    ParcelQueue,
     PeerStats,
-    QueuedParcel,
-    QueueFullError,
     SendParcel,
     UnreachableError,
-    checked_parcel,
     next_beat,
     open_service_nursery,
 )
 from meshmoe.transport.callers import CALLS_BACK
 from meshmoe.transport.codec import CODEC, Frame, seal, unseal
-from meshmoe.transport.detour import Detour
 from meshmoe.transport.keyring import Identity, Keyring, identity_bytes
 from meshmoe.transport.tunnel_messages import CallBack, TunnelRequest
 from meshmoe.transport.tunnels import Tunnels
-from meshmoe.transport.zmq_dialling import Dialler, address_of, host_of, is_own, literal_hosts
-from meshmoe.transport.zmq_options import DEFAULT_KNOBS, ZmqKnobs, bind_lanes, connect_to_tunnel
-from meshmoe.transport.zmq_socket import InboundLane, InboundThread, ZapHandler, ZmqSocket
+from meshmoe.transport.zmq.dialling import address_of, host_of, is_own, literal_hosts
+from meshmoe.transport.zmq.options import DEFAULT_KNOBS, ZmqKnobs, bind_lanes, connect_to_tunnel
+from meshmoe.transport.zmq.outbound import OutboundLane, Target
+from meshmoe.transport.zmq.socket import InboundLane, InboundThread, ZapHandler
 
 logger = logging.getLogger(__name__)
 
@@ -71,9 +65,6 @@ _CALL_BACKS_MAX = 256
 
 _PATH_CONNECT_S = 3.0
 """How long a peer has to answer at one chosen address."""
-
-_REDIAL_S = 10.0
-"""How long a lane may search its other addresses after libzmq has given one up. It then gets a new socket."""
 
 _DRAIN_S = 20.0
 """How long a lane that has been replaced may still send its parcels: as long as a requester waits for weights."""
@@ -157,7 +148,7 @@ class ZmqTransport:
         self._broke_alone: Counter[NodeId] = Counter()
         self._control_lost_s: dict[NodeId, float] = {}
         self._awake_since_s = -math.inf
-        self._outbound: dict[NodeId, dict[Lane, _OutboundLane]] = {}
+        self._outbound: dict[NodeId, dict[Lane, OutboundLane]] = {}
         self._inbound: dict[Lane, InboundLane] = {}
         self.thread: InboundThread | None = None
         self._zap: ZapHandler | None = None
@@ -218,7 +209,7 @@ class ZmqTransport:
     def _may_connect(self, peer: NodeId) -> bool:
         return self._keyring is None or self._keyring.key_of(peer) is not None
 
-    def _target(self, peer: NodeId, lane: Lane) -> _Target:
+    def _target(self, peer: NodeId, lane: Lane) -> Target:
         endpoints = self._wanted[peer]
         key = self._keyring.key_of(peer) if self._keyring is not None else None
         hosts = endpoints.hosts
@@ -226,7 +217,7 @@ class ZmqTransport:
         if port == self._endpoints.port(lane) and peer != self._node and not peer.startswith("@"):
             # Machines behind different NATs often have the same private address.
             hosts = tuple(host for host in hosts if not self._listens_at(host))
-        return _Target(f"{peer} ({lane.name.lower()} lane)", hosts, port, key)
+        return Target(f"{peer} ({lane.name.lower()} lane)", hosts, port, key)
 
     def _listens_at(self, host: str) -> bool:
         own = self._endpoints.host
@@ -293,7 +284,7 @@ class ZmqTransport:
                 self._nursery.start_soon(_drain, old)
             lanes[lane] = new
 
-    async def _connect_at(self, peer: NodeId, lane: Lane, host: str) -> _OutboundLane:
+    async def _connect_at(self, peer: NodeId, lane: Lane, host: str) -> OutboundLane:
         """Return a new connection to one of a peer's addresses, once it is established."""
         self._lane_to(peer, lane)  # raises for a peer that is unknown or has no key
         is_tunnel = host in TUNNEL_WAYS
@@ -436,7 +427,7 @@ class ZmqTransport:
             lanes[lane] = self._open_outbound(peer, lane, self._target(peer, lane))
             lanes[lane].take_over(old)
 
-    def _read(self, peer: NodeId, lane: Lane, outbound: _OutboundLane) -> bool:
+    def _read(self, peer: NodeId, lane: Lane, outbound: OutboundLane) -> bool:
         """Serve a peer's requests to call back. Returns False if it has written anything else, or too many of them."""
         for _ in range(_CALL_BACKS_MAX):
             frames = outbound.take_written()
@@ -477,7 +468,7 @@ class ZmqTransport:
         if self._closed:
             raise trio.ClosedResourceError("this transport is closed")
 
-    def _lane_to(self, peer: NodeId, lane: Lane) -> _OutboundLane:
+    def _lane_to(self, peer: NodeId, lane: Lane) -> OutboundLane:
         lanes = self._outbound.get(peer)
         if lanes is None:
             self._check_open()
@@ -488,13 +479,13 @@ class ZmqTransport:
             raise UnreachableError(f"{peer} has announced no address for its {lane.name.lower()} lane")
         return outbound
 
-    def _open_outbound(self, peer: NodeId, lane: Lane, target: _Target) -> _OutboundLane:
+    def _open_outbound(self, peer: NodeId, lane: Lane, target: Target) -> OutboundLane:
         try:
             return self._open_sockets(peer, lane, target)
         except zmq.ZMQError as error:
             raise UnreachableError(f"no connection to {peer} can be opened: {error} (see `ulimit -n`)") from error
 
-    def _open_sockets(self, peer: NodeId, lane: Lane, target: _Target) -> _OutboundLane:
+    def _open_sockets(self, peer: NodeId, lane: Lane, target: Target) -> OutboundLane:
         def lost() -> None:
             if self._outbound.get(peer, {}).get(lane) is outbound:  # not a probe's connection, or a replaced one
                 self._lost(peer, lane)
@@ -514,7 +505,7 @@ class ZmqTransport:
             monitor.set(zmq.LINGER, 0)
             monitor.set(zmq.RCVHWM, 0)  # A full monitor would block libzmq's I/O thread, and so all other lanes.
             monitor.connect(channel)
-            outbound = _OutboundLane(
+            outbound = OutboundLane(
                 raw,
                 monitor,
                 target,
@@ -536,7 +527,7 @@ def _call_back_in(frames: Sequence[zmq.Frame]) -> CallBack | None:
     return None
 
 
-async def _drain(outbound: _OutboundLane) -> None:
+async def _drain(outbound: OutboundLane) -> None:
     """Close a lane after its parcels have had time to leave. libzmq does not report when they have."""
     with closing(outbound):
         await trio.sleep(_DRAIN_S)
@@ -561,237 +552,3 @@ class RelaySocket(NamedTuple):
     def close(self) -> None:
         """See `RelayConnection.close`."""
         self.raw.close(0)
-
-
-class _Target(NamedTuple):
-    """The destination of one lane of a peer.
-
-    Attributes:
-        name: The peer and lane, for error messages.
-        hosts: The peer's candidate hosts, best first.
-        port: The lane's port on each host; 0 if it is not known.
-        key: The key that the peer must authenticate with; None if connections are not encrypted.
-    """
-
-    name: str
-    hosts: tuple[str, ...]
-    port: int
-    key: bytes | None
-
-
-class _OutboundLane:
-    """Sends parcels to one peer on one lane, in order, through a bounded queue and a DEALER.
-
-    Usually the queue is empty and libzmq accepts a parcel directly, without a task switch. Otherwise the parcel joins
-    the queue, which a writer task drains. Order is kept because no parcel bypasses a non-empty queue, and the writer
-    removes a parcel only after libzmq has accepted it.
-
-    libzmq reconnects silently, so a monitor socket watches the connection. Parcels queued for a vanished peer are
-    worthless, because they would be delivered late, perhaps to a restarted process. So when an established connection
-    breaks, the queue is dropped and counted, and waiting senders fail. Until the peer is back, posts fail at once as
-    unreachable, which lets the caller turn to another node in time. Before the first connection is established, parcels
-    are queued, so `post` may directly follow `connect`.
-    """
-
-    def __init__(
-        self,
-        raw: zmq.Socket[bytes],
-        monitor: zmq.Socket[bytes],
-        target: _Target,
-        limits: LaneLimits,
-        stats: LinkStats,
-        nursery: trio.Nursery,
-        on_lost: Callable[[], None],
-        tunnel_identity: bytes = b"",
-    ) -> None:
-        """Start connecting.
-
-        Args:
-            raw: A DEALER with all its options set; owned from here on.
-            monitor: Reports the handshakes and disconnects of ``raw``; owned from here on.
-            target: The destination.
-            limits: Limits on the queue and on frames.
-            stats: The counters to update.
-            nursery: The nursery for the writer task.
-            on_lost: Called when an established connection breaks.
-            tunnel_identity: The routing id of a connection through a tunnel.
-
-        Raises:
-            UnreachableError: One of the hosts is neither a name nor an address.
-        """
-        self._target = target
-        self._limits = limits
-        self._stats = stats
-        self._nursery = nursery
-        self._on_lost = on_lost
-        self._queue = ParcelQueue(limits)
-        self._writing = False
-        self._writer_scope = trio.CancelScope()
-        self._lost = False
-        self.connected = False
-        self.established = trio.Event()
-        """Set when the first connection is established."""
-        self._socket = ZmqSocket(raw)
-        self._monitor = ZmqSocket(monitor)
-        self._dialler = Dialler(self._socket, target.hosts, target.port, tunnel_identity)
-        self.detour: Detour | None = None
-        nursery.start_soon(self._watch)
-        self._search()
-
-    @property
-    def reachable(self) -> bool:
-        """See `meshmoe.transport.base.Transport.reachable`."""
-        return not self._lost and not self._socket.closed
-
-    @property
-    def answered(self) -> bool:
-        """Whether the peer has written to this sending socket."""
-        return self._socket.holds_message()
-
-    def take_written(self) -> list[zmq.Frame] | None:
-        """Return the next message that the peer has written to this socket, if there is one."""
-        return self._socket.recv_nowait() if self.answered else None
-
-    @property
-    def needs_detour(self) -> bool:
-        """Whether the lane is not connected, and no tunnel is being tried."""
-        return not self.connected and (self.detour is None or self.detour.is_over)
-
-    @property
-    def needs_new_socket(self) -> bool:
-        """Whether libzmq has given up an address, and nothing else has answered since.
-
-        It does so after a protocol error, as when another program has the peer's port for a moment. A first attempt at
-        a tunnel may finish, because that program may have the port for good.
-        """
-        if self.connected or not (self.needs_detour or self._dialler.keeps_detour):
-            return False
-        return trio.current_time() >= self._dialler.given_up_s + _REDIAL_S
-
-    def take_over(self, old: _OutboundLane) -> None:
-        """Close the lane that this one replaces. If that was unreachable, so is this one until the peer answers."""
-        self._lost = old._lost
-        old.close()
-
-    def start_detour(self, tunnels: Tunnels, peer: NodeId, lane: Lane, ways: Sequence[str]) -> None:
-        """Try to connect through a tunnel."""
-        self.detour = Detour(tunnels, peer, lane, self._dialler, ways)
-        self._nursery.start_soon(self.detour.run)
-
-    @property
-    def way(self) -> str | None:
-        """The IP address or the one of `TUNNEL_WAYS` by which the peer answers or last did; None if it never has."""
-        if self.detour is not None and self._dialler.keeps_detour:
-            return THROUGH_MEMBERS if self.detour.through else CALL_BACK
-        return None if self.address is None else host_of(self.address)
-
-    @property
-    def address(self) -> str | None:
-        """The ``host:port`` at which the peer answers or last answered; None if it never has."""
-        kept = self._dialler.kept
-        return kept.removeprefix("tcp://") if kept is not None else None
-
-    def follow(self, target: _Target) -> bool:
-        """Update the target in place. Returns False if that requires a new connection."""
-        same = (target.port, target.key) == (self._target.port, self._target.key)
-        return same and self._dialler.follow(target.hosts)
-
-    def post(self, frames: Sequence[Frame]) -> None:
-        """See `meshmoe.transport.base.Transport.post`."""
-        _, size_bytes = checked_parcel(frames, self._limits)
-        if self._socket.closed:
-            raise UnreachableError(f"{self._target.name} is disconnected")
-        parcel = QueuedParcel([seal(frames)], size_bytes)
-        if not len(self._queue) and self._socket.send_nowait(parcel.frames):
-            self._count(parcel)
-        elif self._lost:
-            raise UnreachableError(f"{self._target.name} has lost its connection, and is being reconnected")
-        elif self._queue.offer(parcel):
-            self._start_writing()
-        else:
-            raise QueueFullError(f"{self._target.name} {self._queue.refusal()}")
-
-    def post_at_once(self, frames: Sequence[Frame]) -> bool:
-        """See `meshmoe.transport.base.ThreadedTransport.post_data`; on any thread."""
-        size_bytes = checked_parcel(frames, self._limits).size_bytes
-        if len(self._queue) or self._lost or not self._socket.send_at_once(seal(frames)):
-            return False
-        self._stats.sent_parcels += 1
-        self._stats.sent_bytes += size_bytes
-        return True
-
-    async def send(self, frames: Sequence[Frame]) -> None:
-        """See `meshmoe.transport.base.Transport.send`."""
-        await self._queue.wait_for_room(checked_parcel(frames, self._limits).size_bytes)
-        self.post(frames)
-
-    def close(self, *, linger_ms: int = 0) -> None:
-        """Close the connection and drop the queue; waiting senders get `UnreachableError`. Idempotent."""
-        self._dialler.stop()
-        if self.detour is not None:
-            self.detour.close()
-        self._stats.dropped_parcels += self._queue.close()
-        self._socket.stop_monitoring()
-        self._monitor.close()
-        self._socket.close(linger_ms=linger_ms)
-
-    def _count(self, parcel: QueuedParcel) -> None:
-        self._stats.sent_parcels += 1
-        self._stats.sent_bytes += parcel.size_bytes
-
-    def _start_writing(self) -> None:
-        if not self._writing:
-            self._writing = True
-            self._nursery.start_soon(self._write)
-
-    async def _write(self) -> None:
-        try:
-            with trio.CancelScope() as self._writer_scope:
-                while len(self._queue):
-                    parcel = self._queue.head()
-                    await self._socket.send(parcel.frames)
-                    self._count(parcel)
-                    # The queue may have been cleared just as libzmq accepted the parcel.
-                    if len(self._queue) and self._queue.head() is parcel:
-                        self._queue.pop()
-        except trio.ClosedResourceError:
-            pass  # Closed while waiting; `close` has dropped and counted the queue.
-        finally:
-            self._writing = False
-            # `_connection_lost` cancelled this task, and a parcel was queued before the task resumed.
-            if len(self._queue) and not self._socket.closed:
-                self._start_writing()
-
-    async def _watch(self) -> None:
-        try:
-            while True:
-                told, address = [frame.bytes for frame in await self._monitor.recv()]
-                event = int.from_bytes(told[:2], sys.byteorder)  # and a value of 32 bits, which nobody needs
-                if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                    if self._dialler.answers(address.decode()):
-                        self.connected = True
-                        self.established.set()
-                        self._lost = False
-                        if self.detour is not None and not self._dialler.keeps_detour:
-                            self.detour.close()
-                elif event == zmq.EVENT_CONNECT_RETRIED:
-                    self._dialler.note_retry(address.decode())
-                else:
-                    self._dialler.note_end(address.decode())
-                    if self.connected and self._dialler.breaks(address.decode()):
-                        self.connected = False
-                        self._connection_lost()
-                        self._search()
-        except trio.ClosedResourceError:
-            self.connected = False  # The lane was closed.
-
-    def _search(self) -> None:
-        if self._dialler.has_choice:
-            self._nursery.start_soon(self._dialler.search)
-
-    def _connection_lost(self) -> None:
-        self._lost = True
-        self._stats.lost_connections += 1
-        self._writer_scope.cancel()
-        self._stats.dropped_parcels += self._queue.clear()
-        self._on_lost()

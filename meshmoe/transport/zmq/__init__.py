@@ -1,0 +1,1 @@
+"""The transport over ZeroMQ: its sockets, their options, and how they reach a peer."""
