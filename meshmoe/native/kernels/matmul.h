@@ -22,6 +22,32 @@ template <uint64_t KINDS, int K = 0, class Work> INLINE_FN void with_kind(int ki
     }
 }
 
+/* Vulkan's copies are synchronous, so all loads of a run must be in flight together. That takes a contiguous run. */
+#if defined(VULKAN)
+CONSTEXPR_FN bool loads_whole_run(int kind) { return !is_int(kind); }
+#else
+CONSTEXPR_FN bool loads_whole_run(int) { return false; }
+#endif
+/* Copy a run through a warp's registers, and call meanwhile() while the loads are in flight. */
+template <int KIND, class Work>
+INLINE_FN void load_whole_run(const Matrix &m, const uint8_t *panel, int run, uint8_t *to, Work meanwhile) {
+    enum { BYTES = Run<KIND, RUN_BLOCKS>::BYTES, STEP = 16 * 32, WORDS = (BYTES + STEP - 1) / STEP };
+    /* Loads stop at the end without a branch, at which compilers would wait for the earlier ones. */
+    const int last = min_int((int)m.panel_bytes, (run + 1) * BYTES) - 16;
+    uint4 words[WORDS];
+    UNROLL
+    for (int i = 0; i < WORDS; i++) {
+        words[i] = *(const uint4 *)(const void *)(panel + min_int(run * BYTES + STEP * i + own_offset(), last));
+    }
+    meanwhile();
+    UNROLL
+    for (int i = 0; i < WORDS; i++) {
+        if (STEP * (i + 1) <= BYTES || STEP * i + own_offset() < BYTES) {
+            ((uint4 *)(void *)to)[32 * i + warp_lane()] = words[i];
+        }
+    }
+}
+
 /* Matrix-vector products, for matrices with too few panels to fill a GPU at one warp per panel.
  *
  * A thread block holds whole panels in shared memory. All threads compute the terms of the sums, which overwrite the
@@ -59,8 +85,12 @@ template <int KIND> INLINE_FN void matvec_panels(const GpuProduct &of, int first
     NO_UNROLL
     for (int r = uniform(warp_index()); r < panels * runs; r += (int)blockDim.x / 32) {
         const uint8_t *panel = of.m.panels + (first + r / runs) * of.m.panel_bytes;
-        Weights::template copy<true>(of.m, panel + own_offset(), r % runs * RUN_BLOCKS,
-                                     smem_pointer(smem + r * Weights::BYTES + own_offset()));
+        if constexpr (loads_whole_run(KIND)) {
+            load_whole_run<KIND>(of.m, panel, r % runs, smem + r * Weights::BYTES, [] {});
+        } else {
+            Weights::template copy<true>(of.m, panel + own_offset(), r % runs * RUN_BLOCKS,
+                                         smem_pointer(smem + r * Weights::BYTES + own_offset()));
+        }
     }
     const float bias = bias_of(of.m, output);
     launch_dependents(); /* early, because this kernel is too short to hide the next one's weight loads */
@@ -341,8 +371,13 @@ INLINE_FN void multiply_tile(const GpuProducts &p, const Job &job, PanelStream<K
         wait_for_stage(p.stages);
         __syncthreads();
         if (r + p.stages <= runs) {
-            copy_inputs(empty_at);
-            weights.copy(job.m, empty_at);
+            if constexpr (loads_whole_run(KIND)) {
+                load_whole_run<KIND>(job.m, weights.panel, r + p.stages - 1, weights.run + empty_at,
+                                     [&] { copy_inputs(empty_at); });
+            } else {
+                copy_inputs(empty_at);
+                weights.copy(job.m, empty_at);
+            }
         }
         cp_async_commit();
         if (CAN_BE_COMPACT && p.stages == 1) { /* the run that was just copied is the one to add */

@@ -116,8 +116,10 @@ static void launch_matmul(Gpu *c, GpuProducts *all, int count, int widest, int p
     if (all->top_k.experts) { /* the UP and DOWN kernels are resident at the same time */
         all->stages = least_of_two(all->stages, greater_of(4, runs - 4));
     }
-    if (matmul_smem(all, count, least_of_two(all->stages, runs)) > c->driver.shared_bytes - 512) {
-        all->stages = 1; /* the compact form, in which copies and products take turns */
+    /* In the compact form, copies and products take turns. Vulkan's copies are synchronous, so it loses nothing there. */
+    const int is_vulkan = c->driver.compiled_bytes > 0;
+    if (is_vulkan || matmul_smem(all, count, least_of_two(all->stages, runs)) > c->driver.shared_bytes - 512) {
+        all->stages = 1;
     }
     all->prefetch_bytes =
         all->tiles.tiles ? 0 : (int)(PREFETCH_BYTES * c->driver.multiprocessors / (blocks * MATMUL_WARPS) / 16 * 16);
