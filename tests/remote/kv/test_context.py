@@ -14,9 +14,10 @@ from meshmoe.core.errors import CapacityError, RequestError
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.scheduler.layer_server import LayerServer
+from meshmoe.engine.scheduler.remote_sequences import RemoteSequences
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.model.checkpoint import Checkpoint
-from tests.node.support import SEEDED
+from tests.node.support import SEEDED, written_alone
 from tests.remote.kv.prefixes import at
 from tests.remote.kv.support import ENDLESS, LONG, ask, expected, is_protected, long_model, run_mesh, until
 from tests.remote.pipelines import run_pipelines
@@ -84,18 +85,31 @@ def test_two_nodes_hold_twice_the_context_and_one_says_that_it_cannot(tmp_path, 
 
 
 @pytest.mark.slow
-def test_requests_take_turns_in_a_peers_smaller_cache(tmp_path, four_layers):
+def test_requests_take_turns_in_a_peers_smaller_cache(tmp_path, four_layers, monkeypatch):
+    """The peer evicts no running request. One that its home node preempts may still find its cached prefix gone."""
+    sampling = msgspec.structs.replace(SEEDED, max_tokens=40)
+    prompts = [LONG[first : first + 300] for first in range(4)]
+    evictions = []
+    reclaim = RemoteSequences.reclaim
+
+    def recorded(sequences):
+        evictions.append(reclaim(sequences))
+        return evictions[-1]
+
+    monkeypatch.setattr(RemoteSequences, "reclaim", recorded)
+
     async def case(mesh, a, b):
         await divide(a, b)
-        answers = []
+        tokens = {}
 
         async def one(prompt):
-            answers.append(await ask(a, prompt, msgspec.structs.replace(SEEDED, max_tokens=40)))
+            tokens[prompt] = (await ask(a, prompt, sampling)).tokens
 
         async with trio.open_nursery() as nursery:
-            for first in range(4):
-                nursery.start_soon(one, LONG[first : first + 300])
-        assert [answer.stats.retries for answer in answers] == [0] * 4
+            for prompt in prompts:
+                nursery.start_soon(one, prompt)
+        assert not any(evictions)
+        assert [tokens[prompt] for prompt in prompts] == await written_alone(four_layers, prompts, [sampling])
 
     run_mesh(tmp_path, four_layers, case, b={"kv_cache_bytes": kv_bytes_for(four_layers, 400)})
 
