@@ -8,6 +8,7 @@ experts are second copies in RAM. All nodes predict the faster way from the same
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from functools import cache
 
@@ -56,19 +57,21 @@ def gpu_shares(mesh: MeshCosts, held: Mask, current: Floats | None = None) -> Fl
             best_s = time_s
         return time_s
 
-    def consider_pool(pool: Sequence[int]) -> float:
+    @cache
+    def consider_pool(members: frozenset[int]) -> float:
+        if not members:
+            return math.inf
+        pool = sorted(members, key=lambda node: mesh.nodes[node])
         return min(consider(_pooled(mesh, layer_bytes, paged, even, pool, covers=covers)) for covers in (True, False))
 
     if current is not None:
         consider(even)
-    pool = sorted(np.flatnonzero(mesh.gpus.present).tolist(), key=lambda node: mesh.nodes[node])
-    pool_s = consider_pool(pool)
-    # A distant or slow GPU must not keep the others from covering all layers.
-    for node in pool.copy():
-        others = [other for other in pool if other != node]
-        if others and (others_s := consider_pool(others)) < pool_s:
-            pool = others
-            pool_s = others_s
+    gpus = sorted(np.flatnonzero(mesh.gpus.present).tolist(), key=lambda node: mesh.nodes[node])
+    members = frozenset(gpus)
+    consider_pool(members)
+    # A distant or slow GPU must not keep the others from covering all layers. The most harmful one leaves first.
+    for node in sorted(gpus, key=lambda node: consider_pool(members - {node})):
+        members = min(members, members - {node}, key=consider_pool)
     return best
 
 
@@ -90,7 +93,9 @@ def _pooled(
     resident = parts * (1 - paged)
     for turn, node in enumerate(pool):
         later = parts[list(pool[turn + 1 :])].sum(axis=0)
-        order = np.lexsort((parts.sum(axis=0).round(1), later.round(1), (taken - resident[node]).round(1)))
+        ranks = parts.sum(axis=0).round(1), later.round(1), (taken - resident[node]).round(1)
+        # Of equal layers, the neighbors of its first choice come first, because every gap would cost two hops.
+        order = np.lexsort((np.abs(layers - np.lexsort(ranks)[0]), *ranks))
         sizes = layer_bytes[node, order]
         # A layer counts if half of it is within the quota, or else if all of it fits.
         until_bytes = np.cumsum(sizes) - (sizes / 2 if covers else 0)
