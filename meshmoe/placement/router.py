@@ -178,10 +178,10 @@ class Router:
             self.prefill_bypasses_group = prefill is not None
             prefill = prefill or self._prefill(mesh, usual, usual, tokens, route)
             if prefill is not None and not self.prefill_bypasses_group:
-                shared = self._choose(mesh, costs, mesh.hop_s, layer_s, prefill.nodes)
+                shared = self._places(mesh, prefill.nodes)
                 # A prompt of medium length could not repay a change of routes, and would leave a node idle:
                 # test_decode_takes_the_route_of_long_prompts_if_it_is_as_fast_there.
-                if (shared == self._places(mesh, prefill.nodes)).all():
+                if self._decodes_as_fast(mesh, usual, shared):
                     route = shared
                     decode = prefill.nodes
                     prefill = None
@@ -350,7 +350,8 @@ class Router:
 
         def prompt_token_s(route: Ints) -> float:
             at = route[self._is_moe]
-            return prompt.on(home, at).copying_s(home, at, usual_at, tokens) * _group_factor(costs, at) / tokens
+            decode_at = at if prices is usual and self._decodes_as_fast(mesh, usual, route) else usual_at
+            return prompt.on(home, at).copying_s(home, at, decode_at, tokens) * _group_factor(costs, at) / tokens
 
         routes = []
         for chunks in prompt.extremes():
@@ -378,6 +379,11 @@ class Router:
         moved_rows = CHUNK_ROWS if mesh.model.recurrent_bytes else _MOVED_ROWS
         move_s = usual.prompt.sized(moved_rows).prefill_s(home, usual_at, moved_rows) + _MOVE_S
         return PrefillChoice(nodes, token_s, usual_token_s, pace.first_s - pace.period_s + move_s)
+
+    def _decodes_as_fast(self, mesh: MeshCosts, prices: _Prices, route: Ints) -> bool:
+        """Return whether the decode steps would stay on a route, because no other one saves the margin."""
+        nodes = [mesh.nodes[node] for node in route]
+        return bool((self._choose(mesh, prices.layers, mesh.hop_s, prices.layer_s, nodes) == route).all())
 
     def _choose(
         self, mesh: MeshCosts, costs: LayerCosts, hop_s: Floats, layer_s: Floats, present: Sequence[NodeId]

@@ -13,6 +13,7 @@ from meshmoe.lab.plan.gpu_speeds import with_gpu
 from meshmoe.placement.cost.from_graph import mesh_of
 from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes, OwnUse
 from meshmoe.placement.cost.request_time import request_times
+from meshmoe.placement.router import Router
 
 MODEL = ModelBytes(
     np.full((12, 32), 53_000_000), 40_000_000, 4096, 2, 255_000_000, kv_bytes=98_304, attention_bytes=2e4
@@ -75,7 +76,8 @@ def slowdown(seed, upgrade):
 
 @settings(max_examples=2, deadline=None, derandomize=True)
 @given(st.integers(0, 10_000), st.sampled_from(UPGRADES))
-@example(1, "RAM")
+@example(4, "RAM")
+@example(0, "machine")
 @pytest.mark.slow
 def test_an_upgrade_never_slows_requests(seed, upgrade):
     assert slowdown(seed, upgrade) <= 1.05
@@ -85,3 +87,19 @@ def test_an_upgrade_never_slows_requests(seed, upgrade):
 @pytest.mark.parametrize("upgrade", UPGRADES)
 def test_an_upgrade_never_slows_requests_in_many_meshes(upgrade):
     assert max(slowdown(seed, upgrade) for seed in range(12)) <= 1.05
+
+
+def test_a_cpu_keeps_no_layer_that_slows_its_prompts_if_a_gpu_decodes_it_as_fast():
+    """The link is too slow to copy the KV cache, so prompts gain only if the decode steps take their route."""
+    laptop = Machine(9_000_000_000, 1 / 40e9, 1 / 0.5e9)
+    large = with_gpu(Machine(19_000_000_000, 1 / 10e9, 1 / 3e9), 15_000_000_000, 1000e9)
+    small = with_gpu(Machine(14_000_000_000, 1 / 40e9, 1 / 3e9), 2_800_000_000, 360e9)
+    mesh = mesh_of(MODEL, graph_of([laptop, large, small], LINKS[-1]), prompt_rows=32.0)
+    held = np.zeros((3, *MODEL.exists.shape), bool)
+    held[0, :5] = True
+    held[1, 1:] = True
+    held[2, :8] = True
+    routes = Router("a", range(12)).update(mesh, held, [])
+    assert (set(routes.decode), routes.prefill) == ({"b", "c"}, None)
+    predicted = request_times(mesh, held)
+    assert set(predicted.decode.at[0]) == set(predicted.prefill_at[0]) == {1, 2}

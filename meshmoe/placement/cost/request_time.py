@@ -4,13 +4,14 @@ Prefill (`meshmoe.placement.cost.chunks`) is limited by arithmetic, and decode (
 memory, so their best routes differ.
 
 A long prompt may take a route of its own. Its KV cache is copied to the route of the decode steps meanwhile, which then
-compute the last tokens again.
+compute the last tokens again. If decode steps are as fast on that route, they take it too, and nothing is copied.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -18,7 +19,7 @@ import numpy as np
 from meshmoe.placement.cost.chunks import PromptCosts, stage_order
 from meshmoe.placement.cost.groups import Group
 from meshmoe.placement.cost.inputs import Floats, Ints, Mask, MeshCosts
-from meshmoe.placement.cost.routing import choose_routes
+from meshmoe.placement.cost.routing import choose_route, choose_routes, time_of
 from meshmoe.placement.cost.token_time import LayerCosts, TokenTimes, layer_costs, token_times_of
 from meshmoe.placement.settings import SETTINGS
 
@@ -86,11 +87,26 @@ def _request_times(mesh: MeshCosts, costs: LayerCosts, prompted: Sequence[int]) 
             for chunks in sizes:
                 others += chunks.balanced(home, route, tokens, stage_order(costs), layers, begins)
         others = [np.array(other) for other in sorted({tuple(other.tolist()) for other in others})]
-        times_s = [prompt.on(home, other).copying_s(home, other, route, tokens) + change_s for other in others]
-        if SETTINGS.is_faster(min(times_s), prefill_s[home]):
-            prefill_s[home] = min(times_s)
-            prefill_at[home] = others[int(np.argmin(times_s))]
+        decode_routes = [other if _decodes_as_fast(mesh, costs, home, other) else route for other in others]
+        times_s = [
+            prompt.on(home, other).copying_s(home, other, then, tokens) + change_s * (then is not other)
+            for other, then in zip(others, decode_routes, strict=True)
+        ]
+        best = int(np.argmin(times_s))
+        if SETTINGS.is_faster(times_s[best], prefill_s[home]):
+            prefill_s[home] = times_s[best]
+            prefill_at[home] = others[best]
+            step_s = partial(time_of, home=home, hop_s=mesh.hop_s, layer_s=choices.layer_s[home])
+            decode.token_s[home] += step_s(decode_routes[best]) - step_s(route)
+            decode.at[home] = decode_routes[best]
     return RequestTimes(decode, prefill_s, prefill_at, costs)
+
+
+def _decodes_as_fast(mesh: MeshCosts, costs: LayerCosts, home: int, route: Ints) -> bool:
+    """Return whether a home node's decode steps would stay on a route. A saturated node's follow the queues instead."""
+    layer_s, asks, own, _ = (each[home] for each in costs.choices)
+    chosen = choose_route(home, mesh.hop_s, layer_s, asks, own, mesh.model.begins, route)
+    return mesh.nodes[home] not in mesh.saturated and bool((chosen == route).all())
 
 
 class Speeds(NamedTuple):

@@ -105,7 +105,8 @@ def layer_costs(
     mean_s = mean_s + LACK_S * (mesh.lacks_kv & (nodes != nodes[:, None]))[:, :, None]
     at_home = mean_own[nodes, nodes]
     if on_gpu is not None:  # A node prefers itself because speeds are noisy, but its RAM is truly slower than a GPU.
-        at_home = np.where(mesh.has_gpu[:, None], at_home * on_gpu, at_home)
+        on_any_gpu = (on_gpu * held.any(axis=2)).max(axis=0)
+        at_home = at_home * np.where(mesh.has_gpu[:, None], on_gpu, 1 - on_any_gpu)
     choices = RouteChoices(mean_s, asks, at_home, head_s)
     return LayerCosts(held, groups, time_s, head_s, readers, calls, weights, paged, choices, on_gpu)
 
