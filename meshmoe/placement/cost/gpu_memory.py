@@ -20,6 +20,9 @@ from meshmoe.placement.cost.prefill import row_times
 from meshmoe.placement.cost.routing import fastest_routes
 from meshmoe.placement.settings import SETTINGS
 
+_RANKED_GPUS_MAX = 4
+"""Of so many GPUs, the most harmful one leaves the pool first. Finding that order doubles the work."""
+
 _ON_GPU = np.linspace(0, 1, 9)
 _MISS_SHARES = {
     1 / 16: (1.0, 0.41, 0.23, 0.15, 0.11, 0.08, 0.05, 0.03, 0.0),
@@ -69,8 +72,10 @@ def gpu_shares(mesh: MeshCosts, held: Mask, current: Floats | None = None) -> Fl
     gpus = sorted(np.flatnonzero(mesh.gpus.present).tolist(), key=lambda node: mesh.nodes[node])
     members = frozenset(gpus)
     consider_pool(members)
-    # A distant or slow GPU must not keep the others from covering all layers. The most harmful one leaves first.
-    for node in sorted(gpus, key=lambda node: consider_pool(members - {node})):
+    if len(gpus) <= _RANKED_GPUS_MAX:
+        gpus.sort(key=lambda node: consider_pool(members - {node}))
+    # A distant or slow GPU must not keep the others from covering all layers.
+    for node in gpus:
         members = min(members, members - {node}, key=consider_pool)
     return best
 
