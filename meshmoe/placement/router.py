@@ -390,9 +390,10 @@ class Router:
     ) -> Ints:
         home = mesh.nodes.index(self._node)
         asks = self._is_moe * costs.choices.asks[home][:, self._layers]
-        own = np.where(self._is_moe, costs.choices.own[home, self._layers], 1.0)
         is_usable = bool(present) and set(present) <= set(mesh.nodes)
         now = self._places(mesh, present) if is_usable else None
+        moe_own = costs.choices.own[home] if now is None else costs.own_against(home, now[self._is_moe])
+        own = np.where(self._is_moe, moe_own[self._layers], 1.0)
         return choose_route(home, hop_s, layer_s, asks, own, self._begins, now)
 
     def _all_layers(self, moe_s: Floats, dense_s: Floats) -> Floats:

@@ -103,3 +103,18 @@ def test_a_cpu_keeps_no_layer_that_slows_its_prompts_if_a_gpu_decodes_it_as_fast
     assert (set(routes.decode), routes.prefill) == ({"b", "c"}, None)
     predicted = request_times(mesh, held)
     assert set(predicted.decode.at[0]) == set(predicted.prefill_at[0]) == {1, 2}
+
+
+@settings(max_examples=10, deadline=None, derandomize=True)
+@given(st.floats(0.85, 1.15))
+@example(1.1)
+def test_a_gpu_whose_kv_cache_is_too_small_changes_no_route(peer_speed):
+    cpu = Machine(21_000_000_000, 1 / 10e9, 1 / 3e9)
+    cpus = [cpu, replace(cpu, read_s=cpu.read_s / peer_speed)]
+    gpu = replace(with_gpu(cpu, cpu.memory_bytes, 1000e9), kv_tokens=512)
+    for machines in (cpus, [*cpus, gpu]):
+        mesh = mesh_of(MODEL, graph_of(machines, LINKS[0]), prompt_rows=32.0)
+        routes = Router("a", range(12)).update(mesh, np.stack([MODEL.exists] * len(machines)), [])
+        assert set(routes.decode) == {"a"}
+        assert routes.prefill is not None
+        assert set(routes.prefill.nodes) == {"a", "b"}

@@ -142,6 +142,7 @@ class ChunkCosts:
         work_s[:, layers] = self.layer_s[home] + self.asked_s[home].sum(axis=2)
         units_s = np.add.reduceat(work_s, begins, axis=1)
         routes: list[Ints] = []
+        order = [node for node in order if node == home or not self.mesh.lacks_kv[node]]
         while order:
             found = balanced_routes(home, self.hop_s, units_s, order)
             routes.extend(np.repeat(found, np.diff([*begins, len(layers)]), axis=1))

@@ -104,8 +104,9 @@ def _request_times(mesh: MeshCosts, costs: LayerCosts, prompted: Sequence[int]) 
 
 def _decodes_as_fast(mesh: MeshCosts, costs: LayerCosts, home: int, route: Ints) -> bool:
     """Return whether a home node's decode steps would stay on a route. A saturated node's follow the queues instead."""
-    layer_s, asks, own, _ = (each[home] for each in costs.choices)
-    chosen = choose_route(home, mesh.hop_s, layer_s, asks, own, mesh.model.begins, route)
+    choices = costs.choices
+    own = costs.own_against(home, route)
+    chosen = choose_route(home, mesh.hop_s, choices.layer_s[home], choices.asks[home], own, mesh.model.begins, route)
     return mesh.nodes[home] not in mesh.saturated and bool((chosen == route).all())
 
 

@@ -79,6 +79,16 @@ class LayerCosts:
     choices: RouteChoices
     on_gpu: Floats | None = None
 
+    def own_against(self, home: int, at: Ints) -> Floats:
+        """Return a home node's `RouteChoices.own` for a comparison with the route that computes the layers ``at``.
+
+        A node prefers itself because speeds are noisy. That is no reason for a CPU to take a layer back from a GPU.
+        """
+        own: Floats = self.choices.own[home]
+        if self.on_gpu is None or self.on_gpu[home].any():
+            return own
+        return own * (1 - self.on_gpu[at, np.arange(len(at))])
+
 
 def layer_costs(
     mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = None, on_gpu: Floats | None = None
@@ -105,8 +115,7 @@ def layer_costs(
     mean_s = mean_s + LACK_S * (mesh.lacks_kv & (nodes != nodes[:, None]))[:, :, None]
     at_home = mean_own[nodes, nodes]
     if on_gpu is not None:  # A node prefers itself because speeds are noisy, but its RAM is truly slower than a GPU.
-        on_any_gpu = (on_gpu * held.any(axis=2)).max(axis=0)
-        at_home = at_home * np.where(mesh.has_gpu[:, None], on_gpu, 1 - on_any_gpu)
+        at_home = np.where(mesh.has_gpu[:, None], at_home * on_gpu, at_home)
     choices = RouteChoices(mean_s, asks, at_home, head_s)
     return LayerCosts(held, groups, time_s, head_s, readers, calls, weights, paged, choices, on_gpu)
 
