@@ -118,7 +118,7 @@ RULES = {
         "placement/cost/routing.py", "route if is_faster else present", "route", "noise_does_not"
     ),
     "decode-takes-prefill-route": Rule(
-        "placement/router.py", "(shared == self._places(mesh, prefill.nodes)).all()", "False", "as_fast_there"
+        "placement/router.py", "self._decodes_as_fast(mesh, usual, shared)", "False", "as_fast_there"
     ),
     "prefill-route-stays": Rule(
         "placement/router.py",
