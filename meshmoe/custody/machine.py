@@ -16,7 +16,8 @@ could look more recent than they are.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from itertools import groupby
 from typing import Literal, NamedTuple
 
 from meshmoe.core.ids import ExpertId, NodeId
@@ -165,10 +166,22 @@ class CustodyMachine:
 
     def handle(self, event: CustodyEvent, now: float) -> list[CustodyEffect]:
         """Handle one event at ``now``, in monotonic seconds that never decrease. Returns the effects, in order."""
+        return self._handle_together([event], now)
+
+    def handle_all(self, events: Iterable[CustodyEvent], now: float) -> list[CustodyEffect]:
+        """Like `handle` for each event. A start opens and loads thousands of experts, which share their reviews."""
+        effects = list[CustodyEffect]()
+        for is_from_disk, similar in groupby(events, lambda event: isinstance(event, UnitOpened | UnitLoaded)):
+            for together in [similar] if is_from_disk else zip(similar):
+                effects += self._handle_together(together, now)
+        return effects
+
+    def _handle_together(self, events: Iterable[CustodyEvent], now: float) -> list[CustodyEffect]:
         context = self.context
         context.now = max(now, context.now)
         context.out = []
-        self._take_in(event)
+        for event in events:
+            self._take_in(event)
         context.agenda.add(context.survey.expire(context.now))
         context.agenda.due(context.now)
         self._questions.expire()

@@ -4,13 +4,18 @@ import heapq
 from itertools import count
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from meshmoe.custody.context import DEFAULT
 from meshmoe.custody.events import (
+    Drop,
+    Dropped,
     LoadUnit,
     OpenUnit,
     Persist,
     PieceArrived,
+    PublishClaims,
     RequestPiece,
     UnitLoaded,
     UnitOpened,
@@ -77,3 +82,47 @@ def test_experts_of_3_mb_fill_the_link_without_a_long_queue(bytes_per_s):
     node = Fetching(bytes_per_s)
     assert node.fetch_all() > 0.95
     assert node.queued_s_max < max(0.25, (DEFAULT.credit + 1) * DEFAULT.piece_bytes / bytes_per_s)
+
+
+class Batching(Alone):
+    """A node whose disk reports several results at once."""
+
+    def __init__(self, count, capacity, batch_size):
+        self.batch_size = batch_size
+        self.inbox = []
+        super().__init__(count, capacity=capacity)
+
+    def feed(self, event):
+        self.inbox.append(event)
+        while events := self.inbox[: self.batch_size]:
+            del self.inbox[: self.batch_size]
+            effects = self.machine.handle_all(events, self.now)
+            self.effects += effects
+            for effect in effects:
+                match effect:
+                    case OpenUnit(expert=expert):
+                        self.inbox.append(UnitOpened(expert, self.experts[expert], self.experts[expert]))
+                    case LoadUnit(expert=expert):
+                        self.inbox.append(UnitLoaded(expert))
+                    case Drop(expert=expert):
+                        self.inbox.append(Dropped(expert))
+
+
+def after_a_start(count, capacity, batch_size):
+    node = Batching(count, capacity, batch_size)
+    node.feed(Want(tuple(node.experts)))
+    node.wait(60)
+    return node
+
+
+@given(count=st.integers(1, 40), capacity=st.integers(1, 40), batch_size=st.integers(2, 50))
+def test_batches_from_the_disk_end_like_single_events(count, capacity, batch_size):
+    single = after_a_start(count, capacity, 1)
+    batched = after_a_start(count, capacity, batch_size)
+    assert batched.machine.resident == single.machine.resident
+    assert batched.told() == single.told()
+    assert batched.of(Persist)[-1] == single.of(Persist)[-1]
+
+
+def test_a_batch_of_loaded_experts_is_claimed_at_once():
+    assert len(after_a_start(40, 40, 50).of(PublishClaims)) <= 2

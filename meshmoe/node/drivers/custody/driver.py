@@ -232,7 +232,7 @@ class CustodyDriver(CustodyInputs):
 
     def _replan(self, events: Iterable[CustodyEvent]) -> tuple[list[CustodyEffect], list[Move], tuple[ExpertId, ...]]:
         """Handle a batch of events. Runs in a thread, because thousands of experts take a good part of a second."""
-        effects = [effect for event in events for effect in self.machine.handle(event, now_s())]
+        effects = self.machine.handle_all(events, now_s())
         return effects, self.machine.moves, self.machine.stranded
 
     async def _follow_view(self) -> None:
