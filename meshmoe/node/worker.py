@@ -58,9 +58,9 @@ from meshmoe.node.serving.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving.requests import Coverage, Serving
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
 from meshmoe.node.settings import NodeSettings
-from meshmoe.node.weights.packing_ahead import pack_ahead
+from meshmoe.node.weights.loading_ahead import ExpertsAhead
 from meshmoe.node.weights.rechecks import FileChecks
-from meshmoe.node.weights.reloader import conditions_of
+from meshmoe.node.weights.reloader import announce_packed_copy, conditions_of
 from meshmoe.remote.calls import Home
 from meshmoe.remote.client import Client
 from meshmoe.remote.peer_times import SpotChecks
@@ -290,12 +290,14 @@ async def open_worker(
     shares_layers = settings.spans and model.divisible
     # Spot checks compare single experts, so a node that makes them does not send layers to peers.
     passes_on = shares_layers and not settings.spot_check
-    has_engine = trio.Event()
     is_alone = not settings.peers and not network.membership.present()
+    ahead = None
     if model.gpus and maps and is_alone and not files.is_from_peers:  # it will map every expert
-        nursery.start_soon(pack_ahead, model, files, has_engine)
+        if not await trio.to_thread.run_sync(files.has_copies):
+            announce_packed_copy(model, files)
+        ahead = ExpertsAhead(model, files)
+        nursery.start_soon(ahead.run)
     async with open_engine(model, pool, client, limits, remote_layers=client if passes_on else None) as engine:
-        has_engine.set()
         expert_scores = ExpertScoresFile(engine.backend, settings.state_dir, source.manifest.model_digest)
         await expert_scores.restore()
         server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)
@@ -318,6 +320,7 @@ async def open_worker(
             conditions=conditions,
             is_computing=engine.is_computing,
         )
+        custody.reloader.ahead = ahead
         if maps:
             client.on_lacking = custody.need
         offer = started_offer(offer, rooms.planned, rooms.in_use(engine.backend), maps=maps)

@@ -17,6 +17,7 @@ from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.forms import Conditions, Form, form_of
+from meshmoe.node.weights.loading_ahead import ExpertsAhead
 from meshmoe.node.weights.unit_intake import ExpertIntake
 
 logger = logging.getLogger(__name__)
@@ -67,6 +68,7 @@ class Reloader:
 
     Attributes:
         conditions: What decides the forms now.
+        ahead: The experts that were mapped before custody began, if any were.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class Reloader:
         self._files = files
         self._pool = pool
         self.conditions = conditions
+        self.ahead: ExpertsAhead | None = None
         self._is_computing = is_computing
         self._has_needs = has_needs
         self._forms: dict[ExpertId, Form] = {}
@@ -92,6 +95,9 @@ class Reloader:
 
     def plan(self, wanted: Iterable[ExpertId]) -> None:
         """Take note of the experts that a new plan gives to this node."""
+        wanted = list(wanted)
+        if self.ahead is not None:
+            self.ahead.stop(wanted)
         before = self.conditions
         counts = Counter(expert.layer for expert in wanted)
         now = replace(before, planned=tuple(counts[layer] for layer in range(len(before.packed_bytes))))
@@ -115,10 +121,12 @@ class Reloader:
     def load(self, expert: ExpertId) -> Expert:
         """Load an expert in its form, on any thread. Raises as `LoadedModel.load_expert`."""
         form = self._form_for(expert)
-        source = self._files.source
-        weights = self._model.load_expert(source, expert, compact=form is Form.COMPACT, in_ram=form is Form.RAM)
-        if self.conditions.has_gpu:  # otherwise the one thread that uploads would take all page faults
-            weights.up.touch_pages()
+        weights = None if self.ahead is None else self.ahead.take(expert)
+        if weights is None or form is not Form.MAPPED:
+            source = self._files.source
+            weights = self._model.load_expert(source, expert, compact=form is Form.COMPACT, in_ram=form is Form.RAM)
+            if self.conditions.has_gpu:  # otherwise the one thread that uploads would take all page faults
+                weights.up.touch_pages()
         self._forms[expert] = form
         return weights
 
