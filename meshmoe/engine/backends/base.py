@@ -665,6 +665,11 @@ class Backend(ABC):
         return self.gpu is not None and not self.pipelines
 
     @property
+    def offloads(self) -> bool:
+        """Whether a GPU lacks experts of its layers, which every prefill chunk then copies to it."""
+        return False
+
+    @property
     def gpu(self) -> GpuUse | None:
         """The GPU memory usage, or None without a GPU. Safe on any thread."""
         return None

@@ -37,6 +37,9 @@ from meshmoe.engine.scheduler.request import Request
 _WINDOWS_SHARE = 0.25
 """The share of the cache that a large chunk's sliding-window pages may take, and so evict, until they are released."""
 
+_WINDOWS_SHARE_OFFLOADING = 0.5
+"""The same where every chunk copies the offloaded experts to a GPU, so that half as many chunks take half as long."""
+
 
 class BlockAccount:
     """Applies the rules of the module's docstring."""
@@ -134,8 +137,11 @@ class BlockAccount:
             sequence.state.reserve()
         return True
 
-    def chunk_rows(self, request: Request, rows: int) -> int:
-        """Limit a prefill chunk. All of its rows need sliding-window pages at once, where a small one reuses them."""
+    def chunk_rows(self, request: Request, rows: int, *, offloads: bool = False) -> int:
+        """Limit a prefill chunk. All of its rows need sliding-window pages at once, where a small one reuses them.
+
+        For ``offloads``, see `Backend.offloads`.
+        """
         pool = self._pool
         layout = pool.layout
         if not layout.windows.layers or rows <= ROWS_MAX:
@@ -143,10 +149,11 @@ class BlockAccount:
         shares = [(request.sequence.layers, pool.budget_bytes)]
         budgets = self._peer_budgets()
         shares += [(layers, budgets[node]) for node, layers in request.peer_layers.items() if node in budgets]
+        share = _WINDOWS_SHARE_OFFLOADING if offloads else _WINDOWS_SHARE
         for layers, budget_bytes in shares:
             if window_bytes := layout.size_bytes(layers & layout.windows.layers):
                 spare_bytes = budget_bytes - layout.sequence_bytes(layers, request.sequence.reading + rows)
-                rows = min(rows, int(min(spare_bytes, _WINDOWS_SHARE * budget_bytes)) // window_bytes * BLOCK_TOKENS)
+                rows = min(rows, int(min(spare_bytes, share * budget_bytes)) // window_bytes * BLOCK_TOKENS)
         request.sequence.slide()
         available = (pool.available_bytes - self._owed_to_older(request)) // pool.cost_bytes(request.sequence.layers)
         return max(ROWS_MAX, min(rows, (available - 2) * BLOCK_TOKENS))

@@ -13,6 +13,8 @@ For a long prompt, this gives:
 
 - On a CPU alone: 64 rows until a chunk has been timed. Then as many as take 0.5 s per layer and at most 30 s in all,
   up to 2,048. If the router has chosen a size, the limit is that size or 256, whichever is larger.
+- On a GPU alone: the router's size, or more if they take 0.5 s in all. With offloaded experts, the limits are a CPU's,
+  but up to 4,096 rows.
 - While other requests decode: 256 rows, if a layer of those takes at most 0.1 s, and otherwise as many as do. More if a
   layer still takes less than a decode step, and at least 8. In a pipeline, no more than 128.
 - In a pipeline with a GPU: the router's size, a power of two from 128 to 4,096 that all of its nodes accept.
@@ -144,7 +146,9 @@ def step_budget(
     small_rows = _small_rows(times, has_gpu=backend.gpu is not None) if may_be_large else math.inf
     if backend.is_remote(route):  # This node's times say nothing about such a route.
         return StepBudget(backend.rows_max, small_rows)
-    limit_s = CHUNK_LAYER_S if math.isinf(small_rows) else min(CHUNK_ALONE_S, backend.pauses * CHUNK_LAYER_S)
+    # Any chunk copies the offloaded experts to the GPU, which alone can take longer than `CHUNK_LAYER_S`.
+    is_limited_by_layer = may_be_large and (backend.gpu is None or backend.offloads)
+    limit_s = min(CHUNK_ALONE_S, backend.pauses * CHUNK_LAYER_S) if is_limited_by_layer else CHUNK_LAYER_S
     return StepBudget(times.within(limit_s, False), small_rows)
 
 
@@ -198,9 +202,9 @@ def routers_size(backend: Backend, request: Request) -> int | None:
     return min(rows, backend.pipeline_rows_max)
 
 
-def fitted_size(request: Request, rows: int, account: BlockAccount) -> int:
+def fitted_size(request: Request, rows: int, account: BlockAccount, *, offloads: bool = False) -> int:
     """Return the size that the backend requires, or else one near ``rows`` whose sliding windows fit in the caches."""
-    return request.chunk or around_images(request, account.chunk_rows(request, rows))
+    return request.chunk or around_images(request, account.chunk_rows(request, rows, offloads=offloads))
 
 
 def around_images(request: Request, rows: int) -> int:

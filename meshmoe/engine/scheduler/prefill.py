@@ -191,7 +191,7 @@ class PrefillPlanner:
         shares = not size.is_alone and request.sequence.reading >= request.isolated_until
         if chunks and not shares:
             return left
-        count = fitted_size(request, size.rows, self._account)
+        count = fitted_size(request, size.rows, self._account, offloads=self._backend.offloads)
         if not self._account.grant(request, count):
             return left
         chunks[request] = count

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
+from types import SimpleNamespace
 
-from meshmoe.engine.kvcache.blocks import ROWS_MAX
-from meshmoe.engine.scheduler.chunking import ChunkRows
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, GPU_ROWS_MAX, ROWS_MAX, BlockPool, KvSequence
+from meshmoe.engine.kvcache.layout import BlockLayout, Windows
+from meshmoe.engine.scheduler.block_account import BlockAccount
+from meshmoe.engine.scheduler.chunking import ChunkRows, step_budget
 from meshmoe.engine.scheduler.scheduler import ROWS_MIN, ROWS_MIN_ALONE
 
 
@@ -72,3 +78,35 @@ def test_short_chunks_beside_writers_and_long_ones_alone_are_measured_apart():
     read(chunks, cost, 0.1, False, 1000)
     assert chunks.within(0.1, False) > 1000
     assert cost(chunks.within(4e-3, True), 0) <= 4e-3
+
+
+def gpu_chunks(copy_s, row_s, *, offloads):
+    """Return the sizes of a GPU's first chunks, each of which takes `copy_s` besides its rows."""
+    backend = SimpleNamespace(gpu=object(), offloads=offloads, pauses=30, rows_max=GPU_ROWS_MAX, is_remote=bool)
+    times = ChunkRows()
+    sizes = []
+    for _ in range(5):
+        sizes.append(step_budget(backend, (), times, 0.01, beside=False, overtakes=False).rows)
+        times.took(sizes[-1], sizes[-1], copy_s + row_s * sizes[-1], False)
+    return sizes
+
+
+@given(copy_s=st.floats(0.01, 1.0), row_s=st.floats(1e-5, 1e-3))
+@example(copy_s=0.6, row_s=1e-3)  # 7 GB over PCIe 3.0 x16
+def test_copying_offloaded_experts_does_not_keep_chunks_small(copy_s, row_s):
+    _, *later = gpu_chunks(copy_s, row_s, offloads=True)
+    assert min(later) > 3 * ROWS_MAX
+
+
+def test_a_gpu_with_all_experts_makes_others_wait_half_a_second():
+    assert 450 < max(gpu_chunks(0.001, 1e-3, offloads=False)) <= 500
+
+
+@pytest.mark.parametrize(("offloads", "chunks"), [(False, 4), (True, 2)])
+def test_sliding_windows_divide_a_prompt_less_often_beside_offloaded_experts(offloads, chunks):
+    """The cache has Gemma 4's proportions, and a context of 32k tokens."""
+    layout = BlockLayout([0, 160, 176], windows=Windows({0: 1024}))
+    pool = BlockPool(176, (32_832 * 16 + 1344 * 160) // BLOCK_TOKENS, layout=layout)
+    request = SimpleNamespace(sequence=KvSequence(pool), peer_layers={}, running=True)
+    rows = BlockAccount(pool, [request], lambda: None).chunk_rows(request, 4096, offloads=offloads)
+    assert -(-4096 // rows) == chunks

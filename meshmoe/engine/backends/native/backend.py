@@ -122,6 +122,11 @@ class NativeBackend(Backend):
         return self.residents.use()
 
     @property
+    def offloads(self) -> bool:
+        """See `Backend.offloads`."""
+        return self.residents.offloads
+
+    @property
     def rows_max(self) -> int:
         """See `Backend.rows_max`."""
         if self.gpu is not None:
