@@ -16,6 +16,7 @@ from meshmoe.core.resources import cores
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.store.expert_store import ExpertStore
+from meshmoe.native.packed_format import MappedFile
 
 _THREADS_MAX = 16
 
@@ -50,9 +51,13 @@ class ExpertsAhead:
             self._loaded = {expert: self._loaded[expert] for expert in wanted if expert in self._loaded}
 
     def take(self, expert: ExpertId) -> Expert | None:
-        """Hand an expert over, if it is loaded."""
+        """Hand an expert over, if it is loaded and its file has not changed since it was verified."""
         with self._lock:
-            return self._loaded.pop(expert, None)
+            weights = self._loaded.pop(expert, None)
+        file = None if weights is None else MappedFile.of(weights.up)
+        if file is not None and file.is_modified():
+            return None
+        return weights
 
     async def _run_thread(self, ended: trio.Event) -> None:
         await trio.to_thread.run_sync(self._load_remaining)

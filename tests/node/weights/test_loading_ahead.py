@@ -1,8 +1,10 @@
 """A lone node with a GPU loads its experts while the kernels are compiled, and loads none of them again."""
 
 import logging
+import os
 import shutil
 import threading
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +14,9 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine import engine, loaded_model
 from meshmoe.lab.emulation.gpu import EmulatedGpu
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.store.expert_store import open_expert_store
+from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.weights.loading_ahead import ExpertsAhead
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
@@ -21,7 +26,7 @@ EXPERTS = [ExpertId(0, index) for index in range(4)]
 
 
 def mapped(mapped_range=(1, 1)):
-    return SimpleNamespace(up=SimpleNamespace(mapped_range=mapped_range, touch_pages=lambda: None))
+    return SimpleNamespace(up=SimpleNamespace(mapped_range=mapped_range, touch_pages=lambda: None, owners=()))
 
 
 def ahead_of(load, monkeypatch):
@@ -63,6 +68,19 @@ def test_a_fault_leaves_the_remaining_experts_to_custody(fault, monkeypatch):
     ahead = ahead_of(load, monkeypatch)
     trio.run(ahead.run)
     assert taken(ahead) == [0]
+
+
+@pytest.mark.parametrize("damage", ["truncated", "overwritten"])
+def test_an_expert_whose_file_has_changed_since_it_was_mapped_is_not_handed_over(damage, tmp_path, monkeypatch):
+    map_small_experts(monkeypatch)
+    checkpoint = Checkpoint.open(small_gguf(tmp_path / "m.gguf", "Q4_0", layers=1))
+    model = loaded_model.load_model(checkpoint, files=partial(PackedFiles, tmp_path / "packed", "test", "0" * 64))
+    ahead = ExpertsAhead(model, open_expert_store(checkpoint, model.files))
+    trio.run(ahead.run)
+    path = min(model.files.expert_files())
+    path.write_bytes(bytes(100 if damage == "truncated" else path.stat().st_size))
+    os.utime(path, (0, 0))  # the file system's clock may not have ticked yet
+    assert taken(ahead) == [1, 2, 3]
 
 
 @pytest.mark.slow
