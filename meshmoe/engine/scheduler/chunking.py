@@ -13,8 +13,8 @@ For a long prompt, this gives:
 
 - On a CPU alone: 64 rows until a chunk has been timed. Then as many as take 0.5 s per layer and at most 30 s in all,
   up to 2,048. If the router has chosen a size, the limit is that size or 256, whichever is larger.
-- On a GPU alone: the router's size, or more if they take 0.5 s in all. With offloaded experts, the limits are a CPU's,
-  but up to 4,096 rows.
+- On a GPU alone: the router's size, or more if they take 0.5 s in all, or 4 s with offloaded experts. A request that
+  arrives meanwhile waits for the whole chunk.
 - While other requests decode: 256 rows, if a layer of those takes at most 0.1 s, and otherwise as many as do. More if a
   layer still takes less than a decode step, and at least 8. In a pipeline, no more than 128.
 - In a pipeline with a GPU: the router's size, a power of two from 128 to 4,096 that all of its nodes accept.
@@ -45,6 +45,10 @@ most experts too, so with those, more requests would give fewer tokens."""
 
 CHUNK_ALONE_S = 30.0
 """Seconds that a whole prefill chunk may take when nothing decodes. Its client sees no progress meanwhile."""
+
+_CHUNK_OFFLOADING_S = 4.0
+"""The same on a GPU that offloads experts, and how long a new request may then wait. Every chunk copies those experts
+to the GPU, which alone can take a second."""
 
 ROWS_FOLLOWING_MAX = 128
 """The size of a long prompt's chunks in a pipeline, if the router has chosen none or other requests decode."""
@@ -146,9 +150,9 @@ def step_budget(
     small_rows = _small_rows(times, has_gpu=backend.gpu is not None) if may_be_large else math.inf
     if backend.is_remote(route):  # This node's times say nothing about such a route.
         return StepBudget(backend.rows_max, small_rows)
-    # Any chunk copies the offloaded experts to the GPU, which alone can take longer than `CHUNK_LAYER_S`.
-    is_limited_by_layer = may_be_large and (backend.gpu is None or backend.offloads)
-    limit_s = min(CHUNK_ALONE_S, backend.pauses * CHUNK_LAYER_S) if is_limited_by_layer else CHUNK_LAYER_S
+    if backend.offloads:
+        return StepBudget(times.within(_CHUNK_OFFLOADING_S, False), small_rows)
+    limit_s = CHUNK_LAYER_S if math.isinf(small_rows) else min(CHUNK_ALONE_S, backend.pauses * CHUNK_LAYER_S)
     return StepBudget(times.within(limit_s, False), small_rows)
 
 

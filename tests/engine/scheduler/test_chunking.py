@@ -85,7 +85,7 @@ def gpu_chunks(copy_s, row_s, *, offloads):
     backend = SimpleNamespace(gpu=object(), offloads=offloads, pauses=30, rows_max=GPU_ROWS_MAX, is_remote=bool)
     times = ChunkRows()
     sizes = []
-    for _ in range(5):
+    for _ in range(30):
         sizes.append(step_budget(backend, (), times, 0.01, beside=False, overtakes=False).rows)
         times.took(sizes[-1], sizes[-1], copy_s + row_s * sizes[-1], False)
     return sizes
@@ -94,8 +94,9 @@ def gpu_chunks(copy_s, row_s, *, offloads):
 @given(copy_s=st.floats(0.01, 1.0), row_s=st.floats(1e-5, 1e-3))
 @example(copy_s=0.6, row_s=1e-3)  # 7 GB over PCIe 3.0 x16
 def test_copying_offloaded_experts_does_not_keep_chunks_small(copy_s, row_s):
-    _, *later = gpu_chunks(copy_s, row_s, offloads=True)
-    assert min(later) > 3 * ROWS_MAX
+    sizes = gpu_chunks(copy_s, row_s, offloads=True)
+    assert sizes[-1] == GPU_ROWS_MAX or copy_s < row_s * sizes[-1] / 2
+    assert copy_s + row_s * max(sizes) <= 4, "a new request waits for the chunk"
 
 
 def test_a_gpu_with_all_experts_makes_others_wait_half_a_second():
