@@ -22,7 +22,10 @@ _THREADS_MAX = 16
 
 
 class ExpertsAhead:
-    """Experts that are mapped, and that the pool does not have yet. Its methods are safe on any thread."""
+    """Experts that are mapped, and that the pool does not have yet. Its methods are safe on any thread.
+
+    Their pages are not touched, so they still count as available RAM while the engine divides the memory.
+    """
 
     def __init__(self, model: LoadedModel, files: ExpertStore) -> None:
         self._model = model
@@ -71,7 +74,6 @@ class ExpertsAhead:
                 weights = self._model.load_expert(self._files.source, expert)
                 if weights.up.mapped_range is None:  # the disk is full, and no budget counts this RAM
                     return
-                weights.up.touch_pages()
                 with self._lock:
                     if not self._is_stopped:
                         self._loaded[expert] = weights

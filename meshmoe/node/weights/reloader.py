@@ -125,8 +125,8 @@ class Reloader:
         if weights is None or form is not Form.MAPPED:
             source = self._files.source
             weights = self._model.load_expert(source, expert, compact=form is Form.COMPACT, in_ram=form is Form.RAM)
-            if self.conditions.has_gpu:  # otherwise the one thread that uploads would take all page faults
-                weights.up.touch_pages()
+        if self.conditions.has_gpu:  # otherwise the one thread that uploads would take all page faults
+            weights.up.touch_pages()
         self._forms[expert] = form
         return weights
 

@@ -26,7 +26,7 @@ EXPERTS = [ExpertId(0, index) for index in range(4)]
 
 
 def mapped(mapped_range=(1, 1)):
-    return SimpleNamespace(up=SimpleNamespace(mapped_range=mapped_range, touch_pages=lambda: None, owners=()))
+    return SimpleNamespace(up=SimpleNamespace(mapped_range=mapped_range, owners=()))
 
 
 def ahead_of(load, monkeypatch):
