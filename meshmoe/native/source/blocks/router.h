@@ -30,9 +30,11 @@ enum { ROUTER_GROUP = 64 }; /* the `group` of a router's float weights: see Matr
     for (int from_ = (begin); from_ < (end); from_ += 32)                                                              \
         if (const int i = from_ + (int)(threadIdx.x % 32); i < (end))
 #define SYNC_WARP __syncwarp()
+#define IS_FIRST_LANE (threadIdx.x % 32 == 0)
 #else
 #define FOR_EACH_LANE(i, begin, end) for (int i = (begin); i < (end); i++)
 #define SYNC_WARP
+#define IS_FIRST_LANE 1
 #endif
 
 INLINE_FN int best_of(const float *scores, int begin, int end) {
@@ -160,7 +162,9 @@ INLINE_FN void keep_groups(const Routing *m, float *ranked, float *ranks) {
                 second = ranked[e];
             }
         }
-        ranks[g] = size > 1 && m->group_best > 1 ? ranked[first] + second : ranked[first];
+        if (IS_FIRST_LANE) {
+            ranks[g] = size > 1 && m->group_best > 1 ? ranked[first] + second : ranked[first];
+        }
     }
     SYNC_WARP;
     for (int left = m->groups - m->top_groups; left > 0; left--) {
@@ -171,7 +175,9 @@ INLINE_FN void keep_groups(const Routing *m, float *ranked, float *ranks) {
             }
         }
         SYNC_WARP;
-        ranks[worst] = INFINITY; /* marks it as dropped; on a tie, the last group is dropped */
+        if (IS_FIRST_LANE) {
+            ranks[worst] = INFINITY; /* marks it as dropped; on a tie, the last group is dropped */
+        }
         FOR_EACH_LANE (e, worst * size, (worst + 1) * size) {
             ranked[e] = -INFINITY;
         }
@@ -286,9 +292,11 @@ INLINE_FN int by_sparsemixer(const Routing *m, const float *scores, float *weigh
             }
         }
         SYNC_WARP;
-        chosen[i] = best;
-        weights[i] = 1.f / total;
-        left[best] = -INFINITY;
+        if (IS_FIRST_LANE) {
+            chosen[i] = best;
+            weights[i] = 1.f / total;
+            left[best] = -INFINITY;
+        }
         SYNC_WARP;
     }
     return m->top_k;
