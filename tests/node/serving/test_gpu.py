@@ -19,6 +19,7 @@ from meshmoe.engine.backends.native.offload.gpu_layers import GpuLayers
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.scheduler import chunking
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
@@ -165,6 +166,36 @@ def test_an_idle_node_unpins_its_experts_when_other_programs_need_the_ram(tmp_pa
             assert await written(node, PROMPT, GREEDY) == expected
 
     trio.run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("offloads", [True, False])
+def test_only_offloaded_experts_allow_a_chunk_more_time(offloads, tmp_path, monkeypatch):
+    """The limits are extreme, so that the machine's speed decides nothing."""
+    directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
+    prompt = tuple(range(3, 153))
+    monkeypatch.setattr(chunking, "CHUNK_LAYER_S", 1e-9)
+    monkeypatch.setattr(chunking, "_CHUNK_OFFLOADING_S", 1e9)
+    monkeypatch.setattr(chunking, "routers_size", lambda backend, request: None)
+    if offloads:
+        monkeypatch.setattr(GpuLayers, "_expert_room_bytes", lambda _: 0)
+    passes = []
+    run = GpuResidentExperts.run
+
+    def counted(residents, workspace, *arguments):
+        passes.append(workspace.count)
+        return run(residents, workspace, *arguments)
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            node = await mesh.add("card", directory, 1.0, device=EmulatedGpu(), kv_cache_bytes=16 << 20)
+            await mesh.settle()
+            await written(node, prompt[::-1], GREEDY)  # The first chunk has no time to go by.
+            monkeypatch.setattr(GpuResidentExperts, "run", counted)
+            return await written(node, prompt, GREEDY)
+
+    assert [trio.run(main)] == trio.run(written_alone, directory, [prompt], [GREEDY])
+    assert (max(passes) > len(prompt) // 2) == offloads, passes
 
 
 def test_a_machine_whose_gpu_fails_while_it_is_timed_is_timed_anew(tmp_path, monkeypatch):
