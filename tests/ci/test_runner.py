@@ -175,6 +175,7 @@ def test_no_process_outlives_its_stage(tmp_path):
     assert not (tmp_path / "survived").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["TERM", "HUP"])
 def test_a_signal_to_the_runner_ends_the_stage(tmp_path, name):
     done = run_main(tmp_path, [Stage("long", f"sleep 1; kill -{name} $PPID; sleep 20; touch survived")], "long")
@@ -186,6 +187,7 @@ def test_a_run_under_nohup_survives_a_hangup(tmp_path):
     assert run_main(tmp_path, [Stage("long", "kill -HUP $PPID")], "long", hangup=signal.SIG_IGN).returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", ["a", "census"])
 def test_a_failure_is_not_left_for_another_turn_by_the_next_run(tmp_path, failing):
     stages = [Stage(name, f"test ! -e {name}-fails", sources=(name,)) for name in "ab"]

@@ -293,6 +293,7 @@ def test_ngram_embeddings(read):
     same(reference.add_ngrams(before, TEXT[: len(before)], w, native.table.norm_eps), behind)
 
 
+@pytest.mark.slow
 def test_gated_delta(read):
     native, halves = read("qwen3_next", linear_key_head_dim=40)  # some parts of a sum are longer than others
     at = next(at for at, layer in enumerate(native.layers) if layer.mixer == Mixer.RECURRENT)

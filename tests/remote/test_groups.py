@@ -125,6 +125,7 @@ def test_a_long_prompt_takes_a_pipeline_through_the_members_and_decodes_in_the_g
     run(tmp_path, either_model, case)
 
 
+@pytest.mark.slow
 def test_two_nodes_form_a_group_that_serves_both(tmp_path, model, monkeypatch):
     monkeypatch.setattr(Leader, "_shares", lambda leader: [1000] * len(leader.members))  # not those of a busy machine
 

@@ -177,6 +177,7 @@ values = st.recursive(
 objects = st.fixed_dictionaries({"a": values, "b": values})
 
 
+@pytest.mark.slow
 @given(objects, objects)
 def test_a_patch_turns_one_into_the_other(before: dict[str, Any], after: dict[str, Any]) -> None:
     patch = merge_patch(before, after)

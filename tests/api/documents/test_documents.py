@@ -90,6 +90,7 @@ def scan():
     return file.getvalue()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["libreoffice.pdf", "libreoffice.docx", "chromium.pdf", "reportlab.pdf"])
 def test_columns_a_table_and_chinese_come_in_reading_order(served, name):
     text = extract(served, (FILES / name).read_bytes()).json()["text"].replace("|", " ").replace("#", "")

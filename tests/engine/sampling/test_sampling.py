@@ -193,6 +193,7 @@ def test_frequencies_follow_probabilities():
         assert abs(count - n * p) < 4 * math.sqrt(n * p * (1 - p))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filters", [{}, {"top_p": 0.9}, {"top_k": 300, "top_p": 0.95, "min_p": 0.002}])
 def test_the_race_draws_by_probability(filters):
     """Chi-square over 1,000 tokens and 20,000 places. It is sharp enough to notice a temperature that is 5% off."""

@@ -51,6 +51,7 @@ def test_kernels():
         assert figure.torch > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["qwen3_moe", "longcat_flash"])
 def test_decode_as_json(family, tmp_path):
     make_tiny_checkpoint(family, tmp_path / "tiny", dtype=torch.float32)

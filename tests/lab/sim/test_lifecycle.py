@@ -60,6 +60,7 @@ EQUAL = machine(0.56)
 SLOW = machine(0.56, slower=6)
 
 
+@pytest.mark.slow
 @seeds(0)
 def test_a_second_machine_fetches_each_expert_once_and_a_power_cut_moves_nothing(seed):
     home = Home(seed, EQUAL, EQUAL, at_once=True)

@@ -97,6 +97,7 @@ class Web(socketserver.BaseRequestHandler):
         self.request.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scheme", "told"),
     [
@@ -182,6 +183,7 @@ def test_a_model_that_cannot_be_served_is_refused_before_its_weights(hub: Hub, t
     assert hub.gets("model.safetensors") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "words"),
     [
@@ -221,6 +223,7 @@ def test_a_repository_that_was_renamed(hub: Hub, tmp_path: Path) -> None:
     assert f"old/name, now called {REPO}, at 0123456789ab" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "words"),
     [

@@ -49,6 +49,7 @@ def test_drafters_are_no_models(model: str) -> None:
         choose_gguf("a/b", [model, *drafters], "Q8_0")
 
 
+@pytest.mark.slow
 def test_one_of_several_is_fetched_and_opened(tiny, tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     repository.mkdir()

@@ -197,6 +197,7 @@ def test_a_hub_without_ranges_gets_a_clear_line_and_sends_no_weights(hub: Hub, t
     assert len(done.stderr.strip().splitlines()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "words"),
     [

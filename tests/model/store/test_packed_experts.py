@@ -183,6 +183,7 @@ HARMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", HARMS)
 def test_an_intact_file_that_cannot_be_used_is_kept_until_a_peer_replaces_it(stored, harm):
     stored.load()

@@ -171,6 +171,7 @@ def test_a_member_comes_back_without_a_token_and_a_name_is_not_given_twice(tmp_p
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_no_member_speaks_as_another(tmp_path, model):
     """A member connects under the name of another one and with a later generation: nothing of it is believed."""
 

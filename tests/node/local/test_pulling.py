@@ -54,6 +54,7 @@ async def test_a_model_is_pulled_used_and_deleted_and_only_a_pull_reaches_the_hu
             assert list(models.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("allow_pull", "key", "sent", "status"),
     [

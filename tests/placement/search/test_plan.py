@@ -108,6 +108,7 @@ def test_today_stays_where_nothing_is_clearly_better():
     assert cost_s(mesh, again, held) > 0.95 * cost_s(mesh, held, held)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None, derandomize=True)
 @given(
     st.lists(st.floats(0.1, 1.2), min_size=1, max_size=5),

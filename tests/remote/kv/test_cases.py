@@ -239,6 +239,7 @@ def test_concurrent_requests_fetch_a_common_prefix_once(tmp_path, model):
     run_mesh(tmp_path, model, case)
 
 
+@pytest.mark.slow
 def test_queued_requests_reuse_a_common_prefix_that_the_first_one_prefills(tmp_path, model, monkeypatch):
     monkeypatch.setattr("meshmoe.remote.kv.pull.WORTH_S", 0.0)
     monkeypatch.setattr("meshmoe.engine.scheduler.chunking.ChunkRows.within", lambda *_: BLOCK_TOKENS)
