@@ -111,10 +111,12 @@ sanitize-cpu: .venv/dev  ## Test and fuzz the C library under AddressSanitizer a
 	@$(BIN)/python -m tests.ci.sanitized -m "$(or $(MARKERS),not slow)" -n 2 --dist loadgroup $(DEADLINE) $(SKIPS) \
 	--fuzz-seed=$(or $(SEED),1) --mutations=$(or $(MUTATIONS),2000) $(SANITIZED_TESTS)
 
-sanitize: .venv/dev  ## Run the GPU kernels on the emulated GPU, under AddressSanitizer and with their threads in reverse order
+ON_EMULATED_GPU := $(BIN)/python -m pytest -m "" --capture=sys -n 2 \
+	tests/engine/backends/gpu/test_gpu_kernels.py tests/engine/backends/gpu/test_gpu_backend.py
+sanitize: .venv/dev  ## Run the GPU kernels on the emulated GPU, under AddressSanitizer with threads in reverse order, and under a race detector
 	@LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" ASAN_OPTIONS=detect_leaks=0 \
-	SHIM_ORDER=1 SHIM_NAN=1 SHIM_FLAGS="-fsanitize=address --param asan-stack=0" \
-	$(BIN)/python -m pytest -m "" --capture=sys -n 2 tests/engine/backends/gpu/test_gpu_kernels.py tests/engine/backends/gpu/test_gpu_backend.py
+	SHIM_ORDER=1 SHIM_NAN=1 SHIM_FLAGS="-fsanitize=address --param asan-stack=0" $(ON_EMULATED_GPU)
+	@SHIM_RACES=1 $(ON_EMULATED_GPU) tests/native/gpu/test_gpu_attention.py tests/engine/backends/gpu/test_gpu_drafts.py
 
 ON_GPU := $(BIN)/python -m pytest -m gpu $(DEADLINE) tests/engine/backends/gpu/test_real_gpu.py
 SANITIZER := compute-sanitizer --error-exitcode 1 --tool

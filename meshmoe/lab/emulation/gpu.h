@@ -79,6 +79,16 @@ static Fiber fibers[FIBERS];
 static void *fiber_home;
 static int fiber_now;
 static const std::function<void()> *fiber_work;
+enum { SMEM_BYTES_MAX = 228 << 10 };
+
+/* For the emulator's own functions: the race detector sees none of their loads and stores. */
+#define UNWATCHED __attribute__((no_sanitize_thread, noinline))
+#if defined(__SANITIZE_THREAD__)
+#include "gpu_races.h"
+#define FOR_RACES(call) races::call
+#else
+#define FOR_RACES(call)
+#endif
 
 /* This jumps instead of calling and returning, because the CPU would mispredict every return on another stack. The
  * compiler saves the registers, except for the frame pointer. The 128 bytes are the red zone. */
@@ -93,25 +103,29 @@ static __forceinline__ void fiber_switch(void **from, void *to) {
                        "xmm13", "xmm14", "xmm15", "memory", "cc");
 }
 
-static __attribute__((noinline)) void fiber_rest(int state) {
+static UNWATCHED void fiber_rest(int state) {
     Fiber *f = fibers + fiber_now;
     f->state = state;
     fiber_switch(&f->sp, fiber_home);
 }
 static void fiber_begin() {
     (*fiber_work)();
+    FOR_RACES(end_thread());
     fiber_rest(ENDED);
     abort();
 }
 static inline void __syncthreads() { fiber_rest(AT_BLOCK); }
 static inline void __threadfence() {}
-static inline void __syncwarp(unsigned = 0xffffffffu) { fiber_rest(AT_WARP); }
+static inline void __syncwarp(unsigned = 0xffffffffu) {
+    fiber_rest(AT_WARP);
+    FOR_RACES(pass_warp_barrier());
+}
 /* Pass words to the warp, and return those of its 32 threads. All of them must take part. */
 template <class... Words> static __forceinline__ const Lane *exchange_in_warp(Words... words) {
     Lane *const all = lanes[fibers[fiber_now].exchanges++ & 1];
     uint32_t *to = all[fiber_now].given;
     ((*to++ = words), ...);
-    __syncwarp();
+    fiber_rest(AT_WARP);
     return all + (fiber_now & ~31);
 }
 static inline uint32_t shuffled(uint32_t v, int from) { return exchange_in_warp(v)[from & 31].given[0]; }
@@ -143,7 +157,7 @@ static const bool runs_backwards = getenv("SHIM_ORDER") && atoi(getenv("SHIM_ORD
 static __forceinline__ int whose_turn(int turn, int count) { return runs_backwards ? count - 1 - turn : turn; }
 /* Run a warp as far ahead of the others as a GPU could, which is to the block's next barrier. Returns the number of
  * threads waiting there. */
-static int run_warp(int first, int threads) {
+static UNWATCHED int run_warp(int first, int threads) {
     for (;;) {
         int at_warp = 0, at_block = 0;
         for (int turn = 0; turn < threads; turn++) {
@@ -174,6 +188,7 @@ static void run_block(int threads) {
     }
     const int warps = (threads + 31) / 32;
     for (int left = threads; left;) {
+        FOR_RACES(pass_block_barrier());
         left = 0;
         for (int turn = 0; turn < warps; turn++) {
             const int first = 32 * whose_turn(turn, warps);
@@ -181,14 +196,14 @@ static void run_block(int threads) {
         }
     }
 }
-static inline int atomicAdd(int32_t *to, int32_t n) {
+static UNWATCHED int atomicAdd(int32_t *to, int32_t n) {
+    FOR_RACES(access(to, sizeof *to, races::ATOMIC, __builtin_return_address(0)));
     int32_t was = *to;
     *to += n;
     return was;
 }
 /* Shared memory starts out as NaNs, and ends at a guard page. A kernel that uses more than its launch asked for
  * crashes. */
-enum { SMEM_BYTES_MAX = 228 << 10 };
 static uint8_t *dynamic_smem;
 static void run_grid(dim3 grid, dim3 block, unsigned smem_bytes, const std::function<void()> &work) {
     static uint8_t *const smem_end = [] {
@@ -197,6 +212,7 @@ static void run_grid(dim3 grid, dim3 block, unsigned smem_bytes, const std::func
         return all + SMEM_BYTES_MAX;
     }();
     dynamic_smem = smem_end - (smem_bytes + 15) / 16 * 16;
+    FOR_RACES(begin_grid(dynamic_smem, smem_bytes));
     gridDim = grid, blockDim = block, fiber_work = &work;
     for (unsigned z = 0; z < grid.z; z++) {
         for (unsigned y = 0; y < grid.y; y++) {
@@ -222,6 +238,7 @@ static inline void cp_async(void *to, const void *from) {
         fprintf(stderr, "shim: %p and %p are not aligned\n", to, from), abort();
     }
     memcpy(to, from, 16);
+    FOR_RACES(start_copy(to, 16));
 }
 typedef uint8_t *SmemPointer;
 static inline SmemPointer smem_pointer(void *p) { return (SmemPointer)p; }
@@ -232,12 +249,13 @@ static inline void cp_async_word_to(SmemPointer to, const void *from) {
         abort();
     }
     memcpy(to, from, 4);
+    FOR_RACES(start_copy(to, 4));
 }
-static inline void cp_async_commit(void) {}
-template <int LEFT> static inline void cp_async_wait(void) {}
+static inline void cp_async_commit(void) { FOR_RACES(commit_copies()); }
+template <int LEFT> static inline void cp_async_wait(void) { FOR_RACES(wait_for_copies(LEFT)); }
 static inline void launch_dependents(void) {}
 static inline void grid_dependency_wait(void) {}
-template <bool PLAIN> static __attribute__((noinline)) void mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) {
+template <bool PLAIN> static UNWATCHED void mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) {
     const Lane *warp = exchange_in_warp(a[0], a[1], a[2], a[3], b[0], b[1]);
     const int g = fiber_now % 32 / 4, t = fiber_now % 4;
     for (int i = 0; i < 4; i++) {
@@ -264,15 +282,15 @@ template <bool PLAIN> static inline void mma_s8_from(int32_t from, int32_t *c, c
  * the exponent -14. */
 static int emulated_sum_bits = 24;
 #define EMULATED_TENSOR_CORE
-static __attribute__((noinline)) void emulated_mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
+static UNWATCHED void emulated_mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
     typedef int32_t Eight __attribute__((vector_size(32)));
     const Lane *warp = exchange_in_warp(a[0], a[1], a[2], a[3], b0, b1);
     const int g = fiber_now % 32 / 4, t = fiber_now % 4;
-    auto eight_of = [&](int row, int word) {
+    auto eight_of = [&](int row, int word) __attribute__((always_inline)) {
         const auto *of = warp + 4 * row;
         return _mm_setr_epi32(of[0].given[word], of[1].given[word], of[2].given[word], of[3].given[word]);
     };
-    auto power_of = [](__m128i halves) {
+    auto power_of = [](__m128i halves) __attribute__((always_inline)) {
         return _mm256_max_ps(_mm256_cvtph_ps(_mm_and_si128(halves, _mm_set1_epi16(0x7c00))), _mm256_set1_ps(0x1p-14f));
     };
     for (int i = 0; i < 4; i++) {

@@ -20,6 +20,8 @@ from meshmoe.native.gpu_sources import KERNELS
 _FLAGS = (
     "-x c++ -std=c++17 -O1 -fno-strict-aliasing -fno-gnu-unique -ffp-contract=off -mavx2 -mfma -mf16c -fPIC -shared -w"
 )
+# Only the compiler proper gets -fsanitize, so that `gpu_races.h` takes the place of ThreadSanitizer's library.
+_RACE_FLAGS = "-g1 -Wp,-fsanitize=thread --param tsan-instrument-func-entry-exit=0 -fno-threadsafe-statics -Wl,-z,defs"
 
 
 class EmulatedGpu:
@@ -66,8 +68,8 @@ class EmulatedGpu:
         c_int.in_dll(self._library, "emulated_is_lazy").value = 1
 
     def kernels(self, names: Iterable[str], source: str) -> list[int]:
-        """See `Device`."""
-        found = CDLL(str(self._compile(source)))
+        """See `Device`. With ``SHIM_RACES=1``, these kernels abort the process at a race in shared memory."""
+        found = CDLL(str(self._compile(source, _RACE_FLAGS if os.environ.get("SHIM_RACES") == "1" else "")))
         return [int(cast(getattr(found, name), c_void_p).value or 0) for name in names]
 
     def free_bytes(self) -> int:
@@ -124,17 +126,19 @@ class EmulatedGpu:
         if code and not error.out_of_memory:
             raise error
 
-    def _compile(self, source: str) -> Path:
+    def _compile(self, source: str, more_flags: str = "") -> Path:
         emulator = Path(__file__).with_name("gpu.h")
-        flags = f"{_FLAGS} {os.environ.get('SHIM_FLAGS', '')}"  # for `make sanitize`
+        flags = f"{_FLAGS} {more_flags} {os.environ.get('SHIM_FLAGS', '')}"  # for `make sanitize`
         digest = hashlib.blake2b(source.encode() + flags.encode(), digest_size=8)
-        for path in (emulator, *sorted(KERNELS.rglob("*.h")), *filter(_kernels_may_include, source_files())):
+        headers = (emulator, emulator.with_name("gpu_races.h"))
+        for path in (*headers, *sorted(KERNELS.rglob("*.h")), *filter(_kernels_may_include, source_files())):
             digest.update(path.read_bytes())
         path = cache_dir() / "emulated" / f"{digest.hexdigest()}.so"
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
             header = _precompiled(emulator, flags, path.parent)
-            _run_compiler([*flags.split(), "-include", header, "-I", KERNELS, "-I", SOURCES, "-"], path, source)
+            includes = ["-include", header, "-I", KERNELS, "-I", SOURCES, "-I", emulator.parent]
+            _run_compiler([*flags.split(), *includes, "-"], path, source)
         if self._number:  # the same code with variables of its own
             own = path.with_suffix(f".{self._number}.so")
             if not own.exists():
