@@ -110,13 +110,12 @@ static UNWATCHED void fiber_rest(int state) {
 }
 static void fiber_begin() {
     (*fiber_work)();
-    FOR_RACES(end_thread());
     fiber_rest(ENDED);
     abort();
 }
 static inline void __syncthreads() { fiber_rest(AT_BLOCK); }
 static inline void __threadfence() {}
-static inline void __syncwarp(unsigned = 0xffffffffu) {
+static inline void __syncwarp(void) {
     fiber_rest(AT_WARP);
     FOR_RACES(pass_warp_barrier());
 }
@@ -195,6 +194,7 @@ static void run_block(int threads) {
             left += run_warp(first, threads - first < 32 ? threads - first : 32);
         }
     }
+    FOR_RACES(end_block());
 }
 static UNWATCHED int atomicAdd(int32_t *to, int32_t n) {
     FOR_RACES(access(to, sizeof *to, races::ATOMIC, __builtin_return_address(0)));
@@ -217,7 +217,7 @@ static void run_grid(dim3 grid, dim3 block, unsigned smem_bytes, const std::func
     for (unsigned z = 0; z < grid.z; z++) {
         for (unsigned y = 0; y < grid.y; y++) {
             for (unsigned x = 0; x < grid.x; x++) {
-                memset(dynamic_smem, 0xff, smem_bytes);
+                __builtin_memset(dynamic_smem, 0xff, smem_bytes);
                 blockIdx = dim3(x, y, z);
                 run_block(block.x * block.y * block.z);
             }
@@ -233,6 +233,7 @@ static inline uint32_t choose_bytes(uint32_t low, uint32_t high, uint32_t at) {
 static inline uint32_t choose_or_zero(uint32_t low, uint32_t high, uint32_t at) {
     return __byte_perm(low, high, at) & __byte_perm(255, 0, at >> 3 & 0x1111);
 }
+#define EMULATED_ASYNC_COPIES
 static inline void cp_async(void *to, const void *from) {
     if (((uintptr_t)to | (uintptr_t)from) % 16) {
         fprintf(stderr, "shim: %p and %p are not aligned\n", to, from), abort();

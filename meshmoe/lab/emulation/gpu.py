@@ -22,6 +22,7 @@ _FLAGS = (
 )
 # Only the compiler proper gets -fsanitize, so that `gpu_races.h` takes the place of ThreadSanitizer's library.
 _RACE_FLAGS = "-g1 -Wp,-fsanitize=thread --param tsan-instrument-func-entry-exit=0 -fno-threadsafe-statics -Wl,-z,defs"
+_RACE_DETECTOR = Path(__file__).with_name("gpu_races.h")
 
 
 class EmulatedGpu:
@@ -130,8 +131,8 @@ class EmulatedGpu:
         emulator = Path(__file__).with_name("gpu.h")
         flags = f"{_FLAGS} {more_flags} {os.environ.get('SHIM_FLAGS', '')}"  # for `make sanitize`
         digest = hashlib.blake2b(source.encode() + flags.encode(), digest_size=8)
-        headers = (emulator, emulator.with_name("gpu_races.h"))
-        for path in (*headers, *sorted(KERNELS.rglob("*.h")), *filter(_kernels_may_include, source_files())):
+        headers = (emulator, _RACE_DETECTOR, *sorted(KERNELS.rglob("*.h")))
+        for path in (*headers, *filter(_kernels_may_include, source_files())):
             digest.update(path.read_bytes())
         path = cache_dir() / "emulated" / f"{digest.hexdigest()}.so"
         if not path.exists():
@@ -150,7 +151,7 @@ class EmulatedGpu:
 
 def _precompiled(header: Path, flags: str, directory: Path) -> Path:
     """Return a copy of a header beside its precompiled form, because parsing it takes most of a small kernel's time."""
-    text = header.read_text()
+    text = header.read_text() + _RACE_DETECTOR.read_text()
     copy = directory / f"{hashlib.blake2b((text + flags).encode(), digest_size=8).hexdigest()}.h"
     if not copy.exists():
         _run_compiler([*flags.split(), "-x", "c++-header", "-c", header], copy.with_suffix(".h.gch"))

@@ -3,7 +3,9 @@
  * With -fsanitize=thread, the compiler calls a function before every load and store. Those functions are defined here,
  * because ThreadSanitizer's own know nothing of barriers. Two threads race if they touch the same byte with no barrier
  * between them, unless both only read or both use atomics. A shuffle is no barrier, as CUDA does not promise that it
- * orders memory. A byte that an asynchronous copy writes must not be touched until its thread has waited for it. */
+ * orders memory. A byte that an asynchronous copy writes must not be touched until its thread has waited for it.
+ *
+ * The compiler does not report memmove(), or a struct that a function which is not inlined takes or returns. */
 #pragma once
 #include <dlfcn.h>
 #include <link.h>
@@ -147,10 +149,17 @@ static UNWATCHED void wait_for_copies(int groups_left) {
     }
     thread.copies.erase(thread.copies.begin(), copy);
 }
-static UNWATCHED void end_thread(void) {
-    commit_copies();
-    wait_for_copies(0);
-    threads[fiber_now].warp_barriers = 0;
+/* A thread that ends has not waited, so its copies stay in flight until the whole block ends. */
+static UNWATCHED void end_block(void) {
+    for (Thread &thread : threads) {
+        for (const Copy &copy : thread.copies) {
+            for (int i = 0; i < copy.bytes; i++) {
+                copy.to[i].arriving_from = NULL;
+            }
+        }
+        thread.copies.clear();
+        thread.warp_barriers = 0;
+    }
 }
 
 } // namespace races
@@ -170,12 +179,17 @@ HOOK void __tsan_write_range(void *at, long size) {
 }
 HOOK void __tsan_init(void) {}
 
-/* The compiler leaves memcpy() to ThreadSanitizer's library. */
+/* The compiler leaves memcpy() and memset() to ThreadSanitizer's library. */
 static UNWATCHED void *watched_memcpy(void *to, const void *from, size_t size) {
     races::access(from, size, races::READ, __builtin_return_address(0));
     races::access(to, size, races::WRITE, __builtin_return_address(0));
     return memcpy(to, from, size);
 }
+static UNWATCHED void *watched_memset(void *to, int value, size_t size) {
+    races::access(to, size, races::WRITE, __builtin_return_address(0));
+    return memset(to, value, size);
+}
 #define memcpy watched_memcpy
+#define memset watched_memset
 #undef __shared__
 #define __shared__ static thread_local

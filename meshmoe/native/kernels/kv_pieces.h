@@ -24,6 +24,9 @@ INLINE_FN void cp_async_or_zeros(void *to, const void *from, bool exists) {
                      (uint32_t)__cvta_generic_to_shared(to)),
                  "l"(__cvta_generic_to_global(from)), "r"((uint32_t)exists)
                  : "memory");
+#elif defined(EMULATED_ASYNC_COPIES)
+    static const uint4 zeros = {0, 0, 0, 0};
+    cp_async(to, exists ? from : &zeros);
 #else
     *(uint4 *)to = exists ? *(const uint4 *)from : uint4{0, 0, 0, 0};
 #endif

@@ -46,6 +46,12 @@ CASES = {
     "one value from all threads": ("%s declared[0] = 1; outside[me] = declared[1];", "", "if (me == 0)"),
     "a load beside atomics": ("atomicAdd(words, 1); %s outside[me] = words[0];", "", "__syncthreads();"),
     "a load by memcpy": ("words[me] = 1; %s memcpy(outside, words, 100);", "", "__syncthreads();"),
+    "a store by memset": ("memset(words + 4 * me, 0, 16); %s outside[me] = words[128];", "", "__syncthreads();"),
+    "the copy of a thread that ends": (
+        "if (me == 32) { " + COPY + "%s return; } __syncthreads(); outside[me] = words[128];",
+        "",
+        "cp_async_wait<0>();",
+    ),
     "a thread's own copy": (COPY + "%s outside[me] = words[4 * me];", "cp_async_wait<1>();", "cp_async_wait<0>();"),
     "another thread's copy": (
         COPY + "%s outside[me] = words[4 * (me ^ 32)];",
