@@ -138,7 +138,7 @@ class EmulatedGpu:
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
             header = _precompiled(emulator, flags, path.parent)
-            includes = ["-include", header, "-I", KERNELS, "-I", SOURCES, "-I", emulator.parent]
+            includes: list[str | Path] = ["-include", header, "-I", KERNELS, "-I", SOURCES, "-I", emulator.parent]
             _run_compiler([*flags.split(), *includes, "-"], path, source)
         if self._number:  # the same code with variables of its own
             own = path.with_suffix(f".{self._number}.so")
