@@ -17,6 +17,7 @@ import trio
 from rich.console import Console
 
 from meshmoe.api.http.listeners import is_loopback_name
+from meshmoe.api.http.page_address import former_api_port
 from meshmoe.cli.advice import socket_flag
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.logs import Log
@@ -141,7 +142,7 @@ async def _live_announced(
             settings = dataclasses.replace(settings, model=chosen)
     api_scope = trio.CancelScope()
     api_ended = trio.Event()
-    owner = OwnerAccess()
+    owner = OwnerAccess(settings.state_dir)
 
     async def api(*, task_status: trio.TaskStatus[ApiAddresses]) -> None:
         with api_scope:
@@ -176,7 +177,8 @@ async def _live_announced(
     async with trio.open_nursery() as nursery:
         addresses: ApiAddresses = await nursery.start(api)
         remove_note(settings.socket_path)
-        if sys.stderr.isatty():
+        # A bookmark must work without `meshmoe open`. But the API may have left a port to make way for Ollama.
+        if (owner.has_browsers or sys.stderr.isatty()) and former_api_port(settings.state_dir) is None:
             with suppress(ConfigError):  # `meshmoe open` reports it
                 owner.page_url()
         nursery.start_soon(end_reading)

@@ -343,7 +343,7 @@ _ROUTES = [
     model_route("/api/embeddings", ollama_embeddings, is_queued=True),
     Route("/mesh/status", mesh_status),
     Route("/mesh/address", mesh_address),
-    Route("/mesh/page", new_link, methods=["POST"]),
+    Route("/mesh/page", new_link, methods=["POST", "DELETE"]),
     Route(SESSION_PATH, new_session, methods=["POST"]),
     Route("/mesh/fallbacks", mesh_fallbacks),
     Route("/mesh/tokens", tokens, methods=["GET", "POST"]),

@@ -35,9 +35,10 @@ from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.errors import error_response
 from meshmoe.api.http.app import build_app
 from meshmoe.api.http.lan import Network
-from meshmoe.api.http.listeners import listen_http, listening_unix_socket
+from meshmoe.api.http.listeners import is_loopback_name, listen_http, listening_unix_socket
 from meshmoe.api.http.local_handshake import admit
-from meshmoe.api.http.owner import OwnerAccess, listen_for_page
+from meshmoe.api.http.owner import OwnerAccess
+from meshmoe.api.http.page_address import is_page_at_api, listen_for_page
 from meshmoe.core.errors import ConfigError, RequestError, cause
 from meshmoe.core.local_socket import LOOPBACK, find_port, uses_port
 from meshmoe.core.resources import descriptor_limit
@@ -127,13 +128,12 @@ async def serve_api(
             http_address = port.getsockname()[:2]
         if isinstance(service, Node):
             announce_api(service, socket_path, http_address, api_key, networks, has_tls=tls is not None)
-        owner = owner or OwnerAccess()
-        if http_address is not None:
-            owner.url = local_url(ApiAccess(host=http_address[0], port=http_address[1], has_tls=tls is not None))
+        state_dir = service.settings.state_dir if isinstance(service, Node) else None
+        owner = owner or OwnerAccess(state_dir)
+        owner.url = _page_url_at_api(state_dir, http_address, has_tls=tls is not None)
         server = _Server(service, api_key, origins, networks, owner)
         async with trio.open_nursery() as nursery:
             handlers = await nursery.start(server.host_handlers)
-            state_dir = service.settings.state_dir if isinstance(service, Node) else None
             owner.open_port = partial(server.open_page_port, state_dir, nursery, handlers)
             nursery.start_soon(server.feed.run)
             nursery.start_soon(server.keep_socket, socket_path, handlers)
@@ -146,6 +146,13 @@ async def serve_api(
             finally:
                 owner.open_port = None
                 server.stopping.set()
+
+
+def _page_url_at_api(state_dir: Path | None, http: tuple[str, int] | None, *, has_tls: bool) -> str:
+    """Return the API's URL if links to the page lead there, and an empty string if the page has its own port."""
+    url = "" if http is None else local_url(ApiAccess(host=http[0], port=http[1], has_tls=has_tls))
+    is_public = http is not None and (has_tls or not is_loopback_name(http[0]))
+    return url if state_dir is None or is_page_at_api(state_dir, url, is_public=is_public) else ""
 
 
 class _Server:

@@ -2,7 +2,7 @@
 
 const STATUS_MS_MAX = 30_000;
 
-// An API key is for one tab. The owner's key ends with the node's process, so all tabs may share it.
+// An API key is for one tab. The owner's key is for this browser, and outlasts restarts of the node.
 const API_KEY = "meshmoe-key", OWNERS_KEY = "meshmoe-owner";
 
 let redeeming = null;

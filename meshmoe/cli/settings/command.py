@@ -11,6 +11,8 @@ from typing import Any
 
 import click
 
+from meshmoe.api.http.page_address import stay_on_own_port
+from meshmoe.cli.advice import addressed
 from meshmoe.cli.join_options import dry_run, join_parameters
 from meshmoe.cli.options import PATH
 from meshmoe.cli.settings.schema import (
@@ -35,6 +37,7 @@ from meshmoe.core.files import (
     write_whole,
 )
 from meshmoe.core.token import PREFIX
+from meshmoe.node.paths import state_dirs
 
 _HEADER = "# Each key is a flag of `meshmoe join`, which overrides it. See `meshmoe settings --help`."
 
@@ -50,7 +53,7 @@ def settings(context: click.Context) -> None:
 
     \b
       meshmoe settings                            show the file and check it
-      meshmoe settings set http 127.0.0.1:11434   always serve the web page
+      meshmoe settings set http 127.0.0.1:11434   always open the API's port
       meshmoe settings set storage /mnt/big/llm   keep models on another drive
       meshmoe settings set system "Be brief."     set a default system prompt
       meshmoe settings unset http
@@ -82,8 +85,10 @@ def set_value(key: str, values: tuple[str, ...]) -> None:
         raise ConfigError(f"storage {value} cannot be created or written: mount its drive, or fix its permissions")
     _require_start(key, value)
     earlier = _storage()
-    _replace(key, f"{key} = {_toml(value)}")
+    earlier_http = stored_value("http")
+    store(key, value)
     click.echo(f"set {key} in {settings_path()}; a running node uses it after a restart")
+    _warn_of_left_chats(earlier_http)
     if key == "storage":
         start_storage(at_home(value))
         click.echo("new models and caches go there; `meshmoe disk` shows what is still in the default places")
@@ -99,9 +104,32 @@ def unset(key: str) -> None:
         raise ConfigError(f"{key} is not set in {settings_path()}: `meshmoe settings` shows what is")
     _require_start(key, None)
     earlier = _storage()
+    earlier_http = stored_value("http")
     _replace(key, None)
     click.echo(f"removed {key} from {settings_path()}; a running node keeps it until a restart")
     _warn_of_left_weights(earlier)
+    _warn_of_left_chats(earlier_http)
+
+
+def stored_value(key: str) -> object:
+    """Return a key's value in the settings file, or None."""
+    return next((setting.value for setting in read_settings() if setting.key == key), None)
+
+
+def store(key: str, value: object) -> None:
+    """Write a valid value into the settings file. Raises `MeshmoeError` if that cannot be written."""
+    if key == "http" and stored_value(key) is None:
+        for state in state_dirs():
+            stay_on_own_port(state)
+    _replace(key, f"{key} = {_toml(value)}")
+
+
+def _warn_of_left_chats(earlier_http: object) -> None:
+    """Warn if the API's port has changed, because a browser may have used the page there."""
+    port = str(earlier_http or "").rpartition(":")[2]
+    if port and port != str(stored_value("http")).rpartition(":")[2]:
+        warning = f"a browser that has used port {port} directly keeps those chats there: export them before a restart"
+        click.echo(addressed(f"{warning}. The chats of `meshmoe open` stay"), err=True)
 
 
 def _require_start(key: str, value: Any) -> None:

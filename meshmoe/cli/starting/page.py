@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.terminal import lacks_node
@@ -29,17 +30,22 @@ class Link(msgspec.Struct):
 
 @click.command("open")
 @click.option("--print", "only_print", is_flag=True, help="Print the link instead of opening a browser.")
+@click.option("--revoke", is_flag=True, help="Take the access from all browsers that have it. Their chats stay.")
 @socket_option
-def open_page(only_print: bool, socket_path: Path) -> None:
+def open_page(only_print: bool, socket_path: Path, revoke: bool = False) -> None:
     """Open the web page in your browser, to chat, download models and switch between them.
 
-    The link has a secret that works once, within five minutes. That browser then has access until the node stops. In a
-    terminal, this machine's node is started if it does not run.
+    The link has a secret that works once, within five minutes. That browser then keeps its access, also after a
+    restart, so you can bookmark the page. In a terminal, this machine's node is started if it does not run.
     """
     if lacks_node(socket_path):
         from meshmoe.cli.starting.background import start_node
 
         start_node(socket_path)
+    if revoke:
+        NodeClient(socket_path).get("/mesh/page", "DELETE")
+        click.echo(addressed("no browser has access now: `meshmoe open` gives it again"))
+        return
     link = new_link(NodeClient(socket_path))
     address = f"{link.url}/#secret={link.secret}"
     if not only_print:

@@ -1,5 +1,6 @@
 """The page's own port serves the machine's owner, and nobody else."""
 
+import itertools
 import re
 import socket
 import stat
@@ -8,11 +9,14 @@ from urllib.request import url2pathname
 
 import httpx
 import pytest
+import trio
 from click.testing import CliRunner
+from starlette.datastructures import Headers
 
-from meshmoe.api.http import owner
+from meshmoe.api.http import owner, page_address
 from meshmoe.api.http.app import _ROUTES
 from meshmoe.cli.main import cli
+from meshmoe.node.paths import MESH_FILE, state_dir
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
@@ -100,6 +104,68 @@ def test_a_node_keeps_its_port_even_if_that_was_taken_once(tmp_path):
         assert second.getsockname() != address
     with owner.listen_for_page(tmp_path) as again:
         assert again.getsockname() == address
+
+
+def page_port(state, api_port, *, is_public=False):
+    """Return the port to which a link leads after a start with an API port, or with None for none."""
+    url = f"http://127.0.0.1:{api_port}" if api_port else ""
+    if page_address.is_page_at_api(state, url, is_public=is_public):
+        return api_port
+    with page_address.listen_for_page(state) as listener:
+        return listener.getsockname()[1]
+
+
+@pytest.mark.parametrize("kind", ["new", "released", "public"])
+def test_the_page_keeps_its_address_through_all_changes_of_the_apis(tmp_path, kind):
+    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
+        ports = [None, one.getsockname()[1], other.getsockname()[1]]
+    for number, starts in enumerate(itertools.product(ports, repeat=3)):
+        state = tmp_path / str(number)
+        state.mkdir()
+        if kind == "released":
+            (state / MESH_FILE).touch()
+        first = page_port(state, starts[0], is_public=kind == "public")
+        assert (first == starts[0]) == (kind != "new" and starts[0] is not None)
+        (state / MESH_FILE).touch()
+        assert [page_port(state, port) for port in starts[1:]] == [first, first]
+
+
+def test_a_released_node_keeps_its_page_when_the_api_gets_its_first_port(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("MESHMOE_SETTINGS", str(tmp_path / "settings.toml"))
+    state = state_dir("laptop")
+    with page_address.listen_for_page(state) as listener:
+        before = listener.getsockname()[1]
+    (state / MESH_FILE).touch()
+    assert "chats" not in CliRunner().invoke(cli, ["settings", "set", "http", "127.0.0.1:11434"]).output
+    assert page_port(state, 11434) == before
+    assert "port 11434 directly" in CliRunner().invoke(cli, ["settings", "set", "http", "8080"]).stderr
+
+
+def test_a_browser_keeps_its_access_through_restarts_until_that_is_revoked(tmp_path):
+    def has_access(key):
+        return owner.OwnerAccess(tmp_path).is_owner(Headers(bearer(key)))
+
+    async def two_keys():
+        return access.redeem(access.new_secret()), access.redeem(access.new_secret(), is_lasting=False)
+
+    access = owner.OwnerAccess(tmp_path)
+    browsers, agents = trio.run(two_keys)
+    assert has_access(browsers)
+    assert not has_access(agents)
+    assert not has_access("")
+    assert browsers not in (tmp_path / "page-keys").read_text()
+    access.revoke()
+    assert not has_access(browsers)
+
+
+def test_the_command_revokes_keys_and_links(served):
+    link = link_of(served)
+    key = redeem(link_of(served)).json()["key"]
+    assert httpx.delete(f"{link['url']}/mesh/page", headers=bearer(key)).status_code == 403
+    assert CliRunner().invoke(cli, ["open", "--revoke", "--socket", str(served.path)]).exit_code == 0
+    assert httpx.get(f"{link['url']}/v1/models", headers=bearer(key)).status_code == 401
+    assert redeem(link).status_code == 403
 
 
 def test_the_secret_is_not_on_the_browsers_command_line(served, tmp_path, monkeypatch):
