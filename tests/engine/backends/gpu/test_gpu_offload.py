@@ -12,6 +12,8 @@ import numpy as np
 import pytest
 import torch
 import trio
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
 
 from meshmoe.core.resources import Memory
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
@@ -107,6 +109,40 @@ def test_no_kernel_reads_an_expert_that_is_arriving_or_leaving(seed, qwen):
         assert differing_passes(residents, model, pool, passes, disturb) == []
         assert residents.policy.uploads > 20
     assert gpu.count("bytes") == gpu.count("registered") == 0
+
+
+@pytest.fixture(scope="module")
+def wrong_and_right(tmp_path_factory):
+    """A model with a pool of its own, and the right weights of each expert."""
+    model, pool = _model("qwen3_moe", tmp_path_factory.mktemp("repaired"))
+    return model, pool, pool.weights()
+
+
+@settings(max_examples=2)
+@given(st.sampled_from([0.5, 2.0]), st.booleans(), st.booleans(), st.integers(1, 99))
+@example(2.0, False, False, 1)
+@example(0.5, True, True, 2)
+def test_a_gpu_computes_with_the_weights_that_the_pool_has_now(wrong_and_right, share, is_pinned, is_evicted, seed):
+    """A damaged expert is replaced, or dropped and fetched again, while it is on the GPU, on its way or in RAM."""
+    model, pool, right = wrong_and_right
+    pool.ram_bytes = is_pinned * pool.used_bytes
+    for expert in model.experts:
+        pool.replace(expert, right[expert._replace(index=int(expert.index == 0))])
+    with closing(_restless(offloading(model, pool, _late_gpu(seed), share), seed)) as residents:
+        pin_now(residents)
+        list(run_passes(residents, [[2], [1], [1]]))
+        assert residents.placed
+        for expert, weights in right.items():
+            if is_evicted:
+                pool.evict(expert)
+                pool.add(expert, weights)
+            else:
+                pool.replace(expert, weights)
+        assert differing_passes(residents, model, pool, [[1], [18]]) == []
+        while fill(residents):
+            pass
+        assert residents.placed
+        assert differing_passes(residents, model, pool, [[1]]) == []
 
 
 @pytest.mark.parametrize(

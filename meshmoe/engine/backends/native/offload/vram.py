@@ -125,19 +125,22 @@ class VramExperts:
         return any(self._layers[moe] in layers for moe in np.flatnonzero(self._outside.any(1)).tolist())
 
     def take_in(self, kept: Mapping[ExpertId, Expert]) -> None:
-        """Update the set of experts that the node holds in this GPU's layers."""
-        gone = self.placed.keys() - kept.keys()
-        if gone:
+        """Update the experts that the node holds in this GPU's layers.
+
+        An expert whose weights were replaced is uploaded again, because the earlier ones may have been damaged.
+        """
+        stale = [expert for expert in self.placed if kept.get(expert) is not self._kept[expert]]
+        if stale:
             self.finish_uploads()
-            self._evict(gone)
-        for expert in self._kept.keys() - kept.keys() | gone:
+            self._evict(stale)
+        for expert in self._kept.keys() - kept.keys():
             self._outside[expert.layer, expert.index] = False
         for expert in kept.keys() - self._kept.keys():
             self._outside[expert.layer, expert.index] = True
             self._layer_bytes[expert.layer] = max(self._layer_bytes[expert.layer], kept[expert].size_bytes)
         self._kept = kept
         self.plan_filling()
-        if gone:
+        if stale:
             self._gpu.trim()
 
     def plan_filling(self) -> None:
