@@ -33,6 +33,7 @@ RELEASES = (
     "028c5d08",
     "9a143488",
     "a7bb55fa",
+    "ab2632ac",
 )
 """The released commits, oldest first. Each has a file of public names; see ``record_names.py``."""
 
