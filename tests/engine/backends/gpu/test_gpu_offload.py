@@ -6,6 +6,7 @@ import gc
 import random
 import threading
 from contextlib import closing
+from itertools import count
 from types import SimpleNamespace
 
 import numpy as np
@@ -128,9 +129,11 @@ def test_a_gpu_computes_with_the_weights_that_the_pool_has_now(wrong_and_right, 
     pool.ram_bytes = is_pinned * pool.used_bytes
     for expert in model.experts:
         pool.replace(expert, right[expert._replace(index=int(expert.index == 0))])
-    with closing(_restless(offloading(model, pool, _late_gpu(seed), share), seed)) as residents:
-        pin_now(residents)
-        list(run_passes(residents, [[2], [1], [1]]))
+    ended = count(1)
+
+    def repair(residents):
+        if next(ended) != 3:
+            return
         assert residents.placed
         for expert, weights in right.items():
             if is_evicted:
@@ -138,11 +141,12 @@ def test_a_gpu_computes_with_the_weights_that_the_pool_has_now(wrong_and_right, 
                 pool.add(expert, weights)
             else:
                 pool.replace(expert, weights)
-        assert differing_passes(residents, model, pool, [[1], [18]]) == []
-        while fill(residents):
-            pass
+
+    passes = [[2], [1], [1], [0, 1], [0, 18], [0, 1]]  # The second sequence begins after the repair.
+    with closing(_restless(offloading(model, pool, _late_gpu(seed), share), seed)) as residents:
+        pin_now(residents)
+        assert differing_passes(residents, model, pool, passes, repair) == [0, 1, 2]
         assert residents.placed
-        assert differing_passes(residents, model, pool, [[1]]) == []
 
 
 @pytest.mark.parametrize(
