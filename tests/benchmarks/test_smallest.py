@@ -40,6 +40,7 @@ ELSEWHERE = {
 IMPORTED_ONLY = {
     "gpu_profile": "needs a CUDA build of torch",
     "distributed_llama": "needs a build of that program",
+    "large_machine": "runs other benchmarks, and tests/lab/bench/test_large_machine.py checks their options",
     "long_context": "needs a patched build of llama.cpp",
     "many_threads": "compiles the library again, which takes a minute",
 }

@@ -48,7 +48,7 @@ class Step(NamedTuple):
 
     Attributes:
         name: Its label in the report.
-        arguments: The arguments of ``meshmoe``.
+        arguments: The arguments of the report's program, which is usually ``meshmoe``.
     """
 
     name: str
@@ -122,8 +122,21 @@ class Report:
         outcomes: The result of each step that has ended, by its name.
     """
 
-    def __init__(self, file: TextIO, tell: Progress, jobs: int, limit_s: float) -> None:
-        """Prepare to run at most ``jobs`` steps at a time, and to stop after ``limit_s`` seconds in all."""
+    def __init__(
+        self,
+        file: TextIO,
+        tell: Progress,
+        jobs: int,
+        limit_s: float,
+        program: Sequence[str] | None = None,
+        step_s_max: float = STEP_S_MAX,
+    ) -> None:
+        """Prepare to run at most ``jobs`` steps at a time, and to stop after ``limit_s`` seconds in all.
+
+        ``program`` precedes each step's arguments in place of ``meshmoe``.
+        """
+        self._program = program
+        self._step_s_max = step_s_max
         self._file = file
         self._tell = tell
         self._jobs = trio.Semaphore(jobs)
@@ -148,8 +161,9 @@ class Report:
     async def _run_step(self, step: Step) -> None:
         outcome: Outcome = "not run"
         if (left_s := self._began_s + self._limit_s - trio.current_time()) > 0:
-            self._write(step.name, " ".join(["$ meshmoe", *map(system.shell_word, step.arguments)]))
-            code = await self._run_process(step, min(left_s, STEP_S_MAX))
+            words = [*(["meshmoe"] if self._program is None else self._program), *step.arguments]
+            self._write(step.name, " ".join(["$", *map(system.shell_word, words)]))
+            code = await self._run_process(step, min(left_s, self._step_s_max))
             if code is None:
                 outcome = "TIMED OUT"
             elif code:
@@ -166,7 +180,7 @@ class Report:
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
             settings = {"TMPDIR": scratch, "PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1", "PYTHONUTF8": "1"}
             process = await trio.lowlevel.open_process(
-                [*MESHMOE, *step.arguments],
+                [*(MESHMOE if self._program is None else self._program), *step.arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
