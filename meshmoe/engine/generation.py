@@ -93,6 +93,8 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
         cache_salt: Requests share a cached prefix only if their salts are equal, on any node and on disk.
         is_accepted: Whether the request has waited in another bounded queue, so that a full one must not refuse it now.
         client: Equal for the requests of one program. Programs take turns in the engine's queue.
+        scores_prompt: Whether the first `TokenEvent` or `FinishEvent` has ``prompt_scores``, with as many alternatives
+            as ``sampling.logprobs``. Only then may ``sampling.max_tokens`` be 0.
     """
 
     prompt_ids: tuple[int, ...]
@@ -103,6 +105,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     cache_salt: str = ""
     is_accepted: bool = False
     client: str = ""
+    scores_prompt: bool = False
 
     @property
     def images(self) -> tuple[PromptImage, ...]:
@@ -116,6 +119,22 @@ class TokenLogprob(msgspec.Struct, frozen=True):
     token_id: int
     text: str
     logprob: float
+
+
+class ScoredToken(msgspec.Struct, frozen=True):
+    """A token that was not generated as text: one of the prompt, or the one that ends a response.
+
+    Attributes:
+        token_id: The token's id.
+        text: Its own text, in which a partial character is U+FFFD.
+        logprob: Its log probability. None for the first token of a prompt.
+        top_logprobs: The likeliest tokens at its position, in descending order.
+    """
+
+    token_id: int
+    text: str
+    logprob: float | None
+    top_logprobs: tuple[TokenLogprob, ...]
 
 
 class PromptProgressEvent(msgspec.Struct, frozen=True, kw_only=True):
@@ -141,12 +160,14 @@ class TokenEvent(msgspec.Struct, frozen=True, kw_only=True):
             string is held back, and may include text held back from earlier tokens.
         logprob: The token's log probability, if requested.
         top_logprobs: The likeliest tokens in descending order, if requested.
+        prompt_scores: All tokens of the prompt, if this is the first token and they were requested.
     """
 
     token_id: int
     text: str
     logprob: float | None = None
     top_logprobs: tuple[TokenLogprob, ...] = ()
+    prompt_scores: tuple[ScoredToken, ...] = ()
 
 
 class GenerationStats(msgspec.Struct, kw_only=True):
@@ -209,12 +230,16 @@ class FinishEvent(msgspec.Struct, frozen=True, kw_only=True):
         stats: The request's final timings and counters.
         text: Text that was still held back, such as the beginning of a stop string that never completed.
         stop: The stop string that ended generation, if any.
+        prompt_scores: All tokens of the prompt, if they were requested and no token was generated.
+        end_token: The EOS or stop token that ended generation, if the prompt was scored.
     """
 
     reason: str
     stats: GenerationStats
     text: str = ""
     stop: str | None = None
+    prompt_scores: tuple[ScoredToken, ...] = ()
+    end_token: ScoredToken | None = None
 
 
 GenerationEvent = PromptProgressEvent | TokenEvent | FinishEvent

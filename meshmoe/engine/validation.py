@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
 from torch import Tensor
 
 from meshmoe.core.errors import CapacityError, RequestError
@@ -12,6 +13,9 @@ from meshmoe.engine.generation import GenerationRequest
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.sampling.sampler import check_params
 from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
+
+_UNDIVIDED_LOGITS_BYTES_MAX = 1 << 30
+"""The logits of a scored prompt on the transformers backend, whose chunks cannot be made smaller."""
 
 
 def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int, room_tokens_before: int = 0) -> int:
@@ -24,7 +28,8 @@ def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: i
         CapacityError: The prompt fits only in the whole mesh. A client must not shorten its conversation for that.
         RequestError: The request is invalid for this model.
     """
-    check_params(request.sampling, model.vocabulary_size)
+    only_scores = request.scores_prompt and request.sampling.max_tokens == 0
+    check_params(replace(request.sampling, max_tokens=1) if only_scores else request.sampling, model.vocabulary_size)
     prompt = request.prompt_ids
     context = model.context_length
     if not prompt:
@@ -42,6 +47,14 @@ def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: i
             "made with another model's tokenizer?",
             param="prompt",
         )
+    if request.scores_prompt and model.native is None:
+        rows_max = _UNDIVIDED_LOGITS_BYTES_MAX // (4 * model.vocabulary_size)
+        if model.cache.piece(0, len(prompt), len(prompt)) > rows_max:
+            raise RequestError(
+                f"this prompt has {len(prompt)} tokens; this model prefills it in one pass, so it can return log "
+                f"probabilities for at most {rows_max}; shorten the prompt, or leave out echo",
+                param="prompt",
+            )
     room = min(context, max(room_tokens, room_tokens_before)) - len(prompt)
     if room_tokens <= len(prompt) < room_tokens_before:
         raise CapacityError(

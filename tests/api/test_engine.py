@@ -332,3 +332,33 @@ def test_a_required_call_is_a_call(served: Served, monkeypatch: pytest.MonkeyPat
         error = client.post("/v1/chat/completions", json=asked).json()["error"]
     assert (error["param"], error["code"]) == ("tools", "invalid_value")
     assert "not" in error["message"]
+
+
+def test_echo_with_logprobs_scores_the_prompt_streamed_or_not(client: openai.OpenAI) -> None:
+    prompt = "Déjà vu: 東京 is"
+    asked: dict[str, Any] = {"model": "edge-12m", "prompt": prompt, "echo": True, "logprobs": 2, "temperature": 0}
+    whole = client.completions.create(**asked, max_tokens=3)
+    shown = whole.choices[0].logprobs
+    assert shown is not None and whole.usage is not None
+    assert len(shown.tokens) == len(shown.top_logprobs) == whole.usage.total_tokens
+    assert shown.token_logprobs[0] is None and shown.top_logprobs[0] is None
+    rows = list(zip(shown.tokens, shown.token_logprobs, shown.top_logprobs, shown.text_offset, strict=True))
+    for token, logprob, top, offset in rows[1:]:
+        assert top[token] == logprob < 0
+        assert token.startswith("bytes:") or whole.choices[0].text.startswith(token, offset)
+    chunks = [chunk.choices[0] for chunk in client.completions.create(**asked, max_tokens=3, stream=True)]
+    assert "".join(chunk.text for chunk in chunks) == whole.choices[0].text
+    for name in ("tokens", "token_logprobs", "top_logprobs", "text_offset"):
+        parts = [getattr(chunk.logprobs, name) for chunk in chunks if chunk.logprobs]
+        assert [one for part in parts for one in part] == getattr(shown, name)
+    alone = client.completions.create(**asked, max_tokens=0)
+    assert (alone.choices[0].text, alone.usage.completion_tokens) == (prompt, 0)
+    assert alone.choices[0].logprobs.token_logprobs == shown.token_logprobs[:-3]
+
+
+def test_the_entry_that_lm_eval_drops_is_there_if_the_model_stops_at_once(client: openai.OpenAI) -> None:
+    asked: dict[str, Any] = {"model": "edge-12m", "prompt": [[300, 301, 302], [400]], "echo": True, "logprobs": 1}
+    ending = {"logit_bias": {"5": 100}, "extra_body": {"stop_token_ids": [5]}}
+    answer = client.completions.create(**asked, max_tokens=1, **ending)
+    assert [len(choice.logprobs.token_logprobs) for choice in answer.choices] == [4, 2]
+    assert answer.usage.completion_tokens == 0

@@ -10,13 +10,14 @@ import json
 import re
 import time
 from abc import ABC, abstractmethod
-from codecs import getincrementaldecoder
+from codecs import IncrementalDecoder, getincrementaldecoder
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Annotated, Any
 
 import trio
 from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.types import ASGIApp
 from transformers.convert_slow_tokenizer import bytes_to_unicode
@@ -53,8 +54,15 @@ from meshmoe.api.response_types import (
 )
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, respond
 from meshmoe.core.errors import RequestError
-from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, PromptProgressEvent, TokenEvent
-from meshmoe.engine.sampling.detokenizer import REPLACEMENT, token_text
+from meshmoe.engine.generation import (
+    FinishEvent,
+    GenerationRequest,
+    GenerationStats,
+    PromptProgressEvent,
+    ScoredToken,
+    TokenEvent,
+)
+from meshmoe.engine.sampling.detokenizer import REPLACEMENT, special_tokens, token_text
 from meshmoe.node.served_model import ServedModel
 
 _MAX_TOKENS_DEFAULT = 16
@@ -76,18 +84,16 @@ class CompletionBody(GenerationFields, kw_only=True):
 async def completions(request: Request) -> ASGIApp:
     """Answer ``POST /v1/completions``."""
     body = await read_request(request, CompletionBody)
-    if body.echo and body.logprobs is not None:
-        raise RequestError(
-            "logprobs cannot be combined with echo: log-probabilities of the prompt are not computed",
-            param="logprobs",
-            code="unsupported_parameter",
-        )
+    scores_prompt = bool(body.echo) and body.logprobs is not None
+    if scores_prompt and body.suffix:
+        raise unsupported("suffix", "it cannot be combined with both echo and logprobs")
     service = await use_model(request)
     service.require_ready()
     encoder = encoder_of(request, service)
     prompts = listed_prompts(body.prompt, "prompt", "invalid_type")
     copies = body.n or 1
     max_tokens = tokens_max(body)
+    only_scores = scores_prompt and max_tokens == 0
     if len(prompts) * copies > CHOICES_MAX:
         raise RequestError(
             f"{len(prompts)} prompts with {copies} choices each are more than the limit of {CHOICES_MAX} sequences",
@@ -108,8 +114,7 @@ async def completions(request: Request) -> ASGIApp:
             text = prompt
             fields = with_stop_tokens(body, stops)
         elif isinstance(prompt, str):
-            special_tokens = body.add_special_tokens is not False
-            ids = await encoder.encode(prompt, special_tokens=special_tokens, param="prompt")
+            ids = await encoder.encode(prompt, special_tokens=body.add_special_tokens is not False, param="prompt")
             text = prompt
         else:
             ids = encoder.check_ids(prompt)
@@ -121,15 +126,21 @@ async def completions(request: Request) -> ASGIApp:
                 fields,
                 service.sampling,
                 copy=copy,
-                max_tokens=_MAX_TOKENS_DEFAULT if max_tokens is None else max_tokens,
+                max_tokens=_MAX_TOKENS_DEFAULT if max_tokens is None or only_scores else max_tokens,
                 room_tokens=service.context_tokens - len(ids),
                 logprobs=body.logprobs,
                 template_stops=model_stops(service),
                 grammar=None if schema is None else json.dumps(schema),
             )
-            progress = bool(body.return_progress)
-            salt = body.cache_salt or ""
-            generations.append(GenerationRequest(prompt_ids=ids, sampling=params, progress=progress, cache_salt=salt))
+            generations.append(
+                GenerationRequest(
+                    prompt_ids=ids,
+                    sampling=replace(params, max_tokens=0) if only_scores else params,
+                    progress=bool(body.return_progress),
+                    cache_salt=body.cache_salt or "",
+                    scores_prompt=scores_prompt,
+                )
+            )
             shapes.append(
                 CompletionShape(
                     len(shapes),
@@ -137,6 +148,7 @@ async def completions(request: Request) -> ASGIApp:
                     echo=text if body.echo else "",
                     logprobs=body.logprobs,
                     token_ids=token_ids,
+                    scores_prompt=scores_prompt,
                 )
             )
     dialect = ChoicesDialect(service, body, "text_completion", "cmpl", shapes, prompt_tokens)
@@ -180,58 +192,108 @@ class CompletionShape(ChoiceShape):
     """Formats a choice of ``/v1/completions``, which begins with the text ``echo``.
 
     ``logprobs`` is how many of the most likely tokens to report for each position. None reports no log-probabilities.
+
+    With ``scores_prompt``, they begin with those of the prompt's tokens, and include an EOS token that ends the
+    response, as vLLM's do. lm-eval asks for one token and always drops the last entry, so without that one it would
+    score too few tokens.
     """
 
-    def __init__(self, index: int, tokenizer: Any, *, echo: str, logprobs: int | None, token_ids: bool) -> None:
+    def __init__(
+        self,
+        index: int,
+        tokenizer: Any,
+        *,
+        echo: str,
+        logprobs: int | None,
+        token_ids: bool,
+        scores_prompt: bool = False,
+    ) -> None:
         super().__init__(index, tokenizer, token_ids=token_ids)
         self._echo = echo
         self._logprobs = logprobs
+        self._scores_prompt = scores_prompt
         self._offset_chars = len(echo)
         self._characters = getincrementaldecoder("utf-8")("replace")
 
     def opening(self) -> CompletionChoice | None:
-        """Return the echoed prompt, if any."""
-        return self._choice(self._echo, []) if self._echo else None
+        """Return the echoed prompt, if any, unless it has to wait for its log-probabilities."""
+        return self._choice(self._echo, []) if self._echo and not self._scores_prompt else None
 
     def piece(self, events: list[TokenEvent]) -> list[CompletionChoice]:
         """Return a chunk for the tokens. Tokens without text get one only if logprobs or ids were requested."""
         text = "".join([event.text for event in events])
         if not text and self._logprobs is None and not self._token_ids:
             return []
-        return [self._choice(text, events)]
+        return [*self._scored_echo(events[0]), self._choice(text, events)]
 
     def ending(self, event: FinishEvent) -> list[CompletionChoice]:
         """Return the remaining text and the finish reason."""
-        return [self._choice(event.text, [], event.reason)]
+        return [*self._scored_echo(event), self._choice(event.text, [], event)]
 
     def whole(self, tokens: list[TokenEvent], finish: FinishEvent) -> CompletionChoice:
         """Return the complete choice."""
         text = "".join(event.text for event in tokens)
-        return self._choice(self._echo + text + finish.text, tokens, finish.reason)
+        prompt = tokens[0].prompt_scores if tokens else finish.prompt_scores
+        return self._choice(self._echo + text + finish.text, tokens, finish, prompt)
 
-    def _choice(self, text: str, tokens: list[TokenEvent], reason: str | None = None) -> CompletionChoice:
-        logprobs = self._token_logprobs(tokens) if self._logprobs is not None and tokens else None
-        return CompletionChoice(self._index, text, logprobs, reason, self._extension(tokens))
+    def _scored_echo(self, event: TokenEvent | FinishEvent) -> list[CompletionChoice]:
+        """Return the chunk with the prompt, if this event brings its log-probabilities."""
+        return [self._choice(self._echo, [], None, event.prompt_scores)] if event.prompt_scores else []
 
-    def _token_logprobs(self, tokens: list[TokenEvent]) -> CompletionLogprobs:
+    def _choice(
+        self,
+        text: str,
+        tokens: list[TokenEvent],
+        finish: FinishEvent | None = None,
+        prompt: Sequence[ScoredToken] = (),
+    ) -> CompletionChoice:
+        reason = None if finish is None else finish.reason
+        end_token = None if finish is None else finish.end_token
+        if self._logprobs is None or not (prompt or tokens or end_token):
+            return CompletionChoice(self._index, text, None, reason, self._extension(tokens))
         shown = CompletionLogprobs([], [], [] if self._logprobs else None, [])
+        for token, offset_chars in zip(prompt, self._prompt_offsets(prompt), strict=True):
+            self._append(shown, token, token.text, offset_chars)
         for event in tokens:
-            text = token_text(self._tokenizer, event.token_id)
-            written = token_bytes(self._tokenizer, event.token_id, text)
-            text = self._named(event.token_id, text)
-            shown.tokens.append(text)
-            shown.token_logprobs.append(event.logprob)
-            shown.text_offset.append(self._offset_chars)
-            self._offset_chars += len(text if written is None else self._characters.decode(written))
-            if shown.top_logprobs is not None:
-                # Several tokens can have the same text, such as an empty one. The most likely token is reported.
-                likeliest: dict[str, float] = {}
-                for top in event.top_logprobs:
-                    likeliest.setdefault(self._named(top.token_id, top.text), top.logprob)
-                if event.logprob is not None:
-                    likeliest.setdefault(text, event.logprob)
-                shown.top_logprobs.append(likeliest)
-        return shown
+            own_text = token_text(self._tokenizer, event.token_id)
+            self._append(shown, event, own_text, self._offset_chars)
+            self._offset_chars += len(self._completed_text(self._characters, event.token_id, own_text))
+        if end_token is not None:
+            self._append(shown, end_token, end_token.text, self._offset_chars)
+        return CompletionChoice(self._index, text, shown, reason, self._extension(tokens))
+
+    def _prompt_offsets(self, prompt: Sequence[ScoredToken]) -> list[int]:
+        """Return where each token begins in the echo, which lacks a BOS token or a space that the tokenizer added."""
+        characters = getincrementaldecoder("utf-8")("replace")
+        offsets = []
+        at = 0
+        for token in prompt:
+            offsets.append(min(at, len(self._echo)))
+            text = self._completed_text(characters, token.token_id, token.text)
+            if not self._echo.startswith(text, at):
+                text = "" if special_tokens(self._tokenizer).fullmatch(text) else text.removeprefix(" ")
+            at += len(text)
+        return offsets
+
+    def _completed_text(self, characters: IncrementalDecoder, token_id: int, text: str) -> str:
+        """Return the characters that end in a token. ``characters`` has the bytes of the tokens before it."""
+        written = token_bytes(self._tokenizer, token_id, text)
+        return text if written is None else characters.decode(written)
+
+    def _append(self, shown: CompletionLogprobs, token: TokenEvent | ScoredToken, text: str, offset_chars: int) -> None:
+        name = self._named(token.token_id, text)
+        shown.tokens.append(name)
+        shown.token_logprobs.append(token.logprob)
+        shown.text_offset.append(offset_chars)
+        if shown.top_logprobs is None:
+            return
+        # Several tokens can have the same text, such as an empty one. The most likely token is reported.
+        likeliest: dict[str, float] = {}
+        for top in token.top_logprobs:
+            likeliest.setdefault(self._named(top.token_id, top.text), top.logprob)
+        if token.logprob is not None:
+            likeliest.setdefault(name, token.logprob)
+        shown.top_logprobs.append(likeliest or None)
 
     def _named(self, token_id: int, text: str) -> str:
         """Return a token's text, or its bytes in OpenAI's notation if it is only part of a character."""

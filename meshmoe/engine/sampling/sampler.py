@@ -152,7 +152,7 @@ class Sampler:
             self._last.append(token_id)
         if params.logprobs is None:
             return Choice(token_id, None, ())
-        return _with_logprobs(token_id, logits.contiguous(), params.logprobs)
+        return with_logprobs(token_id, logits.contiguous(), params.logprobs)
 
     def guess(self, logits: Tensor, ahead: Sequence[int]) -> int:
         """Sample a draft token as `choose` would after the tokens ``ahead``, without changing the sampler's state.
@@ -168,7 +168,7 @@ class Sampler:
     def draft(self, logits: Tensor, ahead: Sequence[int]) -> tuple[int, float]:
         """Like `guess` for contiguous float32 logits, but also return the probability that they give to the token."""
         token_id = self._winner(logits, ahead)
-        return token_id, math.exp(_with_logprobs(token_id, logits, 0).logprob or 0.0)
+        return token_id, math.exp(with_logprobs(token_id, logits, 0).logprob or 0.0)
 
     def settings_after(self, ahead: Sequence[int]) -> SamplingTable:
         """Return the filters and random numbers for the token after ``ahead``, for a GPU that samples drafts."""
@@ -223,8 +223,8 @@ def _checked(result: int) -> int:
     return result
 
 
-def _with_logprobs(token_id: int, logits: Tensor, count: int) -> Choice:
-    """Add the log probabilities of a sampled token and of the ``count`` likeliest ones. Ties go to the lower id."""
+def with_logprobs(token_id: int, logits: Tensor, count: int) -> Choice:
+    """Return the log probabilities of a token and of the ``count`` likeliest ones. Ties go to the lower id."""
     values = logits.numpy()
     ids = [token_id]
     if count := min(count, len(values)):

@@ -14,6 +14,7 @@ from meshmoe.engine.generation import (
     GenerationEvent,
     GenerationRequest,
     GenerationStats,
+    ScoredToken,
     TokenEvent,
     TokenLogprob,
 )
@@ -21,6 +22,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.sampling.detokenizer import StoppingText, token_text
 from meshmoe.engine.sampling.grammar import Constraint
 from meshmoe.engine.sampling.sampler import Choice, Sampler
+from meshmoe.engine.sampling.scoring import PromptScores
 from meshmoe.native.library import ThreadPool
 
 EVENTS_A_TOKEN_MAX = 2
@@ -38,6 +40,7 @@ class TokenEmitter:
         room: The number of tokens that may still be generated.
         ends: The token ids that end generation.
         finished: Whether generation has ended.
+        scores: Collects the prompt's log probabilities, if the request asks for them.
     """
 
     def __init__(
@@ -57,6 +60,9 @@ class TokenEmitter:
         own_ends = frozenset() if asked.sampling.ignore_eos else model.eos_ids
         self.ends = own_ends.union(asked.sampling.stop_token_ids)
         self.finished = False
+        self.scores: PromptScores | None = None
+        if asked.scores_prompt:
+            self.scores = PromptScores(model.tokenizer, asked.prompt_ids, asked.sampling.logprobs or 0)
         self._tokenizer = model.tokenizer
         self._stats = stats
         self._admitted_at = admitted_at
@@ -72,27 +78,49 @@ class TokenEmitter:
         ``last`` is whether it is the sampler's most recent token.
         """
         stats = self._stats
-        elapsed_s = self._clock() - self._admitted_at
-        if len(self.ids) == stats.prompt_tokens:
-            stats.prefill_s = elapsed_s
-        stats.decode_s = elapsed_s - stats.prefill_s
+        self._note_time()
         if choice.token_id in self.ends:
-            return [self._finish("stop")]
+            return [self._finish("stop", None if self.scores is None else self.scores.scored(choice))]
+        prompt_scores = self._unsent_scores()
         stats.completion_tokens += 1
         self.room -= 1
         self.ids.append(choice.token_id)
         piece, stopped = self._text.push(choice.token_id)
         top = tuple([TokenLogprob(token, token_text(self._tokenizer, token), lp) for token, lp in choice.top])
-        event = TokenEvent(token_id=choice.token_id, text=piece, logprob=choice.logprob, top_logprobs=top)
+        event = TokenEvent(
+            token_id=choice.token_id, text=piece, logprob=choice.logprob, top_logprobs=top, prompt_scores=prompt_scores
+        )
         if stopped or (last and self.sampler.complete):
             return [event, self._finish("stop")]
         return [event] if self.room else [event, self._finish("length")]
 
-    def _finish(self, reason: str) -> FinishEvent:
+    def finish_without_tokens(self) -> FinishEvent:
+        """End a request that has only asked for the scores of its prompt."""
+        self._note_time()
+        return self._finish("length")
+
+    def _note_time(self) -> None:
+        stats = self._stats
+        elapsed_s = self._clock() - self._admitted_at
+        if len(self.ids) == stats.prompt_tokens:
+            stats.prefill_s = elapsed_s
+        stats.decode_s = elapsed_s - stats.prefill_s
+
+    def _unsent_scores(self) -> tuple[ScoredToken, ...]:
+        return () if self.scores is None or self._stats.completion_tokens else tuple(self.scores.tokens)
+
+    def _finish(self, reason: str, end_token: ScoredToken | None = None) -> FinishEvent:
         self.finished = True
         rest, stopped = self._text.finish()
         reason = "stop" if stopped else reason
-        return FinishEvent(reason=reason, stats=self._stats, text=rest, stop=self._text.stop)
+        return FinishEvent(
+            reason=reason,
+            stats=self._stats,
+            text=rest,
+            stop=self._text.stop,
+            prompt_scores=self._unsent_scores(),
+            end_token=end_token,
+        )
 
 
 class EventQueue:

@@ -23,6 +23,7 @@ from time import perf_counter
 
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, GPU_ROWS_MAX
+from meshmoe.engine.sampling.scoring import scored_rows_max
 from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.chunking import chunk_size, fitted_size
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
@@ -163,6 +164,8 @@ class PrefillPlanner:
 
     def _awaits_prefix(self, request: Request, prompts: Sequence[Request]) -> bool:
         """Return whether a request should let an older one of these prompts compute their common prefix first."""
+        if request.unscored_rows:  # It could not use that prefix.
+            return False
         digests = request.digests()
         for older in prompts[: prompts.index(request)]:
             pipelines = older.pipelines if older.running else older.route.now.pipelines
@@ -187,6 +190,13 @@ class PrefillPlanner:
         if request.nodes != next(iter(chunks), request).nodes:
             return left
         size = chunk_size(self._backend, request, left, is_first=not chunks, is_urgent=beside)
+        if request.unscored_rows:
+            taken = sum(count for one, count in chunks.items() if one.unscored_rows)
+            rows_max = scored_rows_max(self._backend.sizes.vocabulary) - taken
+            if rows_max <= 0:
+                return left
+            if size.rows > rows_max:
+                size = size._replace(rows=rows_max, is_alone=bool(request.pipelines))
         # Pipelined chunks hold one sequence each, so a failure affects only that request.
         shares = not size.is_alone and request.sequence.reading >= request.isolated_until
         if chunks and not shares:

@@ -76,7 +76,7 @@ class Request:
         stats: GenerationStats | None = None,
         clock: Callable[[], float] = perf_counter,
     ) -> None:
-        """Set up a validated request. ``tokens_max`` is at least 1, and must fit the context with the prompt."""
+        """Set up a validated request. ``tokens_max`` must fit the context with the prompt."""
         self.stats = stats or GenerationStats()
         self.events = events
         self.emitter = TokenEmitter(model, asked, tokens_max, constraint, self.stats, clock(), clock, backend.threads)
@@ -202,6 +202,12 @@ class Request:
         return self._backend.chunk(self.sequence.reading, len(self._asked.prompt_ids), len(self.emitter.ids))
 
     @property
+    def unscored_rows(self) -> range:
+        """The positions in its prompt whose logits it still needs; see `meshmoe.engine.sampling.scoring`."""
+        scores = self.emitter.scores
+        return range(0) if scores is None else scores.pending_rows
+
+    @property
     def has_images(self) -> bool:
         """Whether its prompt has image rows, or the rotary positions that go with them."""
         return bool(self._image_rows) or self._asked.positions is not None
@@ -230,8 +236,9 @@ class Request:
         """Return the longest prefix that the request could start from, on some stages or else on its route."""
         pipelines, followers = stages or self.route.now
         ids = self.emitter.ids
-        # The last token is always computed, because its logits are needed.
-        usable = 0 if self._alone else (len(ids) - 1) // BLOCK_TOKENS
+        # Rows whose logits are needed must be computed, and the last one always is.
+        first_with_logits = self.unscored_rows.start if self.unscored_rows else len(ids) - 1
+        usable = 0 if self._alone else first_with_logits // BLOCK_TOKENS
         digests = self.digests()[:usable]
         prefix = Prefix(self._switch is not None and len(ids) > self._switch, digests)
         if (repair := self.transfer.repair) is None:
@@ -315,7 +322,7 @@ class Request:
     # -- the input of a step -----------------------------------------------------------------------------------------
 
     def prefill_rows(self, count: int) -> list[Row]:
-        """Return the rows for the next ``count`` prompt tokens."""
+        """Return the rows for the next ``count`` prompt tokens. Those that ask for logits are the last ones."""
         ids = self.emitter.ids
         begin = self.sequence.reading
         self._sent = True
@@ -334,6 +341,9 @@ class Request:
         if (repair := self.transfer.repair) is not None and repair.inputs is not None:
             inputs = repair.inputs[begin - repair.tokens.start :][:count]
             rows = [row._replace(token=0, embedding=hidden) for row, hidden in zip(rows, inputs, strict=True)]
+        unscored = self.unscored_rows
+        for at in range(max(begin, unscored.start), min(end, unscored.stop)):
+            rows[at - begin] = rows[at - begin]._replace(logits=True)
         if end == len(ids):
             rows[-1] = rows[-1]._replace(logits=True)
         return rows
@@ -395,7 +405,7 @@ class Request:
         """Handle the output of a prefill chunk, and return the events for the client.
 
         Args:
-            logits: One ``[vocabulary]`` tensor if the chunk ended the prompt, otherwise empty.
+            logits: A ``[vocabulary]`` tensor for each row that is scored or ends the prompt.
             hidden: ``[n, H]``, the final hidden states of the last n tokens, or None.
         """
         self._publish()
@@ -406,10 +416,14 @@ class Request:
             return []
         if hidden is not None:
             self._note_hidden(hidden)
-        if logits:
+        if logits and self.emitter.scores is not None:
+            self.emitter.scores.add(self.sequence.length - len(logits), logits)
+        if logits and self.sequence.length == len(self.emitter.ids):
             self._alone = False
             self.sequence.archive()
-            return self._write([self.emitter.sampler.choose(logits[0])])
+            if not self.emitter.room:
+                return [self.emitter.finish_without_tokens()]
+            return self._write([self.emitter.sampler.choose(logits[-1])])
         if not self._asked.progress or self.stats.completion_tokens:
             return []
         read = self.sequence.length

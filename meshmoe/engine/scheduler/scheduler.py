@@ -252,7 +252,7 @@ class Scheduler:
         logits = []
         at = 0
         for own in rows:
-            wanted = own[-1].logits if step.chunks else len(own)
+            wanted = sum(row.logits for row in own) if own[-1].logits else 0
             logits.append(found[at : at + wanted])
             at += wanted
         if not step.chunks and not step.ahead:  # A step ahead also waits for those before it.

@@ -111,7 +111,7 @@ def test_a_body_from_a_file_that_an_editor_has_saved(served: Served, encoding: s
         ("completions", {"prompt": "x", "stop": ["a", 3]}, "stop[1]", "expected str"),
         ("completions", {"prompt": "x", "stop": ["a"] * 257}, "stop", "length <= 256"),
         ("completions", {"prompt": "x", "logprobs": 21}, "logprobs", "<= 20"),
-        ("completions", {"prompt": "x", "logprobs": 1, "echo": True}, "logprobs", "combined with echo"),
+        ("completions", {"prompt": "x", "logprobs": 1, "echo": True, "suffix": "y"}, "suffix", "both echo and"),
         ("completions", {"prompt": "x", "suffix": "y"}, "suffix", "no fill-in-the-middle tokens"),
         ("completions", {"prompt": "x", "best_of": 3}, "best_of", "not supported"),
         ("completions", {"prompt": "x", "presence_penalty": 2.5}, "presence_penalty", "<= 2"),
