@@ -101,7 +101,7 @@ class EngineLimits:
         kv_disk: Settings of the on-disk prefix cache. None disables it.
         stop_timeout_s: How long to wait for the compute thread at shutdown.
         threads_max: If above ``threads``, the native backend prefills with this many threads, and measures how many
-            decode fastest, starting from ``threads``.
+            decode fastest, starting from ``threads`` or from two.
         kv_cache_bytes_max: Without ``kv_cache_bytes``, the size up to which `Engine.resize_kv_cache` can go.
         context_tokens: Without ``kv_cache_bytes``, the context for which GPUs are chosen. None uses the default.
         expects_requests: Whether clients are likely to send requests here. Otherwise an MTP layer or an assistant
@@ -495,7 +495,8 @@ async def open_engine(
         # Compiling GPU kernels and allocating GPU memory takes seconds, during which trio must keep answering peers.
         backend = await trio.to_thread.run_sync(_open_backend, model, pool, remote, limits, compute.threads)
         if tunes:
-            compute.threads.tune(limits.threads)
+            # Leaving one of two cores free would halve the speed until the first trial has ended.
+            compute.threads.tune(max(2, limits.threads))
         backend.remote_layers = remote_layers
         attach_drafters(backend, model, compute.job_loop.flush)
         can_hold_all = pool.capacity_bytes >= sum(model.expert_bytes[expert.layer] for expert in model.experts)

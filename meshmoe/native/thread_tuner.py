@@ -12,6 +12,11 @@ from statistics import median
 _PAIRS = 15
 """Pairs of passes that decide a trial. Fewer let noise decide more often."""
 
+_CLEAR_PAIRS = 4
+_CLEAR_RATIO = 1.3
+"""A trial ends early if one count is this much faster in `_CLEAR_PAIRS` consecutive pairs. Half the threads can take
+twice the time, and a model that is loaded for one short response would run much of it that way."""
+
 _GAIN_MIN = 1.02
 """How much faster another count must be to replace the current one."""
 
@@ -53,13 +58,17 @@ class ThreadTuner:
         """Record the duration of the pass that has begun last. Omit this for a pass that was interrupted."""
         if self._baseline_s is not None:
             self._ratios.append(self._baseline_s / max(seconds, 1e-9))
-            if len(self._ratios) == _PAIRS:
+            if len(self._ratios) == _PAIRS or self._is_clear():
                 self._end_trial()
             return
         self._previous = self._shape, seconds
         self._rest_passes -= 1
         if not self._untried and self._rest_passes < 0:
             self._untried = sorted(self._counts - {self.best})
+
+    def _is_clear(self) -> bool:
+        ratios = self._ratios[-_CLEAR_PAIRS:]
+        return len(ratios) == _CLEAR_PAIRS and (min(ratios) > _CLEAR_RATIO or max(ratios) < 1 / _CLEAR_RATIO)
 
     def _end_trial(self) -> None:
         tried = self._untried.pop()

@@ -51,6 +51,14 @@ def test_the_fastest_count_is_found_and_nearly_always_used(seconds, best):
     assert run(tuner, seconds, 10_000)[best] > 9800
 
 
+@pytest.mark.parametrize(("seconds", "best"), [({2: 1, 1: 1.9}, 2), ({2: 1.9, 1: 1}, 1)])
+def test_a_clear_difference_takes_few_passes_at_the_slower_count(seconds, best):
+    tuner = ThreadTuner(2, 2)
+    used = run(tuner, seconds, 1000)
+    assert tuner.best == best
+    assert used[best] > 980
+
+
 def test_a_change_of_load_is_followed():
     tuner = ThreadTuner(3, 4)
     run(tuner, {4: 0.8, 3: 1, 2: 1.4}, 300)
