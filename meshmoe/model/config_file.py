@@ -94,6 +94,10 @@ def in_utf8(directory: Path) -> Iterator[Path]:
 
 def _changed(path: Path) -> str | None:
     """Return the text that must replace a file's content, or None if the file can be used as it is."""
+    if path.name == "tokenizer.json":  # it has tens of megabytes, and whatever parses it reports invalid text
+        with suppress(OSError), path.open("rb") as file:
+            if encoding_of(file.read(4)) == "utf-8":
+                return None
     encoding, text = _text_in(path)
     if path.name == "config.json":
         renamed = _RENAMED_TYPE.sub(lambda found: f'{found[1]}{_RENAMED[found[2]]}"', text)

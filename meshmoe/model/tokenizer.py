@@ -18,7 +18,6 @@ from weakref import WeakKeyDictionary, ref
 
 from jinja2 import TemplateError, TemplateSyntaxError
 from tokenizers import Regex, decoders, pre_tokenizers, processors
-from transformers import AutoTokenizer
 from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
 
 from meshmoe.core.errors import CheckpointError
@@ -27,6 +26,7 @@ from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.chat_formats import format_of, own_template
 from meshmoe.model.chat_formats.modelfile import apply_template, modelfile_in
 from meshmoe.model.config_file import brief, in_utf8, require_json
+from meshmoe.model.tokenizer_file import from_pretrained
 
 _LLAMA3_TOKENS = {128_006: "<|start_header_id|>", 128_009: "<|eot_id|>"}
 
@@ -68,7 +68,7 @@ def load_tokenizer(directory: Path) -> Any:
     split = _own_split(directory)
     try:
         with in_utf8(directory) as clean, quiet_transformers():
-            tokenizer: Any = AutoTokenizer.from_pretrained(clean, local_files_only=True, trust_remote_code=False)
+            tokenizer = from_pretrained(clean)
         reads = bool(tokenizer("a", add_special_tokens=False).input_ids)
     except CheckpointError:
         raise

@@ -6,14 +6,19 @@ import base64
 import io
 import json
 import logging
+import random
 from pathlib import Path
 
 import pytest
 import sentencepiece
 import tiktoken
+from tokenizers import AddedToken, Tokenizer, normalizers
+from tokenizers.models import BPE
+from transformers import AutoTokenizer
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.tokenizer import load_tokenizer
+from meshmoe.model.tokenizer_file import from_pretrained
 
 TEXT = "Two don't: 12345 mesh\n\n  MESHes über 中文abc中文 日本語"
 
@@ -121,3 +126,37 @@ def test_files_that_an_editor_has_saved(copied, caplog: pytest.LogCaptureFixture
     with caplog.at_level(logging.WARNING):
         assert load_tokenizer(directory)(TEXT).input_ids == expected
     assert not caplog.records
+
+
+@pytest.mark.parametrize("name", ["TokenizersBackend", "Qwen2Tokenizer", "GPT2Tokenizer"])
+@pytest.mark.parametrize("family", ["qwen3_moe", "qwen2"])
+@pytest.mark.parametrize("seed", range(3))
+def test_the_quick_reader_builds_the_tokenizer_that_transformers_would(tmp_path, seed, family, name, monkeypatch):
+    rng = random.Random(seed)
+    vocabulary = {token: number for number, token in enumerate(["<unk>", "<end>", *"ab \n", "ab", "a ", "\nab"])}
+    merges = [("a", "b"), ("a", " "), ("\n", "ab")]
+    options = {option: rng.random() < 0.5 for option in ("fuse_unk", "byte_fallback", "ignore_merges")}
+    backend = Tokenizer(BPE(vocabulary, merges, unk_token="<unk>", **options))
+    backend.normalizer = normalizers.Lowercase()
+    for content in ("<end>", "<Think>", "ab", '"\\'):
+        flags = {flag: rng.random() < 0.5 for flag in ("single_word", "lstrip", "rstrip", "normalized", "special")}
+        backend.add_tokens([AddedToken(content, **flags)])
+    backend.save(str(tmp_path / "tokenizer.json"))
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": family}))
+    roles = {"eos_token": "<end>", "pad_token": "<new>", "extra_special_tokens": ['"\\']}
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps({"tokenizer_class": name, **roles}))
+    expected = AutoTokenizer.from_pretrained(tmp_path)
+    monkeypatch.setattr("transformers.tokenization_utils_tokenizers.TokenizerFast.from_file", pytest.fail)
+    found = from_pretrained(tmp_path)
+    assert type(found) is type(expected)
+    assert found.backend_tokenizer.to_str() == expected.backend_tokenizer.to_str()
+    assert repr(found) == repr(expected)
+    text = 'AB <Think> a \nab<end> "\\?'
+    assert found.encode(text) == expected.encode(text)
+
+
+def test_invalid_text_in_the_tokenizers_file_is_refused_with_its_line(copied):
+    path = copied() / "tokenizer.json"
+    path.write_bytes(path.read_bytes().replace(b'"vocab": {', b'"vocab": {"\xe4": 1,', 1))
+    with pytest.raises(CheckpointError, match=r"tokenizer\.json cannot be read: .*line"):
+        load_tokenizer(path.parent)

@@ -115,9 +115,11 @@ class PromptEncoder:
         """Refuse a prompt that cannot fit however it is tokenized. Tokenizing it could take half a minute."""
         if self.counts_only and length_chars <= _COUNTED_CHARS_MAX:
             return
+        context = self._service.context_tokens
+        if length_chars <= context:  # listing a large vocabulary would delay a model's first response
+            return
         if self._shared.token_chars_max is None:
             self._shared.token_chars_max = max(map(len, tokenizer.get_vocab()))
-        context = self._service.context_tokens
         token_chars_max = self._shared.token_chars_max
         if length_chars > context * token_chars_max:
             why = f"each of at most {token_chars_max} characters; {_subject(param)} {length_chars} characters"
