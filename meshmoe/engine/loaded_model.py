@@ -251,8 +251,9 @@ def load_model(
         files: Returns the directory for packed weights of a given precision; None to pack them in RAM.
         mtp: Whether to load the multi-token prediction layer, if there is one.
         kv_cache_type: ``q8_0`` for an 8-bit KV cache, ``auto`` for one with as many bits as ``dtype``.
-        map_trunk: Whether the native backend maps the trunk from ``files``, as it always does beside a GPU. Loading
-            then takes RAM for one matrix at a time, both as stored and packed.
+        map_trunk: Whether the native backend maps the trunk from ``files``, as it always does beside a GPU, and
+            if `PackedFiles.repays_copy`. Loading then takes RAM for one matrix at a time, both as stored and packed.
+            Later loads do not read those matrices from the source, if it has a `WeightSource.verified_digest`.
 
     Raises:
         CapacityError: The trunk cannot be mapped, and does not fit in RAM.
@@ -273,7 +274,8 @@ def load_model(
             stored = str(_kept_in(source, source.layers, dtype)).removeprefix("torch.")
             place = files(stored if weights == "published" else weights)
     may_be_native = decode != "generic" and source.family in FAMILIES
-    trunk_files = place if may_be_native and (map_trunk or gpus) else None
+    is_repaid = place is not None and place.repays_copy(source.trunk_bytes - source.table_bytes)
+    trunk_files = place if may_be_native and (map_trunk or gpus or is_repaid) else None
     if trunk_files is not None:
         trunk_files.map_trunk_ahead()
     trunk = load_trunk(source, dtype, lazy=trunk_files is not None)

@@ -219,6 +219,11 @@ class Checkpoint(WeightSource):
             self._manifest = found
         return self._manifest
 
+    @property
+    def verified_digest(self) -> str | None:
+        """The digest of the `manifest`, once that has been computed."""
+        return None if self._manifest is None else self._manifest.model_digest
+
     def adopt_digests(self, other: Checkpoint, cache_dir: Path) -> None:
         """Cache this model's manifest without reading its weights, given a model that has read the same bytes."""
         theirs = other.manifest()

@@ -7,13 +7,18 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from functools import cache
+from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import torch
+import transformers
 from torch import nn
 from transformers import GenerationConfig
 
+from meshmoe import __version__
+from meshmoe.core.checksums import new_checksum
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.architecture import Architecture, find_experts_modules, quiet_transformers, strip_experts
 from meshmoe.model.building import building
@@ -36,12 +41,21 @@ _ROUTER = re.compile(r"\.(router|gate)\.")
 
 
 class QuantizedWeights(Mapping[str, StoredMatrix]):
-    """Quantized matrices by parameter name. They are read on demand, so they need not all be in memory at once."""
+    """Quantized matrices by parameter name. They are read on demand, so they need not all be in memory at once.
+
+    Attributes:
+        identity: A text that is the same only where every name has the same matrix; None if there is no such text.
+    """
 
     def __init__(
-        self, read: Callable[[TrunkWeight], StoredMatrix], weights: Mapping[str, TrunkWeight], tied: Mapping[str, str]
+        self,
+        read: Callable[[TrunkWeight], StoredMatrix],
+        weights: Mapping[str, TrunkWeight],
+        tied: Mapping[str, str],
+        identity: str | None = None,
     ) -> None:
         """Index a trunk's weights. ``tied`` maps a parameter to the one whose weights it shares."""
+        self.identity = identity
         self._read = read
         self._weights = weights
         self._tied = tied
@@ -189,7 +203,18 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None, *, lazy: 
     def read(weight: TrunkWeight) -> StoredMatrix:
         return reader.float_matrix(weight, dtype) if weight.name in floats else reader.matrix(weight)
 
-    return Trunk(model, QuantizedWeights(read, on_demand, tied))
+    digest = source.verified_digest if lazy else None
+    identity = None if digest is None else f"{digest} {dtype} {_reader_version()}"
+    return Trunk(model, QuantizedWeights(read, on_demand, tied, identity))
+
+
+@cache
+def _reader_version() -> str:
+    """Identify the code that turns a model's files into matrices, so that no correction of it meets earlier results."""
+    checksum = new_checksum(f"{__version__} {transformers.__version__}".encode())
+    for path in sorted(Path(__file__).parent.rglob("*.py")):
+        checksum.update(path.read_bytes())
+    return checksum.hexdigest()
 
 
 def _float_matrices(source: WeightSource, quantized: Container[str]) -> dict[str, TrunkWeight]:

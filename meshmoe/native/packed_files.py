@@ -21,7 +21,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 
@@ -57,6 +57,12 @@ _UNUSED_S = 30 * 86_400
 
 SIZE_BYTES_MIN = 256 << 10
 """Smaller matrices are not cached, because packing them is as fast as opening a file."""
+
+_COPY_BYTES_MIN = 128 << 20
+"""Fewer weights are packed in a fraction of a second, so a copy of them does not make loading noticeably faster."""
+
+_COPY_SHARE_MAX = 0.2
+"""The share of the free disk space that a copy may take if it only makes loading faster."""
 
 _MAPPERS_MAX = 8
 
@@ -119,13 +125,11 @@ class PackedFiles:
         Raises:
             Exception: Whatever ``make`` raises.
         """
-        self._loaded.add(name)
-        path = self._directory / name
-        origin = self._origin(name)
-        ahead = self._ahead.pop(name, None)
-        found = _map(path, origin) if ahead is None else ahead.result()
+        found = self.find(name)
         if found is not None:
             return found
+        path = self._directory / name
+        origin = self._origin(name)
         if not self.is_worth_a_file(size_bytes) or not self._has_room(size_bytes):
             return make()
         part = path.with_name(f"{name}.part")
@@ -148,6 +152,31 @@ class PackedFiles:
             with contextlib.suppress(OSError):
                 system.remove(part)
             os.close(descriptor)
+
+    def find(self, name: str) -> Mapping[str, Matrix] | None:
+        """Verify and map the matrices of a file. Returns None if it is missing or damaged. Safe on any thread."""
+        self._loaded.add(name)
+        ahead = self._ahead.pop(name, None)
+        return _map(self._directory / name, self._origin(name)) if ahead is None else ahead.result()
+
+    def repays_copy(self, size_bytes: int) -> bool:
+        """Return whether weights of this size should have files even if they fit in RAM, so that they load faster.
+
+        This model's files count as free space, so that writing them does not change the answer.
+        """
+        if size_bytes < _COPY_BYTES_MIN:
+            return False
+        try:
+            usage = shutil.disk_usage(self._directory)
+            spare_bytes = usage.free - reserved_disk_bytes(usage.total)
+            for path in self._directory.iterdir():
+                if size_bytes <= _COPY_SHARE_MAX * spare_bytes:
+                    break
+                with contextlib.suppress(FileNotFoundError):  # another node has just finished and renamed it
+                    spare_bytes += path.stat().st_size
+        except OSError:
+            return False
+        return size_bytes <= _COPY_SHARE_MAX * spare_bytes
 
     def map_trunk_ahead(self) -> None:
         """Begin to verify and map the trunk's files on other threads, for `load`. `remove_unused_trunk` ends that."""
@@ -248,13 +277,33 @@ class PackedFiles:
             return False
 
 
+def trunk_name(description: object, tensors: Sequence[torch.Tensor | None]) -> str:
+    """Return a file name for matrices of the trunk that some tensors and the ``repr`` of a description define."""
+    return _name_of([(description, tensors)])
+
+
+def _name_of(parts: Iterable[tuple[object, Sequence[torch.Tensor | None]]]) -> str:
+    checksum = new_checksum()
+    for description, tensors in parts:
+        forms = [None if one is None else (one.dtype, tuple(one.shape)) for one in tensors]
+        checksum.update(repr((description, forms)).encode())
+        for tensor in tensors:
+            if tensor is not None:
+                checksum.update(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
+    return TRUNK_PREFIX + checksum.hexdigest()
+
+
 def pack_trunk(
-    files: PackedFiles | None, matrices: Sequence[StoredMatrix], bias: torch.Tensor | None, rounded: Kind | None
+    files: PackedFiles | None,
+    matrices: Sequence[StoredMatrix],
+    bias: torch.Tensor | None,
+    rounded: Kind | None,
+    name: str | None = None,
 ) -> list[Matrix]:
     """Pack matrices of a trunk as `pack` does, and map them from one file if there are ``files``.
 
-    The file is named after what is packed, because a trunk's rows are ordered by code that `LAYOUT` does not cover.
-    If it exists, nothing is packed.
+    Without a `trunk_name`, the file is named after the matrices' content, because a trunk's rows are ordered by code
+    that `LAYOUT` does not cover. If it exists, nothing is packed.
     """
 
     def make() -> dict[str, Matrix]:
@@ -267,17 +316,14 @@ def pack_trunk(
     )
     if files is None or not files.is_worth_a_file(size_bytes):
         return list(make().values())
-    checksum = new_checksum()
-    for kind, stored in zip(kinds, matrices, strict=True):
-        tensors = [stored.codes, stored.scales, stored.zeros, stored.perm, bias]
-        forms = [None if one is None else (one.dtype, tuple(one.shape)) for one in tensors]
-        checksum.update(
-            repr((int(kind), str(stored.scheme), stored.inputs, stored.group, stored.factor, forms)).encode()
+    contents = (
+        (
+            (int(kind), str(stored.scheme), stored.inputs, stored.group, stored.factor),
+            [stored.codes, stored.scales, stored.zeros, stored.perm, bias],
         )
-        for tensor in tensors:
-            if tensor is not None:
-                checksum.update(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
-    return list(files.load(TRUNK_PREFIX + checksum.digest().hex(), size_bytes, make).values())
+        for kind, stored in zip(kinds, matrices, strict=True)
+    )
+    return list(files.load(name or _name_of(contents), size_bytes, make).values())
 
 
 def _map(path: Path, origin: bytes, *, is_new: bool = False) -> Mapping[str, Matrix] | None:

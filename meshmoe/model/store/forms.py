@@ -49,6 +49,7 @@ class Conditions:
         capacity_bytes: The node's capacity for experts.
         ram_bytes: The part of that capacity that the machine's RAM can provide.
         planned: The number of experts that the current plan gives to the node.
+        repays_copy: Whether the experts are slow to pack, and the disk can easily spare the space for a packed copy.
     """
 
     origin: Literal["peers", "download", "user"]
@@ -60,6 +61,7 @@ class Conditions:
     capacity_bytes: int
     ram_bytes: int
     planned: tuple[int, ...] = ()
+    repays_copy: bool = False
 
     @cached_property
     def planned_bytes(self) -> int:
@@ -104,5 +106,5 @@ def form_of(layer: int, node: Conditions, held_bytes: int = 0, *, is_hurried: bo
         return Form.MAPPED
     if node.has_gpu:  # without files, the experts on the GPU would take RAM as well
         return Form.MAPPED
-    wants_copy = node.packed_copy == "on" or node.origin == "user"
+    wants_copy = node.packed_copy == "on" or node.origin == "user" or node.repays_copy
     return Form.MAPPED if wants_copy and not is_hurried else Form.RAM

@@ -147,6 +147,11 @@ class PartialStore(WeightSource):
         """The division of the tensors into trunk and experts. Requires ``config.json``."""
         return self._plan()[1]
 
+    @property
+    def verified_digest(self) -> str:
+        """The digest of the manifest."""
+        return self.model_digest
+
     # --- receiving -----------------------------------------------------------------------------------------------
 
     def begin(self, unit: UnitName) -> int:

@@ -132,6 +132,11 @@ class WeightSource(ABC):
         return str(self.directory)
 
     @property
+    def verified_digest(self) -> str | None:
+        """The digest of the model that all reads of weights are checked against, or None if they are not checked."""
+        return None
+
+    @property
     def config(self) -> Any:
         """The transformers configuration."""
         return self.architecture.config

@@ -27,6 +27,8 @@ NODE = Conditions(
         ({"ram_bytes": 59}, Form.MAPPED),
         ({"has_gpu": True}, Form.MAPPED),
         ({"packed_copy": "on"}, Form.MAPPED),
+        ({"repays_copy": True}, Form.MAPPED),
+        ({"repays_copy": True, "packed_copy": "off"}, Form.RAM),
         ({"origin": "user"}, Form.MAPPED),
         ({"origin": "user", "packed_copy": "off"}, Form.RAM),
         ({"origin": "peers", "packed_copy": "off"}, Form.MAPPED),

@@ -27,7 +27,7 @@ from meshmoe.model.trunk import QuantizedWeights
 from meshmoe.native.elementary import exp, log
 from meshmoe.native.library import Kind, LayerTable, MatrixTable, Mixer
 from meshmoe.native.matrix import BLOCK, Matrix, StoredMatrix, dequantize, plain_matrix
-from meshmoe.native.packed_files import PackedFiles, pack_trunk
+from meshmoe.native.packed_files import PackedFiles, pack_trunk, trunk_name
 from meshmoe.native.packed_format import MappedFile
 
 _ROUTER_GROUP = 64
@@ -47,9 +47,13 @@ def require(condition: bool, otherwise: str) -> None:
         raise UnsupportedModelError(otherwise)
 
 
+def _trunk_ram_bytes_max() -> int:
+    return int(_RAM_SHARE_MAX * memory().total_bytes)
+
+
 def require_ram(trunk_bytes: int) -> None:
     """Raise `CapacityError` where keeping so much of a trunk in RAM would get the process killed."""
-    most_bytes = int(_RAM_SHARE_MAX * memory().total_bytes)
+    most_bytes = _trunk_ram_bytes_max()
     if trunk_bytes > most_bytes:
         raise CapacityError(
             f"this node needs at least {format_size(trunk_bytes)} of memory for the model's trunk (all weights except "
@@ -107,6 +111,9 @@ class TrunkWeights:
         self.groups: list[list[Matrix]] = [[]]
         self._kept: list[object] = []
         self._used: dict[int, Any] = {}
+        self._divided: StoredMatrix | None = None
+        """The matrix whose rows were packed last. Holding it saves reading it again for its other rows."""
+        self._ram_bytes_max = _trunk_ram_bytes_max()
         self.size_bytes = 0
         self.ram_bytes = 0
 
@@ -147,14 +154,27 @@ class TrunkWeights:
         """
         if module is None:
             return MatrixTable()
-        stored = self.stored(module) if rows is None else self._rows(module, rows)
         bias = getattr(module, "bias", None)
-        bias = None if bias is None else bias.data
-        if rows is not None:
-            bias = None if bias is None else bias[rows]
-        table = self.pack(stored, None if bias is None else bias * times, exact=exact)
+        if bias is not None:
+            bias = (bias.data if rows is None else bias.data[rows]) * times
+        rounded = None if exact else self._rounded
+        name = self._file_name(module, rows, bias, rounded)
+        found = None if self._files is None or name is None else self._files.find(name)
+        if found is not None:
+            self._used[id(module)] = module
+            (table,) = self._count(list(found.values()))
+        else:
+            stored = self.stored(module) if rows is None else self._rows(module, rows)
+            (table,) = self._add([stored], bias, rounded, name)
         table.factor *= times
         return table
+
+    def _file_name(self, module: Any, rows: Tensor | None, bias: Tensor | None, rounded: Kind | None) -> str | None:
+        """Name the packed file of a module's matrix without reading that. Returns None if only its content can."""
+        identity = self._quantized.identity if isinstance(self._quantized, QuantizedWeights) else None
+        if identity is None or not module.weight.is_meta:
+            return None
+        return trunk_name((identity, self._names[id(module)], rounded), [rows, bias])
 
     def _rows(self, module: Any, rows: Tensor) -> StoredMatrix:
         """Return some rows of a module's matrix. Those of one part stay quantized even if the parts' scales differ."""
@@ -167,7 +187,8 @@ class TrunkWeights:
                     self._used[id(module)] = module
                     return part.rows(rows - begin)
                 begin += part.outputs
-        return self.stored(module).rows(rows)
+        self._divided = self.stored(module)
+        return self._divided.rows(rows)
 
     def router(self, module: Any) -> MatrixTable:
         """Pack a router, or the gate of a shared expert. Float weights stay unquantized, and are summed in groups."""
@@ -185,12 +206,17 @@ class TrunkWeights:
         tables = self._add(list(matrices), None, self._rounded)
         return self.hold((MatrixTable * len(tables))(*tables))
 
-    def _add(self, stored: Sequence[StoredMatrix], bias: Tensor | None, rounded: Kind | None) -> list[MatrixTable]:
-        matrices = pack_trunk(self._files, stored, bias, rounded)
+    def _add(
+        self, stored: Sequence[StoredMatrix], bias: Tensor | None, rounded: Kind | None, name: str | None = None
+    ) -> list[MatrixTable]:
+        return self._count(pack_trunk(self._files, stored, bias, rounded, name))
+
+    def _count(self, matrices: list[Matrix]) -> list[MatrixTable]:
+        """Keep packed matrices alive, add their sizes to the totals, and return their tables."""
         self.groups[-1] += matrices
         self.size_bytes += sum(matrix.size_bytes for matrix in matrices)
-        if added_bytes := sum(matrix.size_bytes for matrix in matrices if MappedFile.of(matrix) is None):
-            self.ram_bytes += added_bytes
+        self.ram_bytes += sum(matrix.size_bytes for matrix in matrices if MappedFile.of(matrix) is None)
+        if self.ram_bytes > self._ram_bytes_max:
             require_ram(self.ram_bytes)
         return [matrix.table for matrix in matrices]
 
@@ -227,6 +253,7 @@ class TrunkWeights:
         for module in self._used.values():
             module.weight = nn.Parameter(torch.empty(0), requires_grad=False)
         self._used.clear()
+        self._divided = None
         self.groups.append([])
         if self._files is not None:  # The allocator may otherwise keep the freed copies of many layers.
             system.release_free_memory()
@@ -243,9 +270,11 @@ class TrunkShapes(TrunkWeights):
         """Return a matrix with the module's shape and no data."""
         return plain_matrix(torch.empty(module.weight.shape, dtype=torch.float32, device="meta"))
 
-    def pack(self, stored: StoredMatrix, bias: Tensor | None = None, *, exact: bool = False) -> MatrixTable:
-        """Return a table that has only the shape."""
-        return MatrixTable(outputs=stored.outputs, inputs=stored.inputs)
+    def _add(
+        self, stored: Sequence[StoredMatrix], bias: Tensor | None, rounded: Kind | None, name: str | None = None
+    ) -> list[MatrixTable]:
+        """Return tables that have only the shapes."""
+        return [MatrixTable(outputs=one.outputs, inputs=one.inputs) for one in stored]
 
     def heads(self, matrices: Iterable[StoredMatrix]) -> int:
         """Return a null address."""

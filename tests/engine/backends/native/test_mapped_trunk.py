@@ -7,6 +7,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -79,6 +80,75 @@ def test_a_restart_packs_and_writes_nothing(tmp_path, load_mapped, monkeypatch):
     monkeypatch.setattr(packed_files, "pack", pytest.fail)
     monkeypatch.setattr(packed_files, "write_matrices", pytest.fail)
     assert have_equal_bits(checkpoint, plain, load_mapped(checkpoint))
+
+
+def opened(path):
+    """Open a checkpoint as a node does, which gives it a digest."""
+    checkpoint = Checkpoint.open(path)
+    checkpoint.manifest()
+    return checkpoint
+
+
+@pytest.mark.parametrize("family", slow_except(sorted(FAMILIES.keys() & TINY_FAMILIES), "qwen3_next"))
+def test_files_that_are_found_by_name_have_the_same_bits(family, tiny, load_mapped):
+    checkpoint = opened(tiny(family))
+    load_mapped(checkpoint, torch.bfloat16)
+    assert have_equal_bits(checkpoint, load_model(checkpoint, torch.bfloat16), load_mapped(checkpoint, torch.bfloat16))
+
+
+def test_a_restart_reads_only_the_matrices_whose_files_are_damaged(tmp_path, load_mapped, monkeypatch):
+    checkpoint = opened(small_gguf(tmp_path / "m.gguf", "Q4_K_M"))
+    plain = load_model(checkpoint)
+    matrices = load_mapped(checkpoint).native._weights._quantized
+    read = []
+    look_up = type(matrices).__getitem__
+    monkeypatch.setattr(type(matrices), "__getitem__", lambda self, name: read.append(name) or look_up(self, name))
+
+    def read_by_restart():
+        read.clear()
+        assert have_equal_bits(checkpoint, plain, load_mapped(checkpoint))
+        gc.collect()
+        return set(read) & set(matrices)
+
+    assert not read_by_restart()
+    layer = load_mapped(checkpoint).native._weights.groups[0]
+    first, second, third = (MappedFile.of(matrix).path for matrix in layer[:3])
+    del layer
+    gc.collect()
+    first.write_bytes(b"\xff" * 64 + first.read_bytes()[64:])
+    second.write_bytes(third.read_bytes())
+    assert len(read_by_restart()) == 2
+    assert not read_by_restart()
+
+
+@pytest.mark.parametrize("change", ["weights", "dtype", "code"])
+def test_no_file_is_found_for_other_matrices(change, tmp_path, tiny, load_mapped, monkeypatch):
+    def paths(model):
+        return {file.path for file in model.native.mapped_files}
+
+    before = paths(load_mapped(opened(tiny()), torch.float32))
+    if change == "code":
+        monkeypatch.setattr("meshmoe.model.trunk._reader_version", lambda: "corrected")
+    checkpoint = opened(tiny(dtype=torch.bfloat16) if change == "weights" else tiny())
+    dtype = torch.bfloat16 if change == "dtype" else torch.float32
+    model = load_mapped(checkpoint, dtype)
+    assert have_equal_bits(checkpoint, load_model(checkpoint, dtype), model)
+    assert len(paths(model) - before) > len(model.native.layers)
+
+
+@pytest.mark.parametrize(("free_trunks", "is_mapped"), [(4, False), (6, True)])
+def test_a_large_trunk_is_mapped_if_the_disk_can_spare_it(free_trunks, is_mapped, tmp_path, load_mapped, monkeypatch):
+    checkpoint = opened(small_gguf(tmp_path / "m.gguf", "Q4_K_M"))
+    monkeypatch.setattr(packed_files, "_COPY_BYTES_MIN", checkpoint.trunk_bytes)
+    free_bytes = free_trunks * checkpoint.trunk_bytes
+
+    def disk_usage(_):
+        used_bytes = sum(path.stat().st_size for path in tmp_path.glob("packed/*/*"))
+        return SimpleNamespace(total=0, free=free_bytes - used_bytes)
+
+    monkeypatch.setattr(packed_files.shutil, "disk_usage", disk_usage)
+    for _ in range(2):  # the copy itself must not change the answer
+        assert load_mapped(checkpoint, map_trunk=False).maps_trunk == is_mapped
 
 
 def test_files_of_other_options_are_deleted_once_no_node_uses_them(tmp_path, tiny, load_mapped):
