@@ -41,6 +41,7 @@ def conditions_of(
 ) -> Conditions:
     """Describe a node that has no plan yet. ``ram_bytes`` is the RAM for experts, if the capacity may exceed it."""
     own: Literal["download", "user"] = "download" if is_download else "user"
+    packed_bytes = sum(model.expert_bytes[expert.layer] for expert in model.experts)
     return Conditions(
         origin="peers" if files.is_from_peers else own,
         packed_copy="off" if model.files is None else packed_copy,
@@ -50,6 +51,7 @@ def conditions_of(
         compact_bytes=model.least_expert_bytes,
         capacity_bytes=capacity_bytes,
         ram_bytes=capacity_bytes if ram_bytes is None else min(capacity_bytes, ram_bytes),
+        repays_copy=model.files is not None and model.files.repays_copy(packed_bytes),
     )
 
 
