@@ -197,7 +197,7 @@ def open_mtp_files(path: Path, source: WeightSource) -> MtpFiles | None:
             return None
         sliding = [kind == "sliding_attention" for kind in load_config(path).get_text_config().layer_types]
         return _assistant_in(TensorFiles(path), str(path), sliding)
-    files = GgufFiles(shards)
+    files = GgufFiles(shards, vocabulary=False)
     architecture = files.metadata.get("general.architecture")
     if architecture in UNSUPPORTED_DRAFTERS:
         raise CheckpointError(f"{path}: {_UNSUPPORTED}")

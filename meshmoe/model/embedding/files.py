@@ -20,7 +20,7 @@ def kind_of(path: Path) -> ModelKind:
     """
     finish_commit(path)
     if gguf := _gguf_files(path):
-        return kind_of_metadata(read_metadata(gguf[0]))
+        return kind_of_metadata(read_metadata(gguf[0], vocabulary=False))
     return kind_of_directory(path)
 
 

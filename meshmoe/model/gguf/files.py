@@ -2,8 +2,6 @@
 
 `small_files_of` converts a model's metadata once into the configuration and tokenizer files that a Hugging Face
 checkpoint has. The rest of the program, and peers, read them from there.
-
-Headers are parsed here because the gguf library takes seconds for a vocabulary of 150,000 tokens.
 """
 
 from __future__ import annotations
@@ -31,6 +29,7 @@ from meshmoe.model.config_file import brief
 from meshmoe.model.formats.tensors import BLOCKS, GGUF_FP8, TensorFiles, TensorPlace, TensorSpec, refuse_pointer
 from meshmoe.model.gguf import ollama
 from meshmoe.model.gguf.config import config_of
+from meshmoe.model.gguf.header import Header
 from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_of
 from meshmoe.model.hub.names import (
@@ -47,9 +46,6 @@ from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import digest_of
 from meshmoe.native.matrix import GGUF_BLOCKS
 
-_SCALARS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
-_STRING = 8
-_ARRAY = 9
 GGML_TYPES = {
     0: "F32",
     1: "F16",
@@ -92,9 +88,6 @@ _FORMAT = 7
 UNSUPPORTED_DRAFTERS = ("dflash", "dspark", "eagle3")
 """The architectures of drafters that take hidden states from inside a model. They cannot run alone either."""
 
-_OTHER_SPELLINGS = {"glm5next": "glm5-next"}
-"""Architectures whose files were published before llama.cpp chose their name, and differ only in that."""
-
 _FREQUENCIES = "rope_freqs.weight"
 
 _NOTHING = ("rope_scaling", "q_lora_rank")
@@ -134,23 +127,23 @@ def find_gguf(path: Path) -> tuple[Path, ...]:
 def gguf_name(path: Path) -> str:
     """Return a model's name: its file name without shard number and extension, or an Ollama blob's ``general.name``."""
     if _BLOB.match(path.name):
-        named = read_metadata(path).get("general.name")
+        named = read_metadata(path, vocabulary=False).get("general.name")
         if isinstance(named, str) and named.strip():
             return re.sub(r"[^\w.:+-]+", "-", named.strip())[:100]
     return stem_of(path.name)
 
 
-def read_metadata(path: Path) -> dict[str, Any]:
-    """Read a GGUF file's metadata. Returns an empty dict if the file is unreadable."""
+def read_metadata(path: Path, *, vocabulary: bool = True) -> dict[str, Any]:
+    """Read a GGUF file's `Header.metadata`. Returns an empty dict if the file is unreadable."""
     with suppress(OSError, struct.error, ValueError, KeyError), path.open("rb") as file:
-        return _Header(file, path.stat().st_size).metadata()
+        return Header(file, path.stat().st_size).metadata(vocabulary=vocabulary)
     return {}
 
 
 def read_header(file: BinaryIO, size_bytes: int) -> tuple[dict[str, Any], list[str]]:
     """Read an open GGUF file's metadata and the names of its tensors. Both are empty if the header is damaged."""
     with suppress(struct.error, ValueError, KeyError):
-        header = _Header(file, size_bytes)
+        header = Header(file, size_bytes)
         metadata = header.metadata()
         return metadata, [header.tensor()[0] for _ in range(header.tensor_count)]
     return {}, []
@@ -181,12 +174,13 @@ class GgufFiles(TensorFiles):
         from_ollama: Whether Ollama's converter wrote the file. Tensors and metadata are translated in that case.
     """
 
-    def __init__(self, paths: tuple[Path, ...]) -> None:
-        """Open all files and read their headers.
+    def __init__(self, paths: tuple[Path, ...], *, vocabulary: bool = True) -> None:
+        """Open all files and read their headers. For ``vocabulary``, see `Header.metadata`.
 
         Raises:
             CheckpointError: A file is truncated or damaged, or uses an unsupported quantization.
         """
+        self._has_vocabulary = vocabulary
         self.paths = paths
         self.metadata: dict[str, Any] = {}
         self.from_ollama = False
@@ -201,8 +195,8 @@ class GgufFiles(TensorFiles):
         size_bytes = os.fstat(descriptor).st_size
         try:
             with path.open("rb") as file:
-                header = _Header(file, size_bytes)
-                metadata = header.metadata()
+                header = Header(file, size_bytes)
+                metadata = header.metadata(vocabulary=self._has_vocabulary)
                 tensors = [header.tensor() for _ in range(header.tensor_count)]
                 alignment = metadata.get("general.alignment", 32)
                 begin = -(-file.tell() // alignment) * alignment
@@ -278,70 +272,6 @@ def _other_layout(path: Path, dtype: str, finding: str) -> CheckpointError:
     )
 
 
-class _Header:
-    """Reads a GGUF header sequentially. Raises ValueError or struct.error if it is invalid."""
-
-    def __init__(self, file: BinaryIO, size_bytes: int) -> None:
-        self._file = file
-        self._size_bytes = size_bytes
-        if file.read(4) != b"GGUF":
-            raise ValueError("it does not begin with GGUF")
-        (version,) = self._take("I")
-        if version not in (2, 3):
-            raise ValueError(f"version {version if version < 1 << 16 else 'for big-endian machines'} is not known")
-        self.tensor_count, self._entry_count = self._take("QQ")
-
-    def metadata(self) -> dict[str, Any]:
-        """Read the metadata, with the architecture spelled as llama.cpp spells it."""
-        entries = {self._text(): self._value(self._take("I")[0]) for _ in range(self._entry_count)}
-        stated = str(entries.get("general.architecture"))
-        if (usual := _OTHER_SPELLINGS.get(stated)) is None:
-            return entries
-        renamed = {re.sub(rf"\A{stated}\.", f"{usual}.", key): value for key, value in entries.items()}
-        return renamed | {"general.architecture": usual}
-
-    def tensor(self) -> tuple[str, int, tuple[int, ...], int]:
-        """Read a tensor's name, ggml type number, shape (slowest axis first) and offset in bytes."""
-        name = self._text()
-        (axes,) = self._take("I")
-        shape = self._take(f"{axes}Q") if axes <= 8 else ()
-        kind, offset_bytes = self._take("IQ")
-        return name, kind, tuple(reversed(shape)), offset_bytes
-
-    def _take(self, layout: str) -> tuple[Any, ...]:
-        layout = "<" + layout
-        return struct.unpack(layout, self._file.read(struct.calcsize(layout)))
-
-    def _text(self) -> str:
-        return self._texts(1)[0]
-
-    def _value(self, kind: int) -> Any:
-        if kind == _STRING:
-            return self._text()
-        if kind != _ARRAY:
-            return self._take(_SCALARS[kind])[0]
-        kind, count = self._take("IQ")
-        if count > self._size_bytes:
-            raise ValueError("a list is longer than the file")
-        if kind in _SCALARS:
-            return list(self._take(f"{count}{_SCALARS[kind]}"))
-        if kind == _STRING:
-            return self._texts(count)
-        return [self._value(kind) for _ in range(count)]
-
-    def _texts(self, count: int) -> list[str]:
-        """Read strings in one tight loop, because a vocabulary and its merges have up to a million."""
-        read = self._file.read
-        unpack = struct.Struct("<Q").unpack
-        texts = []
-        for _ in range(count):
-            (size_bytes,) = unpack(read(8))
-            if size_bytes > self._size_bytes:
-                raise ValueError("a string is longer than the file")
-            texts.append(read(size_bytes).decode("utf-8", "replace"))
-        return texts
-
-
 def _kind_name(kind: int) -> str:
     import gguf
 
@@ -379,6 +309,8 @@ def restore_small_files(files: GgufFiles, directory: Path) -> None:
 
 
 def _write(files: GgufFiles, directory: Path) -> None:
+    if not files._has_vocabulary:
+        files = GgufFiles(files.paths)
     first = files.paths[0]
     data = Metadata(files.metadata, files.tensors)
     try:

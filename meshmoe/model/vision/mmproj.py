@@ -476,7 +476,7 @@ def _mmproj_path(model: Path, hidden_size: int) -> Path | None:
 
 def _has_width(path: Path, hidden_size: int) -> bool:
     """Return whether a text model or a projector has this hidden size. An unreadable file might, so it counts."""
-    metadata = read_metadata(path)
+    metadata = read_metadata(path, vocabulary=False)
     own = metadata.get(f"{metadata.get('general.architecture')}.embedding_length")
     return not metadata or metadata.get("clip.vision.projection_dim", own) == hidden_size
 

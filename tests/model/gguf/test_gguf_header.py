@@ -1,0 +1,53 @@
+"""Skipping a header's vocabulary changes nothing else, and a model is opened again without parsing it."""
+
+from __future__ import annotations
+
+import io
+import struct
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.gguf import header
+from meshmoe.model.gguf.header import Header
+from tests.model.gguf.gguf_variants import FIXTURES
+
+
+def text(value: str) -> bytes:
+    return struct.pack("<Q", len(value.encode())) + value.encode()
+
+
+def header_with(tokens: list[str]) -> bytes:
+    entries = [
+        text("tokenizer.ggml.tokens") + struct.pack("<IIQ", 9, 8, len(tokens)) + b"".join(map(text, tokens)),
+        text("tokenizer.ggml.scores") + struct.pack("<IIQ", 9, 6, len(tokens)) + bytes(4 * len(tokens)),
+        text("after") + struct.pack("<II", 4, 7),
+    ]
+    return b"GGUF" + struct.pack("<IQQ", 3, 0, len(entries)) + b"".join(entries)
+
+
+@settings(max_examples=40, derandomize=True, deadline=None)
+@given(st.lists(st.text(max_size=20), max_size=20), st.integers(8, 60), st.integers(1, 400))
+def test_the_entries_after_a_vocabulary_are_found_unless_the_file_ends(tokens, chunk_bytes, cut_bytes):
+    content = header_with(tokens)
+    whole = Header(io.BytesIO(content), len(content)).metadata()
+    assert whole == {"tokenizer.ggml.tokens": tokens, "tokenizer.ggml.scores": [0] * len(tokens), "after": 7}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(header, "_CHUNK_BYTES", chunk_bytes)
+        assert Header(io.BytesIO(content), len(content)).metadata(vocabulary=False) == {"after": 7}
+        cut = content[:-cut_bytes]
+        with pytest.raises((ValueError, struct.error)):
+            Header(io.BytesIO(cut), len(cut)).metadata(vocabulary=False)
+
+
+def test_only_the_first_opening_of_a_model_parses_its_vocabulary(tmp_path, monkeypatch):
+    counts = []
+    texts = Header._texts
+    monkeypatch.setattr(Header, "_texts", lambda self, count: counts.append(count) or texts(self, count))
+    size = Checkpoint.open(FIXTURES / "qwen3moe-Q4_K_M.gguf", cache_dir=tmp_path).shape.vocabulary_size
+    assert counts.count(size) == 1
+    counts.clear()
+    Checkpoint.open(FIXTURES / "qwen3moe-Q4_K_M.gguf", cache_dir=tmp_path)
+    assert set(counts) == {1}
