@@ -202,9 +202,8 @@ def auto_threads() -> int:
 
 
 def auto_threads_max() -> int:
-    """Return the most compute threads that a node uses by default: one per core, except with only two cores."""
-    cores = system.compute_cores()
-    return cores if cores > 2 else 1  # the event loop and the transport would displace half of the threads
+    """Return the most compute threads that a node uses by default: one per core."""
+    return system.compute_cores()
 
 
 def rss_bytes() -> int:

@@ -6,9 +6,11 @@ from collections import Counter
 import pytest
 import torch
 
+from meshmoe.core.system import system
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import pack, plain_matrix
 from meshmoe.native.thread_tuner import ThreadTuner
+from meshmoe.node.settings import auto_threads, auto_threads_max
 
 
 @pytest.mark.parametrize("panels", [2, 7, 161, 1003])
@@ -57,6 +59,11 @@ def test_a_clear_difference_takes_few_passes_at_the_slower_count(seconds, best):
     used = run(tuner, seconds, 1000)
     assert tuner.best == best
     assert used[best] > 980
+
+
+def test_two_cores_are_both_used_by_default(monkeypatch):
+    monkeypatch.setattr(system, "compute_cores", lambda: 2)
+    assert auto_threads() < auto_threads_max() == 2  # a range, within which the engine measures
 
 
 def test_a_change_of_load_is_followed():
