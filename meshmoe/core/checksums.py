@@ -10,6 +10,7 @@ import logging
 import os
 import shutil
 import tempfile
+import threading
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
@@ -23,8 +24,10 @@ logger = logging.getLogger(__name__)
 
 CHECKSUM_BYTES = 16
 
-_CHUNK_BYTES = 1 << 20
-"""Files are read in parts that fit in a CPU's cache. With smaller ones, threads would mostly wait for the GIL."""
+_CHUNK_BYTES = 4 << 20
+"""Files are read in parts of about an expert's size. With smaller ones, threads would mostly wait for the GIL."""
+
+_buffers = threading.local()
 
 _LIST_FILE = ".checksums"
 
@@ -95,6 +98,19 @@ def checksum_of(file: BinaryIO, size_bytes: int) -> bytes:
     return state.digest()
 
 
+def checksum_of_start(descriptor: int, size_bytes: int) -> bytes:
+    """Like `checksum_of` for the first bytes of an open file, without allocating memory for each part of them."""
+    chunk_bytes = min(size_bytes, _CHUNK_BYTES)
+    if len(getattr(_buffers, "memory", b"")) < chunk_bytes:
+        _buffers.memory = memoryview(bytearray(chunk_bytes))
+    state = new_checksum()
+    at = 0
+    while at < size_bytes and (count := system.read_into_at(descriptor, _buffers.memory[: size_bytes - at], at)):
+        state.update(_buffers.memory[:count])
+        at += count
+    return state.digest()
+
+
 def generated_directory(directory: Path, generate: Callable[[Path], None]) -> None:
     """Make sure that a directory holds what ``generate`` writes into an empty one, and repair it if it does not.
 
@@ -139,6 +155,6 @@ def _file_checksum(path: Path) -> str:
     """Return a file's checksum in hex, or an empty string if it cannot be read."""
     try:
         with os.fdopen(system.open_to_read(path), "rb") as file:
-            return checksum_of(file, os.fstat(file.fileno()).st_size).hex()
+            return checksum_of_start(file.fileno(), os.fstat(file.fileno()).st_size).hex()
     except OSError:
         return ""

@@ -22,13 +22,13 @@ from contextlib import contextmanager, suppress
 from ctypes import c_char
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.core.checksums import CHECKSUM_BYTES, checked, checksum_of, new_checksum, with_checksum
+from meshmoe.core.checksums import CHECKSUM_BYTES, checked, checksum_of_start, new_checksum, with_checksum
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.system import system
 from meshmoe.native.library import MatrixTable
@@ -36,6 +36,9 @@ from meshmoe.native.matrix import LAYOUT, PANEL, Matrix, Scheme, restore, restor
 
 _ALIGNMENT_BYTES = 64
 _LENGTH_BYTES = 8
+_TAIL_BYTES = 4096
+"""One read of this much nearly always has the whole index."""
+
 _LAYOUT_IN_VARIANT = re.compile(r"-(\d+)\b")
 
 
@@ -185,16 +188,31 @@ def write_matrices(
         file.write(checksum.digest())
 
 
+class _OpenFile(NamedTuple):
+    """A file whose index is intact, with its status and the checksum that it should have."""
+
+    descriptor: int
+    index: _Index
+    status: os.stat_result
+    checksum: bytes
+
+
 @contextmanager
-def _opened(path: Path) -> Iterator[tuple[BinaryIO, _Index]]:
+def _opened(path: Path) -> Iterator[_OpenFile]:
     """Open a file and read its index. Raises as `map_matrices`.
 
     The file is read and not mapped until it has been verified, because a bad sector in a mapping kills the process.
+    System calls are few, because a model has thousands of files, and after each call a thread must wait for the GIL.
     """
-    with os.fdopen(system.open_to_read(path), "rb") as file:
-        end = max(0, os.fstat(file.fileno()).st_size - CHECKSUM_BYTES - _LENGTH_BYTES)
-        length = int.from_bytes(_read(file, end, _LENGTH_BYTES), "little")
-        encoded = checked(_read(file, end - length, length)) if length <= end else None
+    descriptor = system.open_to_read(path)
+    try:
+        status = os.fstat(descriptor)
+        tail = _read_tail(descriptor, status.st_size, _TAIL_BYTES)
+        trailer_bytes = _LENGTH_BYTES + CHECKSUM_BYTES
+        index_bytes = trailer_bytes + int.from_bytes(tail[-trailer_bytes:-CHECKSUM_BYTES], "little")
+        if len(tail) < index_bytes <= status.st_size:
+            tail = _read_tail(descriptor, status.st_size, index_bytes)
+        encoded = checked(tail[-index_bytes:-trailer_bytes]) if index_bytes <= len(tail) else None
         if encoded is None:
             raise DamagedFileError(f"{path} is damaged")
         later = ForeignFileError(f"{path} was written by a later release of meshmoe: upgrade this node again")
@@ -205,42 +223,51 @@ def _opened(path: Path) -> Iterator[tuple[BinaryIO, _Index]]:
         layout = _LAYOUT_IN_VARIANT.search(index.variant)
         if layout is not None and int(layout[1]) > LAYOUT:
             raise later
-        yield file, index
+        yield _OpenFile(descriptor, index, status, tail[-CHECKSUM_BYTES:])
+    finally:
+        os.close(descriptor)
 
 
-def _read(file: BinaryIO, offset_bytes: int, length_bytes: int) -> bytes:
-    file.seek(offset_bytes)
-    return file.read(length_bytes)
+def _read_tail(descriptor: int, size_bytes: int, length_bytes: int) -> bytes:
+    return _read(descriptor, max(0, size_bytes - length_bytes), min(size_bytes, length_bytes))
+
+
+def _read(descriptor: int, offset_bytes: int, length_bytes: int) -> bytes:
+    """Read a range of a file, cut off at its end."""
+    content = b""
+    while len(content) < length_bytes:
+        if not (more := system.read_at(descriptor, length_bytes - len(content), offset_bytes + len(content))):
+            break
+        content += more
+    return content
 
 
 def variant_of(path: Path) -> str:
     """Return a file's `Original.variant`. Raises as `map_matrices`."""
-    with _opened(path) as (_, index):
-        return index.variant
+    with _opened(path) as file:
+        return file.index.variant
 
 
 def origin_of(path: Path) -> bytes:
     """Return the origin that a file was written with, which is empty in store format 2. Raises as `map_matrices`."""
-    with _opened(path) as (_, index):
-        return index.origin
+    with _opened(path) as file:
+        return file.index.origin
 
 
 def verify_file(path: Path) -> None:
     """Verify a file's checksum. Raises as `map_matrices`."""
-    with _opened(path) as (file, _):
+    with _opened(path) as file:
         _verify_checksum(file, path)
 
 
-def _verify_checksum(file: BinaryIO, path: Path) -> None:
-    file.seek(0)
-    checksum = checksum_of(file, os.fstat(file.fileno()).st_size - CHECKSUM_BYTES)
-    if checksum != file.read():
+def _verify_checksum(file: _OpenFile, path: Path) -> None:
+    if checksum_of_start(file.descriptor, file.status.st_size - CHECKSUM_BYTES) != file.checksum:
         raise DamagedFileError(f"{path} is damaged")
 
 
 def read_original(path: Path, offset_bytes: int, length_bytes: int) -> memoryview:
     """Restore a range of a file's `Original`, cut off at its end, without verifying it. Raises as `map_matrices`."""
-    with _opened(path) as (file, index):
+    with _opened(path) as (file, index, *_):
         stop = max(offset_bytes, min(offset_bytes + length_bytes, index.size_bytes))
         found = bytearray(stop - offset_bytes)
         rest = index.rest
@@ -259,7 +286,7 @@ def read_original(path: Path, offset_bytes: int, length_bytes: int) -> memoryvie
     return memoryview(found)
 
 
-def _restore_range(file: BinaryIO, entry: _Entry, scheme: Scheme, offset_bytes: int, length_bytes: int) -> memoryview:
+def _restore_range(file: int, entry: _Entry, scheme: Scheme, offset_bytes: int, length_bytes: int) -> memoryview:
     """Restore some bytes of a matrix's rows, reading only the panels that have them."""
     step_bytes = PANEL * restored_row_bytes(scheme, entry.inputs)
     first, skipped = divmod(offset_bytes, step_bytes)
@@ -311,7 +338,7 @@ class MappedFile:
                 status = os.fstat(file.fileno())
                 if os.path.samestat(status, self._status):
                     self._status = status
-                    return checksum_of(file, checked_bytes) == self._checksum
+                    return checksum_of_start(file.fileno(), checked_bytes) == self._checksum
             if self._mapping.size() < len(self._mapping):
                 return False
         except OSError:
@@ -331,15 +358,13 @@ def map_matrices(path: Path, origin: bytes | None = None, *, is_new: bool = Fals
         ForeignFileError: It has another origin, or a later release wrote it.
         OSError: It is missing, the disk cannot read it, or this process lacks a resource.
     """
-    with _opened(path) as (file, index):
-        if origin not in (None, index.origin):
+    with _opened(path) as file:
+        if origin not in (None, file.index.origin):
             raise ForeignFileError(f"{path} has other weights than its name says")
-        status = os.fstat(file.fileno())
-        checksum = _read(file, status.st_size - CHECKSUM_BYTES, CHECKSUM_BYTES)
         if not is_new:
             _verify_checksum(file, path)
-        mapping = system.map_file(file.fileno())
-    mapped = MappedFile(path, status, mapping, checksum)
+        mapping = system.map_file(file.descriptor)
+    mapped = MappedFile(path, file.status, mapping, file.checksum)
     memory = np.frombuffer(mapping, np.uint8)
     base = memory.ctypes.data
     return {
@@ -354,5 +379,5 @@ def map_matrices(path: Path, origin: bytes | None = None, *, is_new: bool = Fals
             mapping,
             mapped,
         )
-        for name, entry in index.matrices.items()
+        for name, entry in file.index.matrices.items()
     }

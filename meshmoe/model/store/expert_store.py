@@ -81,17 +81,18 @@ class ExpertStore:
         Raises:
             CheckpointError: The expert is not here, is damaged, or cannot be read.
         """
-        if self._cache is None:
+        cache = self._cache
+        if cache is None:
             return pack()
 
         def pack_and_evict() -> Mapping[str, Matrix]:
             matrices = pack()
+            cache.remove(_copy_name(expert) + _COMPACT)
             self.source.evict_expert(expert)  # the new file reuses these pages, instead of taking as many again
             return matrices
 
-        self._cache.remove(_copy_name(expert) + _COMPACT)
-        is_large = self._cache.is_worth_a_file(size_bytes)
-        return self._cache.load(_copy_name(expert), size_bytes, pack_and_evict if is_large else pack)
+        is_large = cache.is_worth_a_file(size_bytes)
+        return cache.load(_copy_name(expert), size_bytes, pack_and_evict if is_large else pack)
 
     def can_page(self, packed_bytes: Sequence[int], *, is_rounded: bool) -> bool:
         """Return whether every expert could have a packed file, since any of them may come to this node.
