@@ -120,7 +120,10 @@ def main():
     path = directory / "report.txt"
     with path.open("a", encoding="utf-8") as file:
         report = Report(file, print, 1, 60 * options.minutes, program=(), step_s_max=STEP_S_MAX)
-        trio.run(report.run, remaining(Plan(directory, options.small), parts, path))
+        try:
+            trio.run(report.run, remaining(Plan(directory, options.small), parts, path))
+        except* KeyboardInterrupt:
+            report.outcomes["the rest"] = "not run"
         for line in ratios(path.read_text(encoding="utf-8")):
             print(line, file=file)
             print(line)
