@@ -43,7 +43,6 @@ _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EROFS)
 def guarded(call: Callable[[], Any]) -> int:
     """Run a command, report any failure, and return the exit code."""
     prepare()
-    note_socket(None)
     try:
         result = call()
         sys.stdout.flush()
@@ -54,6 +53,8 @@ def guarded(call: Callable[[], Any]) -> int:
         return end.code if isinstance(end.code, int) else 1
     except BaseException as error:
         return _report(error)
+    finally:
+        note_socket(None)
 
 
 def import_torch() -> None:

@@ -27,13 +27,15 @@ from meshmoe.api.http.listeners import (
 )
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
+from meshmoe.cli.starting.first_run import required_http
+from meshmoe.cli.starting.own_mesh import note_chosen_state, require_no_insecure_mesh, state_to_resume
 from meshmoe.core.blas import import_numpy_single_threaded
 from meshmoe.core.config import parse_capacity, parse_profile
-from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, StartAgainError, cause
+from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, SocketInUseError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, at_home, is_usable, private_dir, settings_path
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit
-from meshmoe.core.starting import starting_note
+from meshmoe.core.starting import background_note, crash_log, describe_crash, starting_note
 from meshmoe.core.system import system
 from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
@@ -136,8 +138,12 @@ def join(  # noqa: D103 - the help text stands above
         raise ConfigError("--context and --kv-cache both size the KV cache: give only one of them")
     if not is_dry_run():
         import_numpy_single_threaded()
-    if name is None:
-        state = state or state_before_renaming(default_node_name())
+    chosen_state = state
+    resumed = None
+    if name is None and state is None:
+        state = state_before_renaming(default_node_name())
+        resumed = None if new_mesh or peers else state_to_resume(state or state_dir(default_node_name()), socket_path)
+        state = resumed or state
     node = node_id(name) if name is not None else _kept_name(state) or default_node_name()
     machine = parse_profile(*read_data_file("nodes", profile, "--profile")) if profile is not None else None
     api_key = read_api_key(api_key_file) if http is not None or api_key_file is not None else None
@@ -198,10 +204,13 @@ def join(  # noqa: D103 - the help text stands above
     if is_dry_run():  # only the hosts can be checked, because a running node may hold the ports
         check_ports(settings.http and (settings.http[0], 0), (settings.listen[0], 0))
         return settings, named
+    if not (settings.insecure or new_mesh or peers):
+        require_no_insecure_mesh(state)
     if discovery is None:
         discovery = not is_here_only(settings.listen[0])
     _allow_descriptors()
     system.interleave_memory(settings.threads_max)  # before other threads start, because they inherit it
+    _require_own_socket(socket_path, model)
     check_places(settings)
 
     import trio
@@ -220,6 +229,12 @@ def join(  # noqa: D103 - the help text stands above
     with own_state(state, socket_path), checked_thread_starts(), starting_note(socket_path) as note:
         if invocation is not None and isinstance(invocation.command, JoinCommand):
             warnings += dropped_flags(invocation, state, node)
+        if chosen_state is not None:
+            note_chosen_state(chosen_state, socket_path)
+        if resumed is not None:
+            logging.getLogger("meshmoe").info("returning to the mesh of the last start, as %s in %s", node, state)
+        if (crashed := crash_log(socket_path)) is not None:
+            warnings.append(describe_crash(crashed))
         for warning in warnings:
             logging.getLogger("meshmoe").warning("%s", warning)
         if not settings.insecure:
@@ -237,7 +252,8 @@ def join(  # noqa: D103 - the help text stands above
         seeks_mesh = model is None and not new_mesh
         serve = partial(live, settings, discovery, log, seeks_mesh, note)
         try:
-            trio.run(serve, restrict_keyboard_interrupt_to_checkpoints=True)
+            with background_note(socket_path):
+                trio.run(serve, restrict_keyboard_interrupt_to_checkpoints=True)
         except Exception as error:
             if not isinstance(cause(error), StartAgainError):
                 raise
@@ -319,6 +335,19 @@ def _kept_name(state: Path | None) -> NodeId | None:
     return name_in_mesh(state)
 
 
+def _require_own_socket(socket_path: Path, model: str | None) -> None:
+    """Raise `ConfigError` if a node runs at the socket, such as one that ``meshmoe run`` has left there."""
+    try:
+        with listening_unix_socket(socket_path):
+            return
+    except SocketInUseError as error:
+        switch = "" if model is None else f"switch it with `meshmoe model use {system.shell_word(model)}`, or "
+        raise ConfigError(
+            f"{error.problem}: {switch}stop it with `meshmoe leave` and repeat this command. A second node on this "
+            "machine needs its own --name and --socket, and --no-settings"
+        ) from None
+
+
 def check_places(settings: NodeSettings) -> None:
     """Bind and release every address that the node will listen on, so that a conflict is reported early.
 
@@ -326,7 +355,7 @@ def check_places(settings: NodeSettings) -> None:
         ConfigError: A port or the socket is in use or cannot be bound.
     """
     with listening_unix_socket(settings.socket_path):
-        check_ports(settings.http, settings.listen)
+        check_ports(required_http(settings), settings.listen)
 
 
 def check_ports(http: tuple[str, int] | None, listen: tuple[str, int | None]) -> None:

@@ -40,6 +40,7 @@ _SECTIONS = {
         "run": _Lazy("meshmoe.cli.run", "run", "Chat with a model, or complete a prompt."),
         "open": _Lazy("meshmoe.cli.starting.page", "open_page", "Open the web page in your browser."),
         "join": _Lazy("meshmoe.cli.join", "join", "Start a node, which creates a mesh or joins one."),
+        "start": _Lazy("meshmoe.cli.starting.background", "start", "Start this machine's node in the background."),
         "launch": _Lazy("meshmoe.cli.launch.command", "launch", "Start a coding agent with this node's model."),
         "status": _Lazy("meshmoe.cli.status", "status", "Show the mesh's health, model, nodes and speed."),
         "leave": _Lazy("meshmoe.cli.node", "leave", "Hand this node's weights over to other nodes, then stop it."),

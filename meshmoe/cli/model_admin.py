@@ -11,6 +11,7 @@ import click
 import msgspec
 from rich.console import Console
 
+from meshmoe.cli.advice import addressed, command
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_fetch import ProgressBars, fetched
 from meshmoe.cli.options import MODEL_OR_NAME, PATH, socket_option
@@ -218,10 +219,11 @@ def folders() -> Iterator[Folder]:
     for path in [store for state in state_dirs() for store in stores_of(state) if store.is_dir()]:
         digest = path.name[:DIGEST_CHARS]
         yield _removable(Folder(digest, "peers", directory_bytes(path), str(path), name_of_store(path) or digest))
+    clean = command("disk --clean")
     for path in [path for cache in cache_dirs() for path in _directories(cache / PACKED, "*")]:
         name = path.name.rsplit("-", 3)[0]
         is_used = is_locked(path)
-        advice = "in use by a node" if is_used else "to free it: meshmoe disk --clean; a node rebuilds it if necessary"
+        advice = "in use by a node" if is_used else f"to free it: {clean}; a node rebuilds it if necessary"
         if size_bytes := directory_bytes(path):
             yield Folder(name, "packed", size_bytes, str(path), name, not is_used, advice)
 
@@ -232,7 +234,8 @@ def _removable(folder: Folder, word: str = "") -> Folder:
 
     obstacle = removal_obstacle(folder.directory)
     folder.can_be_freed = not obstacle
-    folder.advice = obstacle or f"to free it: meshmoe model rm {system.shell_word(word or folder.model)}"
+    removal = command(f"model rm {system.shell_word(word or folder.model)}")
+    folder.advice = addressed(obstacle) or f"to free it: {removal}"
     return folder
 
 

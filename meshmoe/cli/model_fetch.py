@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 import json
 import re
-import shlex
 import shutil
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -26,15 +25,16 @@ from rich.progress import (
     TransferSpeedColumn,
 )
 
+from meshmoe.cli.advice import addressed, command, commands
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.options import PATH
 from meshmoe.cli.progress import ANSWERS
 from meshmoe.cli.settings.schema import checked_settings
-from meshmoe.cli.starting.terminal import can_ask, is_listening
+from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.config import Capacity, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError, WireError
-from meshmoe.core.files import cache_dir, default_socket_path
+from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
@@ -158,19 +158,23 @@ def fetch(
         if as_json:
             click.echo(json.dumps({"model": name, "kind": kind, "path": str(path)}))
         elif is_assistant(path):
-            console.print("add this to the `meshmoe join` of the model that it drafts for:")
+            console.print("give this flag, or the setting of that name, to the node of the model that it drafts for:")
             click.echo(f"--draft-model {system.shell_word(str(path))}")
         elif kind == "generate" and can_ask():
             word = system.shell_word(name if revision else asked)
-            console.print(f"chat with it: meshmoe run {word}", markup=False)
-            command = "model use" if is_listening(default_socket_path()) else "join --model"
-            console.print(f"serve it on a mesh: meshmoe {command} {word}", markup=False)
+            console.print(f"chat with it: {command(f'run {word}')}", markup=False)
+            console.print(f"serve it on a mesh: {command(f'join --model {word}')}", markup=False)
         elif kind == "generate":
-            console.print("start a mesh with it:")
-            click.echo(f"meshmoe join --model {shlex.quote(str(path))}")
+            console.print("serve it on a mesh:")
+            _print_serving_commands(path)
         else:
             console.print(f"a node on this machine now answers {ROUTES[kind]} for this model name:")
             click.echo(name)
+
+
+def _print_serving_commands(path: Path) -> None:
+    for line in commands(f"join --model {system.shell_word(str(path))}"):
+        click.echo(line)
 
 
 def _on_hub(short_name: str) -> str:
@@ -313,7 +317,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
         found = fetch_with_digests(wanted, directory, progress, cache_dir(), partial(_require_unneeded, directory))
     remember(name, directory)
     if found is None:
-        progress.say("complete: an assistant for `meshmoe join --draft-model NAME`")
+        progress.say("complete: an assistant for --draft-model")
     elif isinstance(found, EmbeddingModel):
         progress.say(f"complete: {KIND_NAMES[found.kind]} for up to {found.tokens_max} tokens")
     else:
@@ -419,7 +423,7 @@ def _fetch_parts(
     here = len(store.stored_experts())
     rest = "" if here == experts else f" of {experts}: other machines or a later fetch must supply the rest"
     console.print(f"model {store.model_digest}: stored the trunk and {here} {part}{rest}")
-    click.echo(f"meshmoe join --model {shlex.quote(str(directory))}")
+    _print_serving_commands(directory)
 
 
 def _describe(name: str, found: HubModel) -> str:
@@ -464,7 +468,7 @@ class ProgressBars:
 
     def say(self, line: str) -> None:
         """Print a line above the bars."""
-        self.console.print(line, markup=False, soft_wrap=True)
+        self.console.print(addressed(line), markup=False, soft_wrap=True)
 
     def __enter__(self) -> ProgressBars:
         self._progress.start()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rich.console import Console
 
-from meshmoe.cli.advice import addressed
+from meshmoe.cli.advice import addressed, command
 from meshmoe.core.files import read_settings
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
@@ -263,8 +263,8 @@ def print_join_command(console: Console, status: NodeStatus, settings: NodeSetti
             options.append("--no-settings")
     where = f"this machine (others cannot reach {own})" if is_local else "another machine"
     console.print(f"  join from {where}:", markup=False)
-    command = status.join_command.replace("--peer", " ".join([*options, "--peer"]), 1)
-    console.print(f"    {command}", style="bold", markup=False, soft_wrap=True)
+    line = status.join_command.replace("--peer", " ".join([*options, "--peer"]), 1)
+    console.print(f"    {line}", style="bold", markup=False, soft_wrap=True)
 
 
 def better_model(model: str, status: NodeStatus | None = None) -> str | None:
@@ -274,11 +274,11 @@ def better_model(model: str, status: NodeStatus | None = None) -> str | None:
     from meshmoe.node.models.choosing import best_for  # too slow to import for every command
 
     best = best_for(status) or RECOMMENDED[0]
-    return f"for a real chat model ({best.download}): meshmoe model use {best.name}"
+    return f"for a real chat model ({best.download}): {command(f'model use {best.name}')}"
 
 
 def first_request(model: str, *, chats: bool) -> str:
     """Suggest a first command that suits the model. ``chats`` says whether it has a chat template."""
     if model == _BUNDLED:  # it is best at completing dictionary definitions, and this one ends after eight words
-        return 'meshmoe run "telescope: an" --max-tokens 10'
-    return 'meshmoe run --chat "What is a telescope?"' if chats else 'meshmoe run "A telescope is" --max-tokens 64'
+        return command('run "telescope: an" --max-tokens 10')
+    return command('run --chat "What is a telescope?"' if chats else 'run "A telescope is" --max-tokens 64')

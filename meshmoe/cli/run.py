@@ -14,6 +14,7 @@ from typing import Any
 
 import click
 
+from meshmoe.cli.advice import note_remote_nodes
 from meshmoe.cli.chat.conversation import Conversation
 from meshmoe.cli.chat.files import load_chat
 from meshmoe.cli.chat.input import stdin_errors
@@ -34,7 +35,8 @@ from meshmoe.cli.chat.models import (
 from meshmoe.cli.chat.output import Output, hint, warn
 from meshmoe.cli.client import FailoverClient
 from meshmoe.cli.options import FILE, REASONING, sampling_options, socket_option
-from meshmoe.cli.starting.terminal import can_ask, lacks_node
+from meshmoe.cli.starting.terminal import can_ask, is_watched, lacks_node
+from meshmoe.cli.starting.upgrades import warn_if_outdated
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import decode_text
 from meshmoe.core.system import system
@@ -136,6 +138,8 @@ def run(
         name = prompt if is_named else model
         with advising(_AS_ONE_PROMPT if words else AS_PROMPT):
             start_node(own_socket, None if is_default(name) else name)
+    elif own_socket is not None and is_watched():  # a script's prompts must not wait for a status
+        warn_if_outdated(own_socket)
     if words:
         model = _leading_model(client, str(prompt), model, own_socket)
         prompt = " ".join(words)
@@ -237,6 +241,7 @@ def _connect(nodes: tuple[str, ...]) -> Client:
     from meshmoe.client.answer import places_of  # httpx takes long to import
     from meshmoe.client.failover import Nodes
 
+    note_remote_nodes()
     addresses = [_address(one) for node in nodes for one in _listed(node)]
     client = Nodes(places_of(addresses, os.environ.get("MESHMOE_API_KEY")))
     click.get_current_context().call_on_close(client.close)

@@ -16,9 +16,9 @@ import click
 import trio
 from rich.console import Console
 
-from meshmoe.api.http.listeners import is_loopback_name
+from meshmoe.api.http.listeners import is_loopback_name, listen_http
 from meshmoe.api.http.page_address import former_api_port
-from meshmoe.cli.advice import socket_flag
+from meshmoe.cli.advice import command
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.logs import Log
 from meshmoe.cli.progress import (
@@ -30,7 +30,10 @@ from meshmoe.cli.progress import (
     wait_until_served,
     waiting,
 )
+from meshmoe.cli.starting.first_run import required_http
 from meshmoe.cli.starting.model_offers import first_model, suggest_after_joins
+from meshmoe.cli.starting.own_mesh import other_members
+from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import CheckpointError, ConfigError, JoinError, NotReadyError
 from meshmoe.core.messages import Endpoints
 from meshmoe.core.process.start_phases import describe_start, start_phase
@@ -132,7 +135,7 @@ async def _live_announced(
         gc.set_threshold(700, 10, 200)  # a full collection takes 0.2 s while thousands of experts load
         gc.enable()
     if beacon is not None and seeks_mesh and not settings.peers and settings.model is None:
-        found = await find_peer(beacon, console, member=known)
+        found = await _seek_mesh(beacon, console, settings, is_known=known)
         if found is not None:
             settings = dataclasses.replace(settings, peers=(found,))
     if seeks_mesh and not settings.peers and settings.model is None:
@@ -144,12 +147,12 @@ async def _live_announced(
     api_ended = trio.Event()
     owner = OwnerAccess(settings.state_dir)
 
-    async def api(*, task_status: trio.TaskStatus[ApiAddresses]) -> None:
+    async def api(http: tuple[str, int] | None, *, task_status: trio.TaskStatus[ApiAddresses]) -> None:
         with api_scope:
             await serve_api(
                 node,
                 settings.socket_path,
-                settings.http,
+                http,
                 api_key=settings.api_key,
                 origins=settings.cors_origins,
                 networks=settings.trusted_networks,
@@ -169,13 +172,13 @@ async def _live_announced(
 
     async def suggest() -> None:
         await announced.wait()
-        await suggest_after_joins(node.status, console, socket_flag(settings.socket_path))
+        await suggest_after_joins(node.status, console)
 
     announced = trio.Event()
     node = Node(settings, heard=beacon.members if beacon is not None else tuple, before_stop=stop_api)
     log.bind(generation=node.generation)
     async with trio.open_nursery() as nursery:
-        addresses: ApiAddresses = await nursery.start(api)
+        addresses: ApiAddresses = await nursery.start(api, _usable_http(settings))
         remove_note(settings.socket_path)
         # A bookmark must work without `meshmoe open`. But the API may have left a port to make way for Ollama.
         if (owner.has_browsers or sys.stderr.isatty()) and former_api_port(settings.state_dir) is None:
@@ -192,6 +195,22 @@ async def _live_announced(
             nursery.start_soon(stay_awake, lambda: node.status().peers)
         await node.run()
         nursery.cancel_scope.cancel()
+
+
+def _usable_http(settings: NodeSettings) -> tuple[str, int] | None:
+    """Return the API's address, or None if it is taken and the user has not chosen it."""
+    if settings.http is None or required_http(settings) is not None:
+        return settings.http
+    try:
+        listen_http(*settings.http).close()
+    except ConfigError:
+        logging.getLogger("meshmoe").warning(
+            "the API's port is closed, because another program, such as Ollama, has port %d: stop that program or "
+            "choose a port with `meshmoe settings set http 127.0.0.1:PORT`, and restart this node",
+            settings.http[1],
+        )
+        return None
+    return settings.http
 
 
 @contextmanager
@@ -259,7 +278,6 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
     console.print(
         f"[bold]{status.node}[/] serves [bold]{status.model.name}[/] on {node.settings.socket_path}", soft_wrap=True
     )
-    where = socket_flag(node.settings.socket_path)
     if http is not None:
         host = endpoints_now(Endpoints(http[0], http[1]), None).host  # a browser cannot open a wildcard address
         scheme = "http" if node.settings.tls is None else "https"
@@ -267,7 +285,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         console.print(f"  page: {url}/      API: {url}/v1", markup=False, soft_wrap=True)
     else:
         keep = f"`meshmoe settings set http {_USUAL_HTTP}` keeps that"
-        console.print(f"  web page: meshmoe open{where}", markup=False, soft_wrap=True)
+        console.print(f"  web page: {command('open')}", markup=False, soft_wrap=True)
         console.print(f"  API port: off; start with --http {_USUAL_HTTP} ({keep})", soft_wrap=True)
     console.print(
         f"  capacity for {status.part}s: {format_size(me.capacity_bytes)} of "
@@ -286,10 +304,10 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         example = first_request(status.model.name, chats=bool(node.tokenizer.chat_template))
     except NotReadyError:  # the mesh has switched again
         return
-    console.print(f"  try it: {example}{where}", markup=False, soft_wrap=True)
-    console.print(f"  check it: meshmoe status{where}", markup=False, soft_wrap=True)
+    console.print(f"  try it: {example}", markup=False, soft_wrap=True)
+    console.print(f"  check it: {command('status')}", markup=False, soft_wrap=True)
     if console.is_terminal and len(status.peers) == 1 and (hint := better_model(status.model.name, status)):
-        console.print(f"  {hint}{where}", markup=False, soft_wrap=True)
+        console.print(f"  {hint}", markup=False, soft_wrap=True)
 
 
 async def _reload_links_on_hangup(node: Node, topology: str, hangup: signal.Signals) -> None:
@@ -345,6 +363,19 @@ async def _wait_for_network(console: Console) -> bool:
         while not has_network():  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.5)
     return has_network()
+
+
+async def _seek_mesh(beacon: Beacon, console: Console, settings: NodeSettings, *, is_known: bool) -> Contact | None:
+    """Discover a node to join through. A node that has a mesh neither leaves it for another nor fails because of one.
+
+    ``is_known`` says whether the node has run before, with a key. If it was alone, only a user can ask for a change.
+    """
+    members = await trio.to_thread.run_sync(other_members, settings.state_dir)
+    if not members:
+        return None if is_known and not can_ask() else await find_peer(beacon, console, member=is_known)
+    with suppress(JoinError):  # there are several meshes
+        await find_peer(beacon, console, member=True)
+    return next((contact for contact in beacon.members() if contact.node in members), None)
 
 
 async def find_peer(beacon: Beacon, console: Console, *, member: bool) -> Contact | None:

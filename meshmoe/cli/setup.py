@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import click
 from click.shell_completion import get_completion_class
 
 from meshmoe import __version__
+from meshmoe.cli.starting.terminal import node_runs
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.files import default_socket_path, user_dir
 from meshmoe.core.system import system
+from meshmoe.core.system.base import LoginItem
 from meshmoe.node.paths import data_dir, shipped_folder
 
 _COMPLETIONS = {
@@ -20,6 +25,9 @@ _COMPLETIONS = {
     "fish": "fish/vendor_completions.d/meshmoe.fish",
     "zsh": "zsh/site-functions/_meshmoe",
 }
+
+_BOOTED_WITH_SYSTEMD = Path("/run/systemd/system")
+"""See sd_booted(3)."""
 
 
 @click.command()
@@ -39,47 +47,99 @@ def setup(context: click.Context, remove: bool = False) -> None:
       loginctl enable-linger                  start it at boot, before any login
     """
     share = data_dir().parent
-    item = system.login_item([sys.executable, "-m", "meshmoe", "join"])
-    if item is None:
-        files = {share / "systemd/user/meshmoe.service": unit_for(Path(sys.argv[0])).encode()}
-        advice = (
-            "next: start a node with `meshmoe join`, or run it as a service with "
-            "`systemctl --user daemon-reload && systemctl --user enable --now meshmoe`"
-        )
-    else:
-        files = {item.path: item.content}
-        advice = f"a node will start at every login until you run `meshmoe setup --remove`; {item.advice}"
+    item = _login_item({})
+    files = {item.path: item.content}
+    advice = item.advice
+    if system.name != "Linux":
+        advice = f"a node will start at every login until you run `meshmoe setup --remove`; {advice}"
+    if node_runs(default_socket_path()):
+        advice = f"first stop the running node with `meshmoe leave`; {advice}"
     if system.name != "Windows":  # which has neither these shells nor man
         files |= {share / place: text.encode() for place, text in _shell_files(context.find_root().command)}
     if remove:
-        _remove(files, has_systemd=item is None)
+        _remove(files, has_systemd=system.name == "Linux")
         return
     for path, content in files.items():
-        try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(content)
-        except OSError as error:
-            fix = "set $XDG_DATA_HOME to use another directory" if path.is_relative_to(share) else "fix its permissions"
-            raise ConfigError(f"{path} cannot be written: {error.strerror}: {fix}") from None
+        _write(path, content)
         click.echo(path)
     click.echo(advice, err=True)
+
+
+def starts_at_login() -> bool:
+    """Return whether a node of this user starts at login."""
+    with suppress(OSError, RuntimeError, ConfigError):  # a user without a home directory
+        return any(_unit_links()) if system.name == "Linux" else _login_item({}).path.exists()
+    return False
+
+
+def enable_at_login(variables: Mapping[str, str]) -> None:
+    """Have a node start at every later login, with some environment variables. This only writes files.
+
+    Raises:
+        ConfigError: They cannot be written, or this system does not read them.
+    """
+    try:
+        item = _login_item(variables)
+        _write(item.path, item.content)
+        if system.name != "Linux":
+            return
+        # This is all that `systemctl --user enable` does, and that needs a session which SSH and su may lack.
+        link = _units_dir() / "default.target.wants" / item.path.name
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.unlink(missing_ok=True)
+        system.link_file(link, item.path)
+    except (OSError, RuntimeError) as error:
+        raise ConfigError(f"the service cannot be enabled: {error}") from None
+    if not _BOOTED_WITH_SYSTEMD.is_dir():
+        raise ConfigError("systemd does not run here: add `meshmoe start` to what your session starts")
+
+
+def _login_item(variables: Mapping[str, str]) -> LoginItem:
+    """Return this system's file that starts a node. On Windows, a login has the user's variables anyway."""
+    assignments = [f"{name}={value}" for name, value in variables.items()]
+    prefix = ["/usr/bin/env", *assignments] if assignments and system.name == "macOS" else []
+    if (item := system.login_item([*prefix, sys.executable, "-m", "meshmoe", "join"])) is not None:
+        return item
+    lines = "".join(f"Environment={json.dumps(one, ensure_ascii=False)}\n".replace("%", "%%") for one in assignments)
+    unit = unit_for(Path(sys.argv[0])).replace("EnvironmentFile=", f"{lines}EnvironmentFile=", 1)
+    advice = "run a node as a service with `systemctl --user daemon-reload && systemctl --user enable --now meshmoe`"
+    return LoginItem(data_dir().parent / "systemd/user/meshmoe.service", os.fsencode(unit), advice)
+
+
+def _write(path: Path, content: bytes) -> None:
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+    except OSError as error:
+        is_shared = path.is_relative_to(data_dir().parent)
+        fix = "set $XDG_DATA_HOME to use another directory" if is_shared else "fix its permissions"
+        raise ConfigError(f"{path} cannot be written: {error.strerror}: {fix}") from None
+
+
+def _units_dir() -> Path:
+    return user_dir("config").parent / "systemd/user"
+
+
+def _unit_links() -> list[Path]:
+    """List the links with which ``systemctl --user enable`` refers to the unit."""
+    return list(_units_dir().glob("*.wants/meshmoe.service"))
 
 
 def _remove(files: Iterable[Path], *, has_systemd: bool) -> None:
     """Delete the files that exist, and the links with which ``systemctl --user enable`` refers to them."""
     paths = list(files)
     if has_systemd:
-        units = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "systemd/user"
         ours = {path.resolve() for path in paths}
-        paths = [link for link in units.glob("*.wants/meshmoe.service") if link.resolve() in ours] + paths
+        paths = [link for link in _unit_links() if link.resolve() in ours] + paths
     for path in filter(os.path.lexists, paths):
         try:
             path.unlink()
         except OSError as error:
             raise ConfigError(f"{path} cannot be deleted: {error.strerror}: fix its permissions") from None
         click.echo(path)
-    reload = ", and then run `systemctl --user daemon-reload`" if has_systemd else ""
-    click.echo(f"no node starts at login now; stop a running one with `meshmoe leave`{reload}", err=True)
+    stop = "; stop the running one with `meshmoe leave`" if node_runs(default_socket_path()) else ""
+    reload = "; run `systemctl --user daemon-reload`" if has_systemd else ""
+    click.echo(f"no node starts at login now{stop}{reload}", err=True)
 
 
 def _shell_files(program: click.Command) -> Iterator[tuple[str, str]]:

@@ -30,6 +30,14 @@ class ConfigError(MeshmoeError):
     kind = "invalid_request_error"
 
 
+class SocketInUseError(ConfigError):
+    """A node runs at the socket at which another one was to start. ``problem`` is the message without its advice."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"{problem}: give another with --socket")
+        self.problem = problem
+
+
 class CheckpointError(MeshmoeError):
     """The checkpoint is missing, damaged or unsupported."""
 

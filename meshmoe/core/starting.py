@@ -1,19 +1,26 @@
 """Lets commands distinguish a node that is still starting, for instance downloading its model, from no node at all.
 
-Until its socket exists, ``meshmoe join`` keeps a note beside it that says what it is doing.
+Until its socket exists, ``meshmoe join`` keeps a note beside it that says what it is doing. A node in the background
+keeps a second note until it stops in good order, because nobody would see it crash.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 
-from meshmoe.core.errors import NoNodeError
+from meshmoe.core.errors import NoNodeError, StartAgainError, cause
 from meshmoe.core.system import system
+
+LOG_VARIABLE = "MESHMOE_BACKGROUND_LOG"
+"""Tells a node that it runs in the background, and which file takes its output."""
+
+_TAIL_BYTES = 4096
 
 
 class _Note(msgspec.Struct):
@@ -22,6 +29,7 @@ class _Note(msgspec.Struct):
     pid: int
     started_s: float
     activity: str
+    log: str = ""
 
 
 @contextmanager
@@ -65,9 +73,67 @@ def no_node_error(socket_path: Path) -> NoNodeError:
     if (activity := starting_activity(socket_path)) is not None:
         doing = f" ({activity})" if activity else ""
         return NoNodeError(f"this machine's node is still starting{doing}: try again once it serves")
+    if (log := crash_log(socket_path)) is not None:
+        return NoNodeError(f"{describe_crash(log)}: start it again with `meshmoe start`")
     return NoNodeError(
         f"no node answers at {socket_path}: start one with `meshmoe join`, or name its socket with --socket"
     )
+
+
+@contextmanager
+def background_note(socket_path: Path) -> Iterator[None]:
+    """In a background node, keep a note that only an error or the death of the process leaves behind. Never fails."""
+    import psutil
+
+    remove_background_note(socket_path)
+    if log := os.environ.get(LOG_VARIABLE):
+        note = _Note(os.getpid(), psutil.Process().create_time(), "", log)
+        with suppress(OSError, UnicodeError):
+            _background_path_of(socket_path).write_bytes(msgspec.json.encode(note))
+    try:
+        yield
+    except BaseException as error:
+        if isinstance(cause(error), KeyboardInterrupt | StartAgainError):
+            remove_background_note(socket_path)
+        raise
+    remove_background_note(socket_path)
+
+
+def remove_background_note(socket_path: Path) -> None:
+    """Forget a background node, whose end has been orderly or has been reported."""
+    with suppress(OSError):
+        system.remove(_background_path_of(socket_path))
+
+
+def crash_log(socket_path: Path) -> Path | None:
+    """Return the log of the background node at a socket if that has crashed since the machine's boot."""
+    with suppress(OSError, msgspec.MsgspecError):
+        note = msgspec.json.decode(_background_path_of(socket_path).read_bytes(), type=_Note)
+        import psutil
+
+        if note.started_s > psutil.boot_time() and not _is_running(note):
+            return Path(note.log)
+    return None
+
+
+def describe_crash(log: Path) -> str:
+    """Say that the node has crashed, with the error at the end of its log if there is one."""
+    error = last_error(log)
+    how = f"has failed ({error})" if error else "has crashed or was killed, perhaps for lack of memory"
+    return f"this machine's node {how}; its log is {log}"
+
+
+def last_error(log: Path) -> str:
+    """Return the error with which a node's log ends, or an empty string."""
+    with suppress(OSError), log.open("rb") as file:
+        file.seek(max(0, log.stat().st_size - _TAIL_BYTES))
+        errors = re.findall("^(?:meshmoe|error): (.*)", file.read().decode(errors="replace"), re.MULTILINE)
+        return errors[-1].strip() if errors else ""
+    return ""
+
+
+def _background_path_of(socket_path: Path) -> Path:
+    return Path(f"{socket_path}.background")
 
 
 def _is_running(note: _Note) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 import trio
 import trio.testing
 
+from meshmoe import __version__
 from meshmoe.engine.generation import (
     FinishEvent,
     GenerationEvent,
@@ -143,7 +144,7 @@ class ScriptedService:
         return NodeStatus(
             node="a",
             generation=1,
-            software="0.1.0",
+            software=__version__,
             uptime_s=65.0,
             phase="serving",
             rss_bytes=400 << 20,

@@ -14,11 +14,13 @@ from pathlib import Path
 class Terminal:
     """A command that a person uses."""
 
-    def __init__(self, *arguments: str, **variables: str) -> None:
+    def __init__(self, *arguments: str, stdin: bytes | None = None, **variables: str) -> None:
         self._leader, follower = pty.openpty()
         termios.tcsetwinsize(follower, (24, 80))
         environment = {**os.environ, "TERM": "xterm", **variables}
         command = [sys.executable, "-m", "meshmoe.cli.main", *arguments]
+        if stdin is not None:
+            command = ["sh", "-c", 'printf %s "$0" | "$@"', stdin.decode(), *command]
         self.process = subprocess.Popen(command, env=environment, preexec_fn=partial(os.login_tty, follower))
         os.close(follower)
         self.shown = b""

@@ -143,6 +143,7 @@ MOVES_ON = {
     "OverloadedError": True,
     "PeerError": True,
     "RequestError": False,
+    "SocketInUseError": False,
     "StartAgainError": True,
     "UnknownModelError": True,
     "WireError": True,

@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from meshmoe.api.http.local_port import listening_port
-from meshmoe.core.errors import ConfigError
+from meshmoe.core.errors import ConfigError, SocketInUseError
 from meshmoe.core.files import check_length, decode_text, prepare_directory
 from meshmoe.core.local_socket import uses_port
 from meshmoe.core.system import system
@@ -106,7 +106,7 @@ def _clear(path: Path) -> None:
             ) from error
     else:
         pid = system.peer_pid(probe) or "unknown"
-        raise ConfigError(f"socket {path} is in use by a running node (pid {pid}): give another with --socket")
+        raise SocketInUseError(f"socket {path} is in use by a running node (pid {pid})")
     finally:
         probe.close()
     try:

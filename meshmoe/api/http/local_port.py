@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from meshmoe.core.errors import ConfigError
+from meshmoe.core.errors import ConfigError, SocketInUseError
 from meshmoe.core.local_socket import LOOPBACK, TOKEN_BYTES, LocalPort
 from meshmoe.core.system import system
 
@@ -58,7 +58,7 @@ def _clear(path: Path) -> None:
         system.lock(descriptor, wait=False)
     except BlockingIOError:
         pid = f" (pid {found.pid})" if found else ""
-        raise ConfigError(f"socket {path} is in use by a running node{pid}: give another with --socket") from None
+        raise SocketInUseError(f"socket {path} is in use by a running node{pid}") from None
     finally:
         os.close(descriptor)
     system.remove(path)

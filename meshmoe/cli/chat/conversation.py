@@ -10,6 +10,7 @@ from typing import Any
 import click
 import msgspec
 
+from meshmoe.cli.advice import command
 from meshmoe.cli.chat.files import SavedChat, load_chat, read_messages, save_chat, write_messages
 from meshmoe.cli.chat.input import inputs, parse_setting, request_fields, settable_options
 from meshmoe.cli.chat.models import Client, chosen_model, describe, introduce
@@ -184,7 +185,7 @@ class Conversation:
             lines.append(f"context: {tokens:,} tokens")
             lines.append(f"images: {'yes' if details.get('images') else 'no'}")
         lines += [f"default {name}: {value}" for name, value in details.get("sampling", {}).items()]
-        lines.append(f"more: meshmoe show {about['id']}")
+        lines.append("more: " + command(f"show {about['id']}"))
         click.echo(sanitized("\n".join(lines)), err=True)
 
     def _save(self, name: str) -> None:

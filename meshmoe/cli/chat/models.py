@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from meshmoe.cli.advice import is_in_mesh
 from meshmoe.cli.chat.output import hint
 from meshmoe.core.errors import ConfigError, NoNodeError, NotReadyError, RequestError, UnknownModelError
 from meshmoe.core.files import at_home
@@ -117,6 +118,8 @@ def require_model(client: Client, name: str, socket_path: Path | None, otherwise
         if (found := chosen_model(client, name) if may_be_name(name) else available_name(client, name)) is not None:
             return found
     except NoNodeError as error:
+        if is_in_mesh():  # its model is not to be replaced
+            raise
         raise NoNodeError(str(error).replace("`meshmoe join`", f"`meshmoe join --model {word}`")) from None
     from meshmoe.cli.starting.model_offers import (  # these are too slow to import for every prompt
         can_ask,

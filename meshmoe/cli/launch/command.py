@@ -24,6 +24,7 @@ from meshmoe.cli.launch.shells import command_line, posix_commands, powershell_c
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.page import new_link
 from meshmoe.cli.starting.terminal import can_ask, lacks_node
+from meshmoe.cli.starting.upgrades import warn_if_outdated
 from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
 from meshmoe.core.system import system
 from meshmoe.node.models.matching import is_default
@@ -70,6 +71,8 @@ def launch(
         from meshmoe.cli.starting.background import start_node
 
         start_node(socket_path, None if is_default(model) else model)
+    else:
+        warn_if_outdated(socket_path)
     if model is not None and can_ask():
         model = require_model(NodeClient(socket_path), model, socket_path, "Omit --model to use the mesh's")
     target = _find_target(NodeClient(socket_path), model, url, may_open_port=can_ask() and not only_print)

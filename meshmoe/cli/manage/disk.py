@@ -11,10 +11,12 @@ from typing import NamedTuple
 
 import click
 
+from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.files import chats_dir
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_admin import directory_bytes, folders, folders_bytes, remove, remove_packed
 from meshmoe.cli.options import socket_option
+from meshmoe.cli.starting.own_mesh import chosen_state_note
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import PACKED, settings_path, storage_dir, storage_note, user_dir
 from meshmoe.core.units import format_size
@@ -88,7 +90,7 @@ def disk(context: click.Context, clean: bool, erase: bool, yes: bool, socket_pat
         _clean(has_node=bool(_running_node(socket_path)))
     else:
         _show()
-        click.echo("`meshmoe rm MODEL` deletes a model, --clean the caches, and --erase everything")
+        click.echo(addressed("`meshmoe rm MODEL` deletes a model, --clean the caches, and --erase everything"))
 
 
 def _running_node(socket_path: Path | None) -> str:
@@ -192,6 +194,8 @@ def _erase(context: click.Context) -> None:
     directories = sorted(_own_directories(), reverse=True)
     with suppress(OSError):  # after the listing, which would write it again
         storage_note().unlink()
+    with suppress(OSError):
+        chosen_state_note().unlink()
     for directory in directories:
         with suppress(OSError):  # only empty directories go
             directory.rmdir()

@@ -16,6 +16,7 @@ from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.models import available_name, describe
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
+from meshmoe.cli.starting.upgrades import warn_of_version
 from meshmoe.cli.views.status_summary import Row, cell, table
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import require_intact_blob
@@ -223,7 +224,9 @@ def _unload(client: NodeClient, name: str) -> str:
 
 
 def _status(socket_path: Path) -> NodeStatus:
-    return msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+    status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+    warn_of_version(status.software)
+    return status
 
 
 def _print(rows: list[dict[str, str]]) -> None:

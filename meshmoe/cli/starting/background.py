@@ -15,22 +15,32 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import click
 import msgspec
 from rich.console import Console
 
-from meshmoe.cli.advice import socket_flag
+from meshmoe.cli.advice import addressed, command
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join import check_ports, join
 from meshmoe.cli.join_options import dry_run
 from meshmoe.cli.model_fetch import fetched
-from meshmoe.cli.options import MODEL_OR_NAME
+from meshmoe.cli.options import MODEL_OR_NAME, socket_option
 from meshmoe.cli.progress import Step, print_join_command, showing, steps
 from meshmoe.cli.settings.schema import checked_settings
+from meshmoe.cli.starting.first_run import offer_autostart, required_http
 from meshmoe.cli.starting.model_offers import confirm_download, first_model
-from meshmoe.cli.starting.terminal import is_listening
+from meshmoe.cli.starting.terminal import is_listening, node_runs
+from meshmoe.cli.starting.upgrades import warn_if_outdated
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import SETTINGS_VARIABLE, SOCKET_VARIABLE, at_home, prepare_directory
-from meshmoe.core.starting import starting_activity
+from meshmoe.core.starting import (
+    LOG_VARIABLE,
+    crash_log,
+    describe_crash,
+    last_error,
+    remove_background_note,
+    starting_activity,
+)
 from meshmoe.core.system import system
 from meshmoe.node.cluster.returning import is_returning, knows_members
 from meshmoe.node.paths import is_running, own_state
@@ -40,10 +50,36 @@ from meshmoe.node.status.schema import NodeStatus
 LOG_FILE = "node.log"
 """In the state directory: the output of the node that was last started in the background."""
 
+_EARLIER_LOG_FILE = "node.log.1"
+
+_CRASH_LOG_FILE = "crash.log"
+"""The log of the last node that has crashed, which later starts leave alone."""
+
 _POLL_S = 0.25
 
 _PATH_VARIABLES = (SETTINGS_VARIABLE, "HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "OLLAMA_MODELS", "SSL_CERT_FILE")
 """Variables that may name paths in the working directory, which the node does not keep."""
+
+_PLACE_VARIABLES = (
+    *("XDG_CONFIG_HOME", "XDG_STATE_HOME", "XDG_DATA_HOME", "XDG_CACHE_HOME", SOCKET_VARIABLE),
+    *_PATH_VARIABLES,
+)
+"""Variables without which a node at login would not find its mesh, its models or its users."""
+
+
+@click.command()
+@socket_option
+def start(socket_path: Path) -> None:
+    """Start this machine's node in the background, unless it runs already.
+
+    It takes its options from `meshmoe settings`, and runs until `meshmoe leave`. In a terminal, `meshmoe run` and
+    `meshmoe open` do this by themselves. `meshmoe join` runs a node in the foreground instead.
+    """
+    if is_listening(socket_path):
+        click.echo("this machine's node runs already", err=True)
+        warn_if_outdated(socket_path)
+    else:
+        start_node(socket_path)
 
 
 def start_node(socket_path: Path, name: str | None = None) -> None:
@@ -58,21 +94,28 @@ def start_node(socket_path: Path, name: str | None = None) -> None:
         MeshmoeError: The user has declined the download, that has failed, or the node does not start.
     """
     console = Console(stderr=True, highlight=False, soft_wrap=True)
-    settings, configured = dry_run(join, checked_settings(join.params) | {"socket_path": socket_path})
+    settings, configured = _settings_of(socket_path)
     model = None
-    if not _is_under_way(socket_path):
+    if not node_runs(socket_path):
         _require_free(settings)
         is_member = bool(settings.peers) or is_returning(settings) or knows_members(settings)
         if not is_member and (name is not None or not isinstance(configured, Path)):
             model = _obtain(name or configured, settings, console)
+        offer_autostart(settings, _absolute_variables(_PLACE_VARIABLES))
     with _only_starter(socket_path, console):
-        if _is_under_way(socket_path) and _wait_until_served(settings, None, console) is not None:
+        if node_runs(socket_path) and _wait_until_served(settings, None, console) is not None:
             return
         _start(settings, model, console)
 
 
-def _is_under_way(socket_path: Path) -> bool:
-    return starting_activity(socket_path) is not None or is_listening(socket_path)
+def _settings_of(socket_path: Path) -> tuple[NodeSettings, Path | str | None]:
+    """Return the settings that the node will have, and the model that they name."""
+    settings, model = dry_run(join, checked_settings(join.params) | {"socket_path": socket_path})
+    return settings, model
+
+
+def _absolute_variables(names: tuple[str, ...]) -> dict[str, str]:
+    return {name: str(at_home(os.environ[name]).absolute()) for name in names if os.environ.get(name)}
 
 
 def _require_free(settings: NodeSettings) -> None:
@@ -81,9 +124,9 @@ def _require_free(settings: NodeSettings) -> None:
         if is_running(settings.state_dir):
             with own_state(settings.state_dir, settings.socket_path):  # raises, and names that node
                 pass
-        check_ports(settings.http, settings.listen)
+        check_ports(required_http(settings), settings.listen)
     except ConfigError:
-        if not _is_under_way(settings.socket_path):  # or else another command has just been faster
+        if not node_runs(settings.socket_path):  # or else another command has just been faster
             raise
 
 
@@ -118,39 +161,50 @@ def _only_starter(socket_path: Path, console: Console) -> Iterator[None]:
 
 def _start(settings: NodeSettings, model: str | None, console: Console) -> None:
     log_path = settings.state_dir / LOG_FILE
+    _keep_last_log(settings.socket_path, log_path, console)
     # -P keeps modules in the working directory from being imported.
-    command = [sys.executable, "-P", "-m", "meshmoe", "join", "--log-format", "human"]
-    command += [] if model is None else ["--model", model]
-    environment = os.environ | {SOCKET_VARIABLE: str(settings.socket_path.absolute())}
-    environment |= {name: str(at_home(os.environ[name]).absolute()) for name in _PATH_VARIABLES if os.environ.get(name)}
+    words = [sys.executable, "-P", "-m", "meshmoe", "join", "--log-format", "human"]
+    words += [] if model is None else ["--model", model]
+    environment = os.environ | _absolute_variables(_PATH_VARIABLES)
+    environment |= {SOCKET_VARIABLE: str(settings.socket_path.absolute()), LOG_VARIABLE: str(log_path.absolute())}
     try:
         system.make_private_directory(settings.state_dir)
         with os.fdopen(system.open_to_write(log_path, 0o600), "wb") as log:  # it will have a join token
             log.truncate(0)
-            node = system.start_daemon(command, log, environment)
+            node = system.start_daemon(words, log, environment)
     except OSError as error:
         raise ConfigError(f"cannot start a node with the log {log_path}: {error.strerror}") from None
     try:
         status = _wait_until_served(settings, node, console)
+        if status is None:
+            ended = f"the node has ended (exit code {node.wait()}): see {log_path}"
+            failure = MeshmoeError(last_error(log_path) or ended)
+            failure.exit_code = max(1, node.wait())
+            raise failure
     except BaseException:
         node.kill()
         node.wait()
+        remove_background_note(settings.socket_path)
         raise
-    output = log_path.read_text("utf-8", "replace")
-    if status is None:
-        errors = re.findall("^meshmoe: (.*)", output, re.MULTILINE)
-        failure = MeshmoeError(
-            errors[-1] if errors else f"the node has ended (exit code {node.wait()}): see {log_path}"
-        )
-        failure.exit_code = max(1, node.wait())
-        raise failure
-    for warning in re.findall(r"^\S+ \S+ WARNING \S+: (.*)", output, re.MULTILINE):
-        console.print(f"warning: {warning}", style="yellow", markup=False)
-    where = socket_flag(settings.socket_path)
+    for warning in re.findall(r"^\S+ \S+ WARNING \S+: (.*)", log_path.read_text("utf-8", "replace"), re.MULTILINE):
+        console.print(f"warning: {addressed(warning)}", style="yellow", markup=False)
     console.print(f"This machine's node now runs in the background; its log is {log_path}", markup=False)
-    console.print(f"  stop it: meshmoe leave{where}", markup=False)
-    console.print(f"  web page: meshmoe open{where}", markup=False)
+    console.print(f"  stop it: {command('leave')}", markup=False)
+    console.print(f"  web page: {command('open')}", markup=False)
     print_join_command(console, status, settings)
+
+
+def _keep_last_log(socket_path: Path, log_path: Path, console: Console) -> None:
+    """Move the last node's log out of the way, and report it if that node has crashed."""
+    crashed = crash_log(socket_path)
+    if crashed is not None:
+        with suppress(OSError):
+            system.replace(crashed, crashed.with_name(_CRASH_LOG_FILE))
+            crashed = crashed.with_name(_CRASH_LOG_FILE)
+        console.print(f"warning: {describe_crash(crashed)}", style="yellow", markup=False)
+        remove_background_note(socket_path)
+    with suppress(OSError):  # there is none
+        system.replace(log_path, log_path.with_name(_EARLIER_LOG_FILE))
 
 
 def _wait_until_served(
@@ -163,7 +217,7 @@ def _wait_until_served(
     socket_path = settings.socket_path
     has_explained = False
     with showing(console) as show:
-        while _is_under_way(socket_path) if node is None else node.poll() is None:
+        while node_runs(socket_path) if node is None else node.poll() is None:
             try:
                 status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
             except NoNodeError:

@@ -40,9 +40,9 @@ def dropped_flags(context: click.Context, state: Path, node: str) -> list[str]:
     values = {key: _words(key, context.params[str(option.name)]) for key, option in options.items()}
     sources = {key: context.get_parameter_source(str(option.name)) for key, option in options.items()}
     given = {key for key, source in sources.items() if source is ParameterSource.COMMANDLINE}
-    before = _read(state)
-    if not (state / _FILE).exists() and not values["name"] and not values["state"]:
-        before = _last_name(node)
+    before = recorded_flags(state)
+    if not values["name"] and not values["state"]:
+        before = _last_name(state, values["socket"] if "socket" in given else None) or before
     with suppress(MeshmoeError):  # a node also runs on a read-only disk
         write_whole(state / _FILE, msgspec.json.encode({key: values[key] for key in given - set(_NOT_RECORDED)}))
     values["name"] = [node]
@@ -71,7 +71,8 @@ def _words(key: str, value: object) -> list[str]:
     return [text.encode(errors="replace").decode()]
 
 
-def _read(state: Path) -> _Flags:
+def recorded_flags(state: Path) -> _Flags:
+    """Return the flags of a node's last start."""
     with suppress(OSError, ValueError):
         return {
             key: words for key, words in msgspec.json.decode((state / _FILE).read_bytes(), type=_Flags).items() if words
@@ -79,11 +80,19 @@ def _read(state: Path) -> _Flags:
     return {}
 
 
-def _last_name(node: str) -> _Flags:
-    """Return the ``--name`` of this user's latest start. Without it, a node has another state directory and no mesh."""
-    with suppress(OSError, ValueError, KeyError):
-        states = [state for state in state_dirs() if (state / _FILE).exists() and state.name != node]
-        return {"name": _read(max(states, key=lambda state: (state / _FILE).stat().st_mtime))["name"]}
+def last_start_s(state: Path) -> float:
+    """Return the Unix time of a node's last start, or 0."""
+    with suppress(OSError):
+        return (state / _FILE).stat().st_mtime
+    return 0.0
+
+
+def _last_name(state: Path, socket: list[str] | None) -> _Flags:
+    """Return the ``--name`` of this user's latest start with this ``--socket``, if that had another state directory."""
+    with suppress(KeyError):
+        states = [one for one in state_dirs() if recorded_flags(one).get("socket") == socket]
+        latest = max(states, key=last_start_s, default=state)
+        return {} if latest == state else {"name": recorded_flags(latest)["name"]}
     return {}
 
 

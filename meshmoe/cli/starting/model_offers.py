@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import click
 from rich.console import Console
 
+from meshmoe.cli.advice import addressed, command
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.model_fetch import fetched
 from meshmoe.cli.options import MODEL_OR_NAME
@@ -108,7 +109,8 @@ def _choose(choices: dict[str, str]) -> tuple[str, Path | str]:
     while True:
         click.echo("Number, or any model's name [1]: ", err=True, nl=False)
         if not system.wait_readable(0, _ANSWER_S):
-            click.echo(f"\nNo answer, so it serves {names[-1]}. `meshmoe model use {names[0]}` switches.", err=True)
+            switch = addressed(f"`meshmoe model use {names[0]}` switches")
+            click.echo(f"\nNo answer, so it serves {names[-1]}. {switch}.", err=True)
             return names[-1], bundled_model_dir()
         line = sys.stdin.readline()
         if not line:
@@ -208,4 +210,4 @@ async def suggest_after_joins(read_status: Callable[[], NodeStatus], console: Co
         if model is not None and model not in named:
             named.add(model)
             console.print(f"a better model fits these {len(offers)} nodes ({model.download} to download):")
-            console.print(f"  meshmoe model use {model.name}{flags}", style="bold", markup=False)
+            console.print(f"  {command(f'model use {model.name}{flags}')}", style="bold", markup=False)

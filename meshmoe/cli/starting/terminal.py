@@ -7,6 +7,7 @@ from pathlib import Path
 
 from meshmoe.core import local_socket
 from meshmoe.core.files import check_length
+from meshmoe.core.starting import starting_activity
 from meshmoe.core.system import system
 
 _CONNECT_S_MAX = 5.0
@@ -14,14 +15,22 @@ _CONNECT_S_MAX = 5.0
 
 def can_ask() -> bool:
     """Return whether a user can see a question and answer it."""
-    return all(
-        stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)
-    ) and system.is_in_foreground(0)
+    return sys.stdin is not None and sys.stdin.isatty() and is_watched() and system.is_in_foreground(0)
+
+
+def is_watched() -> bool:
+    """Return whether a user has typed this command at a terminal, even if its input or its output is a pipe."""
+    return sys.stderr is not None and sys.stderr.isatty() and system.is_in_foreground(2)
 
 
 def lacks_node(socket_path: Path) -> bool:
     """Return whether a user at a terminal has no node at a socket. For scripts, a node is never started."""
-    return can_ask() and not is_listening(socket_path)
+    return is_watched() and not is_listening(socket_path)
+
+
+def node_runs(socket_path: Path) -> bool:
+    """Return whether a node serves at a socket, or is starting there. Raises as `is_listening`."""
+    return starting_activity(socket_path) is not None or is_listening(socket_path)
 
 
 def is_listening(socket_path: Path) -> bool:

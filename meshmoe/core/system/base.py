@@ -459,6 +459,11 @@ class System(ABC):
         self, command: Sequence[str], log: IO[bytes], environment: Mapping[str, str]
     ) -> subprocess.Popen[bytes]:
         """Start a process that outlives this one and its terminal, in a directory that is never unmounted."""
+        return self._start_detached(command, log, environment, 0)
+
+    def _start_detached(
+        self, command: Sequence[str], log: IO[bytes], environment: Mapping[str, str], windows_flags: int
+    ) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -467,11 +472,8 @@ class System(ABC):
             env=environment,
             cwd=Path.cwd().anchor,
             start_new_session=True,
-            creationflags=self._daemon_flags(),
+            creationflags=windows_flags,
         )
-
-    def _daemon_flags(self) -> int:
-        return 0
 
     @abstractmethod
     def prepare_child(self) -> None:

@@ -410,8 +410,14 @@ class Windows(System):
             win32.AssignProcessToJobObject(_job_of_children(), process)
         return child
 
-    def _daemon_flags(self) -> int:
-        return subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.CREATE_NO_WINDOW
+    def start_daemon(
+        self, command: Sequence[str], log: IO[bytes], environment: Mapping[str, str]
+    ) -> subprocess.Popen[bytes]:
+        flags = subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.CREATE_NO_WINDOW
+        # OpenSSH puts a session's processes into a job, which ends them at logout unless they break away.
+        with suppress(PermissionError):  # other jobs forbid that
+            return self._start_detached(command, log, environment, flags | subprocess.CREATE_BREAKAWAY_FROM_JOB)
+        return self._start_detached(command, log, environment, flags)
 
     def prepare_child(self) -> None:
         """Do nothing, because Windows cannot fork."""

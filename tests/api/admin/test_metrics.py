@@ -3,6 +3,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
+from meshmoe import __version__
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.node.status.groups import GroupsStatus, GroupStatus
 from meshmoe.node.status.schema import GpuStatus
@@ -46,7 +47,7 @@ def test_what_prometheus_reads(served: Served) -> None:
     assert samples["meshmoe_migrations_total", "given"] == 3
     assert samples["meshmoe_faults_total", "timeouts"] == 2
     assert samples["meshmoe_event_loop_late_seconds", ""] == 0.0015
-    assert samples["meshmoe_node_info", "edge-12m,a,0.1.0"] == 1
+    assert samples["meshmoe_node_info", f"edge-12m,a,{__version__}"] == 1
     assert "meshmoe_hit_ratio" not in {name for name, _ in samples}
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,8 @@ import trio
 from meshmoe.lab.local_mesh import open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.node.models.recommended import RECOMMENDED
+from meshmoe.node.paths import state_dir
+from meshmoe.node.settings import default_node_name
 from tests.cli.conftest import start
 from tests.cli.terminal import Terminal
 from tests.model.hub.hub_support import open_hub
@@ -28,7 +31,7 @@ SMALLEST = RECOMMENDED[0]
 
 @pytest.fixture
 def home(monkeypatch):
-    """A new user, whose only setting keeps the node off the network."""
+    """A new user, whose settings keep the node off the network, and who has declined a start at login."""
     with tempfile.TemporaryDirectory() as made:  # short, because it gets a socket
         for variable in ("HF_HOME", "MESHMOE_SOCKET", *(name for name in os.environ if name.startswith("XDG_"))):
             monkeypatch.delenv(variable, raising=False)
@@ -37,6 +40,9 @@ def home(monkeypatch):
         monkeypatch.setenv("MESHMOE_SOCKET", f"{made}/m.sock")
         monkeypatch.setenv("MESHMOE_SETTINGS", f"{made}/settings.toml")
         Path(made, "settings.toml").write_text('listen = "127.0.0.1:0"\n')
+        for name in (default_node_name(), "from-settings"):
+            state_dir(name).mkdir(parents=True)
+            (state_dir(name) / "first-run").touch()
         try:
             yield Path(made)
         finally:
@@ -150,6 +156,33 @@ def test_a_name_from_the_registry_survives_ctrl_c_a_wrong_digest_and_a_cut_conne
 
         assert prompt_tokens() == prompt_tokens("Be brief.") > prompt_tokens("e")
     leave(home)
+
+
+def test_a_first_run_sets_everything_up_and_a_crash_is_reported_and_loses_nothing(home):
+    state = state_dir(default_node_name())
+    (state / "first-run").unlink()
+    command = "run", "edge-12m", "Hello", "--max-tokens", "2"
+    first = Terminal(*command)
+    first.until(b"at every login, and open its API")
+    first.type(b"y\n")
+    assert first.end() == 0, first.shown
+    assert (home / ".config/systemd/user/default.target.wants/meshmoe.service").is_file()
+    assert httpx.get(re.search(rb"base URL (http://\S+);", first.shown)[1].decode() + "/models").status_code == 200
+    url, _, secret = output_of("open", "--print").strip().partition("/#secret=")
+    key = {"authorization": "Bearer " + httpx.post(f"{url}/mesh/session", json={"secret": secret}).json()["key"]}
+
+    log = (state / "node.log").read_text()
+    (node,) = nodes_of(home)
+    node.kill()
+    psutil.wait_procs([node], 5)
+    assert "has crashed or was killed" in output_of("status")
+    second = Terminal(*command, stdin=b"piped text")
+    assert second.end() == 0, second.shown
+    assert b"has crashed or was killed" in second.shown
+    assert (state / "crash.log").read_text().startswith(log)
+    assert httpx.get(f"{url}/v1/models", headers=key).status_code == 200  # a bookmark
+    leave(home)
+    assert "no node answers" in output_of("status")
 
 
 def test_launch_starts_a_node_and_gives_the_agent_a_key_for_its_private_port(home, tmp_path, monkeypatch):

@@ -70,7 +70,9 @@ def test_a_dropped_name_is_reported_although_the_state_directory_differs(start):
     start("--name", "attic", "--capacity", "60%")
     (warning,) = start()
     assert "`meshmoe settings set name attic`" in warning
-    assert start("--name", "second") == start() == []
+    assert start() == start("--name", "second", "--socket", "second.sock") == start() == []
+    start("--name", "attic")  # as after a clash of the usual name
+    assert start() == [warning]
 
 
 @pytest.mark.parametrize("content", [b"", b"[1]", b"\xff", b'{"gone": ["1"], "capacity": []}'])

@@ -205,7 +205,7 @@ def suggested(*statuses):
     return console.file.getvalue()
 
 
-def test_a_better_model_is_named_once_when_a_machine_joins():
+def test_a_better_model_is_named_once_when_a_machine_joins(served):
     assert suggested(mesh_of(13)) == ""
     assert suggested(mesh_of(13), mesh_of(13, 13), mesh_of(13), mesh_of(13, 13)) == (
         "a better model fits these 2 nodes (18.6 GB to download):\n  meshmoe model use gemma4:26b\n"

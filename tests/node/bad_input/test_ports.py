@@ -51,8 +51,8 @@ def test_busy_http_port(fails: Fails, models: Models) -> None:
 
 def test_socket_in_use(fails: Fails, models: Models, mesh: Mesh) -> None:
     line = fails("--model", models.good, "--socket", mesh.socket_path, code=2)
-    expected = f"socket {mesh.socket_path} is in use by a running node (pid {os.getpid()}): give another with --socket"
-    assert line == expected
+    assert line.startswith(f"socket {mesh.socket_path} is in use by a running node (pid {os.getpid()}): switch it ")
+    assert f"stop it with `meshmoe leave --socket {mesh.socket_path}`" in line
     with httpx.Client(
         transport=httpx.HTTPTransport(verify=NO_TLS, uds=str(mesh.socket_path)), base_url="http://node"
     ) as client:
