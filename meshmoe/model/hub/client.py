@@ -5,7 +5,8 @@ Here the requests of all threads wait as long as the hub asks, so that a downloa
 
 A hub redirects a file's URL to a signed one that soon expires. That URL is looked up once per file, and again when it
 is rejected. A server without range support would send the whole file, which is detected from the response headers
-before any of the body is read.
+before any of the body is read. A response of another size than the requested one, such as a proxy's sign-in page, is
+never written, and counts as a failed attempt.
 
 After a 429 or 5xx response, retries go on for up to an hour if the hub names a time, and otherwise for five minutes.
 The timeout for a silent hub, such as a cache that must first get the file itself, is 30 s and doubles with each
@@ -75,6 +76,9 @@ Each attempt waits twice as long as the previous one, up to this limit.
 
 RANGE_BYTES_MAX = 10 << 30
 """The largest range per request. The servers behind hubs send at most 50 GB in one response."""
+
+_PAGE_BYTES_MAX = 1 << 20
+"""So much of a response that does not state its length is held back, in case it turns out to be an error page."""
 
 _SPACE_ADVICE = (
     ": free some space and run the command again to resume, or delete the download with `meshmoe model rm NAME`"
@@ -231,6 +235,16 @@ def translate_errors(name: str) -> Iterator[None]:
         raise CheckpointError(f"{name} cannot be fetched: {error.strerror or error}{advice}") from None
 
 
+class _WrongResponseError(CheckpointError):
+    """The server, or a proxy, has answered with something other than the requested bytes."""
+
+    def __init__(self, name: str, file: str, what: str) -> None:
+        super().__init__(
+            f"{name}: asked for {file}, the server sent {what}: check whether your network or proxy needs a sign-in, "
+            "and run the command again to resume"
+        )
+
+
 @dataclass(frozen=True)
 class _Source:
     url: str
@@ -243,6 +257,7 @@ class RangeReader:
 
     Attributes:
         copies: Local files with the content of the hub's, or its beginning. `read_into` uses them where it can.
+        listed_bytes: The sizes of files according to the hub's listing. A response that contradicts one is refused.
     """
 
     def __init__(
@@ -260,6 +275,7 @@ class RangeReader:
         self.name = name
         self.commit = commit
         self.copies: dict[str, Path] = {}
+        self.listed_bytes: dict[str, int] = {}
         self._stop = stop or threading.Event()
         self._sources: dict[str, _Source] = {}
         self._lock = threading.Lock()
@@ -286,14 +302,13 @@ class RangeReader:
         def read(source: _Source) -> None:
             nonlocal done
             with self._open(file, source, offset_bytes + done, offset_bytes + len(out)) as answer:
-                if not answer.headers.get("Content-Range"):
+                if _is_whole(answer):
+                    next(self._content(file, answer, source.size_bytes), None)  # raises if it is only a page
                     raise CheckpointError(
                         f"{self.name}: the server of {file} sends whole files only, no parts: fetch the whole model "
                         "(without --part, --capacity, --profile, --trunk-only)"
                     )
-                for chunk in answer.iter_raw():
-                    if done + len(chunk) > len(out):
-                        raise CheckpointError(f"{self.name}: the server sent more of {file} than it was asked for")
+                for chunk in self._content(file, answer, len(out) - done):
                     out[done : done + len(chunk)] = chunk
                     done += len(chunk)
 
@@ -301,34 +316,40 @@ class RangeReader:
 
     def append_to(
         self, out: BinaryIO, file: str, advance: Callable[[int], None], until_bytes: int | None = None
-    ) -> None:
-        """Append the rest of a file to a partial download.
+    ) -> int:
+        """Append the rest of a file to a partial download, which never shrinks.
 
         Args:
             out: The partial download, open for appending.
             file: The file's path on the hub.
-            advance: Receives the size of each chunk, or a negative number if the download has to start over.
+            advance: Receives the size of each chunk.
             until_bytes: Where to stop. None for the end of the file.
 
+        Returns:
+            The offset from which the last response has supplied the bytes, or 0 if there was none.
+
         Raises:
-            As `read_into`, except that a server without range support causes a restart instead of an error.
+            As `read_into`, except that a server without range support is no error: its first bytes are skipped.
         """
+        last_begin = 0
 
         def end(source: _Source) -> int:
             return source.size_bytes if until_bytes is None else min(source.size_bytes, until_bytes)
 
         def read(source: _Source) -> None:
-            there = out.tell()
-            with self._open(file, source, there, min(end(source), there + RANGE_BYTES_MAX)) as answer:
-                if there and not answer.headers.get("Content-Range"):
-                    out.truncate(0)
-                    out.seek(0)
-                    advance(-there)
-                for chunk in answer.iter_raw():
-                    out.write(chunk)
-                    advance(len(chunk))
+            nonlocal last_begin
+            begin = last_begin = out.tell()
+            stop = min(end(source), begin + RANGE_BYTES_MAX)
+            with self._open(file, source, begin, stop) as answer:
+                known_bytes = begin if _is_whole(answer) else 0
+                for chunk in self._content(file, answer, source.size_bytes if _is_whole(answer) else stop - begin):
+                    if new := chunk[known_bytes:]:
+                        out.write(new)
+                        advance(len(new))
+                    known_bytes = max(0, known_bytes - len(chunk))
 
         self._persist(file, lambda source: end(source) - out.tell(), read)
+        return last_begin
 
     def _persist(self, file: str, missing: Callable[[_Source], int], read: Callable[[_Source], None]) -> None:
         """Read until nothing is missing, retrying after broken connections and expired URLs."""
@@ -344,19 +365,20 @@ class RangeReader:
                     return
                 read(source)
                 if missing(source) == before:
-                    raise CheckpointError(f"{self.name}: {file} is shorter than the hub reports")
+                    raise _WrongResponseError(self.name, file, "none of the missing bytes")
                 failures = 0
             except httpx2.TransportError:
                 failures = 1 if source is not None and missing(source) < before else failures + 1
                 if failures == _TRIES_MAX:
                     raise
-            except httpx2.HTTPStatusError as error:
+            except (httpx2.HTTPStatusError, _WrongResponseError) as error:
                 failures += 1
-                if error.response.status_code not in STALE or failures == _TRIES_MAX:
+                is_final = isinstance(error, httpx2.HTTPStatusError) and error.response.status_code not in STALE
+                if is_final or failures == _TRIES_MAX:
                     raise
                 with self._lock:  # unless another thread has looked it up again meanwhile
                     if self._sources.get(file) is source:
-                        del self._sources[file]
+                        self._sources.pop(file, None)
 
     @contextmanager
     def _open(self, file: str, source: _Source, begin: int, end: int) -> Iterator[httpx2.Response]:
@@ -368,10 +390,31 @@ class RangeReader:
         with get_session().stream("GET", source.location, headers=headers, timeout=_TIMEOUT_S) as answer:
             answer.raise_for_status()
             reported = answer.headers.get("Content-Range", "")
-            whole = answer.status_code == httpx2.codes.OK and not reported
-            if not whole and reported != f"bytes {begin}-{end - 1}/{source.size_bytes}":
-                raise CheckpointError(f"{self.name}: asked for {file}, the server sent {reported[:80]!r} of it")
+            if not _is_whole(answer) and reported != f"bytes {begin}-{end - 1}/{source.size_bytes}":
+                raise _WrongResponseError(self.name, file, f"the range {reported[:80]!r}")
+            wanted_bytes = str(source.size_bytes if _is_whole(answer) else end - begin)
+            if (stated_bytes := answer.headers.get("Content-Length", wanted_bytes)) != wanted_bytes:
+                raise _WrongResponseError(self.name, file, f"{stated_bytes[:20]} bytes instead of {wanted_bytes}")
+            if (encoding := answer.headers.get("Content-Encoding", "identity")) != "identity":
+                raise _WrongResponseError(self.name, file, f"data in the encoding {encoding[:20]!r}")
             yield answer
+
+    def _content(self, file: str, answer: httpx2.Response, size_bytes: int) -> Iterator[bytes]:
+        """Yield the chunks of a response that should have ``size_bytes``. It may break off, but not within a page."""
+        held_bytes_max = 0 if "Content-Length" in answer.headers else _PAGE_BYTES_MAX
+        held = []
+        done_bytes = 0
+        for chunk in answer.iter_raw():
+            done_bytes += len(chunk)
+            if done_bytes > size_bytes:
+                raise _WrongResponseError(self.name, file, f"more than {size_bytes} bytes")
+            held.append(chunk)
+            if done_bytes > held_bytes_max:
+                yield from held
+                held = []
+        if held and done_bytes < size_bytes:
+            raise _WrongResponseError(self.name, file, f"{done_bytes} bytes instead of {size_bytes}")
+        yield from held
 
     def _source(self, file: str) -> _Source:
         if file in self._locations:
@@ -383,8 +426,15 @@ class RangeReader:
             url = hf_hub_url(self.name, file, revision=self.commit)
             metadata = get_hf_file_metadata(url)
             if metadata.size is None:
-                raise CheckpointError(f"{self.name}: the hub does not report the size of {file}")
+                raise _WrongResponseError(self.name, file, "no size")
+            if (listed_bytes := self.listed_bytes.get(file)) and metadata.size != listed_bytes:
+                raise _WrongResponseError(self.name, file, f"a size of {metadata.size} bytes instead of {listed_bytes}")
             known = _Source(url, metadata.location, metadata.size)
             with self._lock:
                 self._sources[file] = known
         return known
+
+
+def _is_whole(answer: httpx2.Response) -> bool:
+    """Return whether a response to a range request claims to be the whole file."""
+    return answer.status_code == httpx2.codes.OK and not answer.headers.get("Content-Range")

@@ -112,6 +112,7 @@ def look_up(name: str, revision: str | None, directory: Path, stock: Stock | Non
             for file in info.siblings or ()
         }
         reader = RangeReader(str(info.id), str(info.sha))
+        reader.listed_bytes = {file.name: file.size_bytes for file in files.values()}
         stock = stock or Stock()
         ownership.adopt(directory, wanted)
         if wanted.tag or not (_is_safetensors(files) or is_pickled(files)):
@@ -442,7 +443,7 @@ def _check_gguf_heads(
 ) -> None:
     """Download the headers of a GGUF model, and refuse it if they show that it is not supported."""
     parts = {file: _part(file, work, reader.commit) for file in model.files if file in missing}
-    resumed = [part for part in parts.values() if part.exists()]
+    resumed = {file: part for file, part in parts.items() if part.exists()}
     for file, part in parts.items():
         with part.open("ab") as out:
             reader.append_to(out, file.name, advance, remote.HEAD_BYTES)
@@ -453,9 +454,17 @@ def _check_gguf_heads(
         if not resumed:
             raise
         _open_heads(model, model.reader(), work)
-        for part in resumed:  # the hub's headers are good, so a power cut has damaged ours
-            advance(-part.stat().st_size)
-            system.remove(part)
+        for file, part in resumed.items():
+            if not _begins_as_on_hub(model.reader(), file, part):  # a power cut has damaged it
+                advance(-part.stat().st_size)
+                system.remove(part)
+
+
+def _begins_as_on_hub(reader: RangeReader, file: HubFile, part: Path) -> bool:
+    head = bytearray(min(remote.HEAD_BYTES, file.size_bytes))
+    reader.read_into(file.name, 0, memoryview(head))
+    with part.open("rb") as ours:
+        return ours.read(len(head)) == head
 
 
 def _open_heads(model: HubModel, reader: RangeReader, work: Path) -> None:
@@ -470,11 +479,26 @@ def fetch_one(
     """Download one file, resuming an earlier attempt. It gets its name only once it is verified and synced.
 
     ``advance`` receives the newly downloaded bytes, not those that were already on disk.
+
+    If the digest is wrong, the last response is requested again. Only if that has the same bytes must the damage be in
+    the rest, which is then deleted too.
     """
     part = _part(file, directory, reader.commit)
     with _Growing(part) as out:
-        reader.append_to(out, file.name, advance)
-        digest = ownership.file_digest(part, file.digest) if len(file.digest) == 40 else out.sha256.hexdigest()
+        last_begin = reader.append_to(out, file.name, advance)
+        digest = out.digest_like(file.digest)
+        if file.digest not in ("", digest) and last_begin:
+            first_digest = digest
+            advance(last_begin - out.tell())
+            out.truncate(last_begin)
+            reader.append_to(out, file.name, advance)
+            digest = out.digest_like(file.digest)
+            if digest not in (file.digest, first_digest):
+                out.truncate(last_begin)
+                raise CheckpointError(
+                    f"{reader.name}: the end of {file.name} arrived damaged twice: check your proxy, and run the "
+                    "command again to resume"
+                )
         if file.digest not in ("", digest):
             part.unlink()
             raise CheckpointError(
@@ -489,8 +513,16 @@ class _Growing(io.FileIO):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, "a+")
+        self._path = path
+        self._hash_all()
+
+    def _hash_all(self) -> None:
         self.seek(0)
         self.sha256 = hashlib.file_digest(self, "sha256")
+
+    def digest_like(self, other: str) -> str:
+        """Return the digest so far: git's SHA-1 if ``other`` is one, and otherwise the SHA-256."""
+        return ownership.file_digest(self._path, other) if len(other) == 40 else self.sha256.hexdigest()
 
     def write(self, data: Any) -> int:
         """Append all of the data. A nearly full disk accepts only a part, and may have space again a moment later."""
@@ -502,9 +534,10 @@ class _Growing(io.FileIO):
         return len(data)
 
     def truncate(self, size: int | None = None) -> int:
-        """Start over. Callers only ever truncate to zero."""
-        self.sha256 = hashlib.sha256()
-        return super().truncate(size)
+        """Cut the file, and continue from its new end."""
+        size_bytes = super().truncate(size)
+        self._hash_all()
+        return size_bytes
 
 
 def _part(file: HubFile, directory: Path, commit: str) -> Path:

@@ -114,7 +114,9 @@ class HubModel:
 
     def reader(self, stop: threading.Event | None = None) -> RangeReader:
         """Return a reader of its files."""
-        return RangeReader(self.name, self.commit, stop, self.locations)
+        reader = RangeReader(self.name, self.commit, stop, self.locations)
+        reader.listed_bytes = {file.name: file.size_bytes for file in self.all_files}
+        return reader
 
     @property
     def size_bytes(self) -> int:

@@ -317,10 +317,10 @@ def test_no_answer_is_longer_than_what_hubs_send_at_once(
     assert hub.gets(LARGE) == [f"bytes={a * mib}-{b * mib - 1}" for a, b in ((0, 5), (5, 10), (10, 12))]
 
 
-def test_a_server_without_ranges_begins_again(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_without_ranges_supplies_the_rest(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     in_this_process(hub, monkeypatch)
     hub.knows_ranges = False
-    (tmp_path / "file").write_bytes(b"what was there")
+    (tmp_path / "file").write_bytes((hub.directory / LARGE).read_bytes()[:14])
     told: list[int] = []
     with (tmp_path / "file").open("ab") as out:
         RangeReader(REPO, COMMIT).append_to(out, LARGE, told.append)

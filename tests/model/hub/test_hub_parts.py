@@ -259,7 +259,8 @@ def test_a_server_that_sends_other_bytes_than_asked_for_is_refused(hub: Hub, mon
     reader = RangeReader(REPO, COMMIT)
     name = sorted(hub.directory.glob("*.safetensors"))[0].name
     url = f"{hub.url}/{REPO}/resolve/{COMMIT}/{name}"
-    reader._sources[name] = client_module._Source(url, url, 7)
+    monkeypatch.setattr(client_module, "PAUSE_S", 0.001)
+    monkeypatch.setattr(reader, "_source", lambda _: client_module._Source(url, url, 7))
     with pytest.raises(CheckpointError, match="the server sent"):
         reader.read_into(name, 0, memoryview(bytearray(4)))
 
