@@ -57,7 +57,7 @@ from meshmoe.api.pulling import pull as pull
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, model_of, respond
 from meshmoe.api.tools.model_formats import MessageReader, Part
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
-from meshmoe.model.chat_formats.modelfile import REPEAT_LAST_N_DEFAULT
+from meshmoe.model.chat_formats.modelfile import REPEAT_LAST_N_DEFAULT, is_base_model
 from meshmoe.node.served_model import ServedModel
 
 _NANOSECONDS = 1_000_000_000
@@ -152,8 +152,8 @@ async def generate(request: Request) -> ASGIApp:
     # Ollama's own clients send every field in every request, so their empty suffix comes with an empty template.
     is_chat = body.template is not None or body.system or body.images or body.context or body.format
     at_end_of_file = body.suffix == "" and not is_chat and can_infill(service.tokenizer)
-    is_base_model = not service.tokenizer.chat_template and not model_messages(service)
-    if body.prompt and (body.raw or at_end_of_file or is_base_model):
+    is_bare = is_base_model(service.tokenizer) and not model_messages(service) and not body.images
+    if body.prompt and (body.raw or at_end_of_file or is_bare):
         is_verbatim = body.raw or at_end_of_file or body.context
         default = "" if is_verbatim else system_prompt_of(request, service)
         instructions = str(without_billing_line(body.system or default))

@@ -114,7 +114,8 @@ class Checkpoint(WeightSource):
         """
         finish_commit(directory)
         if not has_safetensors(directory) and (gguf := find_gguf(directory)):
-            return cls._open_gguf(GgufFiles(gguf, vocabulary=False), cache_dir)
+            with (shards := GgufFiles(gguf, vocabulary=False)).offering_replacement():
+                return cls._open_gguf(shards, cache_dir)
         require_generator(kind_of_directory(directory), directory)
         if not directory.is_dir():
             require_intact_blob(directory)

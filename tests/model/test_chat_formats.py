@@ -6,16 +6,19 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage
+from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool
 from meshmoe.api.prompt.chat_template import render_chat
+from meshmoe.api.prompt.request_body import decode_body
+from meshmoe.api.tools.model_formats import tool_format_of
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.lab.models.tiny import byte_tokenizer
 from meshmoe.model.chat_formats import format_of, own_template
-from meshmoe.model.chat_formats.modelfile import apply_template, messages_of, sampling_of, stops_of
+from meshmoe.model.chat_formats.modelfile import apply_template, is_base_model, messages_of, sampling_of, stops_of
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.hub.ollama import Modelfile, read_modelfile
 from meshmoe.model.tokenizer import load_tokenizer
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
+from tests.model.ollama import library_templates as go
 from tests.model.ollama.templates import GEMMA_3, SYNTAX
 
 FIXTURES = Path(__file__).with_name("gguf_fixtures")
@@ -63,8 +66,12 @@ def test_a_transcript_for_a_model_with_chat_tokens_comes_with_one_warning(caplog
         ("{{ .System }}\n {{- if .Prompt }}Q: {{ .Prompt }}{{ end -}}\n A: {{ .Response }}.", "SQ: aA: b.Q: cA: "),
         ('{% " {{ .Prompt }}{{ if .Response }}{{ .Response }}{{ else }}?{{ end }}', '{% " S\n\nab{% " c'),
         (SYNTAX, 'S\r\n{{"}}\u3000a\u00a0.Response:b\r\n{{"}}\u3000c\u00a0.Response:'),
-        ("{{ range .Tools }}<start_of_turn>{{ end }}", GEMMA_PROMPT),
-        ("{{ range .Messages }}{{ .Thinking }}<end_of_turn>{{ end }}", GEMMA_PROMPT),
+        ("{{ html .Prompt }}<start_of_turn>", GEMMA_PROMPT),
+        ("{{ range .Messages }}{{ .Unknown }}<end_of_turn>{{ end }}", GEMMA_PROMPT),
+        (
+            '{{ range .Messages }}{{ with eq .Role "user" }}{{ . }}{{ else }}{{ .Content }}{{ end }}{{ end }}',
+            "Struebtrue",
+        ),
         ("{{ .Prompt }}", "S\n\nUser: a\nAssistant: b\nUser: c\nAssistant:"),
     ],
 )
@@ -113,7 +120,7 @@ def test_a_template_without_tools_loses_neither_their_results_nor_the_question(t
 
 
 def test_our_template_gets_the_messages_as_the_go_template_that_it_replaces_would(caplog):
-    tokenizer = following("{{ .System }}{{ .Tools }}<start_of_turn>")
+    tokenizer = following("{{ .System }}{{ html .Tools }}<start_of_turn>")
     assert "m:1 cannot be translated, so its chats get meshmoe's gemma template" in caplog.text
     chat = [("user", "a"), ("user", "b"), ("assistant", "c"), ("system", "S"), ("user", "d")]
     assert prompt_of(tokenizer, chat) == prompt_of(
@@ -125,7 +132,7 @@ def test_our_template_gets_the_messages_as_the_go_template_that_it_replaces_woul
     ("tokens", "layers"),
     [
         ([], {"renderer": "new", "template": "{{ .Prompt }}"}),
-        (GEMMA, {"template": "{{ range .Messages }}### {{ .ToolCalls }}{{ end }}"}),
+        (GEMMA, {"template": "{{ range .Messages }}### {{ .Unknown }}{{ end }}"}),
         ([], {"template": "{{ range .Messages }}{{ $unknown }}{{ end }}"}),
         ([], {"template": "{{ range .Messages }}{{ (.Content }}{{ end }}"}),
         ([], {"template": "{{ range .Messages }}{{ .Content.__class__ }}{{ end }}"}),
@@ -140,6 +147,80 @@ def test_a_format_that_cannot_be_written_is_refused(tokens, layers):
     apply_template(Modelfile("m:1", **layers), tokenizer)
     with pytest.raises(RequestError, match=r"Ollama formats the chats of m:1 .* `meshmoe pull"):
         prompt_of(tokenizer)
+
+
+def test_a_go_template_writes_tools_as_json_and_knows_the_date():
+    template = "{{ yesterdayDate }} {{ range .Tools }}{{ . }} {{ .Function }}{{ end }}{{ range .Messages }}{{ end }}"
+    parameters = {"properties": {"b": {"description": "<", "type": ["string"]}, "a": True}, "type": "object"}
+    request = {"messages": [{"role": "user", "content": "a"}], "meshmoe": {"date": "2026-03-01"}}
+    request["tools"] = [{"type": "function", "function": {"name": "f", "parameters": parameters}}]
+    function = '{"name":"f","description":"","parameters":{"type":"object","properties":{"a":{},"b":{"type":"string",'
+    function += '"description":"\\u003c"}}}}'
+    text = render_chat(following(template), decode_body(json.dumps(request).encode(), ChatBody)).text
+    assert text.endswith(f'2026-02-28 {{"type":"function","function":{function}}} {function}')
+
+
+def with_both(files_template, **layers):
+    tokenizer = tokenizer_with(["<｜User｜>", "<｜Assistant｜>"])
+    tokenizer.chat_template = files_template
+    apply_template(Modelfile("m:1", **layers), tokenizer)
+    return tokenizer
+
+
+@pytest.mark.parametrize(
+    ("in_file", "layers", "without_tools", "with_tools"),
+    [
+        ("", {"template": go.QWEN_2}, "Ollama", "Ollama"),
+        ("tools", {"template": go.QWEN_2}, "Ollama", "Ollama"),
+        ("tools enable_thinking", {"template": go.QWEN_2}, "file", "file"),
+        ("tools enable_thinking", {"template": go.QWEN_3}, "Ollama", "Ollama"),
+        ("tools </think>", {"template": go.DEEPSEEK_R1}, "Ollama", "file"),
+        ("tool_calls <｜tool▁calls▁begin｜> </think>", {"template": go.DEEPSEEK_R1}, "Ollama", "Ollama"),
+        ("tools", {"template": "{{ html .Prompt }}"}, "file", "file"),
+        ("tools", {"template": go.BASE_CODER}, "file", "file"),
+        ("tools enable_thinking", {"renderer": "qwen3.5"}, "Ollama", "Ollama"),
+        ("tools", {"renderer": "new"}, "file", "file"),
+    ],
+)
+def test_ollamas_format_wins_unless_the_files_template_can_do_more(in_file, layers, without_tools, with_tools):
+    tokenizer = with_both(f"{{# {in_file} #}}FILE {{{{ messages }}}}", **layers)
+    for wanted, tools in ((without_tools, None), (with_tools, [Tool(FunctionTool("probe"))])):
+        prompt = prompt_of(tokenizer, tools=tools)
+        assert prompt.startswith("FILE") == (wanted == "file")
+        assert wanted == "file" or ("probe" in prompt) == bool(tools)
+
+
+def test_deepseek_r1_skips_its_reasoning_on_request_and_forgets_the_old():
+    tokenizer = with_both("{{ messages }}</think>", template=go.DEEPSEEK_R1)
+    chat = [("user", "a"), ("assistant", "<think>\nHm.\n</think>\n\nb"), ("user", "c")]
+    prompt = "<｜User｜>a<｜Assistant｜>b<｜end▁of▁sentence｜><｜User｜>c<｜Assistant｜>"
+    assert prompt_of(tokenizer, chat) == prompt
+    assert prompt_of(tokenizer, chat, reasoning_effort="none") == f"{prompt}<think>\n\n</think>\n\n"
+
+
+@pytest.mark.parametrize("inherited", [None, "{{ messages }}{{ tools }}"])
+def test_a_template_that_writes_only_the_prompt_makes_a_base_model(inherited):
+    templates = {go.BASE_CODER: True, "{{- .Prompt }}": True, go.CODER: False, "Q: {{ .Prompt }}": False}
+    assert {template: is_base_model(with_both(inherited, template=template)) for template in templates} == templates
+
+
+@pytest.mark.parametrize(
+    ("layers", "call"),
+    [
+        ({"template": go.LLAMA_3}, '{"name": "NAME", "parameters": '),
+        ({"template": go.QWEN_3}, '<tool_call>\n{"name": "NAME", "arguments": '),
+        ({"template": go.MISTRAL}, '{"name": "NAME", "arguments": '),
+        ({"template": go.MINISTRAL}, "[TOOL_CALLS]NAME[ARGS]"),
+        ({"template": go.HARMONY}, "<|channel|>commentary to=functions.NAME <|constrain|>json<|message|>"),
+        ({"renderer": "qwen3.5"}, "<tool_call>\n<function=NAME>\n"),
+        ({"renderer": "qwen3-coder"}, "<tool_call>\n<function=NAME>\n"),
+        ({"renderer": "qwen3-vl-instruct"}, '<tool_call>\n{"name": "NAME", "arguments": '),
+        ({"renderer": "glm-4.7"}, "<tool_call>NAME"),
+        ({"renderer": "lfm2"}, "NAME("),
+    ],
+)
+def test_the_syntax_of_calls_is_recognized_in_a_translated_template(layers, call):
+    assert tool_format_of(with_both(None, **layers)).call[0] == call
 
 
 def test_stop_strings_count_unless_the_file_has_its_own_template():
@@ -178,10 +259,3 @@ def test_the_layers_of_a_manifest_are_read_and_damage_is_named(tmp_path):
     (tmp_path / "blobs" / layers[0]["digest"].replace(":", "-")).unlink()
     with pytest.raises(CheckpointError, match="ollama pull m:1"):
         read_modelfile("m:1", tmp_path / "blobs/weights")
-
-
-def test_ollamas_own_architectures_name_a_file_that_works(tmp_path):
-    metadata, tensors = read_gguf(FIXTURES / "gpt-oss-MXFP4.gguf")
-    metadata = {key.replace("gpt-oss", "gptoss"): value for key, value in metadata.items()}
-    with pytest.raises(CheckpointError, match="meshmoe pull ggml-org/gpt-oss"):
-        Checkpoint.open(rewrite_gguf(tmp_path / "a.gguf", metadata | {"general.architecture": "gptoss"}, tensors))

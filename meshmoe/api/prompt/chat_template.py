@@ -58,6 +58,9 @@ _ROLES = {
 _TRANSCRIPT_STOPS = ("\nUser:",)
 """Added to the client's own stop strings when the default transcript is used."""
 
+_IMAGE_FRAMES = {"<|image_pad|>": "<|vision_start|><|image_pad|><|vision_end|>"}
+"""The image marks around which a model's published template writes further tokens."""
+
 _KEEP_REASONING = {
     "preserve_thinking": True,
     "preserved_thinking": True,
@@ -344,9 +347,14 @@ def _demands(tokenizer: Any, template: str) -> Demands:
     )
 
 
-def _with_typed_content(message: dict[str, Any], tokenizer: Any) -> dict[str, Any]:
-    """Convert a message's content to a list of parts, if the template would otherwise lose some of the message."""
+def _with_typed_content(message: dict[str, Any], tokenizer: Any, mark: str = "") -> dict[str, Any]:
+    """Convert a message's content to a list of parts, if the template would otherwise lose some of the message.
+
+    Our own templates take only text, in which an image is its ``mark``.
+    """
     template = template_of(tokenizer)
+    if is_own_template(template):
+        return {**message, "content": message["content"].replace(IMAGE, _IMAGE_FRAMES.get(mark, mark))}
     if "reasoning_content" in message and "block['thinking']" in template:  # Mistral's
         thinking = {"type": "thinking", "thinking": message["reasoning_content"]}
         return {**message, "content": [thinking, *_in_parts(message)["content"]], "reasoning_content": None}
@@ -393,7 +401,7 @@ def _apply(tokenizer: Any, messages: Messages, options: dict[str, Any], mark: st
     for version in versions(messages):
         # A template is arbitrary code, and any exception from it means that it cannot represent this variant.
         try:
-            given = [_with_typed_content(one, tokenizer) for one in version]
+            given = [_with_typed_content(one, tokenizer, mark) for one in version]
             text = str(tokenizer.apply_chat_template(given, **options))
         except Exception as error:
             refusal = refusal or error

@@ -6,10 +6,11 @@ time of day would defeat prefix caching. Templates can receive only plain data, 
 
 from __future__ import annotations
 
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from typing import Any
 
 from meshmoe.api.prompt.origin import response_origin
+from meshmoe.model.chat_formats.go_expressions import YESTERDAY
 
 _CLOCK = (
     "{% macro strftime_now(format) %}{% for part in format.split('%%') %}"
@@ -26,4 +27,5 @@ def clock_options(template: str, day: date | None) -> dict[str, Any]:
     midnight = datetime(day.year, day.month, day.day, tzinfo=UTC)
     values = {f"%{code}": midnight.strftime(f"%{code}") for code in _CODES}
     values |= {f"%-{code}": values[f"%{code}"].lstrip("0 ") or "0" for code in "deHIjmMSy"}
+    values[YESTERDAY] = (max(day, date.min + timedelta(days=1)) - timedelta(days=1)).isoformat()
     return {"chat_template": _CLOCK + template, "meshmoe_clock": values}

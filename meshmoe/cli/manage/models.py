@@ -23,9 +23,10 @@ from meshmoe.core.files import require_intact_blob
 from meshmoe.core.ids import in_words
 from meshmoe.core.units import format_size
 from meshmoe.model.hub.local import weight_files
-from meshmoe.model.hub.ollama import REPLACEMENTS, read_modelfile
+from meshmoe.model.hub.ollama import read_modelfile
+from meshmoe.model.hub.replacements import replacement_of
 from meshmoe.node.models.finding import revision_note
-from meshmoe.node.models.places import find_in_ollama, list_copies
+from meshmoe.node.models.places import can_serve, find_in_ollama, list_copies
 from meshmoe.node.status.schema import NodeStatus
 
 _SOURCES = {
@@ -66,7 +67,8 @@ def pull(context: click.Context, name: str) -> None:
       meshmoe pull hf.co/unsloth/Qwen3-4B-GGUF:Q4_K_M
     """
     name = name.strip()
-    if (found := find_in_ollama(name)) is not None:
+    found = find_in_ollama(name)
+    if found is not None and found.is_complete and not _replacement(found.name, found.path):
         require_intact_blob(found.path)
         click.echo(f"Ollama has downloaded {found.name} already, and meshmoe uses that file: {found.path}")
     else:
@@ -93,7 +95,7 @@ def _where(model: _Listed) -> str:
 
 
 def _on_this_machine() -> list[_Listed]:
-    copies = [copy for copy in list_copies() if copy.is_complete]
+    copies = [copy for copy in list_copies() if copy.is_complete or copy.place == "ollama"]
     bundled = {copy.name for copy in copies if copy.place == "bundled"}
     found: list[_Listed] = []
     for place, where in _SOURCES.items():
@@ -114,10 +116,16 @@ def _on_this_machine() -> list[_Listed]:
 def _ollama_note(name: str, path: Path) -> str:
     """Return what to add to the row of one of Ollama's models if it cannot be served."""
     try:
-        replacement = REPLACEMENTS.get(read_modelfile(name, path).family)
+        read_modelfile(name, path)
     except CheckpointError:
         return ", damaged"
-    return f", not supported: use {replacement}" if replacement else ""
+    return f", not supported: use {replacement}" if (replacement := _replacement(name, path)) else ""
+
+
+def _replacement(name: str, path: Path) -> str:
+    """Return the download that is known to replace one of Ollama's models, if that cannot be served."""
+    replacement = replacement_of(name)
+    return replacement if replacement and not can_serve(path) else ""
 
 
 def _size_bytes(path: Path) -> int:

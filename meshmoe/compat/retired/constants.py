@@ -2,8 +2,11 @@
 
 from typing import Any
 
-CONSTANTS: dict[str, dict[str, float]] = {
+CONSTANTS: dict[str, dict[str, Any]] = {
     "meshmoe.engine.backends.native.gpu": {"MOVES_MAX": 64, "HALF_LIFE_LOOKS": 30},
+    "meshmoe.model.hub.ollama": {
+        "REPLACEMENTS": {"gptoss": "ggml-org/gpt-oss-20b-GGUF", "glm4moelite": "unsloth/GLM-4.7-Flash-GGUF"}
+    },
     "meshmoe.model.hub.parts": {"HEADER_BYTES_MAX": 100_000_000},
     "meshmoe.node.local.registry": {"REMEMBERED_S": 300.0},
     "meshmoe.node.measure.calibration": {"LOOK_S": 0.25, "MOVING_S_MAX": 600.0},

@@ -1,4 +1,4 @@
-"""Translates Ollama's Go templates to Jinja, unless they deal with tools or reasoning.
+"""Translates Ollama's Go templates to Jinja. `meshmoe.model.chat_formats.go_expressions` does their expressions.
 
 Ollama first merges consecutive messages of one role. A template that uses ``.Messages`` then runs once. Any other
 writes one exchange from ``.System``, ``.Prompt`` and ``.Response``: Ollama repeats it for each exchange, and cuts the
@@ -7,10 +7,20 @@ last one after its response. Ollama loses a user's message whose response is emp
 
 from __future__ import annotations
 
-import json
 import re
-from collections import ChainMap, deque
+from collections import ChainMap
 from itertools import count
+from typing import NamedTuple
+
+from meshmoe.model.chat_formats.go_expressions import (
+    FIELDS_OF_RESULT,
+    Expression,
+    Scope,
+    literal,
+    loop_over,
+    value_macros,
+    written,
+)
 
 _STRING = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
 _ACTION = re.compile(
@@ -18,13 +28,27 @@ _ACTION = re.compile(
 )
 """An action, with the whitespace that it trims. The group has its words, and is empty for a comment."""
 
-_WORD = re.compile(rf'{_STRING}|:=|[(),=]|[^\s(),=:"`]+|\S')
+_WORD = re.compile(rf'{_STRING}|:=|[(),=|]|[^\s(),=:|"`]+|\S')
 
-_CHAT_FIELDS = {"System": "system", "Prompt": "prompt", "Response": "response", "Messages": "listed", "First": "false"}
-"""Ollama no longer sets ``.First``, but old Modelfiles test it."""
+_ROOT = {
+    "System": Expression("system", "text"),
+    "Prompt": Expression("prompt", "text"),
+    "Response": Expression("response", "text"),
+    "Messages": Expression("listed", "messages"),
+    "Suffix": literal(""),
+    "Tools": Expression("[]", "tool_list"),
+    "First": Expression("false"),
+    "IsThinkSet": Expression("(enable_thinking is defined)"),
+    "Think": Expression("(enable_thinking is true)"),
+    "ThinkLevel": Expression("(reasoning_effort | default('medium') if enable_thinking is not false else '')", "text"),
+}
+"""The fields that a template gets. Ollama no longer sets ``.First``, but old Modelfiles test it.
 
-_MESSAGE_FIELDS = {"Role": "role", "Content": "content"}
-_COMPARISONS = {"ne": "!=", "lt": "<", "le": "<=", "gt": ">", "ge": ">="}
+A request with a suffix never uses the template, and only a template with ``.Messages`` gets the tools.
+"""
+
+_OF_THINKING_MODEL = {"IsThinkSet": Expression("true"), "Think": Expression("(enable_thinking is not false)")}
+"""If a template shows ``.Thinking``, Ollama turns reasoning on unless the request turns it off."""
 
 _MERGE = """\
 {%- set chat = namespace(merged=[]) -%}
@@ -47,13 +71,25 @@ RESULTS_FROM_USER = """\
 {%- set messages = chat.relabeled -%}"""
 """Statements that turn tool results into user messages, for a template that would drop them."""
 
+_WITHOUT_OLD_REASONING = """\
+{%- set chat = namespace(cleaned=[], has_question=false) -%}
+{%- for message in messages | reverse -%}
+    {%- set chat.has_question = chat.has_question or message.role == 'user' -%}
+    {%- if chat.has_question and message.role == 'assistant' and message.content.lstrip().startswith('<think>') -%}
+        {%- set message = dict(message, content=message.content.partition('</think>')[2].lstrip()) -%}
+    {%- endif -%}
+    {%- set chat.cleaned = [message] + chat.cleaned -%}
+{%- endfor -%}
+{%- set messages = chat.cleaned -%}"""
+"""Ollama removes the reasoning that a client has left in the text of earlier answers."""
+
 _SYSTEM_FIRST = """\
 {%- set others = messages | rejectattr('role', 'eq', 'system') | list -%}
 {%- set messages = [{'role': 'system', 'content': system}] + others if system else messages -%}"""
 
 # Many templates open the model's turn after what they count as the last message. One more item prevents that.
 _WHOLE_CHAT = """\
-{%- set listed = messages if add_generation_prompt else messages + [none] -%}
+{%- set listed = messages if add_generation_prompt else messages + [{}] -%}
 {%- set prompt, response = '', '' -%}"""
 
 _EXCHANGES = """\
@@ -80,22 +116,40 @@ _EXCHANGES = """\
 def jinja_of(template: str) -> str | None:
     """Return the Jinja form of a Go template, or None if it is invalid or uses something that is not translated."""
     pieces = _ACTION.split(template)
-    words = re.sub(_STRING, "", " ".join(pieces[1::2]))
+    fields = fields_in(template)
     if any("{{" in text for text in pieces[::2]):
         return None
-    if ".Messages" not in words and ".Response" not in words:
+    if not fields & {"Messages", "Response"}:
         pieces += [".Response", ""]
-    translator = _Translator()
+    root = _ROOT | (_OF_THINKING_MODEL if "Thinking" in fields else {})
+    if "Messages" in fields:
+        root["Tools"] = Expression("(tools or [])", "tool_list")
+    translator = _Translator(root)
     try:
         for at, piece in enumerate(pieces):
-            if at % 2 == 0:
-                translator.write(_literal(piece))
+            if at % 2 == 1:
+                translator.act(_words_of(piece))
             elif piece:
-                translator.act(_WORD.findall(piece))
-        body = translator.whole_chat() if ".Messages" in words else translator.exchanges()
+                translator.write(literal(piece))
+        body = translator.whole_chat() if "Messages" in fields else translator.exchanges()
     except (LookupError, ValueError, RecursionError):
         return None
-    return _MERGE + "{% set go = namespace() %}" + body
+    cleaning = _WITHOUT_OLD_REASONING * ("</think>" in template)
+    return value_macros() * ("go_" in body) + cleaning + _MERGE + "{% set go = namespace() %}" + body
+
+
+def fields_in(template: str) -> set[str]:
+    """Return the names of the fields that a Go template uses, such as ``Tools``."""
+    words = re.sub(_STRING, "", " ".join(_ACTION.split(template)[1::2]))
+    return set(re.findall(r"\.(\w+)", words))
+
+
+def _words_of(action: str) -> list[str]:
+    words = []
+    for word in _WORD.finditer(action):
+        follows_result = word[0].startswith(".") and action[: word.start()].endswith(")")
+        words.append(FIELDS_OF_RESULT + word[0][1:] if follows_result else word[0])
+    return words
 
 
 def arrangement_of(template: str) -> str:
@@ -103,53 +157,66 @@ def arrangement_of(template: str) -> str:
     return _MERGE + _SYSTEM_FIRST * (".System" in template)
 
 
+class _Block(NamedTuple):
+    """An open block: its Jinja statement (``if``, ``else`` or ``for``), and for a loop what it runs over."""
+
+    statement: str
+    collection: Expression | None = None
+
+    @property
+    def end(self) -> str:
+        return "{% endfor %}" if self.statement == "for" else "{% endif %}"
+
+
 class _Translator:
     """Collects the Jinja statements for a template's pieces. Raises `LookupError` or `ValueError` if it cannot."""
 
-    def __init__(self) -> None:
+    def __init__(self, root: dict[str, Expression]) -> None:
+        self._root = root
         self._statements: list[str] = []
-        self._blocks: list[str] = []
-        """The open blocks: ``if``, ``else`` or ``for``."""
-        self._variables = ChainMap[str, str]()
+        self._blocks: list[_Block] = []
+        self._variables = ChainMap[str, Expression]()
         self._numbers = count()
         self._opening: list[str] = []
         """The statements up to the first ``.Response``."""
         self._loops_end = 0
 
-    def write(self, expression: str) -> None:
+    def write(self, expression: Expression) -> None:
         """Add a statement that writes a value."""
-        self._statements.append(f"{{{{ {expression} }}}}")
-        if expression == "response" and not self._opening:
-            self._opening = [*self._statements, "{% endif %}" * len(self._blocks)]
+        self._statements.append(f"{{{{ {written(expression)} }}}}")
+        if expression.code == "response" and not self._opening:
+            self._opening = [*self._statements, *(block.end for block in reversed(self._blocks))]
 
     def act(self, words: list[str]) -> None:
         """Add the statements for the words between ``{{`` and ``}}``."""
         match words:
-            case ["if", *rest]:
-                self._open("if", f"if {self._value(rest)}")
-            case ["else", "if", *rest] if self._blocks[-1] == "if":
+            case []:
+                pass
+            case ["if" | "with" as keyword, *rest]:
+                self._variables = self._variables.new_child()
+                self._blocks.append(_Block("if"))
+                self._branch("if", keyword, rest)
+            case ["else", "if" | "with" as keyword, *rest] if self._blocks[-1].statement == "if":
                 self._variables.maps[0].clear()
-                self._tag(f"elif {self._value(rest)}")
-            case ["else"] if self._blocks[-1] == "if":
-                self._variables.maps[0].clear()
-                self._blocks[-1] = "else"
-                self._tag("else")
-            case ["range", *names, ".Messages" | "$.Messages"] if "for" not in self._blocks:
-                self._open("for", "for message in messages")
-                self._name_loop_variables(names)
-            case ["continue" | "break" as jump] if "for" in self._blocks:
+                self._branch("elif", keyword, rest)
+            case ["else"] if self._blocks[-1].statement != "else":
+                self._otherwise()
+            case ["range", *rest]:
+                self._loop(rest)
+            case ["continue" | "break" as jump] if any(block.statement == "for" for block in self._blocks):
                 self._tag(jump)
             case ["end"]:
+                self._variables = self._variables.parents
                 self._close()
             case [name, ":=", *rest]:
                 self._declare(name, self._value(rest))
             case [name, "=", *rest]:
-                self._tag(f"set {self._variables[name]} = {self._value(rest)}")
+                self._assign(name, self._value(rest))
             case _:
                 self.write(self._value(words))
 
     def whole_chat(self) -> str:
-        """Return a template with ``.Messages``. What it writes after its last loop is the generation prompt."""
+        """Return a template with ``.Messages``. What follows its last loop over them is the generation prompt."""
         if self._blocks or not self._loops_end:
             raise ValueError("a block is open, or there is no loop")
         ending = [
@@ -167,86 +234,60 @@ class _Translator:
     def _tag(self, statement: str) -> None:
         self._statements.append(f"{{% {statement} %}}")
 
-    def _open(self, block: str, statement: str) -> None:
+    def _branch(self, statement: str, keyword: str, words: list[str]) -> None:
+        names, condition = self._with_names(words)
+        self._tag(f"{statement} {condition.code}")
+        for name in [*names, *["."] * (keyword == "with")]:
+            self._declare(name, condition)
+
+    def _otherwise(self) -> None:
+        """Begin an ``else``. That of a Jinja loop would also run if every iteration has jumped."""
+        self._variables.maps[0].clear()
+        if (collection := self._blocks[-1].collection) is None:
+            self._blocks.pop()
+            self._tag("else")
+        else:
+            self._close()
+            self._tag(f"if not {collection.code}")
+        self._blocks.append(_Block("else"))
+
+    def _loop(self, words: list[str]) -> None:
+        names, collection = self._with_names(words)
+        statement, key, item = loop_over(collection, f"item{next(self._numbers)}")
         self._tag(statement)
-        self._blocks.append(block)
-        self._variables = self._variables.new_child()
+        self._blocks.append(_Block("for", collection))
+        self._variables = self._variables.new_child({".": item})
+        for name, value in zip(reversed(names), (item, key), strict=False):
+            self._declare(name, value)
 
     def _close(self) -> None:
-        is_loop = self._blocks.pop() == "for"
-        self._variables = self._variables.parents
-        self._tag("endfor" if is_loop else "endif")
-        if is_loop:
+        block = self._blocks.pop()
+        self._statements.append(block.end)
+        if block.collection is not None and block.collection.kind == "messages":
             self._loops_end = len(self._statements)
 
-    def _name_loop_variables(self, words: list[str]) -> None:
+    def _with_names(self, words: list[str]) -> tuple[list[str], Expression]:
+        """Split a pipeline into the variables that it declares, and its value."""
         match words:
-            case [index, ",", item, ":="]:
-                self._declare(index, "loop.index0")
-                self._declare(item, "message")
-            case [item, ":="]:
-                self._declare(item, "message")
-            case [_, *_]:
-                raise ValueError("a loop over something else")
+            case [first, ",", second, ":=", *rest]:
+                return [first, second], self._value(rest)
+            case [name, ":=", *rest]:
+                return [name], self._value(rest)
+        return [], self._value(words)
 
-    def _declare(self, name: str, expression: str) -> None:
+    def _declare(self, name: str, value: Expression) -> None:
         """Create a variable. It lives in a namespace, because Jinja's own forget what a loop assigns to them."""
-        self._variables[name] = f"go.v{next(self._numbers)}"
-        self._tag(f"set {self._variables[name]} = {expression}")
+        self._variables[name] = Expression(f"go.v{next(self._numbers)}", value.kind)
+        self._tag(f"set {self._variables[name].code} = {value.code}")
 
-    def _value(self, words: list[str]) -> str:
-        rest = deque([*words, ")"])
-        expression = self._command(rest)
-        if rest:
-            raise ValueError("unbalanced parentheses")
-        return expression
+    def _assign(self, name: str, value: Expression) -> None:
+        variable = self._variables[name]
+        if variable.kind not in (value.kind, "text", "value"):
+            raise ValueError("a variable changes its type")
+        self._tag(f"set {variable.code} = {written(value) if variable.kind == 'text' else value.code}")
 
-    def _command(self, words: deque[str]) -> str:
-        """Translate a call or a single operand, and consume the words up to its closing parenthesis."""
-        function = words.popleft() if words[0].isalpha() and words[0] not in ("true", "false") else ""
-        operands = []
-        while (word := words.popleft()) != ")":
-            operands.append(self._command(words) if word == "(" else self._operand(word))
-        return _call(function, operands)
-
-    def _operand(self, word: str) -> str:
-        if word.startswith('"'):
-            return _literal(json.loads(word))
-        if word.startswith("`"):
-            return _literal(word[1:-1].replace("\r", ""))
-        if word in ("true", "false") or re.fullmatch(r"-?(0|[1-9][0-9]{0,9})", word):
-            return word
-        owner, _, field = word.partition(".")
-        if not field:
-            return self._variables[word]
-        if owner == "$" or (not owner and "for" not in self._blocks):
-            return _CHAT_FIELDS[field]
-        return f"{self._variables[owner] if owner else 'message'}.{_MESSAGE_FIELDS[field]}"
-
-
-def _call(function: str, operands: list[str]) -> str:
-    match function, operands:
-        case "", [only]:
-            return only
-        case "eq", [first, *others] if others:
-            return f"({first} in [{', '.join(others)}])"
-        case _, [first, second] if function in _COMPARISONS:
-            return f"({first} {_COMPARISONS[function]} {second})"
-        case "and" | "or", [_, *_]:
-            return f"({f' {function} '.join(operands)})"
-        case "not", [only]:
-            return f"(not {only})"
-        case "len", [only]:
-            return f"({only} | length)"
-        case "slice", ["listed", begin]:
-            return f"listed[{begin}:]"
-        case "printf", [form, *values] if form.startswith('"') and form.count("%") == form.count("%s") == len(values):
-            return f"({form} | format({', '.join(values)}))"
-    raise ValueError(f"the function {function} is not translated")
-
-
-def _literal(text: str) -> str:
-    return json.dumps(text, ensure_ascii=False)
+    def _value(self, words: list[str]) -> Expression:
+        return Scope(self._root, self._variables).translate(words)
 
 
 def _macro(name: str, statements: list[str]) -> str:

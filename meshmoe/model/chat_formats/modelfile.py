@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import logging
+import re
+from contextlib import suppress
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -11,7 +13,8 @@ from msgspec import Meta
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.chat_formats import SIGNATURE, adds_bos, format_of, is_format_of, is_own_template
-from meshmoe.model.chat_formats.go_templates import RESULTS_FROM_USER, arrangement_of, jinja_of
+from meshmoe.model.chat_formats.go_templates import RESULTS_FROM_USER, arrangement_of, fields_in, jinja_of
+from meshmoe.model.chat_formats.renderers import renderer_template
 from meshmoe.model.hub.ollama import Modelfile
 
 T = TypeVar("T")
@@ -23,6 +26,17 @@ REPEAT_LAST_N_DEFAULT = 64
 
 _KEY = "ollama_modelfile"
 """The key in tokenizer_config.json under which a pulled model has its Modelfile."""
+
+_BASE_MODEL = "{#- a base model #}"
+"""Precedes the chat template that the file of a base model has inherited. Only chats use it."""
+
+_ABILITIES = {
+    "tools": ({"Tools"}, r"\btools\b"),
+    "reasoning": ({"Thinking", "Think", "IsThinkSet"}, "</think>|enable_thinking|reasoning_effort"),
+    "a switch for reasoning": ({"Think", "IsThinkSet"}, "enable_thinking|reasoning_effort"),
+    "a suffix": ({"Suffix"}, "(?!)"),
+}
+"""What a template can do: the fields that show it in Go, and a pattern that shows it in Jinja."""
 
 _Share = Annotated[float, Meta(ge=0, le=1)]
 _Penalty = Annotated[float, Meta(ge=-2, le=2)]
@@ -88,45 +102,94 @@ def sampling_of(modelfile: Modelfile) -> dict[str, float]:
 
 
 def stops_of(modelfile: Modelfile, tokenizer: Any) -> tuple[str, ...]:
-    """Return the stop strings. Raises `CheckpointError`.
+    """Return the stop strings, given a tokenizer after `apply_template`. Raises `CheckpointError`.
 
-    They belong to the Modelfile's template. A GGUF file that has its own template gets none, because they might be part
-    of a response in that format.
+    They belong to the Modelfile's template. A model that uses its GGUF file's template gets none, because they might be
+    part of a response in that format.
     """
-    if _has_files_template(tokenizer):
+    if _files_template(tokenizer) and not is_base_model(tokenizer):
         return ()
     return tuple(filter(None, _decode(modelfile, "parameters", _Stops).stop or ()))
 
 
-def apply_template(modelfile: Modelfile, tokenizer: Any) -> None:
-    """Give a tokenizer the chat format that Ollama would use, unless its GGUF file has a template.
+def is_base_model(tokenizer: Any) -> bool:
+    """Return whether a single prompt goes to the model as it is, and not as a chat."""
+    return not tokenizer.chat_template or str(tokenizer.chat_template).startswith(_BASE_MODEL)
 
-    If that format cannot be written, the tokenizer gets a template that refuses every chat with the reason.
+
+def apply_template(modelfile: Modelfile, tokenizer: Any) -> None:
+    """Give a tokenizer the chat format that Ollama would use: its renderer's, or else its Go template.
+
+    The GGUF file's own template stays if that format cannot be written, or if it can do more than the Go template. If
+    the file has none then, the tokenizer gets a template that refuses every chat with the reason.
     """
-    if _has_files_template(tokenizer):
-        return
-    own = format_of(tokenizer) if tokenizer.chat_template else None
+    files_template = _files_template(tokenizer)
     template = modelfile.template
+    translated = jinja_of(template) if template else None
     if modelfile.renderer:
-        if own is None:
+        if (rendering := renderer_template(modelfile.renderer)) is not None:
+            tokenizer.chat_template = SIGNATURE + rendering
+        elif not tokenizer.chat_template:
             tokenizer.chat_template = _refusal(modelfile, f"its built-in renderer {modelfile.renderer}")
-    elif "".join(template.split()) == "{{.Prompt}}":  # a base model
-        tokenizer.chat_template = None
-    elif template and (translated := jinja_of(template)) is not None:
-        lacks_bos = adds_bos(tokenizer) and not template.lstrip().startswith(tokenizer.bos_token)
-        if _drops_tool_results(tokenizer, translated):
-            translated = RESULTS_FROM_USER + translated
-        tokenizer.chat_template = SIGNATURE + "{{ bos_token }}" * lacks_bos + translated
-    elif template and (own is None or not is_format_of(own, template)):
+    elif translated is None:
+        if template and not files_template:
+            _imitate(modelfile, tokenizer)
+    elif _writes_only_the_prompt(tokenizer, translated, template):
+        tokenizer.chat_template = _BASE_MODEL + files_template.removeprefix(_BASE_MODEL) if files_template else None
+    elif not _abilities_of_jinja(files_template) > _abilities_of_go(template):
+        tokenizer.chat_template = _completed(translated, template, tokenizer)
+
+
+def _abilities_of_go(template: str) -> set[str]:
+    fields = fields_in(template)
+    return {ability for ability, (needed, _) in _ABILITIES.items() if fields & needed}
+
+
+def _abilities_of_jinja(template: str) -> set[str]:
+    """Ollama takes any mention of calls for tools, and so loses ``think: false`` with DeepSeek-R1. This does not."""
+    return {ability for ability, (_, pattern) in _ABILITIES.items() if re.search(pattern, template)}
+
+
+def _writes_only_the_prompt(tokenizer: Any, translated: str, template: str) -> bool:
+    """Return whether a Go template is that of a base model. One for code has a second branch, for a suffix."""
+    chat = [{"role": "user", "content": "probe"}]
+    with suppress(Exception):  # a template may raise anything, and each chat will then report it
+        text = tokenizer.apply_chat_template(chat, chat_template=translated, tokenize=False, add_generation_prompt=True)
+        return bool(text.strip() == "probe") and not fields_in(template) & {"System", "Messages"}
+    return False
+
+
+def _completed(translated: str, template: str, tokenizer: Any) -> str:
+    """Add what Ollama does around a Go template, and let the file's template handle tools if only that can."""
+    files_template = _files_template(tokenizer)
+    if _drops_tool_results(tokenizer, translated):
+        translated = RESULTS_FROM_USER + translated
+    if adds_bos(tokenizer) and not template.lstrip().startswith(tokenizer.bos_token):
+        translated = "{{ bos_token }}" + translated
+    if "tools" in _abilities_of_go(template):
+        return SIGNATURE + translated
+    if "tools" in _abilities_of_jinja(files_template):
+        with_tools = files_template.removesuffix("\n")
+        return f"{SIGNATURE}{{% if tools %}}\n{with_tools}{{% else %}}{translated}{{% endif %}}"
+    # The API lists the tools itself if it finds the syntax of calls in a template.
+    syntax = re.sub("#}|tools", "", files_template) if "tool_call" in files_template else ""
+    return f"{SIGNATURE}{translated}{{#- {syntax} #}}"
+
+
+def _imitate(modelfile: Modelfile, tokenizer: Any) -> None:
+    """Replace a Go template that cannot be translated by our template for the same turns, or else by a refusal."""
+    own = format_of(tokenizer) if tokenizer.chat_template else None
+    if own is None or not is_format_of(own, modelfile.template):
         tokenizer.chat_template = _refusal(modelfile, "a Go template that meshmoe cannot translate")
-    elif template:
-        _log.warning(
-            "the Go template of Ollama's %s cannot be translated, so its chats get meshmoe's %s template, without any "
-            "instructions that the original contains",
-            modelfile.name,
-            own,
-        )
-        tokenizer.chat_template = SIGNATURE + arrangement_of(template) + tokenizer.chat_template.removeprefix(SIGNATURE)
+        return
+    _log.warning(
+        "the Go template of Ollama's %s cannot be translated, so its chats get meshmoe's %s template, without any "
+        "instructions that the original contains",
+        modelfile.name,
+        own,
+    )
+    arrangement = arrangement_of(modelfile.template)
+    tokenizer.chat_template = SIGNATURE + arrangement + tokenizer.chat_template.removeprefix(SIGNATURE)
 
 
 def _drops_tool_results(tokenizer: Any, template: str) -> bool:
@@ -137,8 +200,10 @@ def _drops_tool_results(tokenizer: Any, template: str) -> bool:
         return False
 
 
-def _has_files_template(tokenizer: Any) -> bool:
-    return bool(tokenizer.chat_template) and not is_own_template(tokenizer.chat_template)
+def _files_template(tokenizer: Any) -> str:
+    """Return the tokenizer's template if that is its GGUF file's, and otherwise an empty string."""
+    template: str = tokenizer.chat_template or ""
+    return "" if is_own_template(template) else template
 
 
 def _decode(modelfile: Modelfile, layer: str, kind: type[T], empty: str = "{}") -> T:

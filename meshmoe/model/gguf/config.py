@@ -15,7 +15,6 @@ from meshmoe.model.gguf import dense
 from meshmoe.model.gguf.families import COMMON, EMBEDDING, ENTRIES, FAMILIES, NAMES
 from meshmoe.model.gguf.metadata import Metadata, head_dim, only, rope_scaling
 from meshmoe.model.gguf.unsupported import check_supported
-from meshmoe.model.hub.ollama import REPLACEMENTS
 
 _TOKENS = {"bos_token_id": "bos", "eos_token_id": "eos", "pad_token_id": "padding"}
 
@@ -36,11 +35,6 @@ def config_of(data: Metadata, origin: str) -> dict[str, Any]:
     is_dense = not data.get("expert_count")
     families, names = (dense.FAMILIES, dense.NAMES) if is_dense else (FAMILIES, NAMES)
     family = families.get(data.architecture)
-    if data.architecture in REPLACEMENTS:
-        raise CheckpointError(
-            f"{origin}: Ollama's own file format for this model ({data.architecture}) is not supported; use a file "
-            f"from Hugging Face, such as `meshmoe pull {REPLACEMENTS[data.architecture]}`"
-        )
     if family is None:
         kind = "without experts " if is_dense else ""
         raise CheckpointError(

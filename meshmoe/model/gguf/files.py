@@ -12,7 +12,7 @@ import re
 import struct
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -27,7 +27,7 @@ from meshmoe.core.units import format_size
 from meshmoe.model.chat_formats.modelfile import keep_modelfile
 from meshmoe.model.config_file import brief
 from meshmoe.model.formats.tensors import BLOCKS, GGUF_FP8, TensorFiles, TensorPlace, TensorSpec, refuse_pointer
-from meshmoe.model.gguf import ollama
+from meshmoe.model.gguf import inkling, ollama
 from meshmoe.model.gguf.config import config_of
 from meshmoe.model.gguf.header import Header
 from meshmoe.model.gguf.metadata import Metadata
@@ -42,6 +42,7 @@ from meshmoe.model.hub.names import (
     stem_of,
 )
 from meshmoe.model.hub.ollama import modelfile_beside
+from meshmoe.model.hub.replacements import replacement_for
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import digest_of
 from meshmoe.native.matrix import GGUF_BLOCKS
@@ -84,6 +85,9 @@ _BLOB = re.compile(r"sha256-[0-9a-f]+\Z")
 
 _FORMAT = 7
 """The version of the generated configuration and tokenizer files. Raising it regenerates cached ones."""
+
+_OLLAMA_FORMAT = 1
+"""The same for changes to the translation of Ollama's files."""
 
 UNSUPPORTED_DRAFTERS = ("dflash", "dspark", "eagle3")
 """The architectures of drafters that take hidden states from inside a model. They cannot run alone either."""
@@ -184,7 +188,8 @@ class GgufFiles(TensorFiles):
         self.paths = paths
         self.metadata: dict[str, Any] = {}
         self.from_ollama = False
-        self._open(paths, self._scan_gguf)
+        with self.offering_replacement():
+            self._open(paths, self._scan_gguf)
 
     @property
     def config_places(self) -> list[TensorPlace]:
@@ -204,15 +209,11 @@ class GgufFiles(TensorFiles):
             raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
         except (struct.error, ValueError, KeyError, TypeError, ZeroDivisionError, OverflowError) as error:
             raise CheckpointError(_damage(path, error)) from error
-        names = [name for name, *_ in tensors]
-        if not self.metadata and ollama.is_ollama_file(metadata, names):
-            self.from_ollama = True
-            metadata = ollama.translate_metadata(ollama.corrected_architecture(metadata, names), str(path))
-        self.metadata = self.metadata or metadata
+        shapes = {name: shape for name, _, shape, _ in tensors}
+        self.metadata = self.metadata or self._translate_metadata(metadata, shapes, str(path))
         places = []
         for stored_name, kind, shape, offset_bytes in tensors:
-            name = ollama.tensor_name(stored_name) if self.from_ollama else stored_name
-            if name is not None:
+            if (name := self._translate_name(stored_name)) is not None:
                 spec = _spec(path, name, kind, shape)
                 places.append((name, TensorPlace(path, descriptor, begin + offset_bytes, spec)))
         _check_extents(places, sorted({begin + offset_bytes for *_, offset_bytes in tensors}), alignment)
@@ -222,7 +223,32 @@ class GgufFiles(TensorFiles):
                     f"{path} is truncated: it has {format_size(size_bytes)}, but tensor {name} ends at "
                     f"{format_size(end_bytes)}; download it again"
                 )
-            yield name, place
+            shape = ollama.used_shape(name, place.spec.shape, shapes) if self.from_ollama else place.spec.shape
+            yield name, place._replace(spec=TensorSpec(place.spec.dtype, shape))
+
+    def _translate_metadata(self, metadata: dict[str, Any], shapes: ollama.Shapes, origin: str) -> dict[str, Any]:
+        """Return the first file's metadata as llama.cpp's converter would have written it."""
+        self.from_ollama = ollama.is_ollama_file(metadata, shapes)
+        if self.from_ollama:
+            return ollama.corrected_architecture(ollama.translate_metadata(metadata, origin, shapes), shapes)
+        return inkling.translate_metadata(metadata, origin)
+
+    def _translate_name(self, name: str) -> str | None:
+        """Return llama.cpp's name for a tensor, or None if it is not used."""
+        if self.from_ollama:
+            return ollama.tensor_name(name, self.metadata)
+        return inkling.tensor_name(name) if self.metadata.get("general.architecture") == "inkling2_loop" else name
+
+    @contextmanager
+    def offering_replacement(self) -> Iterator[None]:
+        """Add the same model on Hugging Face to a `CheckpointError` about one of Ollama's files, if that is known."""
+        try:
+            yield
+        except CheckpointError as error:
+            is_ollamas = self.from_ollama or _BLOB.match(self.paths[0].name)
+            if not is_ollamas or not (replacement := replacement_for(self.paths[0])):
+                raise
+            raise CheckpointError(f"{error}. The same model is on Hugging Face: `meshmoe pull {replacement}`") from None
 
 
 def _spec(path: Path, name: str, kind: int, shape: tuple[int, ...]) -> TensorSpec:
@@ -295,6 +321,8 @@ def small_files_of(files: GgufFiles, cache_dir: Path) -> Path:
     prints = repr((_FORMAT, transformers.__version__, str(first.resolve()), fingerprint(list(files.paths))))
     if (modelfile := modelfile_beside(first)) is not None:
         prints += repr(modelfile)
+    if files.from_ollama:
+        prints += repr(_OLLAMA_FORMAT)
     directory = cache_dir / "gguf" / digest_of(prints.encode()).hex()
     restore_small_files(files, directory)
     return directory

@@ -1,15 +1,28 @@
-"""Inkling 2 in GGUF files: its configuration and its tensor names, which the gguf library predates."""
+"""Inkling 2 in GGUF files: its configuration and its tensor names, which the gguf library predates.
+
+Unsloth's files of the looped model come from another converter. They state the architecture ``inkling2``, count each
+visit of a layer as a block, name the loop's gates differently, and keep the message queries in two tensors.
+"""
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
+from meshmoe.core.errors import CheckpointError
 from meshmoe.model.gguf.metadata import Metadata, sliding
 
 MODEL_TYPES = ("inkling2_text", "inkling2_loop_text")
 
 MESSAGE_QUERIES = "model.message_input.query"
 """The parameter that stacks a tensor of each looped layer."""
+
+QUERY_PARTS = ("loop_res_query", "loop_kv_res_query")
+"""Unsloth's tensors with those queries. Each looped layer has two rows in each: for Q and the MLP, and for K and V."""
+
+_UNSLOTH_KEYS = {"num_loops": "loop.count", "loop.core_start": "loop.start", "loop.core_end": "loop.end"}
+_UNSLOTH_GATE = re.compile(r"\.loop_(attn|k|v|mlp)_(?=(?:down|gain|forget)\.)")
+_UNSLOTH_GATES = {"attn": "q", "mlp": "ffn"}
 
 _SETTINGS = {
     "unpadded_vocab_size": "vocab_size_unpadded",
@@ -68,6 +81,35 @@ _LAYER_TENSORS = {
 """Parameters by the names of their tensors, without the layer's prefix and without ``.weight``."""
 
 
+def translate_metadata(metadata: dict[str, Any], origin: str) -> dict[str, Any]:
+    """Return the metadata of Unsloth's looped model as llama.cpp's converter writes it, and any other unchanged.
+
+    Raises:
+        CheckpointError: Its loop does not fit its number of blocks.
+    """
+    if metadata.get("general.architecture") != "inkling2" or metadata.get("inkling2.num_loops", 1) == 1:
+        return metadata
+    own = {key.removeprefix("inkling2."): value for key, value in metadata.items() if key.startswith("inkling2.")}
+    own = {_UNSLOTH_KEYS.get(key, key): value for key, value in own.items()}
+    numbers = [own.get(key) for key in ("block_count", "loop.count", "loop.start", "loop.end")]
+    visits, count, start, end = (number if isinstance(number, int) else -1 for number in numbers)
+    repeats = (count - 1) * (end - start)
+    if count < 1 or not 0 <= start < end <= visits - repeats:
+        raise CheckpointError(f"{origin}: its loop does not fit its {visits} blocks; use ggml-org's file of the model")
+    for key, value in own.items():
+        if isinstance(value, list) and len(value) == visits:
+            own[key] = value[:end] + value[end + repeats :]
+    own["block_count"] = visits - repeats
+    others = {key: value for key, value in metadata.items() if not key.startswith("inkling2.")}
+    renamed = {f"inkling2_loop.{key}": value for key, value in own.items()}
+    return others | renamed | {"general.architecture": "inkling2_loop"}
+
+
+def tensor_name(name: str) -> str:
+    """Return llama.cpp's name for a tensor of the looped model."""
+    return _UNSLOTH_GATE.sub(lambda found: f".loop_{_UNSLOTH_GATES.get(found[1], found[1])}_ctrl_", name)
+
+
 def inkling_config(data: Metadata) -> dict[str, Any]:
     """Return the config.json entries of Inkling 2. Raises `KeyError` if the file lacks a setting."""
     keys = _SETTINGS | (_LOOP_SETTINGS if data.architecture == "inkling2_loop" else {})
@@ -99,4 +141,4 @@ def inkling_parameters(config: Any) -> dict[str, str]:
         found[f"blk.{at}.exp_probs_b.bias"] = f"model.layers.{at}.mlp.gate.e_score_correction_bias"
     for at in range(getattr(config, "loop_layer_index_start", 0), getattr(config, "loop_layer_index_end", 0)):
         found[f"blk.{at}.loop_msg_query.weight"] = f"{MESSAGE_QUERIES}/{at}"
-    return found
+    return found | {f"{part}.weight": f"{MESSAGE_QUERIES}/{part}" for part in QUERY_PARTS}

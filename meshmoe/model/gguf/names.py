@@ -369,7 +369,7 @@ def joined(parameter: str, parts: Mapping[str, Tensor], config: Any) -> Tensor:
     if parameter.endswith("ngram_embedding.weight"):
         return torch.cat(list(parts.values()))
     if parameter == inkling.MESSAGE_QUERIES:
-        return torch.stack([parts[layer] for layer in sorted(parts, key=int)])
+        return _message_queries(parts, config)
     first, second, *more = (parts[name] for name in parts_of(parameter))
     if parameter.endswith(("input_linear.weight", "gate_up_proj.weight", "index_qk_proj.weight")):
         return torch.cat([first, second])
@@ -384,6 +384,17 @@ def joined(parameter: str, parts: Mapping[str, Tensor], config: Any) -> Tensor:
     wide = config.linear_num_key_heads * config.linear_key_head_dim
     cut = torch.split(first, [wide, wide, len(first) - 2 * wide])
     return torch.cat([part.reshape(groups, -1, first.shape[1]) for part in (*cut, second)], 1).flatten(0, 1)
+
+
+def _message_queries(parts: Mapping[str, Tensor], config: Any) -> Tensor:
+    """Return Inkling's queries as ``[looped layers, 4, hidden]``, for Q, K, V and the MLP. Raises `CheckpointError`."""
+    layers = range(config.loop_layer_index_start, config.loop_layer_index_end)
+    if parts.keys() == set(map(str, layers)):
+        return torch.stack([parts[str(layer)] for layer in layers])
+    if {name: len(part) for name, part in parts.items()} != dict.fromkeys(inkling.QUERY_PARTS, 2 * len(layers)):
+        raise CheckpointError("queries of the model's loop are missing; download it again")
+    outer, inner = (parts[name] for name in inkling.QUERY_PARTS)
+    return torch.stack([outer[0::2], inner[0::2], inner[1::2], outer[1::2]], 1)
 
 
 @functools.cache

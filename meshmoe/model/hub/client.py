@@ -16,6 +16,7 @@ attempt.
 from __future__ import annotations
 
 import errno
+import json
 import logging
 import os
 import threading
@@ -83,6 +84,8 @@ _PAGE_BYTES_MAX = 1 << 20
 _SPACE_ADVICE = (
     ": free some space and run the command again to resume, or delete the download with `meshmoe model rm NAME`"
 )
+
+_PROXY_ADVICE = "check whether your network or proxy needs a sign-in, and run the command again to resume"
 
 _ACCESS_ADVICE = "set $HF_TOKEN to the access token of an account that may read it"
 
@@ -230,6 +233,8 @@ def translate_errors(name: str) -> Iterator[None]:
         else:
             reason = " ".join(str(error).split())[:200]
         raise CheckpointError(f"{name} cannot be fetched now: {reason}: run the command again to resume") from None
+    except json.JSONDecodeError:
+        raise CheckpointError(f"{name} cannot be fetched now: the hub's answer is not JSON: {_PROXY_ADVICE}") from None
     except OSError as error:
         advice = _SPACE_ADVICE if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
         raise CheckpointError(f"{name} cannot be fetched: {error.strerror or error}{advice}") from None
@@ -239,10 +244,7 @@ class _WrongResponseError(CheckpointError):
     """The server, or a proxy, has answered with something other than the requested bytes."""
 
     def __init__(self, name: str, file: str, what: str) -> None:
-        super().__init__(
-            f"{name}: asked for {file}, the server sent {what}: check whether your network or proxy needs a sign-in, "
-            "and run the command again to resume"
-        )
+        super().__init__(f"{name}: asked for {file}, the server sent {what}: {_PROXY_ADVICE}")
 
 
 @dataclass(frozen=True)

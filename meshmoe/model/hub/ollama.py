@@ -48,9 +48,6 @@ _RUNNER_RANKS = {"llamacpp": 0, "ggml": 1}
 _INTERNAL_NAME = re.compile(r"(?:llamacpp|ggml|mlx):[0-9a-f]{64}")
 """Matches the names that keep an older Ollama from deleting a converted file."""
 
-REPLACEMENTS = {"gptoss": "ggml-org/gpt-oss-20b-GGUF", "glm4moelite": "unsloth/GLM-4.7-Flash-GGUF"}
-"""The architectures that only Ollama's files have and that are not supported, each with a download that works."""
-
 
 class _Layer(msgspec.Struct, rename="camel"):
     media_type: str
@@ -154,6 +151,19 @@ def read_modelfile(name: str, weights: Path) -> Modelfile:
     except _DAMAGED as error:
         raise CheckpointError(f"Ollama's {name} is damaged ({error}): run `ollama pull {name}`") from None
     return Modelfile(name, config.model_family, config.renderer, *texts)
+
+
+def projector_of(weights: Path) -> Path | None:
+    """Return the vision encoder that a manifest lists beside one of `ollama_models`. None for any other file."""
+    directory = weights.parent.parent
+    if weights.parent.name != "blobs" or not weights.name.startswith("sha256-"):
+        return None
+    for path in _named_files(directory).values():
+        with suppress(*_DAMAGED, KeyError):
+            for layer in _by_weights(path, directory)[weights].layers or ():
+                if layer.media_type.endswith(".projector"):
+                    return _blob(layer.digest, directory)
+    return None
 
 
 def modelfile_beside(weights: Path) -> Modelfile | None:

@@ -61,7 +61,7 @@ def unsupported_reason(source: WeightSource) -> str:
         if source.layout.gguf is None:
             return BLIND
         if isinstance(source, Checkpoint) and isinstance(source.files, GgufFiles) and source.files.from_ollama:
-            return f"{BLIND} only: an encoder inside Ollama's file is not supported, so use the model's mmproj file"
+            return BLIND
         return (
             f"{BLIND} only on this node: a GGUF vision model needs its mmproj file in the same directory, which "
             "`meshmoe model fetch NAME` downloads"

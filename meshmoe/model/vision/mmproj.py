@@ -4,7 +4,8 @@ llama.cpp's converter renames tensors and permutes a few, and the tables here un
 are the same for all models of a family, and are mostly transformers' defaults.
 
 A file belongs to the model whose name it contains. One without a name (``mmproj-F16.gguf``) is used only if the
-directory has no other model of the same width. Quantized files are dequantized while loading.
+directory has no other model of the same width. Quantized files are dequantized while loading. Ollama's manifests name
+the file, or else the encoder is inside the model's own.
 """
 
 from __future__ import annotations
@@ -31,8 +32,10 @@ from meshmoe.model.config_file import in_utf8
 from meshmoe.model.formats.tensors import SINGLE_FILE
 from meshmoe.model.gguf.files import GgufFiles, read_metadata
 from meshmoe.model.gguf.matrices import gguf_matrix, is_scale, read_factor
-from meshmoe.model.hub.local import read_record, snapshot_of
+from meshmoe.model.gguf.ollama_encoder import BundledEncoder, has_encoder
+from meshmoe.model.hub.local import origin_of, read_record, snapshot_of
 from meshmoe.model.hub.names import NO_MODEL, base_name, choose_mmproj, gguf_models, is_mmproj, quantization_of
+from meshmoe.model.hub.ollama import projector_of
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES, digest_of
 from meshmoe.native.matrix import dequantize
@@ -47,10 +50,10 @@ the first), and Mistral's copy of the embedding of ``[IMG_BREAK]`` (which the te
 class Mmproj:
     """The metadata and tensors of an mmproj file, whose projector type is ``kind``."""
 
-    def __init__(self, path: Path) -> None:
-        """Read the file's header. Raises `CheckpointError` if it is damaged."""
-        self.files = GgufFiles((path,))
-        self.kind = str(self.get("projector_type") or self.files.metadata.get("clip.projector_type"))
+    def __init__(self, path: Path, *, is_bundled: bool = False) -> None:
+        """Read the file's header. With ``is_bundled``, it is a whole model of Ollama's. Raises `CheckpointError`."""
+        self.files = BundledEncoder(path) if is_bundled else GgufFiles((path,))
+        self.kind = str(self.get("projector_type") or self.files.metadata.get("clip.projector_type", "mlp"))
 
     @property
     def path(self) -> Path:
@@ -438,14 +441,24 @@ def find_mmproj(source: Checkpoint) -> Mmproj | None:
     if not isinstance(source.files, GgufFiles):
         return None
     text = _read(source.directory / "config.json")
-    path = _mmproj_path(source.files.paths[0], text["hidden_size"])
-    if path is None:
+    model = source.files.paths[0]
+    path = _ollamas_projector(model) or _mmproj_path(model, text["hidden_size"])
+    if path is None and not has_encoder(source.files):
         return None
-    found = Mmproj(path)
+    found = Mmproj(path or model, is_bundled=path is None)
     kind = _KINDS.get(found.kind)
     if kind is None or text["model_type"] not in kind.families:
-        raise CheckpointError(f"this model's vision encoder is not supported: {path.name} is of the type {found.kind}")
+        raise CheckpointError(
+            f"this model's vision encoder is not supported: {found.path.name} is of the type {found.kind}"
+        )
     return found
+
+
+def _ollamas_projector(model: Path) -> Path | None:
+    """Return the projector layer of a model in Ollama's store, or of one that was pulled from its registry."""
+    origin = origin_of(model.parent)
+    pulled = model.with_name(f"mmproj-{model.name}")
+    return pulled if origin is not None and origin.is_in_library and pulled.is_file() else projector_of(model)
 
 
 def _mmproj_path(model: Path, hidden_size: int) -> Path | None:

@@ -33,7 +33,7 @@ from meshmoe.model.hub.reuse import Stock
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
 from meshmoe.node.models.finding import DIGEST_CHARS, Copy, find, of_repository
 from meshmoe.node.models.history import read_history
-from meshmoe.node.models.matching import NAME_CHARS_MAX
+from meshmoe.node.models.matching import NAME_CHARS_MAX, best_match
 from meshmoe.node.models.recommended import name_to_pull, recommended_as, recommended_model
 from meshmoe.node.paths import (
     MODELS,
@@ -100,7 +100,23 @@ def copies_in(
     found += [Copy("ollama", name, path, path.parent) for name, path in ollama_models(ollama).items()]
     for name, path in lm_studio_models(lm_studio).items():
         found.append(Copy("lm studio", name, path, path if path.is_dir() else path.parent))
-    return found
+    others = [copy for copy in found if copy.place != "ollama" and copy.is_complete]
+    return [replace(copy, is_complete=False) if _hides_another(copy, others) else copy for copy in found]
+
+
+def _hides_another(copy: Copy, others: Sequence[Copy]) -> bool:
+    """Return whether a copy is Ollama's and cannot be served, while its name also stands for another model."""
+    if copy.place != "ollama":
+        return False
+    has_another = recommended_model(copy.name) or best_match(copy.name, [[other.name for other in others]])
+    return bool(has_another) and not can_serve(copy.path)
+
+
+def can_serve(blob: Path) -> bool:
+    """Return whether the header of one of Ollama's files shows no reason to refuse it."""
+    from meshmoe.model.gguf.screening import is_servable  # imports NumPy, which most listings do not need
+
+    return is_servable(blob)
 
 
 def downloads(models: Path) -> list[Copy]:

@@ -180,6 +180,32 @@ def test_a_file_that_would_compute_wrongly_is_refused(contents, key, value, prob
         Checkpoint.open(rewrite_gguf(tmp_path / "model.gguf", changed, tensors))
 
 
+def as_unsloths(metadata, tensors):
+    """Rewrite a looped model as Unsloth's converter stores it."""
+    visits = [0, 1, *[2, 3, 4, 5] * 3, 6, 7]
+    own = {"block_count": len(visits), "num_loops": 3, "loop.core_start": 2, "loop.core_end": 6}
+    for key in ("head_count", "head_count_kv", "sliding_window_pattern"):
+        own[f"attention.{key}"] = [metadata[f"inkling2_loop.attention.{key}"][layer] for layer in visits]
+    kept = {key: value for key, value in metadata.items() if ".loop." not in key or key.endswith("gate_rank")}
+    changed = {key.replace("inkling2_loop.", "inkling2."): value for key, value in kept.items()}
+    changed |= {"general.architecture": "inkling2"} | {f"inkling2.{key}": value for key, value in own.items()}
+    queries = np.stack([tensors[f"blk.{at}.loop_msg_query.weight"] for at in range(2, 6)])
+    renamed = {"loop_res_query.weight": queries[:, [0, 3]], "loop_kv_res_query.weight": queries[:, [1, 2]]}
+    renamed = {name: np.ascontiguousarray(rows).reshape(8, -1) for name, rows in renamed.items()}
+    for name, tensor in tensors.items():
+        if "loop_msg_query" not in name:
+            renamed[name.replace("q_ctrl", "attn").replace("ffn_ctrl", "mlp").replace("_ctrl", "")] = tensor
+    return changed, renamed
+
+
+def test_unsloths_layout_has_the_logits_of_transformers(tmp_path):
+    reference = inkling_model()
+    metadata, tensors = as_unsloths(metadata_of(reference.config), tensors_of(reference))
+    assert errors_of(rewrite_gguf(tmp_path / "model.gguf", metadata, tensors), reference).max() < 1e-4
+    with pytest.raises(CheckpointError, match="loop does not fit its 8 blocks"):
+        Checkpoint.open(rewrite_gguf(tmp_path / "other.gguf", metadata | {"inkling2.block_count": 8}, tensors))
+
+
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_variable_loop_runs_as_often_as_the_file_says(contents, count, tmp_path):
     metadata, tensors = contents

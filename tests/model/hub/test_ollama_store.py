@@ -2,10 +2,20 @@
 
 import hashlib
 import json
+from pathlib import Path
 
 import pytest
 
+from meshmoe.core.errors import CheckpointError
+from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.hub.ollama import ollama_models, read_modelfile
+from meshmoe.model.vision.mmproj import find_mmproj
+from meshmoe.node.models.finding import find
+from meshmoe.node.models.places import copies_in
+from tests.model.vision.mmproj_support import MMPROJ, SMOLVLM
+
+GPT_OSS = (Path(__file__).parents[1] / "gguf_fixtures/gpt-oss-MXFP4.gguf").read_bytes()
+UNSERVABLE = {"cut off": GPT_OSS[: len(GPT_OSS) // 2], "unknown": GPT_OSS.replace(b"gpt-oss", b"gpt-new")}
 
 ABSENT = {"digest": "sha256:" + "0" * 64, "runner": "mlx"}
 
@@ -32,6 +42,15 @@ class Store:
     def name(self, path, content):
         (self.root / path).parent.mkdir(parents=True, exist_ok=True)
         (self.root / path).write_text(json.dumps(content))
+
+    def pull(self, name, **contents):
+        """Add a model with these layers, and return its GGUF file."""
+        layers = [
+            {"mediaType": f"application/vnd.ollama.image.{kind}", "digest": self.blob(content)}
+            for kind, content in contents.items()
+        ]
+        self.name(f"manifests/registry.ollama.ai/library/{name.replace(':', '/')}", {"layers": layers})
+        return ollama_models([self.root])[name]
 
     def models(self):
         found = ollama_models([self.root])
@@ -81,3 +100,31 @@ def test_a_damaged_manifest_is_reported_once_and_hides_no_other_model(store, con
     (warning,) = caplog.messages
     assert warning.startswith("Ollama's m:0b is left out, because ")
     assert warning.endswith("run `ollama pull m:0b`")
+
+
+@pytest.mark.parametrize("problem", UNSERVABLE)
+def test_a_file_that_cannot_be_served_names_a_replacement_and_hides_nothing(store, tmp_path, problem):
+    def found(name):
+        copy = find(name, copies_in(None, (), (), [store.root], [tmp_path / "studio"]))
+        return copy and copy.place
+
+    for size in ("20b", "120b"):
+        blob = store.pull(f"gpt-oss:{size}", model=UNSERVABLE[problem] + size.encode())
+        with pytest.raises(CheckpointError, match=f"`meshmoe pull ggml-org/gpt-oss-{size}-GGUF`"):
+            Checkpoint.open(blob)
+    assert found("gpt-oss:120b") is None, "a recommended name leads to its download"
+    assert found("gpt-oss:20b") == "ollama", "the refusal says what to do"
+    other = tmp_path / "studio/ggml-org/gpt-oss-20b-GGUF/gpt-oss-20b-MXFP4.gguf"
+    other.parent.mkdir(parents=True)
+    other.write_bytes(GPT_OSS)
+    assert found("gpt-oss:20b") == "lm studio"
+    store.pull("gpt-oss:120b", model=GPT_OSS)
+    assert found("gpt-oss:120b") == "ollama"
+
+
+def test_a_projector_layer_is_the_models_vision_encoder(store):
+    blob = store.pull("seer:1b", model=SMOLVLM.read_bytes(), projector=MMPROJ.read_bytes())
+    assert find_mmproj(Checkpoint.open(blob)).path.read_bytes() == MMPROJ.read_bytes()
+    store.pull("seer:1b", model=SMOLVLM.read_bytes(), projector=MMPROJ.read_bytes().replace(b"r_type", b"r_none"))
+    with pytest.raises(CheckpointError, match=r"vision encoder is not supported: .* mlp"):
+        find_mmproj(Checkpoint.open(blob))

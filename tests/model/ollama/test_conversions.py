@@ -1,38 +1,44 @@
 """A model that Ollama has converted gets the prompts and the log probabilities that it gets in Ollama."""
 
 import copy
+import io
 import json
 import re
+import shutil
 from functools import cache
 from itertools import product
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
 import torch
 import trio
-from click.testing import CliRunner
+from safetensors.torch import load_file
 
 from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
 from meshmoe.api.prompt.chat_encoder import encode_chat
-from meshmoe.api.prompt.chat_template import render_chat
+from meshmoe.api.prompt.chat_template import ChatImages, render_chat
 from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.request_body import decode_body
-from meshmoe.cli.main import cli
-from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.model.chat_formats.modelfile import apply_template, messages_of
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.formats.tensors import TensorFiles
 from meshmoe.model.hub.ollama import ollama_models, read_modelfile
 from meshmoe.model.tokenizer import load_tokenizer
+from meshmoe.model.vision.encoder import VisionEncoder
+from meshmoe.model.vision.encoder_unit import ENCODER_KEY
+from meshmoe.model.vision.mmproj import encoder_directory, find_mmproj
 from meshmoe.node.settings import RequestDefaults
 from tests.engine.support import likeliest_tokens
-from tests.model.ollama.models import REFUSED, SERVED
+from tests.model.ollama.models import SERVED, vision_model
 from tests.model.ollama.server import open_ollama
 from tests.model.ollama.templates import TEMPLATES
 from tests.replicas.conversations import CONVERSATIONS, TEXT
 from tests.replicas.tools import TOOLS
+from tests.vision_models import noise
 
 pytestmark = pytest.mark.slow
 
@@ -47,15 +53,12 @@ TURNS = [("system", "Be brief."), ("user", "Hi"), ("assistant", "Hello!"), ("use
 CHAT = {"messages": [{"role": role, "content": content} for role, content in TURNS]}
 
 
-RENDERED = {
-    "qwen3.5": ("several turns", "earlier reasoning", "no reasoning"),
-    "gemma4:e2b": ("several turns", "reasoning", "tools", "a result", "two steps", "parallel calls", "next task"),
-    "gemma4:26b": ("earlier reasoning", "reasoning", "no reasoning"),
-}
-"""The conversations to compare with Ollama's built-in renderers.
+_GEMMA_4 = ("text before a call", "interrupted")
+DIFFERENT = {"gemma4:e2b": _GEMMA_4, "gemma4:26b": _GEMMA_4, "qwen3-vl": ("reasoning", "two steps")}
+"""The conversations in which meshmoe follows the published template, and Ollama 0.24 does not.
 
-Two things differ on purpose. meshmoe describes tools to Qwen in its own words. It also keeps Gemma's text before a call
-where the model generated it, whereas Ollama moves it after the result.
+Ollama moves Gemma's text before a call behind the result, and leaves its turn open if the user interrupts. It does not
+close Qwen3-VL's reasoning before a call.
 """
 
 
@@ -65,6 +68,7 @@ class Converted(NamedTuple):
     name: str
     model: LoadedModel
     original: Any
+    checkpoint: Checkpoint
 
 
 @pytest.fixture(scope="module")
@@ -83,14 +87,17 @@ def convert(ollama, tmp_path_factory):
     @cache
     def converted(name):
         directory = tmp_path_factory.mktemp("checkpoint")
-        source = (SERVED | REFUSED)[name]
+        source = SERVED[name]
         original = source.write(directory)
         ollama.create(name, directory, **source.modelfile)
         name = name if ":" in name else f"{name}:latest"
         file = ollama_models([ollama.directory])[name]
-        model = load_model(Checkpoint.open(file), torch.float32)
+        checkpoint = Checkpoint.open(Path(shutil.copyfile(file, directory / "converted.gguf")))
+        model = load_model(checkpoint, torch.float32)
         apply_template(read_modelfile(name, file), model.tokenizer)
-        return Converted(name, model, original)
+        # Ollama would reserve gigabytes for its largest image in such small patches, so its copy loses the encoder.
+        file.write_bytes(re.sub(rb"(?s)(?<=\.vision\.block_count\x04\0\0\0).", b"\0", file.read_bytes()))
+        return Converted(name, model, original, checkpoint)
 
     return converted
 
@@ -98,7 +105,9 @@ def convert(ollama, tmp_path_factory):
 def for_ollama(request):
     """Translate a request of OpenAI's API to Ollama's. Reasoning is off unless the request turns it on."""
     messages = copy.deepcopy(request["messages"])
+    called = {call["id"]: call["function"]["name"] for one in messages for call in one.get("tool_calls", ())}
     for message in messages:
+        message["tool_name"] = called.get(message.get("tool_call_id"), "")
         message["thinking"] = message.pop("reasoning_content", "")
         for call in message.get("tool_calls", ()):
             call["function"]["arguments"] = json.loads(call["function"]["arguments"])
@@ -111,7 +120,7 @@ def reasons(request):
 
 def common_prompt(ollama, converted, request):
     """Check that both programs render a request alike, apart from BOS. Returns our prompt and Ollama's."""
-    name, model, _ = converted
+    name, model, *_ = converted
     body = json.dumps(request | {"chat_template_kwargs": {"enable_thinking": reasons(request)}})
     ours = render_chat(model.tokenizer, decode_body(body.encode(), ChatBody)).text
     answer = ollama.post("/api/chat", model=name, options=OPTIONS, _debug_render_only=True, **for_ollama(request))
@@ -137,23 +146,62 @@ def test_a_chat_has_the_same_tokens_and_log_probabilities(ollama, convert, name)
     ours, theirs = common_prompt(ollama, converted, CHAT)
     if name == "gemma2":  # the converter omits add_space_prefix, and llama.cpp's default is wrong for Gemma
         ours = ours.replace("_of_turn>", "_of_turn> ")
+    if name == "lfm2":  # version 0.24 adds a second BOS token
+        theirs = theirs.removeprefix(tokenizer.bos_token)
     ids = encode_escaped(tokenizer, ours, special_tokens=False)
 
     # Ollama reports nothing for a token that is only part of a character, and JSON begins with a whole one.
     plain = {"prompt": theirs, "template": "{{ .Prompt }}", "format": "json", "think": False, "options": OPTIONS}
     answer = ollama.post("/api/generate", model=converted.name, logprobs=True, top_logprobs=20, **plain)
-    *prompt_ids, _ = answer["context"]  # without a BOS token that the tokenizer adds
-    assert (ids[-len(prompt_ids) :], len(ids)) == (prompt_ids, answer["prompt_eval_count"])
+    text_ids = ids[ids[0] != answer["context"][0] :]  # the context lacks a BOS token that the tokenizer adds
+    assert (text_ids, len(ids)) == (answer["context"][: len(text_ids)], answer["prompt_eval_count"])
 
     expected = expected_log_probabilities(converted, answer, ids)
     (likeliest,) = likeliest_tokens(converted.model, [ids])
-    assert [token.logprob for token in likeliest] == pytest.approx(expected, abs=TOLERANCE)
+    tolerance = 2 * TOLERANCE if name == "gpt-oss" else TOLERANCE  # its experts take 8-bit activations
+    assert [token.logprob for token in likeliest] == pytest.approx(expected, abs=tolerance)
 
 
-@pytest.mark.parametrize("name", RENDERED)
-def test_conversations_have_the_prompts_of_ollamas_renderer(ollama, convert, name):
-    for conversation in RENDERED[name]:
-        common_prompt(ollama, convert(name), CONVERSATIONS[conversation])
+def requests_for(capabilities):
+    """Yield the conversations that Ollama takes for a model, with reasoning off and on, and their names."""
+    for title, request in CONVERSATIONS.items():
+        is_openais = title in ("text parts", "developer message")
+        if not is_openais and ("tools" in capabilities or "tools" not in request):
+            for thinks in (False, True)[: 1 + ("thinking" in capabilities)]:
+                yield title, request | {"chat_template_kwargs": {"enable_thinking": thinks}}
+
+
+@pytest.mark.parametrize("name", SERVED)
+def test_conversations_have_ollamas_prompts_with_and_without_tools_and_reasoning(ollama, convert, name):
+    converted = convert(name)
+    capabilities = ollama.post("/api/show", model=converted.name)["capabilities"]
+    for title, request in requests_for(capabilities):
+        if title not in DIFFERENT.get(name, ()):
+            common_prompt(ollama, converted, request)
+
+
+@pytest.mark.parametrize("name", [name for name, model in SERVED.items() if model.encoder])
+def test_the_vision_encoder_inside_a_file_has_the_original_weights(convert, name):
+    source = convert(name).checkpoint
+    directory = encoder_directory(find_mmproj(source), source)
+    found = load_file(directory / "model.safetensors")
+    original, _ = vision_model(SERVED[name].encoder)
+    wanted = {key: tensor for key, tensor in original.state_dict().items() if ENCODER_KEY.search(key)}
+    assert found.keys() == wanted.keys()
+    assert [key for key, tensor in wanted.items() if not tensor.equal(found[key].float())] == []
+
+    encoder = VisionEncoder(directory, TensorFiles(directory), "cpu", tokens_max=70)
+    look = encoder.look(png_of(noise(0)))
+    assert encoder.read(look).isfinite().all()
+    parts = [{"type": "image_url", "image_url": {"url": "unused"}}, {"type": "text", "text": "What?"}]
+    sight = ChatImages("", encoder.mark, {id(parts[0]): look})
+    prompt = render_chat(convert(name).model.tokenizer, ChatBody(messages=[ChatMessage("user", parts)]), sight=sight)
+    assert (f"<|vision_start|>{look.text}<|vision_end|>What?" if "qwen" in name else f"{look.text}What?") in prompt.text
+
+
+def png_of(image):
+    image.save(file := io.BytesIO(), "PNG")
+    return file.getvalue()
 
 
 def assert_same_prompts(ollama, name, chats, **modelfile):
@@ -203,15 +251,3 @@ def test_a_modelfiles_messages_begin_every_chat(ollama, convert, template):
     chats = [("user",), ("system", "user"), ("user", "assistant", "user"), ("user", "assistant", "system", "user")]
     modelfile = {"template": TEMPLATES[template], "system": "Be brief.", "messages": messages}
     assert_same_prompts(ollama, convert("gemma2").name, chats, **modelfile)
-
-
-@pytest.mark.parametrize(
-    ("name", "replacement"), [("gpt-oss", "ggml-org/gpt-oss"), ("glm-4.7-flash", "unsloth/GLM-4.7")]
-)
-def test_a_model_in_ollamas_own_format_names_a_file_that_works(ollama, convert, name, replacement, tmp_path):
-    with pytest.raises(CheckpointError, match=f"meshmoe pull {replacement}"):
-        convert(name)
-    environment = {"OLLAMA_MODELS": str(ollama.directory), "MESHMOE_SOCKET": str(tmp_path / "none")}
-    listed = CliRunner().invoke(cli, ["list"], env=environment).stdout.splitlines()
-    (row,) = [line for line in listed if line.startswith(name)]
-    assert f"not supported: use {replacement}" in row

@@ -58,7 +58,7 @@ def sentence_piece(directory, control, *, has_prefix, **roles):
 def gemma4(directory):
     """Write a BPE tokenizer with SentencePiece's spaces and bytes."""
     control = "<pad> <eos> <bos> <unk> <|turn> <turn|> <|channel> <channel|> <|think|> <|tool> <tool|> <|tool_call> "
-    control += '<tool_call|> <|tool_response> <tool_response|> <|"|>'
+    control += '<tool_call|> <|tool_response> <tool_response|> <|"|> <|image> <|image|> <image|>'
     learner = Tokenizer(models.BPE())
     learner.normalizer = normalizers.Replace(" ", "\u2581")
     first = [*control.split(), *_BYTES]
