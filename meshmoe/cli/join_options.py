@@ -271,7 +271,8 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "--packed-copy",
             ["auto", "on", "off"],
             help="Whether a node with the model's files also keeps its weights on disk in packed form, for faster "
-            "restarts and for paging. auto does without that for a downloaded model whose experts fit in RAM.",
+            "restarts and for paging. auto does without that for a downloaded model that fits in RAM, if it is "
+            "small or the disk is short of space.",
         ),
         click.option(
             "--spare-experts",

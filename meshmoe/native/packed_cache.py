@@ -19,6 +19,9 @@ from meshmoe.core.system import system
 DIGEST_CHARS = 16
 """The length of a model's digest in a directory's name."""
 
+TRUNK_PREFIX = "trunk-"
+"""The beginning of the names of the files with parts of the trunk or of an MTP layer."""
+
 _FREE_BYTES_MIN = 10 << 30
 _FREE_SHARE_MIN = 0.1
 """The fraction of the disk to leave free, capped at `_FREE_BYTES_MIN`."""
@@ -43,8 +46,12 @@ class PackedModel:
         return int(ending) if ending.isdigit() else 0
 
     def expert_files(self) -> list[Path]:
-        """List the packed experts, sorted by name. The other files are parts of the trunk or of an MTP layer."""
-        return sorted(self.path.glob("[0-9]*"))
+        """List the packed experts, sorted by name."""
+        return sorted(self.path.glob("[0-9]*"), key=str)
+
+    def trunk_files(self) -> list[Path]:
+        """List the complete files with parts of the trunk or of an MTP layer."""
+        return [path for path in self.path.glob(f"{TRUNK_PREFIX}*") if not path.suffix]
 
     def remove(self) -> bool:
         """Remove the directory unless a process uses it. Returns whether it was removed."""

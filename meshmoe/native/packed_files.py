@@ -8,6 +8,9 @@ Deleting the cache only costs time, even while a node runs. A directory that no 
 older layout, has not been used for `_UNUSED_S`, or if another model needs the space. When the disk is nearly full,
 matrices stay in memory instead.
 
+A file of the trunk is named after everything that decides its content (`trunk_name`), so a model that has been loaded
+before is mapped without reading its own files.
+
 A file is verified whenever it is mapped (`meshmoe.native.packed_format`), and is rebuilt if it is damaged or was
 written under another name.
 """
@@ -35,6 +38,7 @@ from meshmoe.native.library import Kind
 from meshmoe.native.matrix import LAYOUT, Matrix, StoredMatrix, pack, packed_bytes, packed_kind
 from meshmoe.native.packed_cache import (
     DIGEST_CHARS,
+    TRUNK_PREFIX,
     PackedModel,
     free_disk_space,
     locked,
@@ -65,9 +69,6 @@ _COPY_SHARE_MAX = 0.2
 """The share of the free disk space that a copy may take if it only makes loading faster."""
 
 _MAPPERS_MAX = 8
-
-TRUNK_PREFIX = "trunk-"
-"""The beginning of the file names of `pack_trunk` and `PackedFiles.move`."""
 
 
 class _SharedLock:
@@ -181,9 +182,8 @@ class PackedFiles:
     def map_trunk_ahead(self) -> None:
         """Begin to verify and map the trunk's files on other threads, for `load`. `remove_unused_trunk` ends that."""
         mappers = ThreadPoolExecutor(min(_MAPPERS_MAX, cores()), thread_name_prefix="meshmoe-map")
-        for path in self._directory.glob(f"{TRUNK_PREFIX}*"):
-            if not path.suffix:
-                self._ahead[path.name] = mappers.submit(_map, path, self._origin(path.name))
+        for path in PackedModel(self._directory, 0.0).trunk_files():
+            self._ahead[path.name] = mappers.submit(_map, path, self._origin(path.name))
         mappers.shutdown(wait=False)
 
     def _origin(self, name: str) -> bytes:

@@ -50,7 +50,7 @@ def reading_ahead(settings: NodeSettings) -> Iterator[None]:
 
 
 def _weight_files(settings: NodeSettings) -> list[Path]:
-    """List the files that a node will read: the packed experts of an earlier run, or else the model's own files."""
+    """List the files that a node will read: the packed weights of an earlier run, or else the model's own files."""
     history = read_history(settings.state_dir)
     if settings.model is not None:
         known = history.called(str(settings.model))
@@ -62,8 +62,10 @@ def _weight_files(settings: NodeSettings) -> list[Path]:
 
 
 def _packed_files(settings: NodeSettings, digest: str) -> list[Path]:
-    """List a model's packed experts in the cache."""
-    return [file for model in packed_models(settings.cache_dir / PACKED, digest) for file in model.expert_files()]
+    """List a model's packed trunk and experts in the cache, or nothing if it has no experts there."""
+    models = packed_models(settings.cache_dir / PACKED, digest)
+    experts = [file for model in models for file in model.expert_files()]
+    return [file for model in models for file in model.trunk_files()] + experts if experts else []
 
 
 def _files_of(model: Path) -> list[Path]:

@@ -40,7 +40,7 @@ def read_bytes(tmp_path, monkeypatch):
     return count
 
 
-def test_a_first_start_reads_all_shards_and_a_restart_the_packed_experts(tmp_path, read_bytes):
+def test_a_first_start_reads_all_shards_and_a_restart_the_packed_weights(tmp_path, read_bytes):
     shards = [tmp_path / f"m-0000{number}-of-00002.gguf" for number in (1, 2)]
     for shard in shards:
         shard.write_bytes(bytes(5000))
@@ -54,6 +54,9 @@ def test_a_first_start_reads_all_shards_and_a_restart_the_packed_experts(tmp_pat
     assert read_bytes(shards[0]) == 10_000, "a download's experts are packed from its own files"
     (packed / "000-000").write_bytes(bytes(3000))
     assert read_bytes(shards[0]) == 3000
+    (packed / "trunk-0123").write_bytes(bytes(1000))
+    (packed / "trunk-4567.part").write_bytes(bytes(100))
+    assert read_bytes(shards[0]) == 4000
 
 
 def test_weights_from_peers_are_found_in_storage(tmp_path, read_bytes, monkeypatch):
