@@ -10,7 +10,7 @@
  *             unpack its weights, which then stay in the first-level cache
  *             for each tile of rows: add its products to its sums */
 #pragma once
-#include "math/multiply.h"
+#include "math/float_tiles.h"
 #include "math/simd_tiles.h"
 
 #if defined(HAS_TILES)
@@ -301,7 +301,8 @@ static __attribute__((noinline)) void multiply_band(const Product *p, int at, in
     }
 }
 
-static int is_tiled(const Product *p) { return p->rows >= TILED_ROWS_MIN && !is_float(p->m->kind); }
+_Static_assert((int)BAND_ROWS <= (int)FLOAT_BAND_ROWS, "float weights have the same bands");
+static int is_tiled(const Product *p) { return is_float(p->m->kind) ? has_float_tiles(p) : p->rows >= TILED_ROWS_MIN; }
 /* Return the number of bands in which a product's rows are computed. */
 static int count_bands(const Product *p) { return is_tiled(p) ? (p->rows + BAND_ROWS - 1) / BAND_ROWS : 1; }
 /* Return the product of one band's rows. The bands have about the same number of whole tiles. */
@@ -317,6 +318,8 @@ static Product band_of(const Product *p, int band) {
     part.rows = end - first;
     if (p->from) {
         part.from += first;
+    } else if (is_float(p->m->kind)) {
+        part.floats += first * p->stride;
     } else {
         part.q8 += first * p->stride;
     }
@@ -332,6 +335,9 @@ static Product band_of(const Product *p, int band) {
 static int multiply(const Product *band, int at, int panels) {
     if (!is_tiled(band) || panels < TILED_PANELS_MIN) {
         return multiply_directly(band, at, panels);
+    }
+    if (is_float(band->m->kind)) {
+        return multiply_floats(band, at, panels);
     }
     const int calls = (panels + BAND_PANELS - 1) / BAND_PANELS;
     multiply_band(band, at, panels / calls);

@@ -322,10 +322,16 @@ static void finish(const Product *p, int at, int panels) {
     if (m->factor == 1.f && !m->bias) {
         return;
     }
+    const int end = (at + panels) * PANEL < m->outputs ? (at + panels) * PANEL : m->outputs;
+    const float factor = m->factor;
+    const float *restrict bias = m->bias;
     for (int r = 0; r < p->rows; r++) {
-        float *y = p->y + (p->to ? p->to[r] : r) * p->y_stride;
-        for (int i = at * PANEL; i < (at + panels) * PANEL && i < m->outputs; i++) {
-            y[i] = fma_one(y[i], m->factor, m->bias ? m->bias[i] : 0.f);
+        float *restrict y = p->y + (p->to ? p->to[r] : r) * p->y_stride;
+        for (int i = at * PANEL; i < (bias ? end : 0); i++) { /* a loop for each case, which can be vectorized */
+            y[i] = fma_one(y[i], factor, bias[i]);
+        }
+        for (int i = at * PANEL; i < (bias ? 0 : end); i++) {
+            y[i] = fma_one(y[i], factor, 0.f);
         }
     }
 }
