@@ -61,6 +61,7 @@ MODULES: dict[str, str] = {
     "meshmoe.engine.mtp": "meshmoe.engine.backends.native.drafters.mtp",
     "meshmoe.engine.backends.native.assistant": "meshmoe.engine.backends.native.drafters.assistant",
     "meshmoe.engine.backends.native.draft_model": "meshmoe.engine.backends.native.drafters.draft_model",
+    "meshmoe.engine.backends.native.key_factors": "meshmoe.native.key_factors",
     "meshmoe.engine.backends.native.mtp": "meshmoe.engine.backends.native.drafters.mtp",
     "meshmoe.engine.native_compressed": "meshmoe.engine.backends.native.compressed",
     "meshmoe.engine.native_engine": "meshmoe.engine.backends.native.backend",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -43,6 +43,7 @@ from meshmoe.engine.backends.native.self_test import Subject, verify
 from meshmoe.engine.backends.transformers.backend import TransformersBackend
 from meshmoe.engine.context_needs import loaded_context_needs
 from meshmoe.engine.draft_loading import attach_drafters, move_mtp_to_gpu
+from meshmoe.engine.encoder_gpus import lending_vram
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
 from meshmoe.engine.kvcache.disk import KvDisk, KvFiles
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
@@ -510,7 +511,10 @@ async def open_engine(
             files.is_busy = lambda: engine.is_computing(within_s=_BETWEEN_STEPS_S)
             backend.blocks.files = files
             nursery.start_soon(files.run)
-        yield engine
+        with ExitStack() as lending:
+            if isinstance(backend, NativeBackend) and model.gpus:
+                lending.enter_context(lending_vram(compute, backend.lend_to_encoder))
+            yield engine
 
 
 @start_phase("engine")

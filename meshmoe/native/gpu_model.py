@@ -129,6 +129,7 @@ class GpuModel:
         uploaded: Callable[[int], None] | None = None,
         *,
         lazy: bool = False,
+        bidirectional: bool = False,
     ) -> None:
         """Copy the trunk to the device and compile its kernels.
 
@@ -138,6 +139,7 @@ class GpuModel:
             layers: The layers to compute, with the head if the last layer is among them; None for all.
             uploaded: Called with a layer's number once the GPU has it, and with the number of layers for the head.
             lazy: Whether to leave the trunk's matrices to `load`.
+            bidirectional: Whether rows may attend to later ones, as in an encoder.
 
         Raises:
             GpuError: The trunk does not fit, a kernel would not fit in shared memory, or the driver reports an error.
@@ -169,7 +171,7 @@ class GpuModel:
             self._load_all(range(layers.start, layers.stop + (layers.stop == model.layer_count)), uploaded)
         kinds = [kind for kind in Kind if library().meshmoe_gpu_kinds(self.address) >> kind & 1]
         with ThreadPoolExecutor(cores()) as compilers:
-            list(compilers.map(self._load, trunk_modules(model, kinds, device.driver)))
+            list(compilers.map(self._load, trunk_modules(model, kinds, device.driver, bidirectional=bidirectional)))
 
     @property
     def spare_bytes(self) -> int:
@@ -286,6 +288,12 @@ class GpuModel:
         found = int(library().meshmoe_gpu_run(self.address, byref(workspace), begin, end))
         self._check()
         return found
+
+    def encode(self, encoder: Structure, batch: Structure, workspace: Structure, begin: int, end: int) -> int:
+        """Run ``meshmoe_encode`` on the GPU. Raises `GpuError`, and then the batch is unchanged."""
+        done = library().meshmoe_gpu_encode(self.address, byref(encoder), byref(batch), byref(workspace), begin, end)
+        self._check()
+        return int(done)
 
     def join(self, workspace: Structure, layer: int) -> int:
         """Run ``meshmoe_join`` for a layer whose state is on the GPU. Raises `GpuError`."""

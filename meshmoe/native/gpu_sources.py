@@ -56,7 +56,7 @@ GENERAL = tuple(name for names in PARTS.values() for name in names)
 
 _FEW_ROWS = ("matvec_", "matmul_4_", "matmul_16_")
 QUANTIZED = (*_FEW_ROWS, "top_k_", "tiles_prefill_")
-PLAIN = ("plain_1_", "plain_16_", "plain_prefill_", "plain_narrow_")
+PLAIN = ("plain_1_", "plain_16_", "plain_prefill_", "plain_large_", "plain_narrow_")
 """Kernels that are compiled once for each weight format."""
 
 _MIXED_KINDS = 48
@@ -109,7 +109,7 @@ def _absent(tables: Sequence[Structure], **fields: str) -> dict[str, int]:
     return {name: 0 for name, field in fields.items() if not any(map(attrgetter(field), tables))}
 
 
-def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
+def _known_arguments(model: ModelTable, layers: Sequence[LayerTable], *, bidirectional: bool) -> str:
     """Return macros that fix the decode kernels' arguments that all layers share; see ``kernels/layer.h``."""
     attention = [layer for layer in layers if layer.mixer in (Mixer.ATTENTION, Mixer.LATENT)]
     latent = {layer.mixer == Mixer.LATENT for layer in attention}
@@ -133,6 +133,7 @@ def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
         | _common(routed, "top_k", experts="expert_count")
         | _absent(routed, correction="correction", expert_scale="expert_scale"),
         "ATTENTION": ({"latent": int(*latent)} if len(latent) == 1 else {})
+        | ({} if bidirectional else {"ahead": 0})
         | _common(attention, "heads", "kv_heads", "head_dim", "value_dim", "rotary_dim", "values_normed")
         | ({} if any(latent) else _common(attention, "window"))  # a latent layer's window is its top-k
         | _absent(attention, key_factors="key_factors", shares_kv="kv_distance")
@@ -149,7 +150,7 @@ def _known(macro: str, values: Mapping[str, object]) -> str:
     return f"#define KNOWN_{macro}(args) {', '.join(f'args.{name} = {value}' for name, value in values.items())}\n"
 
 
-def _prefill_macros(model: ModelTable, layers: Sequence[LayerTable]) -> str:
+def _prefill_macros(model: ModelTable, layers: Sequence[LayerTable], *, bidirectional: bool) -> str:
     """Return the macros that give the prefill kernel its head sizes; see ``kernels/prefill_attention.h``."""
     attention = [layer for layer in layers if layer.mixer in (Mixer.ATTENTION, Mixer.LATENT)]
     shapes = set[tuple[int, int, int]]()
@@ -158,7 +159,7 @@ def _prefill_macros(model: ModelTable, layers: Sequence[LayerTable]) -> str:
         key_dim = max(1, layer.head_dim - latent * layer.value_dim)  # GLM-5.3-Flash has only the latent
         shapes.add((-(-key_dim // 16) * 16, -(-layer.value_dim // 16) * 16, latent))
     known = _common(attention, "head_dim", "value_dim") | _absent([model], soft_cap="soft_cap")
-    known |= _absent(attention, sinks_stride="relative")
+    known |= _absent(attention, sinks_stride="relative") | ({} if bidirectional else {"ahead": 0})
     if not any(latent for *_, latent in shapes):
         known |= _absent(attention, is_sparse="blocks")
     bias = POSITION_BIAS if any(layer.relative for layer in attention) else ""
@@ -166,8 +167,10 @@ def _prefill_macros(model: ModelTable, layers: Sequence[LayerTable]) -> str:
     return bias + sizes + _known("ATTENTION", known)
 
 
-def trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable) -> Iterator[KernelModule]:
-    """Yield the kernel modules of a trunk whose matrices have the given formats."""
+def trunk_modules(
+    model: ModelTable, kinds: Sequence[Kind], driver: DriverTable, *, bidirectional: bool = False
+) -> Iterator[KernelModule]:
+    """Yield the kernel modules of a trunk whose matrices have the given formats. Encoders are ``bidirectional``."""
     layers = list((LayerTable * model.layer_count).from_address(model.layers))
     number = Kind(model.kv_dtype)
     shared_bytes = driver.compiled_bytes or driver.shared_bytes
@@ -175,13 +178,12 @@ def trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable)
     if layers:
         sums = "#define PLAIN_SUMS\n" if driver.plain_sums else ""
         decode = source_of(None, number, shared_bytes, ["DECODE"])
-        sources["DECODE"] = sums + _known_arguments(model, layers) + decode
+        sources["DECODE"] = sums + _known_arguments(model, layers, bidirectional=bidirectional) + decode
         if number == Kind.F32:
             sources["FLOAT_ATTENTION"] = source_of(None, parts=["FLOAT_ATTENTION"])
         else:
-            sources["PREFILL"] = (
-                sums + _prefill_macros(model, layers) + source_of(None, number, shared_bytes, ["PREFILL"])
-            )
+            macros = _prefill_macros(model, layers, bidirectional=bidirectional)
+            sources["PREFILL"] = sums + macros + source_of(None, number, shared_bytes, ["PREFILL"])
         if any(layer.relative for layer in layers):
             sources["RELATIVE"] = source_of(None, parts=["RELATIVE"])
     if any(layer.blocks or (layer.mixer == Mixer.LATENT and layer.window) for layer in layers):

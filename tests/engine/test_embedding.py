@@ -10,12 +10,14 @@ import gguf
 import pytest
 import torch
 import trio
+import trio.testing
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.engine.embedding import Embedder, embedder, kind_of, memory_needed
-from meshmoe.engine.embedding.inputs import Limit
+from meshmoe.engine.embedding.batching import Batcher
+from meshmoe.engine.embedding.inputs import Limit, Tokens
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.embedding_support import LONG, POOLED, TRUNCATE, embed, expected, rerank, unit
@@ -47,6 +49,10 @@ def bert(tmp_path_factory):
     [
         ("bert", "mean", torch.float32),
         ("qwen3", "lasttoken", torch.bfloat16),
+        *(
+            pytest.param(family, "mean", torch.float32, marks=pytest.mark.slow)
+            for family in ("xlm-roberta", "nomic_bert", "qwen3", "gemma3_text")
+        ),
         pytest.param("xlm-roberta", "cls", torch.float16, marks=pytest.mark.slow),
         pytest.param("mpnet", "mean", torch.float16, marks=pytest.mark.slow),
         pytest.param("nomic_bert", "mean", torch.bfloat16, marks=pytest.mark.slow),
@@ -56,8 +62,16 @@ def bert(tmp_path_factory):
 )
 def test_vectors_equal_those_of_transformers(family, pooling, dtype, tmp_path):
     path = make_model(tmp_path / "model", family, pooling=pooling, dtype=dtype)
-    found = embed(path, [*TEXTS, LONG]).vectors
-    torch.testing.assert_close(found, unit(expected(path, pooling, [*TEXTS, LONG])), atol=2e-5, rtol=0)
+    texts = [*TEXTS, "a [PAD] a", LONG]
+    is_native = family not in ("mpnet", "modernbert")
+    with closing(Embedder.load(path, 1)) as model:
+        found = trio.run(model.embed, texts, TRUNCATE).vectors
+        assert model.backend == ("native on the CPU" if is_native else "transformers on the CPU")
+        if is_native:
+            assert torch.equal(found, torch.cat([trio.run(model.embed, [text], TRUNCATE).vectors for text in texts]))
+    has_integer_attention = is_native and dtype != torch.float32
+    tolerance = 1e-3 if has_integer_attention else 2e-5
+    torch.testing.assert_close(found, unit(expected(path, pooling, texts)), atol=tolerance, rtol=0)
 
 
 def test_pooling_and_normalization_come_from_the_files(tmp_path):
@@ -168,7 +182,9 @@ def test_a_chat_template_and_a_shorter_vector_come_from_the_files(bert, tmp_path
     torch.testing.assert_close(embed(path, ["a", LONG], raw=True).vectors, wanted)
 
 
-@pytest.mark.parametrize("family", ["bert", pytest.param("xlm-roberta", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "family", ["bert", *(pytest.param(one, marks=pytest.mark.slow) for one in ("xlm-roberta", "nomic_bert"))]
+)
 def test_scores_equal_those_of_transformers(family, tmp_path):
     path = make_model(tmp_path / "model", family, pooling="rerank")
     for query in ("the mesh", LONG[:100], LONG):
@@ -232,6 +248,32 @@ def test_a_query_does_not_wait_for_a_large_batch_and_cancelling_stops_the_batch(
         assert trio.run(main).tokens == 3
     assert passes.count(3) == 2
     assert len(passes) < 1000
+
+
+def test_waiting_requests_share_a_pass_and_survive_its_cancellation():
+    passes = []
+
+    async def forward(batch):
+        passes.append([one.ids[0] for one in batch])
+        await trio.sleep(1)
+        return torch.tensor([one.ids[:1] for one in batch])
+
+    async def main():
+        batcher = Batcher(forward, lambda _inputs, tokens, _longest: tokens <= 6)
+        answers = {}
+
+        async def request(number, length, timeout_s):
+            await trio.sleep(number / 100)
+            with trio.move_on_after(timeout_s):
+                answers[number] = (await batcher.compute([Tokens([number] * length, 0)], ("one line",))).item()
+
+        async with trio.open_nursery() as nursery:
+            for arguments in ((0, 6, 9), (1, 2, 1.5), (2, 2, 9), (3, 5, 9), (4, 2, 9)):
+                nursery.start_soon(request, *arguments)
+        return answers
+
+    assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) == {0: 0, 2: 2, 3: 3, 4: 4}
+    assert passes == [[0], [1, 2, 4], [4, 2], [3]]
 
 
 def with_setting(name, path, **settings):

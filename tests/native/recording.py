@@ -64,6 +64,15 @@ class Recording:
         self._note("run", there(addressof(model._obj)), there(rows.ctypes.data), count, logits)
         return found
 
+    def meshmoe_encode(self, encoder: Any, batch: Any, workspace: Any, begin: int, end: int) -> int:
+        """One layer of an encoder is computed."""
+        caller = sys._getframe(1).f_locals
+        there = self._keep([caller["self"]._tables, caller["batch"]])
+        done = int(library().meshmoe_encode(encoder, batch, workspace, begin, end))
+        found = caller["batch"].x.numpy().tobytes()
+        self._note("encode", there(addressof(encoder._obj)), there(addressof(batch._obj)), begin, found)
+        return done
+
     def _note(self, function: str, first: int, second: int, third: int, expected: bytes) -> None:
         texts = [self._put(text) for text in (f"wrong: {self.name}\0".encode(), function.encode() + b"\0", expected)]
         call = (int.from_bytes(self.image[:8], "little"), *texts[:2], first, second, third, texts[2], len(expected))

@@ -30,6 +30,11 @@ static const void *repeat(const Call *c) {
         float *y = malloc(c->bytes);
         return meshmoe_product(0, a[0], a[1], (int)(intptr_t)a[2], y) ? y : 0;
     }
+    if (*c->function == 'e') { /* encode: encoder, batch, layer */
+        const EncoderBatch *batch = a[1];
+        const int layer = (int)(intptr_t)a[2];
+        return meshmoe_encode(a[0], batch, &(Workspace){0}, layer, layer + 1) ? batch->x : 0;
+    }
     const Model *m = a[0]; /* run: model, rows, how many */
     const int rows = (int)(intptr_t)a[2];
     Workspace b = {0};

@@ -16,6 +16,7 @@ from meshmoe.engine.backends.native.inkling.attention import RelativeTable
 from meshmoe.engine.backends.native.inkling.residuals import ResidualsTable
 from meshmoe.native import build, library
 from meshmoe.native.build import NativeError, usable_kinds
+from meshmoe.native.encoder.description import EncoderBatchTable, EncoderTable
 from meshmoe.native.exchange import GroupTable
 from meshmoe.native.library import ROW, LayerTable, ModelTable, WorkspaceTable
 
@@ -30,7 +31,7 @@ def _own_choice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_tables_have_the_sizes_that_the_library_takes_them_for() -> None:
     tables = (LayerTable, ModelTable, WorkspaceTable, None, CompressedTable, StreamsTable, GroupTable)
-    tables += (RelativeTable, ResidualsTable)
+    tables += (RelativeTable, ResidualsTable, EncoderTable, EncoderBatchTable)
     ours = [np.dtype(ROW).itemsize if table is None else sizeof(table) for table in tables]
     assert [library.library().meshmoe_table_bytes(which) for which in range(len(ours))] == ours
 

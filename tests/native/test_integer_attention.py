@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from meshmoe.engine.backends.native.key_factors import key_factors
 from meshmoe.engine.backends.native.weights import cache_bytes
+from meshmoe.native.key_factors import key_factors
 from meshmoe.native.library import (
     Kind,
     LayerTable,

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -24,10 +25,12 @@ from meshmoe.lab.models.tiny import TINY_FAMILIES, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import build, matrix
 from meshmoe.native.build import FLAGS, kinds_of, machine, usable_kinds
+from meshmoe.native.encoder import stack as encoder_stack
 from meshmoe.native.library import Kind
 from meshmoe.native.matrix import plain_matrix
 from tests.engine.batches import IDS, Bench
 from tests.engine.support import pool_of
+from tests.native.encoders import ENCODERS, encode
 from tests.native.recording import IMAGE, Recording
 from tests.native.schemes import CODEBOOKS, SCHEMES, enlarged
 
@@ -49,7 +52,7 @@ def _buffer_with_margin(size_bytes):
 
 @pytest.fixture(scope="module")
 def recording(tmp_path_factory: pytest.TempPathFactory) -> Recording:
-    """Products with matrices of every format, and the layers of a tiny model of every family."""
+    """Products with matrices of every format, encoders, and the layers of a tiny model of every family."""
     found, random = Recording(), torch.Generator().manual_seed(0)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(matrix, "library", lambda: found)
@@ -71,6 +74,11 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Recording:
                 matrix.pack(plain, torch.randn(outputs, generator=random), kind)(
                     torch.randn(rows, inputs, generator=random)
                 )
+        patch.setattr(encoder_stack, "library", lambda: found)
+        for found.name, describe in ENCODERS.items():
+            description = describe()
+            with closing(encoder_stack.EncoderStack(description)) as stack:
+                encode(stack, description, [2, 37])
     wide = tiny_config("qwen3_moe")
     wide.head_dim = 80
     even = tiny_config("qwen3_moe")

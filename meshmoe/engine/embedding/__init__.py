@@ -1,9 +1,10 @@
-"""Runs embedding and reranking models on this node's CPU.
+"""Runs embedding and reranking models on this node.
 
-These models run on the CPU, in float32, with their weights in the stored format. They use torch's attention and
-activation functions, so the last bits of a vector can differ between machines and batches. A request is computed in
-small batches that take turns with other requests, so a query does not wait for a large collection. On Linux and Windows
-that work has a lower priority than generation.
+The common families (`families`) run on the native encoder layers, on a GPU or the CPU, and their vectors have the same
+bits on every machine and in any batch. The others run in transformers on the CPU, where the last bits can differ.
+
+A request is computed in small batches that take turns with other requests, so a query does not wait for a large
+collection. Small requests share a batch. On Linux and Windows that work has a lower priority than generation.
 
 Pooling, dense projections and normalization come from ``modules.json``. llama.cpp's converter drops a layer of BERT
 cross-encoders, so those GGUF files are refused.

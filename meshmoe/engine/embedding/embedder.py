@@ -1,13 +1,14 @@
 """Serves embedding and reranking requests for one model, on a thread of its own.
 
-A request is computed in small batches that take turns with those of other requests (`Turns`), so a search query need
-not wait for a collection of documents. The thread has a low priority, so that generation on its cores goes first.
+A request is computed in small batches that take turns with those of other requests (`Batcher`), so a search query need
+not wait for a collection of documents. A second thread tokenizes meanwhile. Both have a low priority, so that
+generation on their cores goes first.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -20,19 +21,29 @@ from torch import Tensor
 
 from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError, OverloadedError, RequestError
 from meshmoe.core.system import system
+from meshmoe.engine.embedding.batching import Batcher
+from meshmoe.engine.embedding.families import has_native_layers
 from meshmoe.engine.embedding.inputs import InputEncoder, Limit, Tokens
 from meshmoe.engine.embedding.network import Network
 from meshmoe.engine.embedding.turns import Line, Turns
 from meshmoe.model.embedding.description import EmbeddingModel
 from meshmoe.model.embedding.files import open_embedding_model
+from meshmoe.native.encoder.gpu import GpuSource
+from meshmoe.native.encoder.operations import unit_vectors
+from meshmoe.native.encoder.stack import backend_name
 from meshmoe.native.library import ThreadPool
 
 BATCH_TOKENS = 1024
-"""The tokens in one forward pass, including padding. A longer input has a pass to itself."""
+"""The tokens in one forward pass, including any padding. A longer input has a pass to itself."""
+
+_GPU_BATCH_FACTOR = 8
+"""A GPU's passes are so many times as large, because small ones would leave most of it idle."""
 
 _TOKENIZED_AT_ONCE = 64
 _REQUESTS_MAX = 256
 """More concurrent requests for one model are refused."""
+
+_UNLOADED = "the model was unloaded: send the request again"
 
 T = TypeVar("T")
 
@@ -65,7 +76,7 @@ def _memory_bytes(model: EmbeddingModel) -> int:
     hidden = model.config.hidden_size
     width = getattr(model.config, "intermediate_size", 4 * hidden)
     activations = 4 * max(model.tokens_max, BATCH_TOKENS) * (3 * width + 8 * hidden)
-    attention_mask = 5 * model.tokens_max**2
+    attention_mask = 0 if has_native_layers(model) else 5 * model.tokens_max**2
     return int(model.size_bytes + 500 * model.config.vocab_size + activations + attention_mask)
 
 
@@ -82,7 +93,7 @@ class Embedder:
         takes_instruction: Whether it has a template with a place for an instruction.
     """
 
-    def __init__(self, model: EmbeddingModel, threads: int) -> None:
+    def __init__(self, model: EmbeddingModel, threads: int, gpus: GpuSource | None = None) -> None:
         """Load an opened model. Blocks, and raises as `load`."""
         self.kind = model.kind
         self.family = str(model.config.model_type)
@@ -95,39 +106,49 @@ class Embedder:
         self._prompt = model.prompt
         self._dimensions_max = model.dimensions_max
         self._encoder = InputEncoder(model)
-        self._turn = Turns(1)
+        self._tokenizer_turn = Turns(1)
+        self._batcher = Batcher(self._forward_on_worker, self._fits_in_pass)
         self._requests = 0
         self._cancelled = threading.Event()
         self._resources = ExitStack()
         self._worker = ThreadPoolExecutor(1, "meshmoe-embed")
+        self._tokenizer = ThreadPoolExecutor(1, "meshmoe-embed-tokenize", system.lower_thread_priority)
         self._network: Network | None = None
         try:
-            self.dimensions = self._worker.submit(self._start, model, threads).result()
+            self.dimensions = self._worker.submit(self._start, model, threads, gpus).result()
         except BaseException:
             self.close()
             raise
 
     @classmethod
-    def load(cls, path: Path, threads: int) -> Embedder:
-        """Load the model in a directory or GGUF file. Blocks.
+    def load(cls, path: Path, threads: int, gpus: GpuSource | None = None) -> Embedder:
+        """Load the model in a directory or GGUF file. It computes on one of ``gpus`` if it can. Blocks.
 
         Raises:
             CheckpointError: It is damaged, not supported, or a text generation model.
             CapacityError: There is not enough memory.
         """
-        return cls(open_embedding_model(path), threads)
+        return cls(open_embedding_model(path), threads, gpus)
 
-    def _start(self, model: EmbeddingModel, threads: int) -> int:
+    @property
+    def backend(self) -> str:
+        """What has computed its latest batch, such as ``native on the CPU``."""
+        network = self._network
+        return backend_name(network is None or network.is_native, "" if network is None else network.gpu_name)
+
+    def _start(self, model: EmbeddingModel, threads: int, gpus: GpuSource | None) -> int:
         system.lower_thread_priority()  # first, because the threads started below inherit it
         torch.set_num_threads(threads)
         pool = self._resources.enter_context(ThreadPool(threads))
-        self._network = Network(model, pool, self._stop_if_cancelled)
+        self._network = Network(model, pool, self._stop_if_cancelled, gpus)
+        self._resources.callback(self._network.close)
         (sample, _) = self._encoder.plain_ids("a", self.tokens_max)
         return int(self._forward([self._encoder.pair(sample, sample, self.tokens_max)]).shape[1])
 
     def close(self) -> None:
         """Free the model. Blocks until the layer that is being computed has ended."""
         self._cancelled.set()
+        self._tokenizer.shutdown(cancel_futures=True)
         self._worker.shutdown(cancel_futures=True)
         self._network = None
         self._resources.close()
@@ -176,7 +197,7 @@ class Embedder:
         vectors, tokens = await self._compute(tokenize, len(inputs), line or _own_line())
         vectors = vectors[:, :dimensions]
         normalize = normalize or (self._normalizes and not raw)
-        return Embeddings(torch.nn.functional.normalize(vectors) if normalize else vectors, tokens)
+        return Embeddings(unit_vectors(vectors) if normalize else vectors, tokens)
 
     async def rerank(
         self,
@@ -190,7 +211,7 @@ class Embedder:
         """Score at least one document for a query. A pair that is too long is truncated. See `embed` for the rest."""
         prompt = instruction or self._prompt
         line = line or _own_line()
-        (query_ids, _) = await self._on_worker(partial(self._encoder.plain_ids, prompt + query, self.tokens_max), line)
+        (query_ids, _) = await self._tokenize(partial(self._encoder.plain_ids, prompt + query, self.tokens_max), line)
 
         def tokenize(index: int) -> Tokens:
             if self.takes_instruction:
@@ -215,31 +236,44 @@ class Embedder:
             inputs: list[Tokens] = []
             for begin in range(0, count, _TOKENIZED_AT_ONCE):
                 some = map(tokenize, range(begin, min(begin + _TOKENIZED_AT_ONCE, count)))
-                await self._on_worker(partial(inputs.extend, some), line)
+                await self._tokenize(partial(inputs.extend, some), line)
             vectors = torch.empty(count, self.dimensions, dtype=torch.float32)
-            for batch in _batches([len(one.ids) for one in inputs]):
-                vectors[batch] = await self._on_worker(partial(self._forward, [inputs[index] for index in batch]), line)
+            for batch in self._batcher.divide([len(one.ids) for one in inputs]):
+                vectors[batch] = await self._batcher.compute([inputs[index] for index in batch], line)
             return vectors, sum(len(one.ids) for one in inputs)
         finally:
             self._requests -= 1
 
-    async def _on_worker(self, function: Callable[[], T], line: Line) -> T:
-        """Run a function on the model's thread, when it is the line's turn."""
+    def _fits_in_pass(self, inputs: int, tokens: int, longest: int) -> bool:
+        network = self._network
+        if network is None or not network.is_native:
+            return inputs * longest <= BATCH_TOKENS
+        return tokens <= BATCH_TOKENS * (_GPU_BATCH_FACTOR if network.gpu_name else 1)
+
+    async def _tokenize(self, function: Callable[[], T], line: Line) -> T:
+        """Run a function on the tokenizer's thread, when it is the line's turn."""
+        async with self._tokenizer_turn.take(line):
+            return await self._run_on(self._tokenizer, function)
+
+    async def _forward_on_worker(self, batch: Sequence[Tokens]) -> Tensor:
         cancelled = threading.Event()
 
-        def run() -> T:
+        def run() -> Tensor:
             self._cancelled = cancelled
-            return function()
+            return self._forward(batch)
 
-        async with self._turn.take(line):
-            if self._network is None:
-                raise NotReadyError("the model was unloaded: send the request again")
-            try:
-                return await trio.to_thread.run_sync(self._worker.submit(run).result, abandon_on_cancel=True)
-            except _CancelledError:
-                raise NotReadyError("the model was unloaded: send the request again") from None
-            finally:
-                cancelled.set()
+        try:
+            return await self._run_on(self._worker, run)
+        finally:
+            cancelled.set()
+
+    async def _run_on(self, thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
+        if self._network is None:
+            raise NotReadyError(_UNLOADED)
+        try:
+            return await trio.to_thread.run_sync(thread.submit(function).result, abandon_on_cancel=True)
+        except _CancelledError:
+            raise NotReadyError(_UNLOADED) from None
 
     def _stop_if_cancelled(self) -> None:
         if self._cancelled.is_set():
@@ -260,13 +294,3 @@ class Embedder:
 
 def _own_line() -> Line:
     return (object(),)
-
-
-def _batches(lengths: Sequence[int]) -> Iterator[list[int]]:
-    """Group the inputs' indices into forward passes. Similar lengths go together, so that there is little padding."""
-    order = sorted(range(len(lengths)), key=lambda index: -lengths[index])
-    begin = 0
-    while begin < len(order):
-        count = max(1, BATCH_TOKENS // lengths[order[begin]])
-        yield order[begin : begin + count]
-        begin += count

@@ -1,7 +1,7 @@
 """Vision models: image decoding, and loading and transferring the vision encoder.
 
-The vision encoder runs on the CPU of the node that receives the request, and must be unquantized in a safetensors
-checkpoint. With Gemma 4 26B-A4B and 31B, that CPU also computes the sliding-window layers for image tokens.
+The vision encoder runs on the node that receives the request, and must be unquantized in a safetensors checkpoint.
+With Gemma 4 26B-A4B and 31B, that node's CPU also computes the sliding-window layers for image tokens.
 
 A GGUF vision model needs its ``mmproj`` file in the same directory, and only nodes that have this file accept images.
 ``meshmoe model fetch`` downloads it, except in a partial download. If the directory has several models, name the file

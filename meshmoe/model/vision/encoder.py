@@ -1,8 +1,9 @@
 """The vision encoder and its projector, which turn an image into embedding rows for the text model.
 
-transformers' own modules and image processor do the work. The model is built without its text part, which the engine
-runs, and is loaded with the tensors that the text part does not use. In the prompt, an image is a run of placeholder
-tokens, and each occurrence of the image token takes one of the image's rows instead of its own embedding.
+transformers preprocesses images. The C library encodes those of Qwen and Gemma 4 (`meshmoe.model.vision.native`). For
+other families, transformers' model is built without its text part, which the engine runs, and is loaded with the
+tensors that the text part does not use. In the prompt, an image is a run of placeholder tokens, and each occurrence of
+the image token takes one of the image's rows instead of its own embedding.
 """
 
 from __future__ import annotations
@@ -35,6 +36,10 @@ from meshmoe.model.store.unit_names import PROCESSOR_FILES
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.vision.encoder_unit import ENCODER_KEY, processor_files
 from meshmoe.model.vision.images import fitting_size, open_image
+from meshmoe.model.vision.native import NativeVision, is_native, load_native
+from meshmoe.native.encoder.gpu import GpuSource
+from meshmoe.native.encoder.stack import backend_name
+from meshmoe.native.library import ThreadPool
 
 _BY_PATCHES = frozenset(
     {"qwen3_vl", "qwen3_vl_moe", "qwen3_5", "qwen3_5_moe", "qwen4_exp"}
@@ -104,7 +109,7 @@ class PreparedImage:
 
     @property
     def rows_digest(self) -> bytes:
-        """Identifies the image together with its ``rows``, whose last bits can differ between machines."""
+        """Identifies the image together with its ``rows``, whose last bits can differ between machines in torch."""
         if not self._rows_digest and self.rows is not None:
             checksum = zlib.crc32(self.rows.contiguous().view(torch.uint8).numpy().data)
             self._rows_digest = sha256(self.digest + checksum.to_bytes(4, "little")).digest()
@@ -126,31 +131,44 @@ class VisionEncoder:
         whole: Whether an image's rows attend to each other. See `meshmoe.engine.generation.PromptImage`.
         digest: Identifies its weights.
         weight_bytes: The memory that they take; 0 after `release`.
+        backend: What has encoded the latest image, such as ``native on the CPU``.
     """
 
     def __init__(
-        self, directory: Path, files: TensorFiles, device: str, digest: bytes = b"", tokens_max: int | None = None
+        self,
+        directory: Path,
+        files: TensorFiles,
+        device: str,
+        digest: bytes = b"",
+        tokens_max: int | None = None,
+        *,
+        threads: int | None = None,
+        gpus: GpuSource | None = None,
     ) -> None:
-        """Load the encoder in float32.
+        """Load the encoder: for the C library in its stored format, and for transformers in float32.
 
         Args:
             directory: Holds the configuration, the tokenizer and the processor's files.
             files: The encoder's tensors, possibly among others.
-            device: The torch device to compute on.
+            device: The torch device on which transformers computes.
             digest: Identifies the encoder's weights. See `PreparedImage.digest`.
             tokens_max: Images are scaled down to this many tokens. None means `_TOKENS_DEFAULT`, or the model's own
                 limit if that is lower. It has no effect on SmolVLM, whose tiles take at most about 1,100 tokens.
+            threads: The C library's threads; None for as many as torch has.
+            gpus: Where the C library may compute instead of the CPU.
 
         Raises:
             CheckpointError: Its files are damaged or incomplete.
         """
         self._device = device
+        self._threads = threads or torch.get_num_threads()
+        self._native: NativeVision | None = None
         self.digest = digest
         self._processing = threading.Lock()
         """Held while an image is decoded and processed: that takes much memory, and processors are not thread-safe."""
         try:
             self._config = config = load_config(directory)
-            self._module = _load(files, config, str(directory)).to(device)
+            self._module = self._load(files, str(directory), gpus)
             self._tokenizer = load_tokenizer(directory)
             self._processor = _processor(config.model_type, directory)
         except CheckpointError:
@@ -159,6 +177,9 @@ class VisionEncoder:
             raise CheckpointError(f"{directory}: the vision encoder cannot be loaded: {brief(error)}") from error
         storages = (one.untyped_storage() for one in chain(self._module.parameters(), self._module.buffers()))
         self.weight_bytes: int = sum({one.data_ptr(): one.nbytes() for one in storages}.values())
+        if self._native is not None:
+            self.weight_bytes = self._native.weight_bytes
+        self.backend = backend_name(self._native is not None, "")
         self.whole = getattr(config.get_text_config(), "use_bidirectional_attention", None) == "vision"
         self._by_patches = config.model_type in _BY_PATCHES
         self._tokens_max = tokens_max or _TOKENS_DEFAULT
@@ -182,10 +203,26 @@ class VisionEncoder:
         self.token = int(config.image_token_id)
         self.mark = str(self._tokenizer.convert_ids_to_tokens(self.token))
 
+    def _load(self, files: TensorFiles, origin: str, gpus: GpuSource | None) -> Any:
+        """Load the weights, and return transformers' model. It has none if the C library has taken them."""
+        tensors = _mapped_tensors(files, origin)
+        if is_native(self._config):
+            with building(), quiet_transformers(), torch.device("meta"):
+                empty = _without_text(self._config)(self._config)
+            if (named := _by_module_names(tensors, empty)) is not None:
+                self._native = load_native(self._config, named, self._threads, gpus)
+                return empty
+        # Converting a tensor copies it. One that needs no conversion would stay mapped, and change with its file.
+        tensors |= {key: files.read(key) for key, tensor in tensors.items() if tensor.dtype == torch.float32}
+        return _from_pretrained(tensors, self._config, origin).to(self._device)
+
     def release(self) -> None:
         """Free the weights for good, while no `read` is running. All other methods work without them."""
         self.weight_bytes = 0
         self._module.to("meta")
+        if self._native is not None:
+            self._native.stack.close()
+            self._native = None
         system.release_free_memory()
 
     def look(self, data: bytes) -> PreparedImage:
@@ -248,21 +285,29 @@ class VisionEncoder:
     def read(self, look: PreparedImage, check: Callable[[], None] = lambda: None) -> Tensor:
         """Encode an image, unless that has been done. Returns `PreparedImage.rows`.
 
-        ``check`` is called before each of the encoder's modules, and stops the work by raising an exception.
+        ``check`` is called between the encoder's layers, and stops the work by raising an exception.
         """
         if look.rows is None:
             assert self.weight_bytes, "without weights, torch would return undefined rows"
             processed = look.inputs or self.look(look.file).inputs
-            inputs = {name: value.to(self._device) for name, value in processed.items()}
-            with ExitStack() as hooks:
-                for module in self._module.modules():
-                    hooks.enter_context(module.register_forward_pre_hook(lambda *_: check()))
-                found = self._module.get_image_features(**inputs, return_dict=True)
-            parts = [found.pooler_output, *(getattr(found, "deepstack_features", None) or ())]
-            look.rows = torch.cat([torch.cat(list(part)) for part in parts], 1).cpu()
+            if self._native is None:
+                look.rows = self._encode_in_transformers(processed, check)
+            else:
+                with ThreadPool(self._threads) as threads:
+                    look.rows = self._native.encode(processed, threads, check)
+                self.backend = backend_name(True, self._native.stack.gpu_name)
             look.inputs = {}
             look.file = b""
         return look.rows
+
+    def _encode_in_transformers(self, processed: Mapping[str, Tensor], check: Callable[[], None]) -> Tensor:
+        inputs = {name: value.to(self._device) for name, value in processed.items()}
+        with ExitStack() as hooks:
+            for module in self._module.modules():
+                hooks.enter_context(module.register_forward_pre_hook(lambda *_: check()))
+            found = self._module.get_image_features(**inputs, return_dict=True)
+        parts = [found.pooler_output, *(getattr(found, "deepstack_features", None) or ())]
+        return torch.cat([torch.cat(list(part)) for part in parts], 1).cpu()
 
     def positions(
         self, prompt_ids: Sequence[int], places: Sequence[int], looks: Sequence[PreparedImage]
@@ -291,8 +336,8 @@ def _processor(family: str, directory: Path) -> Any:
         return processor.from_pretrained(directory, local_files_only=True, trust_remote_code=False)
 
 
-def _load(files: TensorFiles, config: Any, origin: str) -> Any:
-    """Build the vision model without its text part, and load the encoder's tensors into it."""
+def _without_text(config: Any) -> Any:
+    """Return the class of a vision model without its text part."""
     stock: Any = MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING[type(config)]
 
     def init(self: Any, config: Any, *args: Any, **kwargs: Any) -> None:
@@ -302,11 +347,13 @@ def _load(files: TensorFiles, config: Any, origin: str) -> Any:
 
     # The name and module stay, because transformers looks up the conversion mapping by them.
     members = {"__init__": init, "__module__": stock.__module__, "_tied_weights_keys": None}
-    # Converting a tensor copies it. One that needs no conversion would stay mapped, and change with its file.
+    return type(stock.__name__, (stock,), members)
+
+
+def _mapped_tensors(files: TensorFiles, origin: str) -> dict[str, Tensor]:
+    """Map the encoder's tensors. Raises `CheckpointError` if they are quantized."""
     tensors = {
-        key: files.read(key)
-        if place.spec.dtype == "F32"
-        else mapped_tensor(place.path, place.begin, place.spec, writable=True)
+        key: mapped_tensor(place.path, place.begin, place.spec, writable=True)
         for key, place in files.places.items()
         if ENCODER_KEY.search(key)
     }
@@ -314,9 +361,23 @@ def _load(files: TensorFiles, config: Any, origin: str) -> Any:
     is_plain = all(tensor.is_floating_point() and tensor.itemsize > 1 for tensor in tensors.values())
     if not is_plain or any(weight in tensors for weight in scaled):
         raise CheckpointError(f"{origin}: the vision encoder is quantized, which is not supported in safetensors")
-    without_text: Any = type(stock.__name__, (stock,), members)
+    return tensors
+
+
+def _by_module_names(tensors: Mapping[str, Tensor], module: Any) -> dict[str, Tensor] | None:
+    """Name the tensors as a model's ``model`` does. Returns None unless all are there, with the right shapes.
+
+    transformers then either knows their names, or says what is wrong.
+    """
+    named = {key.removeprefix("model."): tensor for key, tensor in tensors.items()}
+    shapes = {key: tensor.shape for key, tensor in module.model.state_dict().items() if ENCODER_KEY.search(key)}
+    return named if all(key in named and named[key].shape == shape for key, shape in shapes.items()) else None
+
+
+def _from_pretrained(tensors: dict[str, Tensor], config: Any, origin: str) -> Any:
+    """Build the vision model without its text part, and load the encoder's tensors into it."""
     with building(), quiet_transformers():
-        module, info = without_text.from_pretrained(
+        module, info = _without_text(config).from_pretrained(
             None, config=config, state_dict=tensors, dtype=torch.float32, output_loading_info=True
         )
     if info["missing_keys"]:

@@ -13,6 +13,10 @@ INLINE_FN uint8_t *page_of(const GpuAttention &a, const GpuRow &row, int positio
 }
 /* Return the position in the KV cache of the `at`-th position that a row attends to. */
 INLINE_FN int cached_position(const GpuRow &row, int at) { return row.topk_indices ? row.topk_indices[at] : at; }
+/* Return the last position that the query at `position` sees, in the sequence of `row`. */
+INLINE_FN int last_seen(const GpuAttention &a, const GpuRow &row, int position) {
+    return a.ahead ? min_int(position + a.ahead, row.run - 1) : position;
+}
 /* Return the rows as a KV head sees them. */
 INLINE_FN const GpuRow *rows_of(const GpuAttention &a, int kv) {
     return a.rows + (a.sights ? kv * a.sights / a.kv_heads * a.row_count : 0);

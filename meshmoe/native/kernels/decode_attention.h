@@ -151,10 +151,11 @@ INLINE_FN void attend_decode(GpuAttention a) {
     const int position = uniform(row.position);
     const int seen = first_seen(a.window, position);
     const int begin = (seen / CODE_CHUNK + (int)blockIdx.y) * CODE_CHUNK;
-    if (begin > position) {
+    const int last = a.ahead ? uniform(last_seen(a, row, position)) : position;
+    if (begin > last) {
         return;
     }
-    const int till = min_int(position + 1 - begin, CODE_CHUNK);
+    const int till = min_int(last + 1 - begin, CODE_CHUNK);
     const bool writes_record = !a.placed && position < begin + CODE_CHUNK;
     const bool finishes = a.fused && a.chunks == 1;
 
@@ -169,8 +170,8 @@ INLINE_FN void attend_decode(GpuAttention a) {
     KvPieces pieces = {a, a.latent ? pieces_of(a.value_dim) : 0, pieces_of(key_dim_of(a)), 0};
     const int score_pieces = pieces.latent_pieces + pieces.key_pieces;
     const int all_pieces = score_pieces + pieces_of(a.value_dim);
-    pieces.select(row, a.is_sparse && row.topk_indices, kv, begin, seen, position + a.placed,
-                  pieces.page_at(row, begin, position + 1));
+    pieces.select(row, a.is_sparse && row.topk_indices, kv, begin, seen, last + a.placed,
+                  pieces.page_at(row, begin, last + 1));
     const HeadTables staged = a.placed ? HeadTables{} : head_tables(a, row).staged(a, tables);
     if (a.placed && begin + CODE_CHUNK > a.rows[row.first].position) {
         grid_dependency_wait(); /* the previous kernel writes to these pages */
@@ -330,8 +331,9 @@ INLINE_FN void merge_chunks(GpuAttention a) {
     const int first_column = 32 * (int)blockIdx.x;
     /* attend_decode() has waited for all kernels before it, and the next kernel reads only its weights early. */
     launch_dependents();
-    const int position = rows_of(a, head / (a.heads / a.kv_heads))[r].position;
-    const int chunks = position / CODE_CHUNK + 1 - first_seen(a.window, position) / CODE_CHUNK;
+    const GpuRow &row = rows_of(a, head / (a.heads / a.kv_heads))[r];
+    const int position = row.position;
+    const int chunks = last_seen(a, row, position) / CODE_CHUNK + 1 - first_seen(a.window, position) / CODE_CHUNK;
     float *sums = (float *)(void *)smem;                       /* [threads][32] */
     float4 *factors = (float4 *)(void *)(sums + 32 * threads); /* before, now, and the chunk's part of the total */
     Softmax softmax = {NOTHING_SEEN, 0};

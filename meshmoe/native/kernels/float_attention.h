@@ -41,13 +41,14 @@ INLINE_FN void attend_floats(const GpuAttention &a) {
     const int kv = head / (a.heads / a.kv_heads);
     const GpuRow &row = rows_of(a, kv)[r];
     const int seen = first_seen(a.window, row.position);
+    const int last = last_seen(a, row, row.position);
     const float *q = a.latent ? a.v + ((int64_t)r * a.heads + head) * a.head_dim : head_of(a, r, QUERY, head);
     float out[2] = {0, 0};
     float top = -INFINITY;
     float total = 0;
-    for (int begin = seen / CHUNK * CHUNK; begin <= row.position; begin += CHUNK) {
+    for (int begin = seen / CHUNK * CHUNK; begin <= last; begin += CHUNK) {
         const int from = max_int(seen - begin, 0);
-        const int till = min_int(row.position + 1 - begin, CHUNK);
+        const int till = min_int(last + 1 - begin, CHUNK);
         float score = -INFINITY;
         if (thread >= from && thread < till) {
             const int position = cached_position(row, begin + thread);

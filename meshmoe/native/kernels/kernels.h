@@ -143,5 +143,6 @@ KERNEL(1024, draw_draft_, GpuDraw, draw_draft)
 #define PLAIN(KIND)                                                                                                    \
     KERNEL(256, plain_1_##KIND, GpuProducts, (multiply_plain<KIND, 1>))                                                \
     KERNEL(256, plain_16_##KIND, GpuProducts, (multiply_plain<KIND, 16>))                                              \
-    KERNEL_OF(256, 2, plain_prefill_##KIND, GpuProducts, (multiply_plain_prefill<KIND>))                               \
+    KERNEL_OF(256, 2, plain_prefill_##KIND, GpuProducts, (multiply_plain_prefill<KIND, PLAIN_ROWS>))                   \
+    KERNEL_OF(256, 2, plain_large_##KIND, GpuProducts, (multiply_plain_prefill<KIND, PLAIN_LARGE_ROWS>))               \
     KERNEL(512, plain_narrow_##KIND, GpuProducts, (multiply_narrow<KIND>))

@@ -227,8 +227,8 @@ INLINE_FN void activate(const GpuActivation &a) {
     }
     UNROLL
     for (int c = 0; c < 4; c++) {
-        const float found = a.activation == UNGATED_SILU ? y[c] * sigmoid_of(y[c])
-                                                         : activated(a.activation, gate[c], y[c], a.limit, a.alpha);
+        const float found = a.activation < 0 ? apply_ungated(a.activation, y[c], a.limit, a.alpha)
+                                             : activated(a.activation, gate[c], y[c], a.limit, a.alpha);
         y[c] = i + c < a.width ? found : 0.f;
     }
     if (a.inner) {

@@ -363,16 +363,17 @@ template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
     }
 }
 
-/* -- float weights: a thread block takes 32 rows and 64 outputs, and a thread takes 2 by 4 of them ----------------- */
+/* -- float weights: a thread block takes TILE rows and 64 outputs, and a thread takes TILE / 16 by 4 of them ------- */
 
-enum { PLAIN_SLICE = 32, PLAIN_ROWS = 32 };
-template <int KIND> struct PlainStage {
-    float x[PLAIN_ROWS][PLAIN_SLICE + 4];
+enum { PLAIN_SLICE = 32 };
+template <int KIND, int TILE> struct PlainStage {
+    float x[TILE][PLAIN_SLICE + 4];
     uint8_t w[4][(PLAIN_SLICE + 1) * PANEL * float_bytes(KIND)];
 };
-template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) {
+template <int KIND, int TILE> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) {
     if constexpr (KIND != FP8) {
-        typedef PlainStage<KIND> Stage;
+        enum { OWN_ROWS = TILE / 16 };
+        typedef PlainStage<KIND, TILE> Stage;
         DYNAMIC_SMEM(smem);
         grid_dependency_wait();
         launch_dependents();
@@ -388,14 +389,21 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
         if (first >= panels || !of.rows) {
             return;
         }
-        const float *inputs = input_row(of, min_int(thread / 8, of.rows - 1)) + thread % 8 * 4;
+        const float *inputs[TILE / 32];
+        UNROLL
+        for (int i = 0; i < TILE / 32; i++) {
+            inputs[i] = input_row(of, min_int(32 * i + thread / 8, of.rows - 1)) + thread % 8 * 4;
+        }
         Stage *stages = (Stage *)(void *)smem;
         const int turns = CAN_BE_COMPACT && p.stages == 2 ? 2 : 3;
         auto prefetch = [&](int begin, int turn) {
             const int count = min_int(n - begin, PLAIN_SLICE);
             if (count > 0) {
-                if (thread % 8 * 4 < count) {
-                    cp_async(stages[turn].x[thread / 8] + thread % 8 * 4, inputs + begin);
+                UNROLL
+                for (int i = 0; i < TILE / 32; i++) {
+                    if (thread % 8 * 4 < count) {
+                        cp_async(stages[turn].x[32 * i + thread / 8] + thread % 8 * 4, inputs[i] + begin);
+                    }
                 }
                 constexpr int each = PLAIN_SLICE * PANEL * float_bytes(KIND) / 16;
                 for (int i = thread; i < 4 * each; i += 256) {
@@ -412,10 +420,10 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
         for (int i = 0; i < turns - 1; i++) {
             prefetch(i * PLAIN_SLICE, i);
         }
-        float sum[2][4]; /* of the current group */
-        float total[2][4];
+        float sum[OWN_ROWS][4]; /* of the current group */
+        float total[OWN_ROWS][4];
         UNROLL
-        for (int i = 0; i < 8; i++) {
+        for (int i = 0; i < 4 * OWN_ROWS; i++) {
             sum[i / 4][i % 4] = 0;
             total[i / 4][i % 4] = 0;
         }
@@ -429,9 +437,9 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
             const int count = min_int(n - begin, PLAIN_SLICE);
 #pragma unroll 4
             for (int t = 0; t < count; t += 4) { /* the input width is a multiple of 4 */
-                float4 y[2];
+                float4 y[OWN_ROWS];
                 UNROLL
-                for (int i = 0; i < 2; i++) {
+                for (int i = 0; i < OWN_ROWS; i++) {
                     y[i] = load_four(x + 16 * i * (PLAIN_SLICE + 4) + t);
                 }
                 UNROLL
@@ -443,7 +451,7 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
                                            : load_half(KIND, w + (t + k) * PANEL * 2, c);
                     }
                     UNROLL
-                    for (int i = 0; i < 2; i++) {
+                    for (int i = 0; i < OWN_ROWS; i++) {
                         const float in = k == 0 ? y[i].x : k == 1 ? y[i].y : k == 2 ? y[i].z : y[i].w;
                         UNROLL
                         for (int c = 0; c < 4; c++) {
@@ -452,10 +460,10 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
                     }
                 }
             }
-            if (begin + count == group_end) {
+            if (TILE == PLAIN_ROWS && begin + count == group_end) { /* large tiles have a single group */
                 group_end = min_int(group_end + of.m.group, n);
                 UNROLL
-                for (int i = 0; i < 8; i++) {
+                for (int i = 0; i < 4 * OWN_ROWS; i++) {
                     total[i / 4][i % 4] += sum[i / 4][i % 4];
                     sum[i / 4][i % 4] = 0;
                 }
@@ -463,11 +471,12 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
         }
         cp_async_wait<0>();
         UNROLL
-        for (int i = 0; i < 2; i++) {
+        for (int i = 0; i < OWN_ROWS; i++) {
             UNROLL
             for (int c = 0; c < 4; c++) {
                 if (own + 16 * i < of.rows && first + place / 4 < panels) {
-                    finish(of, own + 16 * i, first * PANEL + place * 4 + c, total[i][c]);
+                    finish(of, own + 16 * i, first * PANEL + place * 4 + c,
+                           TILE == PLAIN_ROWS ? total[i][c] : sum[i][c]);
                 }
             }
         }

@@ -257,8 +257,10 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
     const QueryTile tile(a);
     GpuRow row = rows_of(a, tile.kv)[tile.row];
     row.position = uniform(row.position);
+    row.run = a.ahead ? uniform(row.run) : 0;
     const int seen = first_seen(a.window, row.position);
-    const int end = row.position + uniform(tile.rows);
+    const int last_position = row.position + uniform(tile.rows) - 1;
+    const int end = last_seen(a, row, last_position) + 1;
     const bool is_active = uniform(16 * warp_index() < tile.count());
 
     KvPieces pieces = {a, LATENT_PIECES, KEY_PIECES, tile.column};
@@ -310,7 +312,7 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
         latent_query_steps[h] = ((const float *)(const void *)queries[h])[LATENT];
     }
     const int windows[2] = {first_seen(a.window, positions[0]), first_seen(a.window, positions[1])};
-    const int seen_by_all = first_seen(a.window, end - 1);
+    const int seen_by_all = first_seen(a.window, last_position);
     QueryCodes<KEEPS_QUERIES ? KEY_DIM : PIECE_DIMS> codes;
     if (KEEPS_QUERIES) {
         codes.load(queries, query_codes_at(a, false), key_dim_of(a));
@@ -370,8 +372,9 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
                 }
             }
             const int from[2] = {windows[0] - begin, windows[1] - begin};
-            const int till[2] = {positions[0] + 1 - begin, positions[1] + 1 - begin};
-            if (begin >= seen_by_all && begin + CODE_CHUNK <= row.position + 1) {
+            const int till[2] = {last_seen(a, row, positions[0]) + 1 - begin,
+                                 last_seen(a, row, positions[1]) + 1 - begin};
+            if (begin >= seen_by_all && begin + CODE_CHUNK <= last_seen(a, row, row.position) + 1) {
                 softmax.add<false>(scores, steps.value, from, till);
             } else {
                 softmax.add<true>(scores, steps.value, from, till);

@@ -37,6 +37,7 @@ from meshmoe.model.vision.encoder_unit import (
     verify_encoder,
 )
 from meshmoe.model.vision.mmproj import Mmproj, encoder_directory, find_mmproj
+from meshmoe.native.encoder.gpu import GpuSource
 from meshmoe.node.cluster.network import Network
 
 logger = logging.getLogger("meshmoe.node.instance.vision")
@@ -50,7 +51,7 @@ _REMEMBERED_BYTES = 256 << 20
 _IDLE_S = 60.0
 """The encoder's weights are freed after this long without an image to encode.
 
-Unlike unused layers, they go even if the node is idle: they are converted to float32, so the operating system cannot
+Unlike unused layers, they go even if the node is idle: they are packed or converted, so the operating system cannot
 drop them and read them from a file again.
 """
 
@@ -73,16 +74,21 @@ class VisionService:
         kept: KvDisk | None = None,
         places: Sequence[str] = (),
         tokens_max: int | None = None,
+        *,
+        threads: int | None = None,
+        gpus: GpuSource | None = None,
     ) -> None:
         """Create the service without loading the encoder.
 
         ``fetch`` gets the encoder from a peer, for a node without the model's files. If the node has a disk KV cache
-        (``kept``), encoded images are cached on disk too. For ``tokens_max``, see `VisionEncoder`.
+        (``kept``), encoded images are cached on disk too. For the last three, see `VisionEncoder`.
         """
         self._source = source
         self._fetch = fetch
         self._kept = kept
         self._tokens_max = tokens_max
+        self._threads = threads
+        self._gpus = gpus
         self.places = places
         self._mmproj: Mmproj | None = None
         try:
@@ -105,6 +111,11 @@ class VisionService:
     def weight_bytes(self) -> int:
         """The RAM that the encoder's weights take now."""
         return 0 if self._encoder is None else self._encoder.weight_bytes
+
+    @property
+    def backend(self) -> str:
+        """See `VisionEncoder.backend`. Empty before the first image."""
+        return "" if self._encoder is None else self._encoder.backend
 
     async def run(self) -> None:
         """Free the encoder's weights whenever they are unused, until cancelled."""
@@ -166,7 +177,7 @@ class VisionService:
         return replace(request, pictures=images, positions=turned)
 
     async def read(self, images: Sequence[PromptImage]) -> None:
-        """Encode the images that are not encoded yet. Cancellation stops the encoder at its next module.
+        """Encode the images that are not encoded yet. Cancellation stops the encoder at its next layer.
 
         Raises:
             MeshmoeError: The encoder's weights cannot be loaded again, or are no longer the same.
@@ -219,8 +230,7 @@ class VisionService:
         return self._load(directory, files, digest)
 
     def _load(self, directory: Path, files: TensorFiles, digest: bytes) -> VisionEncoder:
-        # The engine has divided all of a GPU's memory among the trunk, the KV cache and the experts.
-        return VisionEncoder(directory, files, "cpu", digest, self._tokens_max)
+        return VisionEncoder(directory, files, "cpu", digest, self._tokens_max, threads=self._threads, gpus=self._gpus)
 
     async def _load_from_store(self) -> VisionEncoder:
         """Verify and load the encoder in the store, fetching it from a peer if it is missing or wrong."""

@@ -104,11 +104,12 @@ async def test_a_peer_takes_the_askers_defaults_and_a_flood_of_embedding_request
 async def test_a_forwarded_query_passes_a_book_in_every_queue(tiny, tmp_path, monkeypatch):
     released = hold_loading(monkeypatch)
     monkeypatch.setattr(vector_queue, "_RUNNING_MAX", 16)
+    monkeypatch.setattr("meshmoe.engine.embedding.embedder.BATCH_TOKENS", 1)  # so that no requests share a pass
     lengths = []
     forward = Embedder._forward
 
     def recorded(embedder, batch):
-        lengths.append(len(batch[0].ids))
+        lengths.extend(len(one.ids) for one in batch)
         return forward(embedder, batch)
 
     monkeypatch.setattr(Embedder, "_forward", recorded)

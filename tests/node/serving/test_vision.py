@@ -120,12 +120,17 @@ def test_the_weights_take_memory_only_while_images_are_encoded(family: str, tmp_
         found = vision.place(request, [look]).positions
         return None if found is None else found.tolist()
 
+    def weights_of(encoder: Any) -> list[torch.Tensor]:
+        if encoder._native is None:
+            return list(encoder._module.parameters())
+        return [matrix.owners[0] for matrix in encoder._native.stack._tables.matrices]
+
     async def main() -> None:
         await _idle_for(100, vision)
         assert vision._encoder is None
         first = await _read(vision)
         placed = positions(first)
-        storages = {weakref.ref(one.untyped_storage()) for one in vision._encoder._module.parameters()}
+        storages = {weakref.ref(one.untyped_storage()) for one in weights_of(vision._encoder)}
         await _idle_for(40, vision)
         assert vision.weight_bytes >= sum(one().nbytes() for one in storages) > 0
         await _idle_for(40, vision)

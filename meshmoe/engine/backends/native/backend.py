@@ -46,6 +46,7 @@ from meshmoe.engine.kvcache.state import split_budget
 from meshmoe.engine.remote_interface import Pipeline, PipelineError, RemoteExperts
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import AUTO, DraftMode
+from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuUse
 from meshmoe.native.library import ROW, ThreadPool, WorkspaceTable, library, locked_library
 from meshmoe.native.matrix import PANEL
@@ -205,6 +206,13 @@ class NativeBackend(Backend):
         except GpuError as error:
             self._reduce_gpu_use(error)
             self.refresh()
+
+    def lend_to_encoder(self, identity: str, size_bytes: int) -> Loan:
+        """Call `ResidentExperts.lend_to_encoder`. If the GPU has failed, the next pass deals with that."""
+        try:
+            return self.residents.lend_to_encoder(identity, size_bytes)
+        except GpuError:
+            return Loan.REFUSED
 
     def recover(self, error: GpuError) -> NoReturn:
         """Handle a GPU error during a pass, by keeping fewer experts on that GPU or by giving it up.

@@ -52,7 +52,9 @@ from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, Memory
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.pages import Region
+from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import Device, GpuError, GpuUse
+from meshmoe.native.gpu_probe import identity_of
 from meshmoe.native.library import WorkspaceTable, library
 from meshmoe.native.matrix import Matrix
 
@@ -160,6 +162,15 @@ class GpuResidentExperts(ResidentExperts):
                 one.give_to_kv_cache(round(self.native.kv_share(one.layers) * size_bytes))
         self._looked_s = -LOOK_S
         self._update_loan_rows()
+
+    def lend_to_encoder(self, identity: str, size_bytes: int) -> Loan:
+        """See `ResidentExperts.lend_to_encoder`."""
+        one = next((one for one in self.gpus if identity_of(one.device) == identity), None)
+        if one is None:
+            return Loan.SPARE
+        self._looked_s = perf_counter()  # an earlier check would find that memory still free, and fill it again
+        with blame(one.device):
+            return one.lend_to_encoder(size_bytes)
 
     def _update_loan_rows(self) -> None:
         self._loan_rows = min(GPU_ROWS_MAX, *(one.rows_with_loan for one in self.gpus))

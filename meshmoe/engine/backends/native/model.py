@@ -20,7 +20,6 @@ from meshmoe.engine.backends.native.compressed import StreamsTable, block_entrie
 from meshmoe.engine.backends.native.families import FAMILIES, activation_of, describe, round_parameters, value_of
 from meshmoe.engine.backends.native.gated import BlocksTable, index_numbers
 from meshmoe.engine.backends.native.inkling.residuals import describe_residuals, visits_of
-from meshmoe.engine.backends.native.key_factors import key_factors
 from meshmoe.engine.backends.native.layers import LAYER_INPUT_SHARE, QUERY_NORMS, LayerReader, part
 from meshmoe.engine.backends.native.rope import attention_scale
 from meshmoe.engine.backends.native.weights import (
@@ -35,6 +34,7 @@ from meshmoe.engine.backends.transformers.model import CacheTraits
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.engine.kvcache.layout import BlockLayout, layer_mask
 from meshmoe.model.architecture import ExpertsModule
+from meshmoe.native.key_factors import key_factors
 from meshmoe.native.library import Kind, LayerTable, Mixer, ModelTable, Norm, QkNorm, library
 from meshmoe.native.matrix import PANEL, StoredMatrix
 from meshmoe.native.packed_files import PackedFiles

@@ -17,6 +17,7 @@ from meshmoe.engine.backends.native.trunk.layer_use import LayerUse
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, HostMemory, Memory
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.kvcache.pages import Region
+from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuUse
 from meshmoe.native.library import LayerTable, ModelTable, WorkspaceTable, library
 
@@ -100,6 +101,10 @@ class ResidentExperts:
 
     def give_to_kv_cache(self, size_bytes: int) -> None:
         """Free GPU memory for a KV cache that grows by so much, or take it if it has shrunk. Raises `GpuError`."""
+
+    def lend_to_encoder(self, identity: str, size_bytes: int) -> Loan:
+        """Leave more memory free on the GPU with this `identity_of`, until the next check. Raises `GpuError`."""
+        return Loan.SPARE
 
     def fitting_kv_bytes(self, wanted_bytes: int, present_bytes: int) -> int:
         """Return a new size for the KV cache. It is less than wanted if one of several GPUs would lose its trunk."""

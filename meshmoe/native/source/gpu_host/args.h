@@ -58,6 +58,9 @@ CONSTEXPR_FN int prefill_smem(int kind, int compact) {
     return stages_bytes > outputs_bytes ? stages_bytes : outputs_bytes;
 }
 
+/* The rows of a tile of float weights. A large one converts each weight for four times as many rows. */
+enum { PLAIN_ROWS = 32, PLAIN_LARGE_ROWS = 128 };
+
 /* For kernels/kv_pieces.h, on a GPU with `shared_bytes` of shared memory per thread block. */
 CONSTEXPR_FN int piece_dims(int shared_bytes) { return shared_bytes < 64 << 10 ? 32 : 64; }
 CONSTEXPR_FN int piece_bytes(int shared_bytes) { return 2 * CODE_CHUNK * (piece_dims(shared_bytes) + 8); }
@@ -237,8 +240,7 @@ typedef struct {
     int32_t rows;
 } GpuPacking;
 
-enum { UNGATED_SILU = -1 }; /* an activation besides those of numbers.h: SiLU of `up` alone */
-typedef struct {            /* turns `up` into the input of the down projection */
+typedef struct { /* turns `up` into the input of the down projection */
     float *up;
     const float *gate;
     Q8Block *inner; /* may be null */
@@ -312,6 +314,7 @@ typedef struct {
     int32_t is_sparse; /* whether a kernel has written `rows` */
     int32_t sights;    /* head groups with their own `rows` table; 0 if all heads share one */
     int32_t stages;    /* of pieces in decode: 1 or 2 */
+    int32_t ahead;     /* the later positions that a row sees; if there are any, its whole sequence is in the batch */
 } GpuAttention;
 
 /* A ring buffer in each sequence's state. Its slots hold two inputs of each recent token, one after the other. */

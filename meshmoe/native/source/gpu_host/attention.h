@@ -65,7 +65,7 @@ static int compiled_shared_bytes(const Gpu *c) {
 
 /* Announce the work of `queries` that each see up to `last` + 1 positions. */
 static void expect_attention(const Gpu *c, const GpuAttention *a, int64_t queries, int last) {
-    const int seen = a->window ? least_of_two(last + 1, abs(a->window) + CODE_CHUNK) : last + 1;
+    const int seen = a->window ? least_of_two(last + 1, abs(a->window) + a->ahead + CODE_CHUNK) : last + 1;
     expect_work(c, queries * seen * (a->head_dim + a->value_dim));
 }
 static void attend_prefill_gpu(Gpu *c, const Workspace *b, GpuAttention *a, int last) {
@@ -105,7 +105,7 @@ static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
     enum { MERGE_THREAD_BYTES = 4 * 36 };
     const int all = last / CODE_CHUNK + 1;
     const int group = a->heads / a->kv_heads;
-    a->chunks = a->window ? least_of_two(all, divide_up(abs(a->window) - 1, CODE_CHUNK) + 1) : all;
+    a->chunks = a->window ? least_of_two(all, divide_up(abs(a->window) - 1 + a->ahead, CODE_CHUNK) + 1) : all;
     a->fused = can_fuse(c, a);
     /* Fewer heads per block finish sooner, and more heads share their KV reads. */
     const int is_small = a->kv_heads * divide_up(group, 4) * a->chunks * a->row_count <= c->driver.multiprocessors;

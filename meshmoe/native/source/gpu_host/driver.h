@@ -115,6 +115,7 @@ enum {
     PLAIN_1,
     PLAIN_16,
     PLAIN_PREFILL,
+    PLAIN_LARGE,
     PLAIN_NARROW,
     OF_KIND
 };

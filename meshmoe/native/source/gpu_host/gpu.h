@@ -14,6 +14,7 @@
  *     offload/    stores experts in GPU memory, uploads them, and streams or computes those that are only in RAM
  *     forward.h   launches the layers of a pass, directly or as graphs
  *     drafts.h    runs an MTP layer or an assistant with the functions of this file
+ *     encoder.h   runs the layers of a vision encoder or an embedding model
  *     vulkan.h    the driver interface on Vulkan; CUDA's own functions fit it as they are
  *
  * Between calls, a batch's activations are all in host memory. Batches can therefore take turns, and the CPU can take

@@ -62,6 +62,7 @@ enum {
     DRAFT_INPUTS,
     DRAFT_PAIRS,
     REPLAYED,
+    ENCODER_PAGES,
     PACKED,
     USES = PACKED + PRODUCTS
 };

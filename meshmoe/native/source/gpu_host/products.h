@@ -21,7 +21,7 @@ static int must_take_large_tiles(const Gpu *c, int rows) {
 static int tile_rows(const Gpu *c, const Matrix *m, int rows, int64_t panels) {
     const int multiprocessors = (int)c->driver.multiprocessors;
     if (is_float(m->kind)) {
-        return rows == 1 ? 1 : rows > FEW_ROWS && m->kind != FP8 && m->inputs % 4 == 0 ? 32 : 16;
+        return rows == 1 ? 1 : rows > FEW_ROWS && m->kind != FP8 && m->inputs % 4 == 0 ? PLAIN_ROWS : 16;
     }
     const int fills_gpu = 2 * panels * divide_up(rows, PREFILL_ROWS) >= PREFILL_PANELS * multiprocessors;
     const int would_spill = c->driver.few_registers && !c->driver.cooperative_matrices;
@@ -164,21 +164,33 @@ static int launch_narrow(Gpu *c, GpuProducts *all, int count, int widest, int pa
 static void launch_plain(Gpu *c, GpuProducts *all, int count, int widest) {
     const GpuProduct *of = all->of + all->first;
     const int64_t input_bytes = PANEL * float_bytes(of->m.kind);
-    all->stages = has_little_smem(c) ? 2 : all->tiles.rows == 32 ? 3 : 4;
+    all->stages = has_little_smem(c) ? 2 : all->tiles.rows >= PLAIN_ROWS ? 3 : 4;
     /* PLAIN_1 keeps a whole row in shared memory. Where that does not fit, PLAIN_16 adds in the same order. */
     const int64_t row_smem = least_of_two(all->stages * 256, of->m.inputs) * input_bytes + 4 * padded(of->m.inputs);
     const int tiles = all->tiles.count;
     const int matrices = all->heads ? all->heads : count;
     expect_products(c, all, count);
-    if (all->tiles.rows == 32) {
-        launch_kernel(c, kernel_for(of, 1, PLAIN_PREFILL), divide_up(widest, 4), tiles, matrices, 256,
-                      all->stages * (32 * 36 * 4 + 4 * 33 * input_bytes), all);
+    if (all->tiles.rows >= PLAIN_ROWS) {
+        const int kernel = all->tiles.rows == PLAIN_ROWS ? PLAIN_PREFILL : PLAIN_LARGE;
+        launch_kernel(c, kernel_for(of, 1, kernel), divide_up(widest, 4), tiles, matrices, 256,
+                      all->stages * (all->tiles.rows * 36 * 4 + 4 * 33 * input_bytes), all);
     } else if (all->tiles.rows == 1 && row_smem <= c->driver.shared_bytes) {
         launch_kernel(c, kernel_for(of, 1, PLAIN_1), widest, tiles, matrices, 256, row_smem, all);
     } else {
         launch_kernel(c, kernel_for(of, 1, PLAIN_16), widest, tiles, matrices, 256,
                       least_of_two(all->stages * 128, of->m.inputs) * input_bytes + 16 * 512, all);
     }
+}
+/* Return whether products that suit tiles of PLAIN_ROWS still give every multiprocessor work with large tiles. */
+static int suits_large_plain_tiles(const Gpu *c, const GpuProducts *all, int count, int panels) {
+    enum { SMEM_BYTES = 80 << 10 };
+    const int fills_gpu = (int64_t)panels * (all->rows / PLAIN_LARGE_ROWS) >= 4 * c->driver.multiprocessors;
+    int suits = c->driver.shared_bytes >= SMEM_BYTES && !c->driver.few_registers &&
+                (fills_gpu || must_take_large_tiles(c, all->rows));
+    for (const GpuProduct *of = all->of + all->first; of < all->of + all->first + count; of++) {
+        suits &= of->m.group >= of->m.inputs;
+    }
+    return suits;
 }
 /* Launch `count` products with the same input width together, starting at all->first. Experts come with their tiles. */
 static void launch_products(Gpu *c, GpuProducts *all, int count) {
@@ -192,6 +204,9 @@ static void launch_products(Gpu *c, GpuProducts *all, int count) {
     if (!all->tiles.count) {
         const int small = all->heads || all->inner || all->rows <= FEW_ROWS;
         all->tiles.rows = least_of_two(tile_rows(c, &of->m, all->rows, panels), small ? 16 : PREFILL_ROWS);
+        if (is_float(of->m.kind) && all->tiles.rows == PLAIN_ROWS && suits_large_plain_tiles(c, all, count, panels)) {
+            all->tiles.rows = PLAIN_LARGE_ROWS;
+        }
         all->tiles.count = divide_up(all->rows, all->tiles.rows);
     }
     if (is_float(of->m.kind)) {

@@ -3,6 +3,7 @@
 #include "quant/weights.h"
 
 enum { SILU, CLAMPED_SWIGLU, GELU, RELU_SQUARED, LIMITED_SILU, CLAMPED_SILU, CAPPED_SILU };
+enum { UNGATED_SILU = -1, UNGATED_GELU = -2, UNGATED_ERF_GELU = -3, UNGATED_TANH = -4, CLAMP = -5 };
 enum { RMS, LAYER_NORM, NO_NORM };
 enum { SOFTMAX, SOFTMAX_OF_CHOSEN, SIGMOID, SPARSEMIXER, SIGMOID_OF_INPUT, ROOT_SOFTPLUS, NO_ROUTER };
 enum { NORM_SILU, NORM_SIGMOID, SILU_NORM }; /* library.py's Gating: the order of norm and gate in a recurrent layer */
@@ -141,6 +142,34 @@ INLINE_FN float tanh_of(float x) {
     const float near = fma_one(x * z, series, x);
     const float far = 2.f * sigmoid_of(2.f * x) - 1.f;
     return z < 0.09f ? near : far;
+}
+/* GELU by its definition, x Phi(x). Phi follows Abramowitz and Stegun's formula 7.1.26, with an error below 1e-7. */
+INLINE_FN float erf_gelu(float x) {
+    const float t = 1.f / fma_one(fabsf(x), 0.231641888f, 1.f);
+    float p = 0.5307027145f;
+    p = fma_one(p, t, -0.7265760135f);
+    p = fma_one(p, t, 0.7107068705f);
+    p = fma_one(p, t, -0.142248368f);
+    p = fma_one(p, t, 0.127414796f);
+    const float tail = p * t * exp_of(-0.5f * x * x);
+    return x * (x < 0 ? tail : 1.f - tail);
+}
+/* The activations that have no gate. `low` and `high` are the bounds of CLAMP. */
+INLINE_FN float apply_ungated(const int activation, float x, float low, float high) {
+    if (activation == UNGATED_GELU) {
+        return apply_activation(GELU, x, 1.f, 0, 0);
+    }
+    if (activation == UNGATED_ERF_GELU) {
+        return erf_gelu(x);
+    }
+    if (activation == UNGATED_TANH) {
+        return tanh_of(x);
+    }
+    if (activation == CLAMP) {
+        const float above = x < low ? low : x;
+        return above > high ? high : above;
+    }
+    return x * sigmoid_of(x);
 }
 /* CAPPED_SILU: like SILU, but the gate's linear factor and the up projection are soft-capped (Inkling 2). */
 INLINE_FN float capped_silu(float gate, float up, float gate_cap, float up_cap) {

@@ -22,6 +22,7 @@ from meshmoe.engine.backends.native.gpu_division import (
     reserve_bytes,
 )
 from meshmoe.engine.backends.native.offload.vram import VramExperts
+from meshmoe.engine.encoder_gpus import EncoderGpus
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, Row
@@ -32,6 +33,7 @@ from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny_configs
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuMemory
 from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.library import ThreadPool
@@ -116,6 +118,39 @@ def test_called_experts_come_and_others_give_way(qwen, monkeypatch):
     residents._looked_s = 0.0
     residents.refresh()
     assert not residents.placed and residents.used_bytes == 0
+
+
+@pytest.mark.slow
+def test_an_encoder_borrows_up_to_a_third_of_the_experts_memory(qwen, tmp_path, monkeypatch):
+    plain, pool = qwen
+    gpu = EmulatedGpu(2 << 30)
+    model = load_model(Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path, seed=5)), torch.float32, device=gpu)
+    monkeypatch.setattr("meshmoe.engine.backends.native.gpu.LOOK_S", 1e9)
+
+    async def borrow(size_bytes):
+        return await trio.to_thread.run_sync(EncoderGpus("auto").borrow, gpu, size_bytes)
+
+    async def tokens(engine):
+        return (await complete(engine, tuple(IDS[:9]), max_tokens=4, ignore_eos=True)).ids
+
+    async def main():
+        async with open_engine(plain, pool) as engine:
+            expected = await tokens(engine)
+        async with open_engine(model, pool, limits=EngineLimits(kv_cache_bytes=16 << 20)) as engine:
+            (layers,) = engine.backend.residents.gpus
+            while len(layers.placed) < len(model.experts):
+                await tokens(engine)
+            all_bytes = layers.used_bytes
+            assert await borrow(1 << 20) is Loan.SPARE
+            gpu.take(gpu.free_bytes() + layers.gpu.spare_bytes + layers.gpu.working_bytes - layers.reserved_bytes)
+            assert await borrow(all_bytes // 2) is Loan.REFUSED
+            assert layers.used_bytes == all_bytes
+            assert await borrow(all_bytes // 4) is Loan.LENT
+            assert all_bytes // 2 < layers.used_bytes <= all_bytes - all_bytes // 4
+            assert await tokens(engine) == expected
+        assert await borrow(all_bytes) is Loan.SPARE
+
+    trio.run(main)
 
 
 def test_passes_work_in_the_reserve(qwen, monkeypatch):

@@ -19,6 +19,7 @@ from meshmoe.engine.backends.native.gpu_division import (
 )
 from meshmoe.engine.backends.native.offload.vram import VramExperts
 from meshmoe.engine.backends.native.trunk.gpu_trunk import GpuTrunk
+from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu_model import GUEST_BYTES_MAX, GpuModel
 from meshmoe.native.library import ModelTable, WorkspaceTable
 
@@ -26,8 +27,8 @@ ROWS_TELLING = 64
 """A pass with at least this many rows shows how much working memory longer passes need."""
 
 _LENT_SHARE = 1 / 3
-"""The share of the experts' VRAM that a long pass may borrow. Each pass streams the offloaded experts through the GPU,
-so one large pass is much faster than several small ones."""
+"""The share of the experts' VRAM that a long pass or an encoder may borrow. Each pass streams the offloaded experts
+through the GPU, so one large pass is much faster than several small ones."""
 
 _GUEST_SHARE = 1 / 4
 """The part of that through which they are streamed."""
@@ -180,6 +181,17 @@ class GpuLayers:
         self.gpu.free_buffers()
         self._lent_bytes = 0
         self.look()
+
+    def lend_to_encoder(self, size_bytes: int) -> Loan:
+        """Evict experts until so much VRAM is free beside the reserve, unless too many would go. Raises `GpuError`."""
+        self._measure_free_memory()
+        lacking_bytes = size_bytes - (self._available_bytes - self.trunk.used_bytes - self.used_bytes)
+        if lacking_bytes > _LENT_SHARE * self.used_bytes:
+            return Loan.REFUSED
+        is_spare = lacking_bytes <= 0 and self.experts.has_all and len(self.trunk.held) == len(self.trunk.sizes)
+        self._available_bytes -= size_bytes
+        self._make_room(0)
+        return Loan.SPARE if is_spare else Loan.LENT
 
     def make_room_for_drafter(self, size_bytes: int) -> None:
         """Upload the head, and free some VRAM beside it. Raises `GpuError`."""

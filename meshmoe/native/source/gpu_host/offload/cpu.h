@@ -2,22 +2,6 @@
 #pragma once
 #include "gpu_host/offload/guests.h"
 
-/* Host copies for many rows take long enough to be worth parallelizing. */
-typedef struct {
-    uint8_t *to;
-    const uint8_t *from;
-    int64_t bytes;
-} CopyTask;
-enum { PIECE = 1 << 18 };
-static void copy_some(void *what, int begin, int end) {
-    const CopyTask *c = what;
-    const int64_t till = (int64_t)end * PIECE < c->bytes ? (int64_t)end * PIECE : c->bytes;
-    memcpy(c->to + (int64_t)begin * PIECE, c->from + (int64_t)begin * PIECE, (size_t)(till - (int64_t)begin * PIECE));
-}
-static void parallel_copy(ThreadPool *threads, void *to, const void *from, int64_t bytes) {
-    parallel_for(threads, copy_some, &(CopyTask){to, from, bytes}, (int)((bytes + PIECE - 1) / PIECE));
-}
-
 /* Merge the CPU's outputs into OUTPUTS on the GPU. They are the `count` pairs whose experts are in `left`. */
 static void send_outputs(Gpu *c, const Workspace *b, const int32_t *chosen, const Expert *const *left, int count,
                          int64_t stride) {
