@@ -16,12 +16,21 @@ from meshmoe.lab.bench.openai_stream import ServerError
 from meshmoe.model.bundled import bundled_model_dir
 from tests.benchmarks import fake_llama
 from tests.namespaces import skip_without_namespaces
+from tests.replicas.encoders import write_replica
+from tests.vision_models import seeing
 
 BRIEFLY = ("--tokens", "40", "--max-tokens", "4", "--streams", "2", "--seconds", "0", "--json")
 
 
-def figures_of(directory, *flags):
-    words = ["http", str(bundled_model_dir()), *BRIEFLY, "--directory", str(directory / "logs"), *map(str, flags)]
+def figures_of(directory, *flags, model=None):
+    words = [
+        "http",
+        str(model or bundled_model_dir()),
+        *BRIEFLY,
+        "--directory",
+        str(directory / "logs"),
+        *map(str, flags),
+    ]
     before = psutil.Process().children()
     try:
         result = CliRunner().invoke(bench, words, catch_exceptions=False)
@@ -68,6 +77,16 @@ def test_a_mesh_on_an_emulated_link_reports_its_longest_pause(tmp_path):
     assert "n1 is here (10.77.0.2:" in (tmp_path / "logs" / "0.log").read_text()
 
 
+@pytest.mark.soak
+def test_encoders_are_measured(tmp_path):
+    seeing(tmp_path / "vision", "qwen3_vl")
+    figures = figures_of(tmp_path, "--row", "image", "--turns", 1, model=tmp_path / "vision")
+    assert list(figures) == ["first start", "first token after an image", "its vision encoder"]
+    write_replica(tmp_path / "small.gguf", "bert", 1, 32, 2, 64, 512)
+    figures = figures_of(tmp_path, "--row", "embed", "--turns", 1, model=tmp_path / "small.gguf")
+    assert figures["embedding 96 texts"]["median"] > 0
+
+
 def test_another_checkout_is_the_server_even_inside_this_one(tmp_path, monkeypatch):
     monkeypatch.chdir(Path(http_servers.__file__).parents[4])
     for name, text in {
@@ -85,6 +104,7 @@ def test_another_checkout_is_the_server_even_inside_this_one(tmp_path, monkeypat
     ("flags", "message"),
     [
         (["--cores", "9999"], "lower --nodes or --cores"),
+        (["--row", "embed", "--row", "decode"], "goes without other rows"),
         (["--fields", "[1]"], "not a JSON object"),
         (["--join", "'"], "--join: No closing quotation"),
         (["--checkout", bundled_model_dir()], "has no package meshmoe"),

@@ -17,7 +17,7 @@ from meshmoe.core.files import cache_dir, is_usable
 from meshmoe.lab.bench.console import EXISTING, show_figures, turns_option
 
 _ROWS = ("prefill", "decode", "burst", "restart")
-_FURTHER_ROWS = ("pause",)
+_FURTHER_ROWS = ("pause", "image", "embed")
 
 
 @click.command("http")
@@ -83,6 +83,8 @@ def http(
       decode   a prompt of one token and a response
       burst    concurrent requests with prompts of 128 tokens, counted in generated tokens
       pause    the longest wait for a next token in a greedy burst; not by default
+      image    the first token after an image of 1024 × 768 pixels; not by default
+      embed    96 texts of 60 words in one request; the only row for an embedding model
       restart  a start with the first one's caches
     """
     import trio
@@ -98,6 +100,8 @@ def http(
         raise click.UsageError("--link is only for meshmoe: omit it, or use the benchmark `rivals`")
     if program is None and program_options:
         raise click.UsageError("--program-options needs --program")
+    if "embed" in rows and (set(rows) != {"embed"} or nodes > 1):
+        raise click.UsageError("--row embed is for an embedding model on one node, so it goes without other rows")
     try:
         workload = Workload(rows or _ROWS, msgspec.json.decode(fields, type=dict[str, Any]), **options)
     except msgspec.MsgspecError as error:
@@ -111,8 +115,13 @@ def http(
         server = MeshServer(model.absolute(), shares, directory, _split("--join", join), checkout)
     else:
         flags = ["-np", str(workload.streams), "-kvu", "-c", str(workload.context_tokens)]
+        if "embed" in rows:
+            flags = ["--embeddings", "-ub", "1024"]
+        if "image" in rows and (mmproj := min(model.parent.glob("mmproj*.gguf"), default=None)):
+            flags += ["--mmproj", str(mmproj.absolute())]
         flags += _split("--program-options", program_options)
         server = LlamaServer(model.absolute(), shares, directory, flags, find_llama(program))
+    server.embeds = "embed" in rows
     with ExitStack() as cleanup:
         if isinstance(server, MeshServer) and link == "gbe":
             server.wires = cleanup.enter_context(open_gigabit(map(node_name, range(nodes))))

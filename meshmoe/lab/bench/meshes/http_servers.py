@@ -92,9 +92,11 @@ class Server(ABC):
     Attributes:
         name: The program's name.
         address: Where its API listens while it runs.
+        embeds: Whether the model is an embedding model. Set it before the start.
     """
 
     name: str
+    embeds = False
 
     def __init__(self, model: Path, cores: Sequence[Sequence[int]], directory: Path, flags: Sequence[str]) -> None:
         """``cores`` has an item for each process, and ``directory`` gets a log for each."""
@@ -106,6 +108,11 @@ class Server(ABC):
         self._home = directory
         self._logs = [directory / f"{at}.log" for at in range(len(cores))]
         self._processes = dict[int, subprocess.Popen[bytes]]()
+
+    @property
+    def model_name(self) -> str:
+        """The name by which a request selects the model."""
+        return self._model.name.removesuffix(".gguf")
 
     @asynccontextmanager
     async def installed(self) -> AsyncIterator[None]:
@@ -238,7 +245,7 @@ class MeshServer(Server):
                 return self._launch(at, [sys.executable, "-m", "meshmoe.cli.main", *arguments], self._environment(at))
 
         host = _HOST if self.wires is None else self.wires.host(node_name(at))
-        flags = ["--model", str(self._model), "--drafts", "off", "--no-discovery"]
+        flags = ["--local-model" if self.embeds else "--model", str(self._model), "--drafts", "off", "--no-discovery"]
         flags += ["--listen", f"{host}:0", "--http", f"{_HOST}:{port}"]
         node = LocalNode(node_name(at), self._home / str(at), flags, {})
         node.socket_path = self._sockets / f"{at}.sock"

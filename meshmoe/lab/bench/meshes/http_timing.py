@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from meshmoe.lab.bench.console import show_progress
+from meshmoe.lab.bench.meshes.http_encoders import TEXTS, EncoderClient
 from meshmoe.lab.bench.meshes.http_servers import Server, client_of
 from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask
 
@@ -105,6 +106,8 @@ class _Client:
 async def measure(server: Server, workload: Workload) -> list[HttpFigure]:
     """Start a server, measure the workload's rows, and stop it. Raises `ServerError` if it fails."""
     figures = list[HttpFigure]()
+    encoder_ms = list[float]()
+    encoders = EncoderClient(server)
 
     async def add_row(name: str, unit: str, turns: int, sample: Callable[[], Awaitable[float]]) -> None:
         samples = [await sample() for _ in range(turns)]
@@ -124,6 +127,16 @@ async def measure(server: Server, workload: Workload) -> list[HttpFigure]:
     async def pause() -> float:
         return await client.longest_pause(_BURST_PROMPT_TOKENS, workload.response_tokens, workload.streams)
 
+    async def image() -> float:
+        tokens, took_s = await encoders.time_image()
+        # What remains after the prefill of as many tokens is the encoder's time.
+        encoder_ms.append(1000 * (took_s - await client.time_requests(tokens, 1)))
+        return 1000 * took_s
+
+    async def embed() -> float:
+        tokens, took_s = await encoders.time_texts()
+        return tokens / took_s
+
     async def restart() -> float:
         await server.stop()
         return await client.time_start()
@@ -134,6 +147,11 @@ async def measure(server: Server, workload: Workload) -> list[HttpFigure]:
         "burst": (f"burst of {workload.streams}", burst),
     }
     async with server.installed():
+        if server.embeds:
+            await server.start()
+            await encoders.time_texts()  # loads the model
+            await add_row(f"embedding {TEXTS} texts", "tokens/s", workload.turns, embed)
+            return figures
         client = _Client(server, workload.fields)
         await add_row("first start", "s", 1, client.time_start)
         await server.wait_until_loaded()
@@ -145,6 +163,10 @@ async def measure(server: Server, workload: Workload) -> list[HttpFigure]:
                 await add_row(name, "tokens/s", workload.turns, sample)
         if "pause" in workload.rows:
             await add_row(f"longest pause in a burst of {workload.streams}", "s", workload.turns, pause)
+        if "image" in workload.rows:
+            await encoders.time_image((256, 256))  # loads the encoder
+            await add_row("first token after an image", "ms", workload.turns, image)
+            figures.append(HttpFigure("its vision encoder", "ms", median(encoder_ms), encoder_ms))
         if "restart" in workload.rows:
             await add_row("restart", "s", workload.restarts, restart)
     return figures
