@@ -238,6 +238,12 @@ def test_experts_stay_pinned_only_while_that_is_safe(qwen, monkeypatch):
         monkeypatch.setattr(pinning, "memory", lambda: Memory(32 << 30, 1 << 30))
         pin_now(residents)
         assert gpu.count("registered") == pinned.size_bytes == 0
+        monkeypatch.setattr(pinning, "memory", lambda: Memory(32 << 30, (2 << 30) + pool.used_bytes))
+        pin_now(residents)
+        assert pinned.size_bytes == 0, "pinning would bring the next shortage close"
+        monkeypatch.setattr(pinning, "memory", lambda: Memory(32 << 30, 4 << 30))
+        pin_now(residents)
+        assert gpu.count("registered") >= pinned.size_bytes == pool.used_bytes
 
 
 def test_a_gpu_with_all_experts_pins_none(qwen):

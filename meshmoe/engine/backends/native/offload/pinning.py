@@ -2,6 +2,7 @@
 
 Pinning an expert takes about as long as several uploads, so a thread does it beside the passes. Drivers and operating
 systems limit pinned memory, and the passes need some too. So after any refusal, nothing stays pinned.
+While other programs need the RAM, nothing is pinned either, but pinning resumes when they no longer do.
 """
 
 from __future__ import annotations
@@ -28,6 +29,9 @@ _READ_ONLY = 8
 _AVAILABLE_SHARE_MIN = 1 / 16
 """The system cannot reclaim pinned pages, so they are given up when less than this share of the RAM is available."""
 
+_RESUMED_SHARE_MIN = 1.25 * _AVAILABLE_SHARE_MIN
+"""They are pinned again if this share then remains. Without the margin, pinning could cause the next shortage."""
+
 
 class _Pin:
     """An expert whose file is pinned, until `close` or until this object is collected."""
@@ -47,6 +51,11 @@ def _unpin(driver: DriverTable, address: int, _weights: Expert) -> None:
 def _is_ram_short() -> bool:
     ram = memory()
     return ram.available_bytes < _AVAILABLE_SHARE_MIN * ram.total_bytes
+
+
+def _has_ram_for(size_bytes: int) -> bool:
+    ram = memory()
+    return ram.available_bytes - size_bytes >= _RESUMED_SHARE_MIN * ram.total_bytes
 
 
 def _pin_waiting(
@@ -87,6 +96,8 @@ class PinnedExperts:
         self._gpu = gpu
         self._layers = layers
         self._refused = threading.Event()
+        self._is_paused = False
+        """Whether RAM has been short, and does not yet have room for the experts again."""
         self._pins = dict[ExpertId, _Pin]()
         self._waiting = deque[tuple[ExpertId, Expert]]()
         self._finished = deque[tuple[ExpertId, _Pin]]()
@@ -110,9 +121,9 @@ class PinnedExperts:
         """Begin to pin these experts in their order, and unpin all others. Raises `GpuError`."""
         self._waiting.clear()
         self.wait()
-        if wanted and not self._refused.is_set() and _is_ram_short():
-            self._refused.set()
-        if self._refused.is_set():
+        if wanted and not self._refused.is_set():
+            self._follow_ram(wanted)
+        if self._refused.is_set() or self._is_paused:
             wanted = {}
         unwanted = [expert for expert, pin in self._pins.items() if wanted.get(expert) is not pin.weights]
         if unwanted:
@@ -127,6 +138,15 @@ class PinnedExperts:
             arguments = self._driver, self._waiting, self._finished, self._refused
             self._thread = threading.Thread(target=_pin_waiting, args=arguments, name="meshmoe-pin", daemon=True)
             self._thread.start()
+
+    def _follow_ram(self, wanted: Mapping[ExpertId, Expert]) -> None:
+        """Pause while RAM is short, and resume once it has room for these experts."""
+        if not self._is_paused and _is_ram_short():
+            self._is_paused = True
+            _log.info("RAM is short, so the experts are not pinned, and uploads to the GPU are slower meanwhile")
+        elif self._is_paused and _has_ram_for(sum(weights.size_bytes for weights in wanted.values())):
+            self._is_paused = False
+            _log.info("RAM is no longer short, so the experts are pinned again")
 
     def give_up(self) -> None:
         """Unpin all experts for good. Raises `GpuError`."""
