@@ -57,6 +57,12 @@ class RouteOffer(NamedTuple):
     speed: RouteSpeed
     others: RouteLoad = RouteLoad()
 
+    def end_s(self, own: RouteLoad, prompt_tokens: float, response_tokens: float) -> float:
+        """Predict the time of a further request, behind the others' work and this node's ``own``."""
+        speed, others = self
+        prefill_s = (others.prompt_tokens + own.prompt_tokens + prompt_tokens) * speed.prefill_s
+        return prefill_s + response_tokens * (speed.token_s + (others.requests + own.requests) * speed.further_s)
+
 
 class RouteChoice(NamedTuple, Generic[_Route]):
     """A request's route, and the tokens of its prompt that it is not expected to prefill there."""
@@ -97,15 +103,12 @@ class Balancer(Generic[_Route]):
         computed = max(self.cached_tokens(route, digests, only_computed=True) for route in offers)
 
         def time_s(choice: RouteChoice[_Route]) -> float:
-            speed, others = offers[choice.route]
-            own = loads.get(choice.route, RouteLoad())
+            offer = offers[choice.route]
             copied = choice.cached_tokens - cached[choice.route]
-            copy_s = copied * speed.copy_s + SETTINGS.route_change_s if copied else 0.0
+            copy_s = copied * offer.speed.copy_s + SETTINGS.route_change_s if copied else 0.0
             # Tokens that another route has cached count twice, because computing them again also delays later requests.
             tokens = prompt_tokens - choice.cached_tokens + most_cached - choice.cached_tokens
-            prefill_s = (others.prompt_tokens + own.prompt_tokens + tokens) * speed.prefill_s
-            token_s = speed.token_s + (others.requests + own.requests) * speed.further_s
-            return copy_s + prefill_s + response_tokens * token_s
+            return copy_s + offer.end_s(loads.get(choice.route, RouteLoad()), tokens, response_tokens)
 
         in_place = [RouteChoice(route, tokens) for route, tokens in cached.items()]
         with_copy = [RouteChoice(route, computed) for route, tokens in cached.items() if tokens < computed]

@@ -2,10 +2,11 @@
 
 `choose` is called at admission, after prefill, after a failure, and whenever its inputs change. It decides in order:
 
-1. **The queue.** A new request takes the offered route on which it would end first (`meshmoe.placement.balance`). It
-   stays there, unless that route fails or is withdrawn, or a clearly faster usual route falls idle.
-2. **The decode route.** That is the queue's route, without the pipelines that have failed or that the request cannot
-   use (`meshmoe.engine.routing.needs`). This node computes their layers, with remote calls for missing experts.
+1. **The queue.** Every offered route is a candidate, and the usual one has no privilege. Among the *sound* ones, which
+   have not failed and which the request can use whole, it takes the one on which it would end first
+   (`meshmoe.placement.balance`). It leaves a sound route only for one on which it would end clearly sooner.
+2. **The decode route.** That is the queue's route. If no candidate is sound, it is what remains of the least impaired
+   one. This node computes the other layers, with remote calls for missing experts.
 3. **The route for now.** That is the decode route, except for a long prompt, and after a failure.
 
 `splits_group` decides for all requests together whether this node's followers serve as separate copies.
@@ -14,7 +15,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
@@ -24,12 +25,16 @@ from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.placement.balance import Balancer, RouteLoad, RouteOffer
+from meshmoe.placement.balance import Balancer, RouteChoice, RouteLoad, RouteOffer
 from meshmoe.placement.settings import SETTINGS
 from meshmoe.transport.messages import LayerRange
 
 _PIPELINE_FAILURES_MAX = 8
 """After this many pipeline failures with no token in between, a request stops using pipelines."""
+
+_MOVED_SHARE_MAX = 0.75
+"""A request leaves a sound route only for one that needs less than this share of the time. Identical machines measure
+different speeds, and each move copies a KV cache."""
 
 _PIPELINE_SLOWER_MAX = 1.25
 """Long prompts follow each other on their route if it takes at most so many times as long as separate routes would,
@@ -87,12 +92,14 @@ class History:
     Attributes:
         before: Its previous choice. With None, it is given a queue.
         digests: Those of its full blocks. Only the choice of a queue needs them.
-        computed_tokens: The tokens that it has on every route, because it has run in this node's group.
+        computed_tokens: The tokens that it need not prefill. Without ``before``, it has run in this node's group, and
+            so has them on every route.
         running_on: The pipelines that have its KV cache; None until it has completed a step there.
         is_decoding: Whether its prompt is prefilled.
         cached_tokens: The length of its prefix on the routes that have been asked for it.
         failures: Its pipeline failures since its last token.
         has_standby: Whether its pipeline has just failed, and this node has a copy of nearly all of its KV cache.
+        generated_tokens: The length of its response so far.
     """
 
     before: Choice | None = None
@@ -103,6 +110,7 @@ class History:
     cached_tokens: Mapping[Route, int] = field(default_factory=dict)
     failures: int = 0
     has_standby: bool = False
+    generated_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,17 +132,44 @@ class Loads:
     has_long_prompt: bool = False
 
 
+class _Candidate(NamedTuple):
+    """What a request could make of an offered route.
+
+    Attributes:
+        queue: That route.
+        pipelines: Those of its pipelines that work, and that the request can use.
+        has_failed: Whether the route or one of its nodes is avoided.
+        is_sound: Whether the request can use all of it, for a while at least.
+    """
+
+    queue: Route
+    pipelines: Route
+    has_failed: bool
+    is_sound: bool
+
+
 def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoided: Avoided) -> Choice:
     """Choose a request's route, as the module's docstring describes."""
-    queue, cached_tokens = _queue(table, needs, history, loads, avoided)
+    offers = table.offered(bypasses_group=loads.is_split)
+    candidates = {route: _candidate(route, needs, history, avoided) for route in offers or [table.usual]}
+    sound = [route for route, candidate in candidates.items() if candidate.is_sound]
+    cached_tokens = history.computed_tokens if history.before is None else history.before.cached_tokens
+    if not sound:
+        queue = _least_impaired(candidates.values(), table.usual, needs)
+    elif len(candidates) == 1:
+        queue = table.usual
+    else:
+        usable = _with_heads({route: offers[route] for route in sound}, table, loads)
+        queue, cached_tokens = _soonest(usable, table, needs, history, loads)
     is_spare = queue != table.usual
     bypasses_group = loads.is_split or loads.lends_followers
-    reason, pipelines = _decode_route(table, queue, needs, history, avoided)
+    pipelines = candidates[queue].pipelines
+    reason = _reason(candidates[queue], candidates[table.usual])
     if loads.is_split and reason in (Reason.USUAL, Reason.SPARE):
         reason = Reason.SPLIT
     decode = Stages(pipelines, needs.followers_on(pipelines, bypasses_group=bypasses_group))
     now = decode
-    saved_s = _prefill_saved_s(table, pipelines, needs, history, loads, avoided)
+    saved_s = _prefill_saved_s(table, candidates[queue], needs, history, loads, avoided)
     running_on = history.running_on
     if history.has_standby and needs.has_room(()):
         reason = Reason.STANDBY
@@ -150,31 +185,50 @@ def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoi
     return Choice(reason, now, decode, queue, is_spare, bypasses_group, cached_tokens, saved_s or 0.0)
 
 
-def _queue(table: RouteTable, needs: Needs, history: History, loads: Loads, avoided: Avoided) -> tuple[Route, int]:
-    """Return a request's queue, and the tokens of its prompt that it is not expected to prefill there."""
-    offers = table.offered(bypasses_group=loads.is_split)
+def _candidate(route: Route, needs: Needs, history: History, avoided: Avoided) -> _Candidate:
+    working = () if history.failures > _PIPELINE_FAILURES_MAX else _working(route, avoided)
+    has_failed = working != route or route in avoided.routes
+    return _Candidate(route, needs.usable_part(working), has_failed, not has_failed and needs.can_take(route))
+
+
+def _least_impaired(candidates: Iterable[_Candidate], usual: Route, needs: Needs) -> Route:
+    """Return the queue for a request that has no sound route. No speed is known for what remains of a route."""
+
+    def impairment(one: _Candidate) -> tuple[bool, bool, bool]:
+        is_intact = not one.has_failed and one.pipelines == one.queue
+        return not needs.has_room(one.pipelines), not is_intact, one.queue != usual
+
+    return min(candidates, key=impairment).queue
+
+
+def _soonest(
+    offers: Mapping[Route, RouteOffer], table: RouteTable, needs: Needs, history: History, loads: Loads
+) -> RouteChoice[Route]:
+    """Return the sound route on which a request would end first, and the tokens that it need not prefill there."""
     before = history.before
-
-    def is_sound(route: Route) -> bool:
-        return route in offers and route not in avoided.routes and _working(route, avoided) == route
-
-    def is_open(route: Route) -> bool:
-        return route == table.usual or (is_sound(route) and needs.can_take(route))
-
+    # A response that has outlasted the usual length is expected to go on for as long again.
+    response_tokens = min(needs.response_tokens_max, max(table.response_tokens, history.generated_tokens))
+    prompt_tokens = 0 if history.is_decoding else needs.tokens - history.computed_tokens
     if before is None:
-        if len(offers) < 2:
-            return table.usual, history.computed_tokens
-        usable = _with_heads({route: offers[route] for route in offers if is_open(route)}, table, loads)
-        prompt_tokens = needs.tokens - history.computed_tokens
-        response_tokens = min(needs.response_tokens_max, table.response_tokens)
-        route, cached = loads.prefixes.choose(usable, loads.queues, history.digests, prompt_tokens, response_tokens)
-        return route, history.computed_tokens + cached
-    if before.is_spare:
-        stays = is_sound(before.queue)
-        stays = stays and not (history.is_decoding and _is_clearly_slower(before.queue, table.usual, offers, loads))
-    else:  # A burst stays where it is if the usual route and a spare one change places.
-        stays = len(loads.queues) > 1 and is_open(before.queue)
-    return before.queue if stays else table.usual, before.cached_tokens
+        route, cached = loads.prefixes.choose(offers, loads.queues, history.digests, prompt_tokens, response_tokens)
+        return RouteChoice(route, history.computed_tokens + cached)
+
+    def moved_s(route: Route) -> float:
+        """A response goes on while its KV cache is copied, but a prompt that has not begun waits for that."""
+        speed = offers[route].speed
+        moved_tokens = 0 if history.is_decoding else history.computed_tokens
+        copy_s = moved_tokens * min(speed.copy_s, speed.prefill_s)
+        return copy_s + offers[route].end_s(loads.queues.get(route, RouteLoad()), prompt_tokens, response_tokens)
+
+    best = min((route for route in offers if route != before.queue), key=moved_s, default=before.queue)
+    if best != before.queue and before.queue in offers:
+        # Other nodes' work is no reason to leave: they would all leave together, and then all return. Nor are the
+        # prompts of its own queue, which may be behind it.
+        beside = loads.queues.get(before.queue, RouteLoad(1)).requests - 1 if history.is_decoding else 0
+        staying_s = RouteOffer(offers[before.queue].speed).end_s(RouteLoad(beside), prompt_tokens, response_tokens)
+        if moved_s(best) + SETTINGS.route_change_s >= _MOVED_SHARE_MAX * staying_s:
+            best = before.queue
+    return RouteChoice(best, before.cached_tokens)
 
 
 def _with_heads(offers: dict[Route, RouteOffer], table: RouteTable, loads: Loads) -> dict[Route, RouteOffer]:
@@ -188,26 +242,13 @@ def _with_heads(offers: dict[Route, RouteOffer], table: RouteTable, loads: Loads
     return offers | {(): RouteOffer(speed._replace(token_s=speed.token_s + heads * table.head_s), others)}
 
 
-def _is_clearly_slower(spare: Route, usual: Route, offers: Mapping[Route, RouteOffer], loads: Loads) -> bool:
-    """Return whether the usual route is idle, and decodes clearly faster than a spare one."""
-    is_idle = usual not in loads.queues and not offers[usual].others.requests
-    return is_idle and SETTINGS.peer_speed_trust * offers[spare].speed.token_s > offers[usual].speed.token_s
-
-
-def _decode_route(
-    table: RouteTable, queue: Route, needs: Needs, history: History, avoided: Avoided
-) -> tuple[Reason, Route]:
-    """Return the pipelines for a request's decode steps, and for a short prompt."""
-    if history.failures > _PIPELINE_FAILURES_MAX:
-        return Reason.FAILED, ()
-    route = queue if queue == table.usual or needs.has_room(queue) else table.usual
-    working = _working(route, avoided)
-    usable = needs.usable_part(working)
-    if working != route:
-        return Reason.FAILED, usable
-    if usable != queue:
-        return Reason.UNFIT, usable
-    return Reason.USUAL if queue == table.usual else Reason.SPARE, usable
+def _reason(chosen: _Candidate, usual: _Candidate) -> Reason:
+    """Return why a request has its decode route."""
+    if chosen is usual and chosen.pipelines == chosen.queue:
+        return Reason.USUAL
+    if usual.has_failed:
+        return Reason.FAILED
+    return Reason.SPARE if usual.is_sound else Reason.UNFIT
 
 
 def _working(route: Route, avoided: Avoided) -> Route:
@@ -216,10 +257,11 @@ def _working(route: Route, avoided: Avoided) -> Route:
 
 
 def _prefill_saved_s(
-    table: RouteTable, decode: Route, needs: Needs, history: History, loads: Loads, avoided: Avoided
+    table: RouteTable, chosen: _Candidate, needs: Needs, history: History, loads: Loads, avoided: Avoided
 ) -> float | None:
     """Return the time that a request saves on the route for long prompts, or None if it should not be there."""
     route = table.prefill
+    decode = chosen.pipelines
     if route is None or history.is_decoding or history.failures or route.pipelines in (decode, *avoided.routes):
         return None
     if _working(route.pipelines, avoided) != route.pipelines or not needs.can_take(route.pipelines):
@@ -229,7 +271,7 @@ def _prefill_saved_s(
         return before.saved_s if before is not None and before.reason is Reason.LONG_PROMPT else None
     # A prompt that has begun there leaves no node free, so this one follows it unless that would waste their time.
     follows = loads.has_long_prompt and _keeps_up(route, table.width, needs.tokens)
-    is_spread = any(queue != table.usual for queue in loads.queues)
+    is_spread = any(queue != chosen.queue for queue in loads.queues)
     if loads.is_split or (is_spread and not follows):  # Those requests use the same nodes.
         return None
     if table.prefill_bypasses_group and not loads.lends_followers and _is_group_busy(table, history, loads):
@@ -249,7 +291,8 @@ def _keeps_up(route: PrefillRoute, width: int, tokens: int) -> bool:
 
 def _is_group_busy(table: RouteTable, history: History, loads: Loads) -> bool:
     """Return whether other requests use the usual route. A group waits for any member that computes something else."""
-    own = loads.queues.get(table.usual, RouteLoad()).requests - (history.before is not None)
+    counts_itself = history.before is not None and history.before.queue == table.usual
+    own = loads.queues.get(table.usual, RouteLoad()).requests - counts_itself
     offer = table.offers.get(table.usual)
     return own > 0 or (offer is not None and offer.others.requests > 0)
 

@@ -1,7 +1,7 @@
 """The one record of failed routes. It reads no clock itself.
 
 A failure has two effects. For a few seconds, no request gets a pipeline through the *node* that is to blame; membership
-needs that long to declare it dead. And for a minute, the *route* gets only new requests that have no other.
+needs that long to declare it dead. And for a minute, the *route* gets only requests that have no other.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Avoided(NamedTuple):
 
     Attributes:
         nodes: The nodes that must not be a stage of any pipeline.
-        routes: The routes that serve neither as a spare route nor for long prompts, and to which no request moves.
+        routes: The routes that a request takes only if it has no other, and to which no running request moves.
     """
 
     nodes: frozenset[NodeId] = frozenset()

@@ -47,6 +47,9 @@ RETRY_S_MAX = 60.0
 _ESTIMATE_S_MIN = 2e-4
 """The least prefill time per token that is assumed without a measurement. Estimates are too low for small models."""
 
+_UNKNOWN_ROUTE_S = 0.01
+"""The least that is assumed for a route without an estimate, as what remains of a failed one. It is a CPU's time."""
+
 _MEMORY_TOKENS = 2048
 """The prefill time is averaged over roughly this many recent tokens."""
 
@@ -60,6 +63,27 @@ _FINISHED_MAX = 8
 """The most finished requests whose standby copies are still being completed."""
 
 _log = logging.getLogger(__name__)
+
+
+class _PrefillTime:
+    """The measured prefill time of one route, including the time spent on its peers."""
+
+    def __init__(self) -> None:
+        self._total_s = 0.0
+        self._tokens = 0.0
+        self._ended_s = 0.0
+
+    @property
+    def token_s(self) -> float | None:
+        """The recent time per token. None until enough tokens have been prefilled."""
+        return self._total_s / self._tokens if self._tokens >= BLOCK_TOKENS else None
+
+    def add(self, tokens: int, began_s: float, ended_s: float) -> None:
+        """Record a prefill step. Chunks overlap in a pipeline, and that time counts once."""
+        kept = 0.5 ** (tokens / _MEMORY_TOKENS)
+        self._total_s = kept * self._total_s + ended_s - max(began_s, self._ended_s)
+        self._tokens = kept * self._tokens + tokens
+        self._ended_s = ended_s
 
 
 class KvTransfers:
@@ -79,25 +103,41 @@ class KvTransfers:
         self._compute = compute
         self._nursery = nursery
         self._wake = wake
-        self._prefill_s = self._prefill_tokens = self._prefill_ended_s = 0.0
+        self._prefill_times: dict[Route, _PrefillTime] = {}
         self._finished: deque[trio.CancelScope] = deque()
 
     # -- on the compute thread ---------------------------------------------------------------------------------------
 
     @property
     def token_s(self) -> float:
-        """The measured prefill time per token, including the time spent on peers."""
-        if self._prefill_tokens < BLOCK_TOKENS:
-            return max(_ESTIMATE_S_MIN, self._backend.routes.prefill_token_s)
-        return self._prefill_s / self._prefill_tokens
+        """The prefill time per token on the usual route: as measured, or else as estimated."""
+        table = self._backend.routes
+        return self._measured_token_s(table.usual) or max(_ESTIMATE_S_MIN, table.prefill_token_s)
 
-    def prefilled(self, tokens: int, began_s: float) -> None:
-        """Record a prefill step that has just ended. Chunks overlap in a pipeline, and that time counts once."""
-        now_s = perf_counter()
-        kept = 0.5 ** (tokens / _MEMORY_TOKENS)
-        self._prefill_s = kept * self._prefill_s + now_s - max(began_s, self._prefill_ended_s)
-        self._prefill_tokens = kept * self._prefill_tokens + tokens
-        self._prefill_ended_s = now_s
+    def token_s_on(self, route: Route) -> float:
+        """Return the prefill time per token on a route. It decides whether a prefix is copied there or recomputed."""
+        table = self._backend.routes
+        if route == table.usual:
+            return self.token_s
+        if measured_s := self._measured_token_s(route):
+            return measured_s
+        offers = {**table.ungrouped, **table.offers}
+        if route in offers and table.usual in offers:
+            return self.token_s * offers[route].speed.prefill_s / offers[table.usual].speed.prefill_s
+        return self.token_s if route in table else max(self.token_s, _UNKNOWN_ROUTE_S)
+
+    def _measured_token_s(self, route: Route) -> float | None:
+        times = self._prefill_times.get(route)
+        return None if times is None else times.token_s
+
+    def prefilled(self, tokens: int, began_s: float, route: Route | None = None) -> None:
+        """Record a prefill step that has just ended on a route, by default the usual one."""
+        table = self._backend.routes
+        route = table.usual if route is None else route
+        if route not in self._prefill_times:
+            current = {other: times for other, times in self._prefill_times.items() if other in table}
+            self._prefill_times = current | {route: _PrefillTime()}
+        self._prefill_times[route].add(tokens, began_s, perf_counter())
 
     def ready(self, request: Request) -> bool:
         """Return whether a request may start to prefill. If not, it is waiting for its prefix to be fetched."""
@@ -114,7 +154,8 @@ class KvTransfers:
         if remote is None or state.phase is Phase.FETCHED:
             return True
         wanted = request.wanted(request.route.decode)
-        may_gain = request.route.reason is Reason.LONG_PROMPT or remote.is_worth_asking(wanted, self.token_s)
+        token_s = self.token_s_on(wanted.pipelines)
+        may_gain = request.route.reason is Reason.LONG_PROMPT or remote.is_worth_asking(wanted, token_s)
         if not may_gain and request.needs.has_room(wanted.pipelines):
             return True
         self._fetch(state, wanted)
@@ -222,7 +263,7 @@ class KvTransfers:
         if not request.needs.has_room(wanted.pipelines):
             wanted = await _with_room(request, wanted)
         route = request.route
-        token_s = self.token_s
+        token_s = self.token_s_on(wanted.pipelines)
         usual = request.transfer.gathered.get(route.decode.pipelines)
         if route.reason is Reason.LONG_PROMPT and usual is not None:
             # Copying the cached prefix there must not take longer than the route saves.

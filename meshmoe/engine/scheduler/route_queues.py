@@ -132,7 +132,7 @@ class RouteQueues:
         self._route(request, None, self._loads())
 
     def reroute(self, request: Request) -> None:
-        """Choose a request's route again by what is known about its KV cache. Only `review` changes its queue."""
+        """Choose a request's route again by what is known about its KV cache."""
         if request in self._due_tokens:
             self._route(request, request.route, self._loads())
 
@@ -275,6 +275,7 @@ class RouteQueues:
             cached_tokens={route: len(one.prefix.digests) * BLOCK_TOKENS for route, one in state.gathered.items()},
             failures=request.pipeline_failures,
             has_standby=state.has_standby,
+            generated_tokens=len(request.emitter.ids) - request.stats.prompt_tokens,
         )
 
     def _join_queue(self, request: Request, route: Route) -> None:

@@ -208,7 +208,7 @@ class Scheduler:
             if step.chunks:
                 times = queues.chunk_rows(step.requests[0].pipelines)
                 times.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
-                self._transfers.prefilled(sum(step.chunks), whole.began_s)
+                self._transfers.prefilled(sum(step.chunks), whole.began_s, step.requests[0].pipelines)
                 self._account.reconsider()
                 for request in step.requests:
                     queues.note_step(request)

@@ -4,6 +4,8 @@ import math
 from dataclasses import dataclass, field, replace
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.routing.choice import Choice, History, Loads, Reason, choose, splits_group
@@ -11,10 +13,12 @@ from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.placement.balance import RouteLoad, RouteOffer, RouteSpeed
+from meshmoe.placement.settings import SETTINGS
 from meshmoe.transport.messages import LayerRange
 
 HERE = ()
 B = ((LayerRange("b", 0, 4),),)
+C = ((LayerRange("c", 0, 4),),)
 HALF_B = ((LayerRange("b", 2, 4),),)
 B_AND_C = ((LayerRange("b", 0, 1),), (LayerRange("c", 3, 4),))
 
@@ -45,6 +49,7 @@ HALVES = PrefillRoute(HALF_B, lambda tokens, usual_tokens: 0.01 * usual_tokens -
 
 TWO = RouteTable(offers={HERE: EQUAL, B: EQUAL}, prefill=HALVES)
 UNEQUAL = RouteTable(offers={HERE: EQUAL, B: SLOW})
+REMOTE = RouteTable(usual=B, offers={B: EQUAL, C: SLOW})
 PIPELINE = RouteTable(usual=B_AND_C)
 GROUPED = RouteTable(offers={HERE: GROUP}, ungrouped=TWO.offers, prefill=HALVES, prefill_bypasses_group=True)
 
@@ -125,6 +130,18 @@ CASES = {
         Reason.FAILED,
         HERE,
     ),
+    "unless there is a spare one": (case(REMOTE, avoided=routes(B)), Reason.FAILED, C),
+    "a spare route is better than what remains of the usual one": (case(REMOTE, avoided=nodes("b")), Reason.FAILED, C),
+    "a response does not return to a failed route because that is idle": (
+        case(REMOTE, queues={C: ONE}, avoided=routes(B), before=Choice(queue=C), running_on=C, is_decoding=True),
+        Reason.FAILED,
+        C,
+    ),
+    "only a spare route has the room": (
+        case(REMOTE, replace(LONG, caches=Caches(peers={"b": 1000}))),
+        Reason.UNFIT,
+        C,
+    ),
     "pipelines keep failing": (case(PIPELINE, failures=9), Reason.FAILED, HERE),
     "a standby copy": (case(PIPELINE, LONG, failures=1, has_standby=True), Reason.STANDBY, HERE),
     "a peer is too small": (
@@ -175,3 +192,85 @@ def test_followers_take_part_only_while_nothing_else_uses_them():
 def test_a_group_serves_few_requests_and_copies_serve_many(prompt_tokens, was_split, is_split):
     assert splits_group(GROUPED, prompt_tokens, is_split=was_split) == is_split
     assert not splits_group(TWO, prompt_tokens, is_split=was_split)
+
+
+# -- the rules themselves, on random meshes ----------------------------------------------------------------------------
+
+ROUTES = HERE, B, C, ((LayerRange("d", 0, 2), LayerRange("e", 2, 4)),)
+NODES = "b", "c", "d", "e"
+
+speeds = st.builds(
+    lambda prefill_s, token_s, share, copy_s: RouteSpeed(prefill_s, token_s, share * token_s, copy_s),
+    st.sampled_from([0.0002, 0.005, 0.01, 0.05]),
+    st.sampled_from([0.02, 0.05, 0.055, 0.08]),
+    st.sampled_from([0.02, 0.5]),
+    st.sampled_from([0.001, math.inf]),
+)
+work = st.builds(RouteLoad, st.integers(1, 4), st.sampled_from([0, 300, 5000]))
+
+
+@st.composite
+def situations(draw):
+    """A new request, a prompt that waits, or a response, on up to four routes of which any may be busy or impaired."""
+    offered = draw(st.lists(st.sampled_from(ROUTES), min_size=2, unique=True))
+    offers = {route: RouteOffer(draw(speeds), draw(st.just(RouteLoad()) | work)) for route in offered}
+    caches = Caches(peers=dict.fromkeys(draw(st.sets(st.sampled_from(NODES), max_size=2)), 1000))
+    needs = Needs(caches, draw(st.sampled_from([20, 500, 4000])), draw(st.sampled_from([1, 200])))
+    failed_routes = draw(st.frozensets(st.sampled_from(ROUTES[1:]), max_size=2))
+    avoided = Avoided(draw(st.frozensets(st.sampled_from(NODES), max_size=1)), failed_routes)
+    queues = draw(st.dictionaries(st.sampled_from(offered), work))
+    queue = draw(st.sampled_from(ROUTES))
+    before = Choice(queue=queue, is_spare=queue != offered[0])
+    response = History(before, computed_tokens=needs.tokens, running_on=queue, is_decoding=True)
+    history = draw(st.sampled_from([History(), History(before), response]))
+    if history.before is not None:  # Only a new request weighs all the work on its own route.
+        queues[queue] = RouteLoad(queues.get(queue, ONE).requests if history.is_decoding else 1, 0)
+        offers |= {route: RouteOffer(offer.speed) for route, offer in offers.items() if route == queue}
+    return RouteTable(usual=offered[0], offers=offers), needs, history, Loads(queues), avoided
+
+
+def healthy_routes(table, needs, avoided):
+    def is_healthy(route):
+        on_route = {layers.node for pipeline in route for layers in pipeline}
+        has_room = all(needs.tokens + 200 <= needs.caches.peers.get(node, math.inf) for node in on_route)
+        return has_room and route not in avoided.routes and not on_route & avoided.nodes
+
+    return list(filter(is_healthy, table.offers))
+
+
+def end_s(route, table, needs, history, loads):
+    """The oracle: the request waits for the route's prompts, and then shares its steps."""
+    speed, others = table.offers[route]
+    own = loads.queues.get(route, RouteLoad())
+    beside = others.requests + own.requests - (history.before is not None and history.before.queue == route)
+    prompt_tokens = others.prompt_tokens + own.prompt_tokens + (0 if history.is_decoding else needs.tokens)
+    steps = min(needs.response_tokens_max, table.response_tokens)
+    return prompt_tokens * speed.prefill_s + steps * (speed.token_s + beside * speed.further_s)
+
+
+@settings(max_examples=100, derandomize=True, deadline=None)
+@given(situations())
+def test_no_healthy_route_would_end_a_request_much_sooner(situation):
+    table, needs, history, loads, avoided = situation
+    times_s = {route: end_s(route, table, needs, history, loads) for route in healthy_routes(table, needs, avoided)}
+    choice = choose(*situation)
+    if not times_s:
+        assert not avoided.nodes & {layers.node for pipeline in choice.decode.pipelines for layers in pipeline}
+        return
+    assert choice.queue == choice.now.pipelines == choice.decode.pipelines
+    share, change_s = (0.949, 0.0) if history.before is None else (0.749, SETTINGS.route_change_s)
+    assert min(times_s.values()) + change_s >= share * times_s[choice.queue]
+
+
+@settings(max_examples=50, derandomize=True, deadline=None)
+@given(situations())
+def test_a_request_that_has_its_route_keeps_it_while_nothing_changes(situation):
+    table, needs, history, loads, avoided = situation
+    choice = choose(*situation)
+    queues = dict(loads.queues)
+    if history.before is not None:
+        left = queues[history.before.queue]
+        queues[history.before.queue] = left._replace(requests=left.requests - 1)
+    joined = queues.get(choice.queue, RouteLoad())
+    queues[choice.queue] = joined._replace(requests=joined.requests + 1)
+    assert choose(table, needs, replace(history, before=choice), Loads(queues), avoided).queue == choice.queue

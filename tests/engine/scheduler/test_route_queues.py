@@ -14,7 +14,7 @@ import trio
 
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.runtime import job as job_module
-from meshmoe.engine.scheduler import kv_transfers, step_planner
+from meshmoe.engine.scheduler import kv_transfers, route_queues, step_planner
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.node.drivers.routes import pipelines_of
 from meshmoe.remote.kv.exchange import KvExchange
@@ -90,6 +90,24 @@ def test_the_chunk_times_of_a_remote_route_do_not_size_the_chunks_here(on_a_mesh
         return max(later - earlier for earlier, later in pairwise(times_s))
 
     assert on_a_mesh(case, [1, 1], FAST_CPU) < 0.2
+
+
+@pytest.mark.parametrize("fast_route", ["withdrawn", "failed"])
+def test_a_fast_routes_prefill_time_does_not_make_a_slow_one_recompute_a_prefix(on_a_mesh, fast_route):
+    async def case(engine, _mesh):
+        backend = engine.backend
+        at_home = replace(backend.routes, usual=(), offers={}, prefill_token_s=0.01)
+        on_peer = pipelines_of("n0", ["n1"] * len(backend.sizes.moe))
+        backend.routes = replace(at_home, usual=on_peer, prefill_token_s=1e-5)
+        await complete(engine, tokens(0, 400), max_tokens=1)
+        if fast_route == "withdrawn":
+            backend.routes = at_home
+        else:
+            backend.health.node_failed("n1", route_queues.perf_counter())
+        result = await complete(engine, tokens(0, 400) + tokens(1, 8), max_tokens=1)
+        return result.finish.stats.shared_tokens, engine.recent_routes[-1].choices[0].now.pipelines
+
+    assert on_a_mesh(case, [1, 0.001]) == (384, ())
 
 
 @pytest.mark.slow
