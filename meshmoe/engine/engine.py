@@ -650,5 +650,5 @@ def _gpu_needs(model: LoadedModel, limits: EngineLimits) -> DivisionInputs:
     experts = [0 if at < 0 else model.expert_bytes[at] * model.layers[at].n_experts for at in native.moe]
     trunk = [(native.token_trunk_bytes - head_bytes) // count] * count
     sizes = LayerBytes(trunk, native.kv_layer_bytes, experts, head_bytes)
-    sizing = partial(lone_memory, sizes, loaded_context_needs(model), limits.context_tokens)
+    sizing = partial(lone_memory, sizes, loaded_context_needs(model), limits.context_tokens, insists=model.gpu_wanted)
     return DivisionInputs(sizes, most, sizing if limits.kv_cache_bytes is None else limits.kv_cache_bytes)

@@ -1,5 +1,6 @@
 """For every recommended model, ``plan``, a switch's check and a start count the same memory and promise a context."""
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,12 +20,15 @@ from meshmoe.lab.plan.machines import offer_of
 from meshmoe.lab.topology import TopologyNode
 from meshmoe.memory.division import (
     CONTEXT_TOKENS_WANTED,
+    context_loss,
     divide_memory,
     holdable_bytes,
     kv_bytes_reserved,
+    memory_limits,
     missing_bytes,
     usable_offer,
 )
+from meshmoe.memory.limits import Limit
 from meshmoe.memory.needs import MemoryOffer
 from meshmoe.native.gpu import GpuError
 from meshmoe.node import offers
@@ -176,6 +180,65 @@ def test_a_further_machine_never_takes_the_context_below_the_default_or_the_opti
         assert sum(layers_with_context(node, promised, needs.context) for node in after.nodes) > 0.98
     for offer, node in zip(started, after.nodes, strict=True):
         assert node.kv_bytes <= kv_bytes_reserved(offer, needs)
+
+
+@settings(derandomize=True, deadline=None, max_examples=25)
+@given(MODELS, PLAIN, st.sampled_from([2, 4, 6, 8, 10, 12, 16, 20, 24, 32]), st.lists(PLAIN, max_size=2))
+@example("qwen3.8:27b", Machine(65), 8, [])
+@example("qwen3.8:27b", Machine(65), 12, [])
+@example("qwen3.8:27b", Machine(65), 20, [])
+@example("gemma4:26b", Machine(18), 4, [Machine(5, 6)])
+def test_a_gpu_never_takes_the_context_below_the_default(name, machine, gpu_gib, others):
+    needs = NEEDS[name]
+    meshes = ([machine._replace(gpu_gib=size), *others] for size in (0, gpu_gib))
+    without, with_gpu = (divide_memory(needs, [one.started(needs) for one in mesh]) for mesh in meshes)
+    promised = min(without.context_tokens, machine.context_tokens or CONTEXT_TOKENS_WANTED, CONTEXT_TOKENS_WANTED)
+    assert with_gpu.context_tokens >= promised
+
+
+def test_a_gpu_that_is_refused_is_used_with_the_advised_context():
+    needs = NEEDS["qwen3.8:27b"]
+    advised = re.search(r"--context (\d+)", context_loss(Machine(65, 8).checked(), needs))
+    assert Machine(65, 8).started(needs).gpu_bytes is None
+    offer = Machine(65, 8, int(advised[1])).started(needs)
+    assert offer.gpu_bytes and divide_memory(needs, [offer]).context_tokens >= int(advised[1]) > 16_384
+
+
+RAISED_BY = {
+    Limit.DEFAULT: lambda offer: {"context_tokens": 1 << 18},
+    Limit.CONTEXT_OPTION: lambda offer: {"context_tokens": 2 * offer.context_tokens},
+    Limit.KV_CACHE_OPTION: lambda offer: {"kv_cache_bytes": 2 * offer.kv_cache_bytes},
+    Limit.VRAM: lambda offer: {"vram_bytes": 1 << 40},
+    Limit.FALLBACK: lambda offer: {"free_bytes": 8 * offer.free_bytes},
+    Limit.MEMORY: lambda offer: {"free_bytes": 1 << 40},
+    Limit.WEIGHTS: lambda offer: {"free_bytes": 1 << 40},
+}
+
+
+@settings(derandomize=True, deadline=None, max_examples=25)
+@given(MODELS, ANY)
+def test_lifting_the_named_limit_lengthens_the_context(name, machine):
+    needs = NEEDS[name]
+    offer = machine.started(needs)
+    tokens = divide_memory(needs, [offer]).context_tokens
+    limit = memory_limits(needs, [offer]).context
+    assert (limit is Limit.MODEL) == (tokens == needs.context.tokens_max)
+    if tokens and limit in RAISED_BY:
+        lifted = [msgspec.structs.replace(offer, **RAISED_BY[limit](offer))]
+        assert divide_memory(needs, lifted).context_tokens > tokens or memory_limits(needs, lifted).context is not limit
+
+
+def test_each_number_has_its_limit():
+    needs = NEEDS["qwen3.8:27b"]
+
+    def limits(*machines):
+        return memory_limits(needs, [machine.started(needs) for machine in machines])
+
+    assert limits(Machine(65, 20)) == (Limit.DEFAULT, Limit.VRAM, Limit.MODEL, Limit.MODEL, Limit.VRAM_BESIDE_CONTEXT)
+    assert limits(Machine(65)) == (Limit.KV_CACHE, Limit.PREFIXES, Limit.MODEL, Limit.MODEL, None)
+    assert limits(Machine(13), Machine(13)) == (Limit.WEIGHTS, Limit.CONTEXT, Limit.MEMORY, Limit.MEMORY, None)
+    assert limits(Machine(65, capacity_share=0.3)).experts is Limit.CAPACITY_OPTION
+    assert limits(Machine(65, 20), Machine(65, 20)).gpu_experts is Limit.POOL
 
 
 def test_without_packed_files_a_gpu_adds_no_memory_for_experts():

@@ -110,10 +110,12 @@ def with_gpu(vram_gib, free_gib=28, **options):
     return machine(free_gib, **options).with_gpus(int(vram_gib * GIB), int(vram_gib * GIB))
 
 
-def test_two_gpus_of_12_gb_keep_a_dense_model_and_more_context_than_one():
-    one, two = (divide_memory(DENSE, [with_gpu(10.3)] * count) for count in (1, 2))
-    assert two.context_tokens > 1.8 * one.context_tokens > 1.8 * 16_000
-    assert sum(node.gpu_expert_bytes for node in two.nodes) >= 0.999 * DENSE.expert_bytes
+def test_two_gpus_of_12_gb_keep_nearly_all_of_a_dense_model_beside_the_default_context():
+    two = divide_memory(DENSE, [with_gpu(10.3)] * 2)
+    assert two.context_tokens == CONTEXT_TOKENS_WANTED
+    assert sum(node.gpu_expert_bytes for node in two.nodes) >= 0.9 * DENSE.expert_bytes
+    shorter = divide_memory(DENSE, [with_gpu(10.3, context_tokens=32_768)] * 2)
+    assert sum(node.gpu_expert_bytes for node in shorter.nodes) >= 0.999 * DENSE.expert_bytes
 
 
 def test_pooled_gpus_each_reserve_a_requested_context_for_their_own_layers():
@@ -124,13 +126,17 @@ def test_pooled_gpus_each_reserve_a_requested_context_for_their_own_layers():
 
 @settings(derandomize=True, deadline=None, max_examples=60)
 @given(MODELS, st.lists(st.tuples(st.floats(4, 96), st.floats(8, 128)), min_size=1, max_size=4))
-def test_the_default_context_pushes_no_weights_off_gpus_that_can_hold_them(needs, sizes):
+def test_only_the_default_context_pushes_weights_off_gpus_that_can_hold_them(needs, sizes):
     offers = [with_gpu(*one) for one in sizes]
-    least_bytes = needs.trunk_bytes + needs.expert_bytes + needs.context.size_bytes(16_384)
-    for offer, node in zip(offers, divide_memory(needs, offers).nodes, strict=True):
-        assert 0 < node.kv_bytes <= min(offer.free_bytes / 2, 1.01 * kv_bytes_reserved(offer, needs))
+    division = divide_memory(needs, offers)
+    default_bytes = needs.context.size_bytes(CONTEXT_TOKENS_WANTED)
+    for offer, node in zip(offers, division.nodes, strict=True):
+        assert (
+            0 < node.kv_bytes <= min(max(offer.free_bytes / 2, default_bytes), 1.01 * kv_bytes_reserved(offer, needs))
+        )
         assert node.kv_bytes + node.gpu_expert_bytes + needs.head_bytes <= offer.vram_bytes
-        if offer.vram_bytes >= least_bytes or node.pooled_share < 1:
+        has_room = offer.vram_bytes >= needs.trunk_bytes + needs.expert_bytes + default_bytes
+        if has_room or (node.pooled_share < 1 and division.context_tokens > CONTEXT_TOKENS_WANTED):
             assert node.gpu_expert_bytes >= 0.999 * node.pooled_share * needs.expert_bytes
 
 
@@ -160,8 +166,10 @@ def test_a_gpu_with_a_small_cache_gets_only_the_layers_for_which_it_holds_the_pi
 
 
 def test_gpus_that_each_just_hold_the_weights_are_pooled_for_the_context():
-    assert divide_memory(DENSE, [with_gpu(18)]).context_tokens < 40_000
-    assert divide_memory(DENSE, [with_gpu(18)] * 2).context_tokens >= CONTEXT_TOKENS_WANTED
+    assert divide_memory(DENSE, [with_gpu(18)]).nodes[0].gpu_expert_bytes < DENSE.expert_bytes
+    both = divide_memory(DENSE, [with_gpu(18)] * 2)
+    assert both.context_tokens >= CONTEXT_TOKENS_WANTED
+    assert sum(node.gpu_expert_bytes for node in both.nodes) >= DENSE.expert_bytes
     assert all(node.pooled_share == 1 for node in divide_memory(DENSE, [with_gpu(21.6)] * 2).nodes)
     asked = divide_memory(DENSE, [with_gpu(18, context_tokens=131_072)] * 2)
     assert asked.context_tokens >= 131_072

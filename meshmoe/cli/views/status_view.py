@@ -42,6 +42,7 @@ from meshmoe.node.status.schema import (
     CoverageStatus,
     CustodyStatus,
     ExchangeStatus,
+    MemoryStatus,
     MigrationEndStatus,
     NodeStatus,
     PeerStatus,
@@ -126,6 +127,8 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
         yield "GPU", f"holds {plural(gpu.experts, part)} ({format_size(gpu.expert_bytes)}){served}", ""
         if gpu.memory_bytes_per_s:
             yield "GPU", f"the CPU reads the other {part}s at {_gigabytes_per_s(gpu.memory_bytes_per_s)}", ""
+    if status.memory is not None:
+        yield from _memory(status.memory, part)
     yield from _serving(status.serving, part)
     if status.coverage is not None:
         yield from _coverage(status.coverage, part)
@@ -155,6 +158,19 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
 def _gigabytes_per_s(bytes_per_s: float) -> str:
     rate = bytes_per_s / 1e9
     return f"{rate:.0f} GB/s" if rate >= 100 else f"{rate:.3g} GB/s"
+
+
+def _memory(memory: MemoryStatus, part: str) -> Iterator[_Detail]:
+    numbers = {
+        "context": f"context: {memory.context_tokens:,} tokens",
+        "kv_cache": f"KV cache: {format_size(memory.kv_cache_bytes)}",
+        "experts": f"{part}s: {format_size(memory.expert_bytes)}",
+        "gpu_experts": f"{part}s on the GPU: {format_size(memory.gpu_expert_bytes)}",
+        "layers": f"layers: {memory.layers_share:.0%}",
+    }
+    for number, text in numbers.items():
+        if number in memory.limits:
+            yield "Memory", f"{text}, limited by {memory.limits[number]}", ""
 
 
 def _serving(serving: ServingStatus, part: str) -> Iterator[_Detail]:

@@ -15,7 +15,7 @@ from meshmoe.core.units import format_size, parse_size
 from meshmoe.engine.backends.native.gpu_division import idle_vram_bytes
 from meshmoe.lab.plan.gpu_models import GpuModel, is_unsupported, parse_gpu
 from meshmoe.lab.topology import TopologyNode
-from meshmoe.memory.division import divide_memory, expert_memory_bytes, holdable_bytes, usable_offer
+from meshmoe.memory.division import context_loss, divide_memory, expert_memory_bytes, holdable_bytes, usable_offer
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 
 _SYSTEM_BYTES = 10**9
@@ -78,7 +78,8 @@ def describe(
     own = offer or usable_offer(_with_gpu(MemoryOffer(gpu.vram_bytes, maps_trunk=True), gpu, needs), needs)
     if gpu.rate is not None and own.gpu_bytes is None:
         too_small = f"it is too small for half of the model's trunk ({format_size(needs.trunk_bytes)}) and the context"
-        why = "GPUs cannot compute this model" if needs.gpus_max == 0 else too_small
+        loss = "" if offer is None else context_loss(_with_gpu(offer, gpu, needs), needs)
+        why = "GPUs cannot compute this model" if needs.gpus_max == 0 else loss or too_small
         notes.append(f"its GPU is unused, because {why}")
         gpu = _NO_GPU
     elif gpu.units > 1 and needs.gpus_max == 1:

@@ -16,9 +16,10 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.remote import local_layers
-from meshmoe.memory.division import NodeMemory, divide_memory, memory_on_routes, pipeline_tokens
+from meshmoe.memory.division import NodeMemory, divide_memory, memory_limits, memory_on_routes, pipeline_tokens
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.cluster.peers import Peers
+from meshmoe.node.status.schema import MemoryStatus
 
 _INTERVAL_S = 0.5
 """The shortest interval between two divisions."""
@@ -164,6 +165,21 @@ class MemoryDriver:
             self._routed_share_max = max(share, self._routed_share_max)
             share = self._routed_share_max
         return memory_on_routes(self._needs, *mesh, share)
+
+    def status(self) -> MemoryStatus:
+        """Describe this node's part of the memory, and what limits each number."""
+        mesh = self._mesh()
+        division = divide_memory(self._needs, *mesh)
+        own = division.nodes[0]
+        limits = memory_limits(self._needs, *mesh)._asdict()
+        return MemoryStatus(
+            context_tokens=division.context_tokens,
+            kv_cache_bytes=own.kv_bytes,
+            expert_bytes=min(own.expert_bytes, self._needs.expert_bytes),
+            layers_share=own.layers_share,
+            gpu_expert_bytes=min(own.gpu_expert_bytes, self._needs.expert_bytes),
+            limits={number: limit.value for number, limit in limits.items() if limit is not None},
+        )
 
     def expected_tokens(self) -> int:
         """Return the context that this node and its peers will have once the routes have settled; 0 without peers."""

@@ -208,6 +208,26 @@ class ModelStatus(msgspec.Struct, kw_only=True):
     model_context_tokens: int = 0
 
 
+class MemoryStatus(msgspec.Struct, kw_only=True):
+    """How this node's memory is divided for the model, given the nodes that are running.
+
+    Attributes:
+        context_tokens: The least context that the nodes give together once weights and routes have settled.
+        kv_cache_bytes: Its memory for the KV cache.
+        expert_bytes: Its memory for experts.
+        layers_share: The share of the layers for whose trunk and KV cache it has memory.
+        gpu_expert_bytes: The part of ``expert_bytes`` that is on its GPUs.
+        limits: What limits ``context``, ``kv_cache``, ``experts``, ``layers`` and, with a GPU, ``gpu_experts``.
+    """
+
+    context_tokens: int
+    kv_cache_bytes: int
+    expert_bytes: int
+    layers_share: float
+    gpu_expert_bytes: int
+    limits: dict[str, str]
+
+
 class SwitchStatus(msgspec.Struct, kw_only=True):
     """A change of the mesh's model by ``meshmoe model use``.
 
@@ -443,6 +463,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         local_models: The models that single nodes run beside the mesh's, this node's first.
         switch: The change of model that is in progress, or else the last one; None if there has been none.
         kv_cache: KV blocks in use, those exchanged with peers, and standby copies; None on the transformers backend.
+        memory: The division of its memory; None until the model is loaded.
         groups: Tensor parallelism; None until the model is loaded.
         slowdowns: Why the mesh is slow; empty if no reason is known.
         shadows: Always None; kept for programs that read it.
@@ -480,6 +501,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     local_models: list[LocalModelStatus] = []
     switch: SwitchStatus | None = None
     kv_cache: KvCacheStatus | None = None
+    memory: MemoryStatus | None = None
     groups: GroupsStatus | None = None
     slowdowns: list[SlowdownStatus] = []
     shadows: None = None

@@ -18,7 +18,7 @@ from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
 from meshmoe.memory import needs
-from meshmoe.memory.division import CONTEXT_TOKENS_WANTED, TRUNK_SHARE_MIN, NodeMemory, divide_memory
+from meshmoe.memory.division import CONTEXT_TOKENS_WANTED, TRUNK_SHARE_MIN, NodeMemory, context_loss, divide_memory
 from meshmoe.native.gpu import RESERVE_BYTES_MIN as RESERVE_BYTES_MIN
 from meshmoe.native.gpu import Device, GpuError
 
@@ -42,7 +42,7 @@ _KvShare = Callable[[range], Fraction]
 """Returns the share of the KV cache's size that a GPU with these layers needs; see `NativeModel.kv_share`."""
 
 KvSizing = Callable[[Sequence[Device]], NodeMemory]
-"""Returns how a node would divide its memory if it used these GPUs."""
+"""Returns how a node would divide its memory if it used these GPUs. Raises `GpuError` if it should not."""
 
 
 class LayerBytes(NamedTuple):
@@ -108,13 +108,25 @@ def gpu_room(devices: Sequence[Device]) -> GpuRoom:
 
 
 def lone_memory(
-    sizes: LayerBytes, context: needs.ContextNeeds, context_tokens: int | None, devices: Sequence[Device]
+    sizes: LayerBytes,
+    context: needs.ContextNeeds,
+    context_tokens: int | None,
+    devices: Sequence[Device],
+    *,
+    insists: bool = False,
 ) -> NodeMemory:
-    """Return how a node without peers divides this machine's memory. With the first three, this is a `KvSizing`."""
+    """Return how a node without peers divides this machine's memory. With the first three, this is a `KvSizing`.
+
+    Raises:
+        GpuError: The GPUs would take the context below the default. That is no error for a user who ``insists``.
+    """
     expert_bytes = max(1, sum(sizes.experts))
     model = needs.ModelNeeds(sum(sizes.trunk) + sizes.head, expert_bytes, 1, expert_bytes, sizes.head, context)
     offer = needs.MemoryOffer(memory().available_bytes, context_tokens=context_tokens, maps_trunk=True)
-    return divide_memory(model, [offer.with_gpus(*gpu_room(devices))]).nodes[0]
+    offer = offer.with_gpus(*gpu_room(devices))
+    if not insists and (loss := context_loss(offer, model)):
+        raise GpuError(f"{names_of(devices)} has {format_size(offer.vram_bytes)} for this model, so {loss}")
+    return divide_memory(model, [offer]).nodes[0]
 
 
 def divide(
@@ -134,7 +146,7 @@ def divide(
     """
     if kv_bytes is None:
         context = needs.ContextNeeds(CONTEXT_TOKENS_WANTED, -(-kv_most_bytes // CONTEXT_TOKENS_WANTED))
-        kv_bytes = partial(lone_memory, sizes, context, None)
+        kv_bytes = partial(lone_memory, sizes, context, None, insists=True)
     kv_share = kv_share or partial(_even_share, sizes.kept)
     may_shrink = callable(kv_bytes)
     rooms = [free_bytes(device) for device in devices]
@@ -146,14 +158,14 @@ def divide(
     for count in range(1, min(len(usable), len(sizes.trunk)) + 1):
         chosen = sorted(largest[:count])
         some = [devices[at] for at in chosen]
-        if callable(kv_bytes):
-            own = kv_bytes(some)
-            room_bytes = min(kv_most_bytes, own.kv_bytes)
-            has_context = own.blocks_bytes >= kv_bytes(usable).blocks_bytes
-        else:
-            room_bytes = kv_bytes
-            has_context = True
         try:
+            if callable(kv_bytes):
+                own = kv_bytes(some)
+                room_bytes = min(kv_most_bytes, own.kv_bytes)
+                has_context = own.blocks_bytes >= kv_bytes(usable).blocks_bytes
+            else:
+                room_bytes = kv_bytes
+                has_context = True
             own_rooms = [rooms[at] for at in chosen]
             found.append(_shares_of(some, own_rooms, sizes, room_bytes, kv_share, may_shrink=may_shrink))
         except GpuError as error:
