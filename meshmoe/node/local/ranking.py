@@ -6,6 +6,7 @@ or else the peer's that has answered before. Any other copy only stands in for i
 - While the reference could answer, even after a wait, a stand-in must give the same bits and hold as long a context.
   It is asked only to be faster, so its refusals never reach the client.
 - Once the reference has failed, a stand-in must have the same weights.
+- A prompt that is too long for the reference's memory goes to a copy with the same weights and a longer context.
 
 Peers are ranked by how long they have been members. A further machine therefore never changes an answer.
 """
@@ -20,7 +21,7 @@ from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import ModelOffer
-from meshmoe.transport.messages import ExpectedModel, Patience
+from meshmoe.transport.messages import CONTEXT_UNKNOWN, ExpectedModel, Patience
 
 
 class Failure(StrEnum):
@@ -32,6 +33,8 @@ class Failure(StrEnum):
     """Its copy has other weights or other arithmetic."""
     SHORT_CONTEXT = "short-context"
     """Its context is shorter than the reference's, and may not hold the request."""
+    TOO_LONG = "too-long"
+    """It has refused the prompt as the reference would, but a copy with more memory may hold it."""
     REFUSED = "refused"
     """It has rejected the request, which the reference may accept."""
     NO_MEMORY = "no-memory"
@@ -128,6 +131,8 @@ def rank(
     if begun_on is not None:
         usable.sort(key=lambda holder: (not holder.is_trusted, holder is not home))
         attempts = [Attempt(holder.node, Patience.WAIT, begun_on) for holder in usable]
+    elif Failure.TOO_LONG in failures.values():
+        attempts = [] if copy is None or tokens_max is None else _with_longer_context(usable, home, copy, failures)
     elif home is None:
         attempts = _without_reference(usable, holders, copy, failures)
     else:
@@ -146,8 +151,29 @@ def rank(
     return [attempt for attempt in attempts if _without_details(attempt) not in tried]
 
 
-def _without_details(attempt: Attempt) -> tuple[NodeId, Patience, bool]:
-    return attempt.node, attempt.patience, attempt.expected is None
+def _without_details(attempt: Attempt) -> tuple[NodeId, Patience, bool, bool]:
+    return attempt.node, attempt.patience, attempt.expected is None, _is_uncut(attempt)
+
+
+def _is_uncut(attempt: Attempt) -> bool:
+    """Return whether a stand-in may use its whole context."""
+    return attempt.expected is not None and attempt.expected.context_tokens == CONTEXT_UNKNOWN
+
+
+def _with_longer_context(
+    usable: Sequence[Holder], home: Holder | None, copy: ExpectedModel, failures: Failures
+) -> list[Attempt]:
+    """Return the copies that may hold a prompt that the reference does not: the longest first, then unloaded ones."""
+    full = {attempt.node for attempt, why in failures.items() if why is Failure.TOO_LONG and _is_uncut(attempt)}
+    refused_tokens = max(map(_known_tokens, [copy, *(holder for holder in usable if holder.node in full)]))
+    others = [holder for holder in usable if holder is not home and not 0 < _known_tokens(holder) <= refused_tokens]
+    others.sort(key=lambda holder: (not holder.is_trusted, -_known_tokens(holder)))
+    return _with_same_weights(others, replace(copy, context_tokens=CONTEXT_UNKNOWN))
+
+
+def _known_tokens(copy: Holder | ExpectedModel) -> int:
+    """Return a copy's context, or 0 if that is not known."""
+    return 0 if copy.context_tokens == CONTEXT_UNKNOWN else copy.context_tokens
 
 
 def _faster(

@@ -149,7 +149,7 @@ class Availability:
     ) -> str:
         advice = "start another node, or raise --capacity"
         if helpful := [record for record in absent if record.capacity_bytes]:
-            cut_off = [record.node for record in helpful if self._roster.relays_to(NodeId(record.node), views)]
+            cut_off = [record.node for record in helpful if _is_unlinked(self._roster, views, record.node)]
             advice = f"start {last_seen(helpful, now_s)}, or raise --capacity"
             if cut_off:
                 advice = f"{start_advice(self._roster, views, cut_off, is_one_enough=False)}, or raise --capacity"
@@ -291,15 +291,25 @@ def _may_have_more(view: NodeView) -> bool:
 def start_advice(roster: Roster, views: Views, nodes: Sequence[str], *, is_one_enough: bool) -> str:
     """Advise starting some absent members, or one of them. One that may only be cut off needs its relay first."""
     relays = {node: roster.relays_to(NodeId(node), views) for node in nodes}
+    closed = [node for node in nodes if not relays[node] and _is_unlinked(roster, views, node)]
     if is_one_enough:
-        if reachable := [node for node in nodes if not relays[node]]:
+        if reachable := [node for node in nodes if not relays[node] and node not in closed]:
             return f"start {' or '.join(reachable[:_NAMED_MAX])}"
-        nodes = [min(nodes, key=lambda node: len(relays[node]))]
+        nodes = [min(nodes, key=lambda node: (node in closed, len(relays[node])))]
     cut_off = [node for node in nodes if relays[node]]
     first = sorted({*nodes, *(relay for node in nodes for relay in relays[node])} - set(cut_off))
-    if not cut_off:
-        return f"start {in_words(first)}"
-    return f"start {in_words(first)}, without which {in_words(cut_off)} cannot be reached even while running"
+    advice = f"start {in_words(first)}"
+    if cut_off:
+        advice += f", without which {in_words(cut_off)} cannot be reached even while running"
+    if closed := [node for node in closed if node in nodes]:
+        advice += f", and open the ports of {in_words(closed)} or of this machine, which cannot reach each other"
+    return advice
+
+
+def _is_unlinked(roster: Roster, views: Views, node: str) -> bool:
+    """Return whether an absent member had a link to none of the running nodes."""
+    record = roster.records.get(NodeId(node))
+    return record is not None and bool(record.unlinked) and views.keys() <= set(record.unlinked)
 
 
 def last_seen(records: Sequence[MemberRecord], now_s: float) -> str:
