@@ -253,9 +253,15 @@ class _Mesh:
     def _has_bottleneck(self, nodes: Sequence[NodeMemory], shares: Sequence[float], tokens: int) -> bool:
         """Return whether a route could pass through a node whose KV cache is too small for the context.
 
-        That does no harm if the other nodes all have it for all layers, because they then need no route.
+        That does no harm if the other nodes all have it for all layers, because they then need no route. But a GPU
+        that is too small for the default context would take that from its own node's requests.
         """
         context = self.needs.context
+        least_tokens = min(tokens, self.promised_tokens, CONTEXT_TOKENS_WANTED)
+        for machine, node, share in zip(self.machines, nodes, shares, strict=True):
+            is_automatic = machine.offer.context_tokens is None and machine.offer.kv_cache_bytes is None
+            if machine.vram_bytes and is_automatic and not holds(node, least_tokens, share, context):
+                return True
         pairs = [(node, share) for node, share in zip(nodes, shares, strict=True) if node.expert_bytes]
         holding = [node for node, share in pairs if holds(node, tokens, share, context)]
         need_no_route = all(node.pooled_share == 1 and holds(node, tokens, 1.0, context) for node in holding)

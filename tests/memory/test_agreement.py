@@ -29,6 +29,7 @@ from meshmoe.memory.division import (
     usable_offer,
 )
 from meshmoe.memory.limits import Limit
+from meshmoe.memory.machine import holds
 from meshmoe.memory.needs import MemoryOffer
 from meshmoe.native.gpu import GpuError
 from meshmoe.node import offers
@@ -194,6 +195,9 @@ def test_a_gpu_never_takes_the_context_below_the_default(name, machine, gpu_gib,
     without, with_gpu = (divide_memory(needs, [one.started(needs) for one in mesh]) for mesh in meshes)
     promised = min(without.context_tokens, machine.context_tokens or CONTEXT_TOKENS_WANTED, CONTEXT_TOKENS_WANTED)
     assert with_gpu.context_tokens >= promised
+    own = with_gpu.nodes[0]
+    if own.gpu_expert_bytes and own.pooled_share == 1 and not machine.context_tokens:
+        assert holds(own, promised, own.layers_share, needs.context), "its own requests have that context too"
 
 
 def test_a_gpu_that_is_refused_is_used_with_the_advised_context():

@@ -1,6 +1,7 @@
 """More RAM, more GPU memory, a faster link or disk, or another machine never makes requests slower."""
 
 from dataclasses import replace
+from itertools import pairwise
 
 import networkx as nx
 import numpy as np
@@ -9,7 +10,13 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.lab.plan.agreed import agreed
+from meshmoe.lab.plan.forecast import forecast, setting_of
 from meshmoe.lab.plan.gpu_speeds import with_gpu
+from meshmoe.lab.plan.recorded import even_use
+from meshmoe.lab.topology import parse_topology
+from meshmoe.memory.division import CONTEXT_TOKENS_WANTED
+from meshmoe.node.models.choosing import outline_of
+from meshmoe.node.models.recommended import recommended_model
 from meshmoe.placement.cost.from_graph import mesh_of
 from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes, OwnUse
 from meshmoe.placement.cost.request_time import request_times
@@ -19,6 +26,7 @@ MODEL = ModelBytes(
     np.full((12, 32), 53_000_000), 40_000_000, 4096, 2, 255_000_000, kv_bytes=98_304, attention_bytes=2e4
 )
 LINKS = ((0.3e-3, 125e6), (1.2e-3, 62.5e6), (5e-3, 12.5e6))
+DENSE = "qwen3.8:27b"
 UPGRADES = ("RAM", "GPU memory", "link", "disk", "machine")
 
 
@@ -87,6 +95,36 @@ def test_an_upgrade_never_slows_requests(seed, upgrade):
 @pytest.mark.parametrize("upgrade", UPGRADES)
 def test_an_upgrade_never_slows_requests_in_many_meshes(upgrade):
     assert max(slowdown(seed, upgrade) for seed in range(12)) <= 1.05
+
+
+def planned(name, machines):
+    """What ``meshmoe plan`` predicts for pairs of RAM and VRAM in GB: the first's ms/token, and the context."""
+    needs = outline_of(recommended_model(name)).needs
+    layer_bytes = (needs.trunk_bytes - needs.head_bytes) // 16
+    top_k = 8 if name == DENSE else 1
+    model = ModelBytes(np.full((16, 8), needs.expert_bytes // 128), layer_bytes, 4096, top_k, needs.head_bytes)
+    lines = ['default_link.preset = "lan"']
+    for at, (ram_gb, vram_gb) in enumerate(machines):
+        gpu = f"{vram_gb}GB" if vram_gb else "none"
+        lines.append(f'nodes.pc{at} = {{ram = "{ram_gb}GB", gpu = "{gpu}"}}')
+    topology = parse_topology("\n".join(lines), "home.toml")
+    found, _ = forecast(setting_of(topology, {}, replace(model, needs=needs), even_use(model), needs), ())[-1]
+    return found.nodes[0].token_ms, found.context_tokens
+
+
+RAM_GB = st.sampled_from([16, 24, 32, 64])
+VRAM_GB = st.sampled_from([4, 6, 8, 12, 16, 20, 24])
+
+
+@pytest.mark.slow
+@settings(max_examples=5, deadline=None, derandomize=True)
+@given(st.sampled_from([DENSE, "gemma4:26b"]), RAM_GB, VRAM_GB, st.tuples(RAM_GB, st.just(0) | VRAM_GB))
+@example(DENSE, 64, 8, (16, 12))
+def test_a_gpu_or_a_machine_costs_neither_decode_speed_nor_the_default_context(name, ram_gb, vram_gb, other):
+    steps = [(ram_gb, 0)], [(ram_gb, vram_gb)], [(ram_gb, vram_gb), other]
+    for (before_ms, before_tokens), (after_ms, after_tokens) in pairwise(planned(name, step) for step in steps):
+        assert after_ms <= 1.05 * before_ms
+        assert after_tokens >= min(before_tokens, CONTEXT_TOKENS_WANTED)
 
 
 def test_a_cpu_keeps_no_layer_that_slows_its_prompts_if_a_gpu_decodes_it_as_fast():
