@@ -74,12 +74,19 @@ async def load_selected(request: Request) -> None:
     await _use(request, selection_of(request).kind)
 
 
+async def unload_selected(request: Request) -> None:
+    """Unload the model that a request names once it is idle, unless it is the shared one and must stay loaded."""
+    if (lease := state_of(request).lease) is not None:
+        await lease.stack.aclose()  # This request holds the shared model itself.
+        await registry_of(request).unload(lease.selection)
+
+
 async def _use(request: Request, kind: ModelKind) -> Any:
     selection = selection_of(request)
     registry = registry_of(request)
     if selection.kind != kind:
         fitting = registry.names_of(kind)
-        fitting = [registry.mesh.model_name, *fitting] if kind == "generate" else fitting
+        fitting = [*registry.mesh_names()[:1], *fitting] if kind == "generate" else fitting
         advice = f"use {', '.join(fitting)}" if fitting else "download one with `meshmoe model fetch OWNER/NAME`"
         what = f"{selection.name} is a model for {_PURPOSE[selection.kind]}, not for {_PURPOSE[kind]}"
         raise RequestError(f"{what}: {advice}", param="model", code="model_not_supported")
@@ -88,14 +95,14 @@ async def _use(request: Request, kind: ModelKind) -> Any:
     if lease is None:
         return request.app.state.service
     if state.model is None:
-        residency = registry.residency
-        state.has_waited |= selection.entry is not None and residency is not None and residency.delays(selection.entry)
-        using = registry.use(selection, _keep_alive_s(lease.keep_alive), lease.attempt)
+        state.has_waited |= registry.delays(selection)
+        using = registry.use(selection, keep_alive_s_of(lease.keep_alive), lease.attempt)
         state.model = await while_wanted(request, partial(lease.stack.enter_async_context, using))
     return state.model
 
 
-def _keep_alive_s(value: object) -> float | None:
+def keep_alive_s_of(value: object) -> float | None:
+    """Parse a request's ``keep_alive``. Raises `RequestError`."""
     try:
         return None if value is None or value == "" else parse_keep_alive_s(str(value))
     except ConfigError as error:

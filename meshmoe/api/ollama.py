@@ -18,7 +18,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from meshmoe.api.errors import JsonResponse, unsupported
-from meshmoe.api.models import load_selected, registry_of, selection_of, use_model
+from meshmoe.api.models import load_selected, selection_of, unload_selected, use_model
 from meshmoe.api.ollama_models import NEVER as NEVER
 from meshmoe.api.ollama_models import VERSION as VERSION
 from meshmoe.api.ollama_models import format_time
@@ -163,18 +163,17 @@ async def generate(request: Request) -> ASGIApp:
 
 
 async def _load_or_unload(request: Request, body: OllamaBody) -> JsonResponse:
-    """Answer a request without a prompt, which is Ollama's way to load or unload a model. The mesh's stays loaded."""
+    """Answer a request without a prompt, which is Ollama's way to load or unload a model."""
     selection = selection_of(request)
-    residency = registry_of(request).residency
     answer = _loaded(selection.name, body)
-    if selection.is_mesh_model:
-        model_of(request).require_ready()
-    elif not _unloads(body):
+    if _unloads(body):
+        await unload_selected(request)
+    elif selection.is_mesh_model:
+        (await use_model(request)).require_ready()
+    else:
         await load_selected(request)
         if selection.kind == "generate":  # its context depends on the memory that was free
             answer["context_length"] = model_of(request).context_tokens
-    elif residency is not None:
-        await residency.unload(selection.name)
     return JsonResponse(answer)
 
 

@@ -15,10 +15,12 @@ from meshmoe.api.models import local_models, registry_of, selection_of
 from meshmoe.api.prompt.infill import can_infill
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import defaults_of
+from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import model_of
 from meshmoe.api.tools.model_formats import tool_format_of
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.node.local.loading import ModelCard
+from meshmoe.node.local.registry import Selection
 from meshmoe.node.node import Node
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.status.schema import LocalModelStatus
@@ -48,16 +50,28 @@ async def tags(request: Request) -> JsonResponse:
     """Answer ``GET /api/tags``."""
     service: Node = request.app.state.service
     local = await local_models(request)
-    if service.status().model is None:  # `ollama list` crashes on a model without a digest
-        service.require_ready()
-    names = (registry_of(request).listed_name(service.model_name), *service.model_aliases)
-    mesh = _mesh_model(service)
-    with suppress(MeshmoeError):  # the model is still loading
-        mesh["capabilities"] = _capabilities("generate", _mesh_card(service, model_of(request)))
-    models = [{**mesh, "name": name, "model": name} for name in names]
+    models = [] if registry_of(request).shares_none else await _mesh_tags(request, service)
     deadline_s = trio.current_time() + _CARDS_S_MAX
     models += [_local_model(request, model) | await _known_capabilities(request, model, deadline_s) for model in local]
     return JsonResponse({"models": models})
+
+
+async def _mesh_tags(request: Request, service: Node) -> list[dict[str, Any]]:
+    """List the shared model under each of its names."""
+    if (status := service.status().model) is None:  # `ollama list` crashes on a model without a digest
+        service.require_ready()
+    names = (registry_of(request).listed_name(service.model_name), *service.model_aliases)
+    mesh = _mesh_model(service)
+    selection = Selection(service.model_name)
+    with suppress(MeshmoeError):  # the model is still loading
+        if status is not None and registry_of(request).delays(selection):
+            if status.digest not in _CAPABILITIES_BY_STAMP:
+                card = await registry_of(request).card_of(selection)
+                _CAPABILITIES_BY_STAMP[status.digest] = _capabilities("generate", card)
+            mesh["capabilities"] = _CAPABILITIES_BY_STAMP[status.digest]
+        else:
+            mesh["capabilities"] = _capabilities("generate", _mesh_card(service, model_of(request)))
+    return [{**mesh, "name": name, "model": name} for name in names]
 
 
 async def _known_capabilities(request: Request, model: LocalModelStatus, deadline_s: float) -> dict[str, list[str]]:
@@ -73,18 +87,25 @@ async def _known_capabilities(request: Request, model: LocalModelStatus, deadlin
 
 
 async def running(request: Request) -> JsonResponse:
-    """Answer ``GET /api/ps`` with the mesh's model, which is always loaded, and the loaded local models."""
+    """Answer ``GET /api/ps`` with the loaded models of all nodes, the shared one first."""
     service: Node = request.app.state.service
     local = [model for model in await local_models(request) if model.memory_bytes]
-    service.require_ready()
-    name = registry_of(request).listed_name(service.model_name)
-    mesh = _mesh_model(service) | {"name": name, "model": name}
-    models = [{**mesh, "expires_at": NEVER, "size_vram": 0, "context_length": service.context_tokens}]
+    registry = registry_of(request)
+    models = []
+    if not registry.shares_none and not registry.delays(Selection(service.model_name)):
+        service.require_ready()
+        name = registry.listed_name(service.model_name)
+        mesh = _mesh_model(service) | {"name": name, "model": name, "expires_at": _expiry(registry.shared_expires_s)}
+        models.append({**mesh, "size_vram": 0, "context_length": service.context_tokens})
     for model in local:
-        expires = NEVER if model.expires_s is None else format_time(model.expires_s)
+        expires = _expiry(model.expires_s)
         loaded = {"size": model.memory_bytes, "size_vram": 0, "context_length": model.context_tokens}
         models.append({**_local_model(request, model), "expires_at": expires, **loaded})
     return JsonResponse({"models": models})
+
+
+def _expiry(expires_s: int | None) -> str:
+    return NEVER if expires_s is None else format_time(expires_s)
 
 
 def _mesh_model(service: Node) -> dict[str, Any]:
@@ -115,11 +136,12 @@ def _details(family: str) -> dict[str, Any]:
 
 
 async def show(request: Request) -> JsonResponse:
-    """Answer ``POST /api/show``. It does not load a local model, because some clients ask about every model."""
+    """Answer ``POST /api/show``. It loads no model, because some clients ask about every model."""
     service: Node = request.app.state.service
     selection = selection_of(request)
     if selection.entry is None:
-        card = _mesh_card(service, model_of(request))
+        is_asleep = state_of(request).model is None and registry_of(request).delays(selection)
+        card = await registry_of(request).card_of(selection) if is_asleep else _mesh_card(service, model_of(request))
         modified_s = service.started_s
     else:
         card = await registry_of(request).read_card(selection.entry)

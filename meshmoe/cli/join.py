@@ -130,6 +130,7 @@ def join(  # noqa: D103 - the help text stands above
     verbose: bool,
     system_prompt: str | None = None,
     reasoning: str | None = None,
+    shared_keep_alive: str | None = None,
     **unparsed: Any,
 ) -> tuple[NodeSettings, Path | str | None] | None:
     if new_mesh and peers:
@@ -170,6 +171,7 @@ def join(  # noqa: D103 - the help text stands above
         listen=parse_address(listen, "--listen", port_min=0) if listen is not None else (everywhere(), None),
         advertise=_host(advertise) if advertise is not None else None,
         model=None,
+        model_asked=model or "",
         capacity=capacity_of(flag, machine),
         drafts=parse_draft_mode(drafts),
         threads=threads or auto_threads(),
@@ -193,6 +195,7 @@ def join(  # noqa: D103 - the help text stands above
         offers_hub_cache=True,
         local_memory_bytes=local_memory_bytes,
         keep_alive_s=parse_keep_alive_s(keep_alive),
+        shared_keep_alive_s=None if shared_keep_alive is None else parse_keep_alive_s(shared_keep_alive),
         state_dir=state,
         cache_dir=cache_dir(),
         **unparsed,  # flags that need no parsing and have the same names as their settings
@@ -249,7 +252,7 @@ def join(  # noqa: D103 - the help text stands above
         note("")
         if new_mesh and (aside := set_mesh_aside(state)) is not None:
             logging.getLogger("meshmoe").warning("starting a new mesh; to return to the old one, use --state %s", aside)
-        seeks_mesh = model is None and not new_mesh
+        seeks_mesh = model is None and not new_mesh and not settings.no_model
         serve = partial(live, settings, discovery, log, seeks_mesh, note)
         try:
             with background_note(socket_path):

@@ -141,6 +141,12 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "once: in a service file it would start another mesh at every restart.",
         ),
         click.option(
+            "--no-model",
+            is_flag=True,
+            help="Start without a shared model, and load models when requests name them. A node still serves the model "
+            "of its mesh, or the one that `model use` has chosen.",
+        ),
+        click.option(
             "--no-settings",
             is_flag=True,
             is_eager=True,
@@ -232,8 +238,13 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "--keep-alive",
             default="5m",
             metavar="DURATION",
-            help="How long an idle local model stays loaded, such as 30s or 1h. -1 keeps it until its memory is "
-            "needed.",
+            help="How long an idle model stays loaded, such as 30s or 1h. -1 keeps it until its memory is needed.",
+        ),
+        click.option(
+            "--shared-keep-alive",
+            metavar="DURATION",
+            help="The same for the shared model, on all nodes. If several nodes have it, the longest counts.  "
+            "[default: a model that --model or `model use` has named stays loaded]",
         ),
     ),
     "Memory and disk": (

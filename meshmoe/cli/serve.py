@@ -51,6 +51,7 @@ from meshmoe.node.paths import was_member
 from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
 from meshmoe.node.status.context import context_note
 from meshmoe.node.status.slowdowns import paging_note
+from meshmoe.switching.records import NO_MODEL
 from meshmoe.transport.base import next_beat
 
 if TYPE_CHECKING:
@@ -192,7 +193,7 @@ async def _live_announced(
         if console.is_terminal:
             nursery.start_soon(suggest)
         if not settings.allow_sleep:
-            nursery.start_soon(stay_awake, lambda: node.status().peers)
+            nursery.start_soon(stay_awake, lambda: node.status().peers, lambda: node.sleep.is_asleep)
         await node.run()
         nursery.cancel_scope.cancel()
 
@@ -240,6 +241,8 @@ async def _announce_each_run(
     """Show the node's progress and announce it, at its start and after each switch. Then set ``announced``."""
 
     async def announce() -> None:
+        if announced.is_set() and node.sleep.delays:  # The model has fallen asleep, which changes nothing for users.
+            return
         await _announce(node, http, log.console(), beacon)
         if not announced.is_set():
             level = logging.DEBUG if log.console().is_terminal else logging.INFO  # a terminal has shown the progress
@@ -263,21 +266,20 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         await node.ready.wait()
         gc.collect()  # free the garbage from loading before it is frozen, and before thousands of experts arrive
         status = node.status()
-        if status.model is None:  # the mesh has switched again
+        if status.model is None and not node.is_resting:  # the mesh has switched again
             await trio.sleep_forever()
         if beacon is not None and node.network is not None:  # others may have to join before this one can serve
             port = node.network.endpoints.control_port
-            await beacon.announce(port, status.model.name, status.model.digest, needs_token=status.secured)
+            shared = status.model or NO_MODEL
+            await beacon.announce(port, shared.name, shared.digest, needs_token=status.secured)
         await wait_until_served(node, console)
         nursery.cancel_scope.cancel()
     _freeze_gc()
     status = node.status()
-    if status.model is None:  # the mesh has switched again
+    if status.model is None and not node.is_resting:  # the mesh has switched again
         return
-    me = status.peers[0]
-    console.print(
-        f"[bold]{status.node}[/] serves [bold]{status.model.name}[/] on {node.settings.socket_path}", soft_wrap=True
-    )
+    what = "loads models on request" if status.model is None else f"serves [bold]{status.model.name}[/]"
+    console.print(f"[bold]{status.node}[/] {what} on {node.settings.socket_path}", soft_wrap=True)
     if http is not None:
         host = endpoints_now(Endpoints(http[0], http[1]), None).host  # a browser cannot open a wildcard address
         scheme = "http" if node.settings.tls is None else "https"
@@ -287,8 +289,12 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         keep = f"`meshmoe settings set http {_USUAL_HTTP}` keeps that"
         console.print(f"  web page: {command('open')}", markup=False, soft_wrap=True)
         console.print(f"  API port: off; start with --http {_USUAL_HTTP} ({keep})", soft_wrap=True)
+    if status.model is None or node.is_resting:
+        print_join_command(console, status, node.settings)
+        console.print(f"  check it: {command('status')}", markup=False, soft_wrap=True)
+        return
     console.print(
-        f"  capacity for {status.part}s: {format_size(me.capacity_bytes)} of "
+        f"  capacity for {status.part}s: {format_size(status.peers[0].capacity_bytes)} of "
         f"{format_size(status.model.expert_bytes_total)}"
     )
     context = await trio.to_thread.run_sync(
@@ -337,7 +343,7 @@ async def _handle_signals(node: Node, console: Console, nursery: trio.Nursery) -
             if node.is_stopping and not leaving:
                 leaving = True  # the node is already stopping, and will report why
                 continue
-            if leaving or not node.ready.is_set():
+            if leaving or not (node.ready.is_set() or node.sleep.delays):
                 node.stop()
                 raise KeyboardInterrupt
             leaving = True

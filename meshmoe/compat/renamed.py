@@ -210,6 +210,7 @@ MODULES: dict[str, str] = {
     "meshmoe.node.joining": "meshmoe.node.handshake",
     "meshmoe.node.knocking": "meshmoe.node.cluster.reachability",
     "meshmoe.node.local.balancer": "meshmoe.compat.retired.node.local_balancer",
+    "meshmoe.node.local.gpus": "meshmoe.compat.retired.node.local_gpus",
     "meshmoe.node.local.interface": "meshmoe.compat.protocols",
     "meshmoe.node.membership_driver": "meshmoe.node.cluster.membership_driver",
     "meshmoe.node.mesh_model": "meshmoe.node.served_model",

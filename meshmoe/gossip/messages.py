@@ -36,6 +36,7 @@ from meshmoe.gossip.reach import Reach
 from meshmoe.gossip.whereabouts import Absent, Stored
 from meshmoe.memory.needs import MemoryOffer
 from meshmoe.switching.records import Ledger, SwitchReport
+from meshmoe.switching.sleep import SleepReport
 
 VALUE_BYTES_MAX = 8192
 """Maximum size of one entry's value. It fits a bitmap of 65,536 experts, the most that a layer may have."""
@@ -362,6 +363,7 @@ Value = (
     | LocalModels
     | Ledger
     | SwitchReport
+    | SleepReport
     | Grouping
     | Stored
     | Absent
@@ -378,6 +380,7 @@ _SINGLE: dict[str, type[Value]] = {
     "ledger": Ledger,
     "group": Grouping,
     "switch": SwitchReport,
+    "sleep": SleepReport,
     "stored": Stored,
     "absent": Absent,
     "reach": Reach,

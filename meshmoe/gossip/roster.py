@@ -80,7 +80,7 @@ class Roster:
         """
         had = {NodeId(record.node): set(record.models or ()) for record in self.absent(views)}
         had |= {node: {model.name for model in view.models} for node, view in views.items()}
-        serving = [node for node, view in views.items() if is_serving(view)]
+        serving = [node for node, view in views.items() if view.takes_requests and not view.suspect]
         only = {node: names.difference(*(had[one] for one in serving if one != node)) for node, names in had.items()}
         return {node: sorted(names) for node, names in only.items() if names}
 
@@ -118,8 +118,7 @@ class Roster:
 
     def unavailable(self, views: Views) -> list[MemberRecord]:
         """Return the members that take no requests now: the absent ones, and those that are starting or leaving."""
-        serving = {node: view for node, view in views.items() if view.info and view.info.state == "serving"}
-        return self.absent(serving)
+        return self.absent({node: view for node, view in views.items() if view.takes_requests})
 
     def has_forgotten(self, node: NodeId, generation: int) -> bool:
         """Return whether a run of a node has been forgotten."""
@@ -194,7 +193,8 @@ class Roster:
             reaches = reaches_of(views)
             unlinked = sorted(other for other in views if not are_linked(reaches, view.node, other))
             record = replace(record, unlinked=tuple(unlinked[:UNLINKED_MAX]))
-        if info.state != "starting":
+        # A sleeping node reports its disk once it has opened the model.
+        if info.state != "starting" or (view.is_resting and view.stored is not None):
             experts = () if info.stores_model else stored_bitmaps(view)
             record = replace(record, capacity_bytes=info.capacity_bytes, stores_model=info.stores_model)
             self._put(replace(record, experts=experts, models={model.name: model.kind for model in view.models}))

@@ -49,6 +49,7 @@ from meshmoe.gossip.messages import (
 from meshmoe.gossip.reach import Reach, Reaches
 from meshmoe.gossip.whereabouts import Absent, Stored
 from meshmoe.switching.records import Ledger, SwitchReport
+from meshmoe.switching.sleep import SleepReport
 
 V = TypeVar("V")
 
@@ -358,6 +359,7 @@ class NodeView(msgspec.Struct, frozen=True):
         stored: The experts on its disk; None if it does not report them.
         absent: Its records of the members that are not running.
         reach: How it is connected to each peer.
+        sleep: Its part in letting the shared model sleep; None for a release without that.
     """
 
     node: NodeId
@@ -378,6 +380,19 @@ class NodeView(msgspec.Struct, frozen=True):
     stored: Stored | None = None
     absent: Absent | None = None
     reach: Reach | None = None
+    sleep: SleepReport | None = None
+
+    @property
+    def takes_requests(self) -> bool:
+        """Whether it answers for its own models. Older nodes do so only once they have loaded the shared one."""
+        if self.info is None:
+            return False
+        return self.info.state == "serving" or (self.info.state == "starting" and self.sleep is not None)
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether it has started, and has no shared model or lets that sleep. Its ``info`` says ``starting`` then."""
+        return self.takes_requests and self.sleep is not None and self.sleep.stage in ("empty", "asleep")
 
 
 def reaches_of(views: Mapping[NodeId, NodeView]) -> Reaches:
@@ -494,6 +509,8 @@ class View:
                 changed = msgspec.structs.replace(shown, info=value)
             case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent() | Reach():
                 changed = msgspec.structs.replace(shown, **{key_of(value): value})
+            case SleepReport():
+                changed = msgspec.structs.replace(shown, sleep=value)
             case Links():
                 links = {NodeId(link.peer): link for link in value.links}
                 changed = msgspec.structs.replace(shown, links=MappingProxyType(links))
@@ -538,6 +555,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "models": {"models": ()},
     "ledger": {"ledger": None},
     "switch": {"switch": None},
+    "sleep": {"sleep": None},
     "group": {"group": None},
     "stored": {"stored": None},
     "absent": {"absent": None},

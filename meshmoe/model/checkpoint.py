@@ -41,6 +41,7 @@ from meshmoe.model.formats.tensors import (
 )
 from meshmoe.model.gguf.files import GgufFiles, find_gguf, restore_small_files, small_files_of
 from meshmoe.model.hub.local import finish_commit, has_safetensors
+from meshmoe.model.hub.ollama import Modelfile
 from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store.checks import UnitChecks
 from meshmoe.model.store.manifest import (
@@ -100,7 +101,7 @@ class Checkpoint(WeightSource):
         self._restore_directory = None
 
     @classmethod
-    def open(cls, directory: Path, *, cache_dir: Path | None = None) -> Checkpoint:
+    def open(cls, directory: Path, *, cache_dir: Path | None = None, modelfile: Modelfile | None = None) -> Checkpoint:
         """Open a checkpoint.
 
         Args:
@@ -108,6 +109,7 @@ class Checkpoint(WeightSource):
                 shards, or their directory.
             cache_dir: Where a GGUF model's generated configuration and tokenizer are kept. With None, they are
                 temporary files that last as long as the result.
+            modelfile: That of a file in Ollama's store. It becomes part of the tokenizer's files, and so of the digest.
 
         Raises:
             CheckpointError: It is not a usable checkpoint. The message gives the reason.
@@ -115,6 +117,7 @@ class Checkpoint(WeightSource):
         finish_commit(directory)
         if not has_safetensors(directory) and (gguf := find_gguf(directory)):
             with (shards := GgufFiles(gguf, vocabulary=False)).offering_replacement():
+                shards.modelfile = modelfile
                 return cls._open_gguf(shards, cache_dir)
         require_generator(kind_of_directory(directory), directory)
         if not directory.is_dir():

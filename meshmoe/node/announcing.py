@@ -42,8 +42,15 @@ def announce(
     source: ModelSource | None,
     worker: Worker | None,
     api: ApiAccess | None = None,
+    offer: MemoryOffer | None = None,
 ) -> None:
-    """Publish the node's current state. Gossip sends only the entries that have changed."""
+    """Publish the node's current state. Gossip sends only the entries that have changed.
+
+    ``offer`` is the memory that the node would have for another model, which by default the worker decides.
+    """
+    if offer is None and worker is not None and worker.settings is not None:
+        offer = worker.memory_offer(worker.settings)
+    offer = None if offer is None else _steady_offer(network, offer)
     times, gpu = (None, None) if worker is None else (worker.rates.times, worker.engine.backend.gpu)
     if worker is not None:
         worker.rates.sample_gpu_misses()
@@ -87,7 +94,7 @@ def announce(
     network.gossip.publish(info)
     if worker is None:
         left_bytes, rate = network.unit_client.progress()
-        network.gossip.publish(Load(0, 0, loading_bytes=left_bytes, loading_bytes_per_s=round(rate)))
+        network.gossip.publish(Load(0, 0, loading_bytes=left_bytes, loading_bytes_per_s=round(rate), offer=offer))
         return
     pool = worker.pool
     stats = worker.engine.stats()
@@ -106,7 +113,7 @@ def announce(
         loading_bytes_per_s=round(worker.custody.loading.bytes_per_s),
         cpu_taken_percent=worker.cpu.taken_percent,
         disk_problem=worker.custody.intake.problem.encode(errors="replace").decode()[:DISK_PROBLEM_CHARS_MAX],
-        offer=_steady_offer(network, worker),
+        offer=offer,
         prompt_tokens=prompt_tokens,
         response_tokens=response_tokens,
         routed=_routed_work(network, worker),
@@ -126,11 +133,8 @@ def _routed_work(network: Network, worker: Worker) -> tuple[RoutedWork, ...]:
     return tuple(work)[:ROUTED_NODES_MAX]
 
 
-def _steady_offer(network: Network, worker: Worker) -> MemoryOffer | None:
+def _steady_offer(network: Network, offer: MemoryOffer) -> MemoryOffer:
     """Return the node's memory offer, or the published one while that is close enough."""
-    if worker.settings is None:
-        return None
-    offer = worker.memory_offer(worker.settings)
     own = network.gossip.view.nodes.get(network.peers.node)
     published = own.load.offer if own is not None and own.load is not None else None
     if published is None:

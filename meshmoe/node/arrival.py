@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError
+from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
 from meshmoe.membership.events import Learned
@@ -19,7 +20,7 @@ from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.partial import is_store
 from meshmoe.node.cluster.compatibility import require_same_release
 from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.returning import is_returning, remember_join
+from meshmoe.node.cluster.returning import is_returning, knows_members, remember_join
 from meshmoe.node.cluster.roster_driver import last_mesh_model
 from meshmoe.node.handshake import JoinClient, NoAnswerError, RefusedError, contact_of, former_members, rejoin
 from meshmoe.node.models.finding import DIGEST_CHARS, find, paths_of
@@ -30,7 +31,7 @@ from meshmoe.node.paths import store_for
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.switching.machine import ModelChosen
-from meshmoe.switching.records import ModelRef
+from meshmoe.switching.records import NO_MODEL, ModelRef
 from meshmoe.transport.messages import Hello, Welcome
 
 logger = logging.getLogger(__name__)
@@ -50,6 +51,7 @@ class Arrival:
 
     Attributes:
         own: The model that the node would serve without a mesh; None if its weights must come from one.
+        may_lack_model: Whether the node runs without a shared model, unless a member has one.
         peers: The addresses to greet besides those in the member list.
         is_member: Whether the node starts in its own mesh, and is not joining another one.
         waits_for: What the node is waiting for, as part of a sentence; empty if it is not.
@@ -60,6 +62,7 @@ class Arrival:
         self._settings = settings
         self._switcher = switcher
         self.own: ModelSource | None = None
+        self.may_lack_model = False
         self.peers: Sequence[Contact] = settings.peers
         self.is_member = True
         self.waits_for = ""
@@ -83,7 +86,7 @@ class Arrival:
     ) -> None:
         """Open the model of ``--model``, else the one that the mesh has switched to, or else the last one.
 
-        Only a node that has never had a model starts with the bundled one.
+        Only a node that has never had a model starts with the bundled one, and only without ``--no-model``.
 
         Args:
             last_digest: The model in the custody file, if there is one.
@@ -103,9 +106,13 @@ class Arrival:
         if last_digest is None and is_alone:  # it may have been killed before it had claimed any expert
             last_digest = next((known.ref.digest for known in switcher.history.models[-1:] if known.path), None)
         self._last_digest = last_digest
-        if not is_member:
+        if not is_member or (is_alone and switcher.ledger.model_digest == NO_MODEL.digest):
             switcher.forget_ledger()
         wanted = self._wanted
+        if settings.model is None and wanted is None and is_member:
+            self.may_lack_model = await self._starts_without_model(is_alone=is_alone)
+            if self.may_lack_model:
+                return
         self.own = await self._open_named(progress)
         if self.own is not None:
             digest = self.own.manifest.model_digest
@@ -126,11 +133,21 @@ class Arrival:
         elif not settings.peers:
             self.own = await self._open_last()
         if self.own is None and not settings.peers and wanted is None and last_digest is None:
-            self.own = await open_model(bundled_model_dir(), settings.cache_dir, progress)
+            self.may_lack_model = settings.no_model
+            self.own = (
+                None if settings.no_model else await open_model(bundled_model_dir(), settings.cache_dir, progress)
+            )
         elif self.own is None and is_alone:
             self.own = await self._open_replacement(named, progress)
+            self.may_lack_model = self.own is None
         elif named is not None and wanted is not None:
             log_following(named.name, wanted)
+
+    async def _starts_without_model(self, *, is_alone: bool) -> bool:
+        """Return whether a node whose mesh has not switched to a model goes without one. A member does as it did."""
+        if is_alone and not await trio.to_thread.run_sync(knows_members, self._settings):
+            return self._settings.no_model
+        return self._switcher.history.shares_none or self._switcher.ledger.model_digest == NO_MODEL.digest
 
     def _restore_choice(self, last_digest: str | None, *, is_alone: bool) -> str | None:
         """Undo the replacement of a model whose files were missing. Returns the digest of the model to start with."""
@@ -154,13 +171,26 @@ class Arrival:
         if settings.model is None:
             return None
         try:
-            return await open_model(settings.model, settings.cache_dir, progress, settings)
+            return await open_model(settings.model, settings.cache_dir, progress, settings, asked=self._asked())
         except CheckpointError as error:
             is_current = self._switcher.history.is_current(str(settings.model))
             if not is_current or not await trio.to_thread.run_sync(is_returning, settings):
                 raise
             log_using_peers(error)
             return None
+
+    def _asked(self) -> str:
+        """Return the name that chooses the Modelfile of ``--model``. A mesh that has had none keeps its model."""
+        settings = self._settings
+        assert settings.model is not None
+        known = [one for one in self._switcher.history.models if one.path == str(model_path(settings.model))]
+        if self._has_company and self.is_member and known and not any(one.ollama_name for one in known):
+            if settings.model.parent.name == "blobs":
+                logger.warning(
+                    "this mesh serves %s without its Modelfile: `meshmoe model use NAME` adds it", settings.model_asked
+                )
+            return ""
+        return settings.model_asked
 
     async def _open_last(self) -> ModelSource | None:
         """Open the model that this node served last, if it is still on this machine."""
@@ -170,8 +200,12 @@ class Arrival:
             return await self._switcher.open_known(known.ref)
         return await open_last_model(self._settings, self._last_digest)
 
-    async def _open_replacement(self, named: ModelSource | None, progress: Progress) -> ModelSource:
-        """Open the update of a lone node's model, or else its ``--model``. Raises `CheckpointError` without either."""
+    async def _open_replacement(self, named: ModelSource | None, progress: Progress) -> ModelSource | None:
+        """Open the update of a lone node's model, or else its ``--model``. With ``--no-model``, it needs neither.
+
+        Raises:
+            CheckpointError: It has neither.
+        """
         switch = self._switcher.ledger.decided
         digest = self._wanted.digest if self._wanted is not None else self._last_digest or ""
         last = self._switcher.history.of_digest(digest)
@@ -181,14 +215,19 @@ class Arrival:
         source = None
         for path in paths_of(last, copies)[:1] if last is not None else ():
             try:
-                source = await open_model(path, self._settings.cache_dir, progress)
+                source = await open_model(
+                    path, self._settings.cache_dir, progress, asked=last.ollama_name if last else ""
+                )
             except CheckpointError as error:
                 problem = f"the files of {name} cannot be used ({error})"
         choice = None
         if source is None:
-            if named is None:
+            if named is not None:
+                logger.warning("%s: serving %s, which --model names", problem, named.name)
+            elif self._settings.no_model:
+                logger.info("%s: starting without a shared model", problem)
+            else:
                 raise CheckpointError(f"{problem}: mount their drive or restore them, or choose a model with --model")
-            logger.warning("%s: serving %s, which --model names", problem, named.name)
             source = named
             if last is not None and last.path:
                 choice = Choice(last.ref, self._switcher.ledger)  # its drive may be back at the next start
@@ -211,10 +250,17 @@ class Arrival:
             following.peers = list(dict.fromkeys([*_tracked(network), *self.peers]))
         return following
 
-    async def open_next_model(self) -> None:
-        """Open the model that the mesh has switched to, if this machine has its trunk."""
-        assert self._wanted is not None, "only a switch ends a run without stopping the node"
-        self.own = await self._switcher.open_known(self._wanted)
+    async def open_next_model(self, kept: ModelSource | None = None) -> None:
+        """Open the model that the mesh has switched to, if this machine has its trunk.
+
+        ``kept`` is the previous run's model, unless a switch has ended that run.
+        """
+        if kept is not None:
+            self.own = kept
+        elif self._wanted is not None:
+            self.own = await self._switcher.open_known(self._wanted)
+        else:
+            self.may_lack_model = True
 
     # -- finding the mesh ----------------------------------------------------------------------------------------------
 
@@ -240,8 +286,14 @@ class Arrival:
         network.membership.feed(Learned(NodeId(welcome.node), welcome.generation, welcome.endpoints))
         if wanted is not None and wanted.digest != welcome.model_digest:
             raise TryAgainError(f"{welcome.node} has not switched to {wanted.name} yet")
+        if switcher.ledger.model_digest == NO_MODEL.digest != welcome.model_digest:
+            raise TryAgainError(f"{welcome.node} has not given up {welcome.model_name} yet")
         switcher.feed(ModelChosen(welcome.model_digest))
         return welcome
+
+    def has_model(self, welcome: Welcome | None) -> bool:
+        """Return whether the run has a shared model, given what `greet` has returned."""
+        return self.own is not None if welcome is None else welcome.model_digest != NO_MODEL.digest
 
     async def model(self, welcome: Welcome | None, network: Network, nursery: trio.Nursery) -> ModelSource:
         """Return the run's model, fetching its trunk from the mesh if necessary.
@@ -282,6 +334,8 @@ class Arrival:
     async def _start_alone(self) -> None:
         own = self.own
         wanted = self._wanted
+        if self.may_lack_model and wanted is None:
+            return
         if own is None:
             raise JoinError(
                 f"the files of {wanted.name if wanted else 'the model'} are gone, and this node knows no peer to fetch "
@@ -304,7 +358,7 @@ class Arrival:
             if not self.is_member:
                 raise
             logger.warning("%s (this node has been a member, so it keeps trying)", error)
-            if self.own is None and self._wanted is None:
+            if self.own is None and self._wanted is None and not self.may_lack_model:
                 self.own = await self._open_last()
             return None
         await trio.to_thread.run_sync(remember_join, self._settings)
@@ -323,7 +377,7 @@ class Arrival:
                     raise
                 own = None  # the mesh was restarted with another model since this node last ran
                 continue
-            if welcome is not None or self.own is not None:
+            if welcome is not None or self.own is not None or (self.may_lack_model and self._wanted is None):
                 return welcome
             if not self.waits_for:
                 named = (former_members(network) or former)[:8]

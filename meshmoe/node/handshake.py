@@ -30,7 +30,7 @@ from meshmoe.node.cluster.membership_driver import MembershipDriver
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.reachability import firewall_advice, first_open, name_taken
 from meshmoe.node.models.source import ModelSource
-from meshmoe.switching.records import Ledger
+from meshmoe.switching.records import NO_MODEL, Ledger
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.callers import placeholder_for
 from meshmoe.transport.codec import Decoded, VersionError
@@ -340,6 +340,12 @@ class JoinServer:
 
     async def _objection(self, hello: Hello, welcome: Welcome, guest: str) -> tuple[_Reason, str] | None:
         """Return the kind and the text of the reason to refuse a newcomer, or None if there is none."""
+        if welcome.model_digest == NO_MODEL.digest and (hello.model_digest is not None or not hello.may_lack_model):
+            advice = "join without --model" if hello.may_lack_model else "upgrade meshmoe on this machine"
+            return "other_model", (
+                f"this mesh shares no model yet: {advice}, or first share one with `meshmoe model use NAME` on "
+                f"{welcome.node}"
+            )
         if hello.model_digest is not None and hello.model_digest != welcome.model_digest:
             return "other_model", (
                 f"this mesh serves {welcome.model_name[:80]} ({welcome.model_digest[:12]}), you brought "

@@ -3,13 +3,14 @@
 The steps are ordered so that likely failures (ports, socket, peers, model files) come before gigabytes are read. The
 network starts before the model, so that a new node takes part in membership while it is still loading.
 
-When the mesh switches its model, the node ends its `Run` and repeats these steps. What exists in each `Phase`:
+When the mesh switches its model, or lets it sleep, the node ends its `Run` and repeats these steps. It waits before
+loading for as long as the model sleeps, and after joining if the mesh shares no model. What exists in each `Phase`:
 
-    in every phase          `Node`: settings, generation, security, models, switcher, and the API
-    between two switches    `Run`: arrival, and one stage at a time
+    in every phase          `Node`: settings, generation, security, models, switcher, sleep, and the API
+    in each run             `Run`: arrival, and one stage at a time
     starting                no stage yet
-    joining, fetching       `Joining`: network, greeter, nursery
-    loading                 `Loading`: these, and model_source, unit_server
+    joining, fetching, idle `Joining`: network, greeter, nursery
+    asleep, loading         `Loading`: these, and model_source, unit_server
     serving, leaving        `Running`: these, and worker
 """
 
@@ -20,8 +21,8 @@ import logging
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from random import Random
 
@@ -43,11 +44,13 @@ from meshmoe.core.errors import (
 )
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.core.system import system
 from meshmoe.core.token import Contact
 from meshmoe.custody.records import next_generation
 from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.gossip.messages import ApiAccess
+from meshmoe.gossip.whereabouts import Stored, layer_bitmaps
 from meshmoe.node.announcing import State, announce
 from meshmoe.node.arrival import Arrival, TryAgainError
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
@@ -65,6 +68,10 @@ from meshmoe.node.models.source import ModelSource, load_for_node
 from meshmoe.node.mtp_sharing import share_mtp
 from meshmoe.node.phase import Phase
 from meshmoe.node.reporting import model_status, with_network, with_worker
+from meshmoe.node.run import Joining as Joining  # these four are released under this module
+from meshmoe.node.run import Loading as Loading
+from meshmoe.node.run import Run as Run
+from meshmoe.node.run import Running as Running
 from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
 from meshmoe.node.serving.requests import HistorySample, Meters
 from meshmoe.node.settings import NodeSettings, rss_bytes
@@ -72,9 +79,10 @@ from meshmoe.node.status.schema import LeaveProgress, NodeStatus, ServingStatus,
 from meshmoe.node.status.slowdowns import find_slowdowns
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import failure
+from meshmoe.node.switch.sleeping import SleepDriver
 from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.node.worker import Worker, open_worker
-from meshmoe.switching.records import Ledger
+from meshmoe.switching.records import NO_MODEL, Ledger
 from meshmoe.transport.base import EmulatedTransport, next_beat
 from meshmoe.transport.messages import Hello, Welcome
 
@@ -97,49 +105,6 @@ _FAILED_RUN_S = 2.0
 """How long a run that has failed stays connected before the next one begins, so that gossip can spread the reason."""
 
 
-@dataclass
-class Joining:
-    """A run that listens. ``nursery`` holds the tasks that end with the run."""
-
-    network: Network
-    greeter: JoinClient
-    nursery: trio.Nursery
-
-
-@dataclass
-class Loading(Joining):
-    """A run that has its model's trunk on disk, and sends weights to peers."""
-
-    model_source: ModelSource
-    unit_server: UnitServer
-
-
-@dataclass
-class Running(Loading):
-    """A run whose model is loaded. ``worker`` has the engine, custody and placement."""
-
-    worker: Worker
-
-
-@dataclass
-class Run:
-    """The time that a node spends in its mesh with one generation and one model.
-
-    Attributes:
-        arrival: Chooses its model and finds the mesh.
-        stage: The parts that it has so far; None until it listens.
-        reading: The progress of computing its model's digest.
-        over: Set when it is to end.
-        starting: Cancelled if it is to end before it serves.
-    """
-
-    arrival: Arrival
-    stage: Joining | None = None
-    reading: list[TransferStatus] = field(default_factory=list)
-    over: trio.Event = field(default_factory=trio.Event)
-    starting: trio.CancelScope = field(default_factory=trio.CancelScope)
-
-
 class Node(MeshModel):
     """One node of a mesh; `run` is its main task. All methods need the trio thread.
 
@@ -149,13 +114,14 @@ class Node(MeshModel):
         started_s: Its start time, in seconds since 1970.
         generation: Distinguishes the current run from the node's other runs.
         phase: What it is doing.
-        ready: Set once its engine runs, and replaced when the mesh switches its model. Experts may still be missing:
-            `require_ready` says whether a request would be served.
+        ready: Set once its engine runs or there is nothing to load, and replaced for each run. Experts may still be
+            missing: `require_ready` says whether the shared model would serve a request.
         security: Its keys and the member list; None before it runs, and in an insecure mesh.
         network: The network of its run's stage. Like ``model_source``, ``unit_server`` and ``worker``, it is None
             while the stage does not have that part.
         switcher: Takes part in switching the mesh's model.
-        models: Finds the model that a request names, and runs the local ones.
+        sleep: Takes part in letting it sleep.
+        models: Finds the model that a request names, and runs those that are not shared.
     """
 
     unit_server: UnitServer | None = None
@@ -186,7 +152,11 @@ class Node(MeshModel):
         self.security: Security | None = None
         self.switcher = SwitchDriver(settings, self._end_run, self)
         self._gate = self.switcher.gate
-        self.models = ModelRegistry(mesh=self, host=self, switcher=self.switcher)
+        self.sleep = SleepDriver(settings, self, self.switcher, self._end_run)
+        self.models = ModelRegistry(mesh=self, host=self, switcher=self.switcher, sleep=self.sleep)
+        assert self.models.memory is not None
+        self._memory = self.models.memory
+        self.switcher.offer = self._memory.offer
         self.started_s = int(time.time())
         self._began_s = time.monotonic()
         self.generation = next_generation(self.custody_file.state, time.time_ns() // 1_000_000)
@@ -196,6 +166,8 @@ class Node(MeshModel):
         """The ports of the previous run."""
         self._stop = trio.Event()
         self._failure: MeshmoeError | None = None
+        self._meters = Meters()
+        """The statistics of the shared model's requests, which outlast its sleep."""
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -224,6 +196,9 @@ class Node(MeshModel):
             is_member=is_member,
             has_company=self.security is not None and len(self.security.members) > 1,
         )
+        own = self._run.arrival.own
+        if settings.model is None and own is not None and last and last.model_digest == own.manifest.model_digest:
+            self.sleep.begin_asleep()
         async with trio.open_nursery() as nursery:
             await nursery.start(self.models.run)
             nursery.start_soon(self.switcher.run)
@@ -243,15 +218,19 @@ class Node(MeshModel):
         self.model_source = stage.model_source if isinstance(stage, Loading) else None
         self.unit_server = stage.unit_server if isinstance(stage, Loading) else None
         self.worker = stage.worker if isinstance(stage, Running) else None
-        if not isinstance(stage, Loading):
-            vars(self).pop("model_name", None)  # an assigned name belongs to the previous model
+        if stage is None or (isinstance(stage, Loading) and self.sleep.is_asleep):
+            vars(self).pop("model_name", None)  # an assigned name belongs to the previous run
 
     async def _run_once(self, run: Run, rng: Random) -> None:
         """Take a run through its stages, until the node stops or the model changes."""
         async with self._listen(run, rng) as joining:
             with run.starting:
                 try:
-                    loading, welcome = await self._join(run, joining)
+                    welcome = await self._greet(run, joining)
+                    if not run.arrival.has_model(welcome):
+                        await self._idle(run, joining)
+                    loading = await self._fetch(run, joining, welcome)
+                    await self._sleep(loading)
                     async with self._load(run, loading, welcome) as running:
                         await self._serve(run, running)
                 except Exception as group:
@@ -260,6 +239,8 @@ class Node(MeshModel):
                     await self.switcher.gate.interrupt()
                     with trio.move_on_after(_FAILED_RUN_S):
                         await run.over.wait()
+            if self._stop.is_set() and not isinstance(run.stage, Running):
+                await self._before_stop()
 
     @asynccontextmanager
     async def _listen(self, run: Run, rng: Random) -> AsyncIterator[Joining]:
@@ -276,24 +257,72 @@ class Node(MeshModel):
             JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
             joining = Joining(network, greeter, nursery)
             self._enter(joining)
+            self.sleep.connect(network)
             self.models.connect(network, nursery)
             if not is_first:  # free the previous model now, while no peer minds the pause
                 gc.unfreeze()
                 gc.collect()
+                system.release_free_memory()
+                self._memory.note_shared_freed()
             nursery.start_soon(network.run)
             nursery.start_soon(self._announce_regularly, network)
             nursery.start_soon(self.switcher.follow, network)
+            nursery.start_soon(self.sleep.follow, network)
             yield joining
+            self.sleep.connect(None)
             if not self._stop.is_set():
                 await network.membership.leave()
             nursery.cancel_scope.cancel()
 
-    async def _join(self, run: Run, joining: Joining) -> tuple[Loading, Welcome | None]:
-        """Find the mesh and get its model's trunk. The welcome is None if the node starts alone."""
+    async def _greet(self, run: Run, joining: Joining) -> Welcome | None:
+        """Find the mesh. Returns None if the node starts alone."""
+        self.phase = Phase.JOINING
+        return await run.arrival.greet(joining.greeter, joining.network, partial(self._hello, joining.network))
+
+    def _keep_reconnecting(self, run: Run, joining: Joining, source: ModelSource | None) -> None:
+        hello = partial(self._hello, joining.network, source)
+        at_once = self.switcher.ledger.model is not None or self.sleep.is_asleep or source is None
+        reconnect = partial(keep_reconnecting, at_once=at_once)
+        joining.nursery.start_soon(reconnect, joining.network, joining.greeter, run.arrival.peers, hello, self._heard)
+
+    async def _idle(self, run: Run, joining: Joining) -> None:
+        """Take part in a mesh that shares no model. This ends only with the run."""
+        network = joining.network
+        server = UnitServer(network.messenger, None, network.pacer)
+        history = self.switcher.history
+        if not history.shares_none and history.ledger.latest is None:
+            await self.models.adopt_last_shared(history)
+        joining.nursery.start_soon(server.run)
+        joining.nursery.start_soon(self.switcher.serve, network, server, None)
+        self._keep_reconnecting(run, joining, None)
+        self.sleep.enter("empty")
+        await self._rest(Phase.IDLE, joining)
+        while self.switcher.ledger.decided is not None or not _has_peer_with_model(network):
+            await network.gossip.changes.wait()
+        self._end_run()  # A member has been started with a model, which the next run takes.
+        await trio.sleep_forever()
+
+    async def _sleep(self, loading: Loading) -> None:
+        """Wait for as long as the model sleeps."""
+        if self.sleep.is_asleep:
+            await self._rest(Phase.ASLEEP, loading)
+            await self.sleep.wait_until_woken()
+
+    async def _rest(self, phase: Phase, stage: Joining) -> None:
+        """Enter a phase in which there is nothing to load."""
+        weights = stage.model_source.source if isinstance(stage, Loading) else None
+        experts = () if weights is None else filter(weights.has_expert, weights.experts())
+        with suppress(ValueError):  # Over 60,000 experts do not fit.
+            stage.network.gossip.publish(Stored(await trio.to_thread.run_sync(layer_bitmaps, experts)))
+        stage.nursery.start_soon(self._memory.measure_gpus)
+        self.phase = phase
+        self._announce(stage.network)
+        self.ready.set()
+
+    async def _fetch(self, run: Run, joining: Joining, welcome: Welcome | None) -> Loading:
+        """Get the trunk of the mesh's model."""
         network = joining.network
         nursery = joining.nursery
-        self.phase = Phase.JOINING
-        welcome = await run.arrival.greet(joining.greeter, network, partial(self._hello, network))
         self.phase = Phase.FETCHING
         source = await run.arrival.model(welcome, network, nursery)
         server = UnitServer(network.messenger, source.source, network.pacer)
@@ -303,15 +332,26 @@ class Node(MeshModel):
         nursery.start_soon(network.unit_client.enable_hub, source.source, source.origin)
         await self.switcher.remember(source)
         nursery.start_soon(self.switcher.serve, network, server, source)
-        return loading, welcome
+        self._keep_reconnecting(run, loading, source)
+        return loading
 
     @asynccontextmanager
     async def _load(self, run: Run, loading: Loading, welcome: Welcome | None) -> AsyncIterator[Running]:
         """Load the model, and keep its engine running for the duration of the block."""
+        source = loading.model_source
+        self.phase = Phase.LOADING
+        self.sleep.enter("waking")
+        async with AsyncExitStack() as stack:
+            async with self._memory.loading_shared(source):
+                worker = await self._open_worker(loading, welcome, stack)
+                self.sleep.enter("awake")
+                await self.sleep.wait_for_peers()
+            yield Running(loading.network, loading.greeter, loading.nursery, source, loading.unit_server, worker)
+
+    async def _open_worker(self, loading: Loading, welcome: Welcome | None, stack: AsyncExitStack) -> Worker:
         settings = self.settings
         network = loading.network
         source = loading.model_source
-        self.phase = Phase.LOADING
         await trio.to_thread.run_sync(self.custody_file.turn_to, source.manifest.model_digest)
         model = await trio.to_thread.run_sync(load_for_node, settings, source)
         network.basis = ModelFingerprint(source.manifest.model_digest, arithmetic_of(settings, model))
@@ -323,16 +363,16 @@ class Node(MeshModel):
             )
         await self.switcher.remember(source, model)
         node_run = NodeRun(settings.node, self.generation)
-        async with open_worker(
-            settings, network, source, model, self.custody_file, node_run, loading.nursery, self._speeds
-        ) as worker:
-            yield Running(network, loading.greeter, loading.nursery, source, loading.unit_server, worker)
+        return await stack.enter_async_context(
+            open_worker(settings, network, source, model, self.custody_file, node_run, loading.nursery, self._speeds)
+        )
 
     async def _serve(self, run: Run, running: Running) -> None:
         """Serve until the run is over."""
         network = running.network
         worker = running.worker
         loading = run.stage
+        worker.serving.meters = self._meters
         self._enter(running)
         self.phase = Phase.SERVING
         self._announce(network)
@@ -341,13 +381,11 @@ class Node(MeshModel):
             working.start_soon(worker.run)
             working.start_soon(share_mtp, network, running.model_source, worker, running.unit_server)
             working.start_soon(self._stop_on_compute_failure, worker)
-            hello = partial(self._hello, network, running.model_source)
-            reconnect = partial(keep_reconnecting, at_once=self.switcher.ledger.model is not None)
-            working.start_soon(reconnect, network, running.greeter, run.arrival.peers, hello, self._heard)
             try:
                 await run.over.wait()
             finally:
                 if not self._stop.is_set():  # a node that stops keeps its last status
+                    self._set_aside(worker)
                     self._enter(loading)
                     self.phase = Phase.STARTING
                     self.ready = trio.Event()
@@ -357,6 +395,12 @@ class Node(MeshModel):
                 await self.switcher.gate.interrupt()
             working.cancel_scope.cancel()
 
+    def _set_aside(self, worker: Worker) -> None:
+        """Keep what the next run needs of a worker whose model falls asleep."""
+        self._memory.note_shared_unloading(worker)
+        if self.sleep.is_asleep:
+            self._run.planned = tuple(worker.custody.wanted)
+
     def _survives(self, error: BaseException) -> bool:
         """Revert a switch whose model has caused an error. Returns whether another run may succeed."""
         if isinstance(error, TryAgainError):
@@ -365,7 +409,7 @@ class Node(MeshModel):
         loading = self.switcher.ledger.loading if self._run.arrival.is_member else None  # a newcomer has no say yet
         if loading is not None and self.model_source is not None and self.switcher.gate.accepting:
             self.switcher.feed(failure(loading, self.settings.node, error))
-        return not self.switcher.gate.accepting
+        return not self.switcher.gate.accepting or (not self.is_stopping and self.sleep.fail(error))
 
     def _end_run(self) -> None:
         """End the current run: in order if it serves, and otherwise by cancelling its start."""
@@ -378,15 +422,34 @@ class Node(MeshModel):
         assert self.network is not None
         self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
         self.phase = Phase.STARTING
+        kept = self._kept_model()
+        if kept is None or not self.sleep.is_asleep:
+            self.sleep.enter("starting")
+            self._meters = Meters()
+        if self.ready.is_set():
+            self.ready = trio.Event()
         self._run = Run(self._run.arrival.after(self.network))
         self._enter(None)
-        self.switcher.end_run()
+        if kept is not None and self.sleep.is_asleep:
+            self.model_name = kept.name
+        self.switcher.end_run(loads=kept is None and self.switcher.ledger.model is not None)
         await self.switcher.save()
         if self.security is not None:
             self.security.keyring.forget_listeners()
             await trio.to_thread.run_sync(self.security.write)
         self.custody_file = await trio.to_thread.run_sync(CustodyFile, self.settings.state_dir)
-        await self._run.arrival.open_next_model()
+        await self._run.arrival.open_next_model(kept)
+
+    def _kept_model(self) -> ModelSource | None:
+        """Return the model of the run that has ended, if the next one has it too and need not open it again."""
+        source = self.model_source or self._run.arrival.own
+        ledger = self.switcher.ledger
+        if source is None or ledger.model_digest not in (None, source.manifest.model_digest):
+            return None
+        if ledger.decided is not None and not self.sleep.is_asleep:
+            return None
+        whole = all(map(source.source.has_expert, source.source.experts()))
+        return replace(source, whole=whole, planned=self._run.planned or source.planned)
 
     def stop(self, failure: MeshmoeError | None = None) -> None:
         """Stop the node at once, without handing over its experts."""
@@ -411,6 +474,10 @@ class Node(MeshModel):
         yield self._leave()
 
     async def _leave(self) -> AsyncIterator[LeaveProgress]:
+        if self._must_wake_to_leave():
+            yield LeaveProgress(0, 0, f"waking {self.model_name}, to hand its weights over")
+            with trio.move_on_after(_HANDOVER_TIMEOUT_S), suppress(MeshmoeError):
+                await self.sleep.wake_all()
         loss = what_depends_on(Member(self.status(), self.settings.node))
         self.phase = Phase.LEAVING
         self.switcher.pause()
@@ -430,10 +497,18 @@ class Node(MeshModel):
             if worker.kv is not None:
                 async for step in worker.kv.hand_over():
                     yield step
+        else:
+            await self.models.drain(timeout_s=_DRAIN_TIMEOUT_S)
         if stage is not None:
             await stage.network.membership.leave()
         yield LeaveProgress(0, 0, "left")
         self.stop()
+
+    def _must_wake_to_leave(self) -> bool:
+        """Return whether the model sleeps, and peers may need weights that only this node has."""
+        peers = self.network.peers.serving().values() if self.network is not None else ()
+        is_stored = any(view.info is not None and view.info.stores_model for view in peers)
+        return self.sleep.delays and (self.sleep.is_regrouping or bool(peers)) and not is_stored
 
     # -- messages to other nodes -------------------------------------------------------------------------------------
 
@@ -447,13 +522,14 @@ class Node(MeshModel):
             model_digest=model.manifest.model_digest if model is not None else None,
             weights=self.settings.rounding,
             ledger=self._ledger(),
+            may_lack_model=True,
         )
 
     def _ledger(self) -> Ledger | None:
         return self.switcher.ledger if self.switcher.ledger.latest is not None else None
 
     def _welcome(self, hello: Hello, member: bool) -> Welcome | None:
-        """Build the reply to a join request. Returns None while this node has no model."""
+        """Build the reply to a join request. Returns None while this node does not know its model."""
         if member:
             self.switcher.receive(hello.ledger)
         source = self.model_source
@@ -461,8 +537,10 @@ class Node(MeshModel):
         wanted = self.switcher.ledger.model
         if source is None and own is not None and hello.model_digest == own.manifest.model_digest:
             source = own  # both come back at once
-        if source is None or self.network is None or self.phase == Phase.LEAVING:
+        if self.network is None or self.phase == Phase.LEAVING:
             return None
+        if source is None:
+            return self._welcome_without_model(hello, self.network, member)
         manifest = source.manifest
         if wanted is not None and hello.model_digest == wanted.digest != manifest.model_digest:
             return None  # the sender has switched already, and this node's next run will answer
@@ -483,6 +561,25 @@ class Node(MeshModel):
             arithmetic=self.network.basis.arithmetic if self.network.basis is not None else "",
             model_origin=source.origin,
             encoder_digest=source.encoder_digest or None,
+            ledger=self._ledger(),
+        )
+
+    def _welcome_without_model(self, hello: Hello, network: Network, member: bool) -> Welcome | None:
+        """Reply for a mesh that shares no model. A member that brings one gets no reply, and this node takes it."""
+        is_returning_too = member and self.phase == Phase.JOINING and self._run.arrival.may_lack_model
+        brings_model = member and hello.model_digest is not None and not self.settings.insecure
+        has_model = self.switcher.ledger.model is not None or brings_model or _has_peer_with_model(network)
+        if has_model or not (self.phase == Phase.IDLE or is_returning_too):
+            return None
+        return Welcome(
+            node=self.settings.node,
+            generation=self.generation,
+            endpoints=network.endpoints,
+            software=__version__,
+            model_digest=NO_MODEL.digest,
+            model_name=NO_MODEL.name,
+            manifest_bytes=0,
+            weights=self.settings.rounding,
             ledger=self._ledger(),
         )
 
@@ -508,7 +605,7 @@ class Node(MeshModel):
         if self.phase == Phase.LEAVING:
             state = "leaving"
         api = None if self.api_access is None else self.api_access(network.endpoints.hosts)
-        announce(network, state, self.model_source, self.worker, api)
+        announce(network, state, self.model_source, self.worker, api, self._memory.offer())
         self.models.announce()
 
     async def _announce_regularly(self, network: Network) -> None:
@@ -555,6 +652,8 @@ class Node(MeshModel):
 
     def _own_problem(self) -> MeshmoeError | None:
         """Return the reason why even a request that has begun cannot be served now, or None if it can."""
+        if self.phase == Phase.IDLE:
+            return NotReadyError("this mesh shares no model: name one, or share one with `meshmoe model use NAME`")
         if self.worker is None:
             waits = f", and waits for {self._run.arrival.waits_for}" if self._run.arrival.waits_for else ""
             return NotReadyError(f"node {self.settings.node} is {self.phase}{waits}: try again in a moment")
@@ -564,6 +663,13 @@ class Node(MeshModel):
         if problem is None and not self.worker.engine.backend.tokens_max:
             return CapacityError("the KV cache is too small for any request: raise --kv-cache or --context")
         return problem
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether it takes requests although no shared model is loaded, because there is none or it sleeps."""
+        return self.phase == Phase.IDLE or (
+            self.sleep.is_asleep and bool(self.model_name) and self.phase != Phase.LEAVING
+        )
 
     @property
     def stall(self) -> str:
@@ -578,7 +684,7 @@ class Node(MeshModel):
 
     def status(self) -> NodeStatus:
         """Return a snapshot of the node's status."""
-        problem = self._problem()
+        problem = None if self.is_resting else self._problem()
         source = self.model_source
         security = self.security
         word = self.join_token()
@@ -593,7 +699,7 @@ class Node(MeshModel):
             model=model_status(source, self.worker) if source is not None else None,
             peers=[],
             coverage=None,
-            serving=ServingStatus(ready=False, reason=str(problem or "")),
+            serving=ServingStatus(ready=self.is_resting, reason=str(problem or "")),
             transfers=self._run.reading if self.phase == Phase.STARTING else [],
             experts_wanted=0,
             faults={},
@@ -634,7 +740,7 @@ class Node(MeshModel):
 
     def meters(self) -> Meters:
         """Return the cumulative statistics of this node's requests since it started."""
-        return self.worker.serving.meters if self.worker is not None else Meters()
+        return self.worker.serving.meters if self.worker is not None else self._meters
 
     def history(self) -> Sequence[HistorySample]:
         """Return the recent throughput samples, oldest first."""
@@ -645,3 +751,7 @@ class Node(MeshModel):
         if self.worker is None:
             return np.zeros((0, tokens, 1, 1), np.int16)
         return self.worker.placement.keeper.windows(tokens)
+
+
+def _has_peer_with_model(network: Network) -> bool:
+    return any(view.info and view.info.model_digest for view in network.peers.serving().values())

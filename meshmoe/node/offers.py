@@ -74,14 +74,20 @@ def _future_offer(
 
 def idle_offer(settings: NodeSettings, *, opens_gpus: bool = False) -> MemoryOffer:
     """Return the offer of a node that has no model. Its GPUs count only if it ``opens_gpus``, which blocks."""
-    gpus: Sequence[Device] = ()
+    return offer_with(settings, list(filter(_can_compute, gpus_of(settings))) if opens_gpus else ())
+
+
+def offer_with(settings: NodeSettings, gpus: Sequence[Device]) -> MemoryOffer:
+    """Return the offer for a model that is about to be loaded, with the memory that is free now on some opened GPUs."""
     room = None
-    if opens_gpus:
-        gpus = usable_gpus(settings.device) if isinstance(settings.device, str) else [settings.device]
-        gpus = list(filter(_can_compute, gpus))
-        with suppress(GpuError):
-            room = gpu_room(gpus) if gpus else None
+    with suppress(GpuError):
+        room = gpu_room(gpus) if gpus else None
     return _future_offer(settings, memory().available_bytes, None, room, gpus)
+
+
+def gpus_of(settings: NodeSettings) -> Sequence[Device]:
+    """Open the GPUs that ``--device`` names, if they can be opened. Blocks."""
+    return usable_gpus(settings.device) if isinstance(settings.device, str) else [settings.device]
 
 
 def _can_compute(gpu: Device) -> bool:

@@ -6,6 +6,7 @@ from enum import StrEnum
 class Phase(StrEnum):
     """What a node is doing. It passes through these in order, and begins again when the mesh switches its model.
 
+    It is ``idle`` or ``asleep`` only if there is nothing to load, and it begins again when the model falls asleep.
     The values appear in the status and in error messages.
     """
 
@@ -17,6 +18,12 @@ class Phase(StrEnum):
 
     FETCHING = "fetching"
     """It receives the model's configuration and trunk from peers, unless it has them."""
+
+    IDLE = "idle"
+    """Its mesh shares no model. It answers for the models that single nodes run."""
+
+    ASLEEP = "asleep"
+    """The shared model is on disk, and a request loads it."""
 
     LOADING = "loading"
     """It loads the trunk, and already sends weights to peers."""

@@ -20,6 +20,7 @@ from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.drivers.custody.driver import now_s
 from meshmoe.node.models.source import ModelSource
+from meshmoe.node.phase import Phase
 from meshmoe.node.served_model import usable_context
 from meshmoe.node.status.availability import OwnState
 from meshmoe.node.status.connections import add_connections
@@ -116,7 +117,7 @@ def _peers(
     own = network.gossip.view.nodes.get(network.peers.node)
     me = PeerStatus(
         node=status.node,
-        state="joining" if worker is None else "alive",
+        state="joining" if worker is None and status.phase not in (Phase.IDLE, Phase.ASLEEP) else "alive",
         is_self=True,
         address=network.endpoints.address(),
         capacity_bytes=worker.custody.budget.memory_bytes if worker is not None else 0,
@@ -180,7 +181,8 @@ def _peer(network: Network, member: Member) -> PeerStatus:
     rtt = network.membership.machine.rtt(name)
     traffic = network.messenger.transport.stats(name)
     state = member.state.name.lower()
-    if member.state is MemberState.ALIVE and (info is None or info.state != "serving"):
+    is_resting = view is not None and view.is_resting
+    if member.state is MemberState.ALIVE and not is_resting and (info is None or info.state != "serving"):
         state = "leaving" if info is not None and info.state == "leaving" else "joining"
     peer = PeerStatus(
         node=name,

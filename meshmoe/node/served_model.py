@@ -9,6 +9,7 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 import trio
 
 from meshmoe.core.errors import ExpertUnavailableError, MeshmoeError, NotReadyError
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import FINGERPRINT
@@ -91,7 +92,7 @@ class ServedModel:
     Attributes:
         worker: Has the engine that runs the model; None while the model is not loaded.
         model_aliases: Other names under which it is listed.
-        defaults: What is filled in where a request says nothing: the node's, or those of a local model's Modelfile.
+        defaults: What is filled in where a request says nothing: the node's. A Modelfile is in the tokenizer.
         fingerprint: Identifies the version, the arithmetic and the rounding options, which determine an answer's bits.
     """
 
@@ -153,6 +154,11 @@ class ServedModel:
     def unused_bytes(self) -> int:
         """The memory that its KV cache has reserved but not yet taken from the operating system."""
         return 0 if self.worker is None else unused_kv_bytes(self.worker.engine)
+
+    @property
+    def vram_bytes(self) -> int:
+        """The memory that it takes on GPUs."""
+        return 0 if self.worker is None else vram_bytes(self.worker.engine)
 
     def require_ready(self) -> None:
         """Return if a request would be served now. Requests, ``/health``, the status and the metrics all ask this.
@@ -218,7 +224,7 @@ class MeshModel(ServedModel):
 
     settings: NodeSettings
     started_s: int
-    phase: str
+    phase: str = "starting"
     network: Network | None = None
     model_source: ModelSource | None = None
     worker: Worker | None = None
@@ -241,8 +247,7 @@ class MeshModel(ServedModel):
     @property
     def fingerprint(self) -> str:  # type: ignore[override]
         """The fingerprint, with this node's rounding options."""
-        rounded = self.settings.weights, self.settings.kv_cache_type
-        return "-".join([FINGERPRINT, *(word for word in rounded if word not in ("published", "auto"))])
+        return fingerprint_of(self.settings)
 
     def pinned(self) -> AbstractContextManager[ServedModel]:
         """Hold the mesh's current model for one request."""
@@ -281,9 +286,23 @@ class PinnedModel(MeshModel):
         return self._node_problem() or (None if may_go_on else switching_error())
 
 
+def fingerprint_of(settings: NodeSettings) -> str:
+    """Return `ServedModel.fingerprint` for a model that is loaded with these options."""
+    rounded = settings.weights, settings.kv_cache_type
+    return "-".join([FINGERPRINT, *(word for word in rounded if word not in ("published", "auto"))])
+
+
 def usable_context(engine: Engine) -> int:
     """Return the longest sequence that fits both the model's context and the engine's KV cache."""
     return min(engine.model.context_length, engine.backend.tokens_max)
+
+
+def vram_bytes(engine: Engine) -> int:
+    """Return the memory that an engine's weights and KV cache take on GPUs."""
+    backend = engine.backend
+    if backend.gpu is None or not isinstance(backend, NativeBackend):
+        return 0
+    return backend.residents.weights_vram_bytes + backend.kv_cache_bytes
 
 
 def unused_kv_bytes(engine: Engine) -> int:

@@ -61,6 +61,8 @@ class NodeSettings:
         listen: Host and control port. Port 0 picks three free ports; None prefers the default port.
         advertise: The host at which peers reach this node; None detects it.
         model: Checkpoint directory; None takes the mesh's model, or the bundled one to start a mesh.
+        model_asked: ``--model`` as the user wrote it, which chooses the Modelfile of a file in Ollama's store.
+        no_model: Whether it starts without a shared model, unless its mesh has one or has switched to one.
         capacity: Memory for experts; None uses what the machine can spare.
         threads: Compute threads.
         threads_max: If above ``threads``, the node uses up to this many where that is faster.
@@ -73,7 +75,7 @@ class NodeSettings:
         kv_sharing: Whether the node offers its KV blocks to peers, receives theirs, or does both (``on``).
         decode: The backend (`load_model`): ``auto``, ``lean`` (native) or ``generic`` (transformers).
         drafts: The mode of speculative decoding.
-        draft_model: The path of a model that drafts tokens for the mesh's model.
+        draft_model: The path of a model that drafts tokens for the models with its vocabulary.
         draft_warning: Why the ``--draft-model`` is off, if it could not be found or downloaded.
         weights: The format that unquantized weights are rounded to (`load_model`).
         kv_cache_type: The format that the KV cache is rounded to (`load_model`).
@@ -97,7 +99,8 @@ class NodeSettings:
         offers_hub_cache: Whether requests may name the language models in Hugging Face's cache.
         local_memory_bytes: The memory that is reserved for local models. None lets them use what is free, and 0 turns
             them off.
-        keep_alive_s: How long an idle local model stays loaded; may be infinite.
+        keep_alive_s: How long an idle model stays loaded; may be infinite.
+        shared_keep_alive_s: The same for the shared model. With None, one that the user has named stays loaded.
         allow_pull: Whether clients on loopback may download and delete models without an API key.
         allow_sleep: Whether the machine may fall asleep while the node holds experts for its peers.
         state_dir: Directory for data that must survive a restart.
@@ -168,6 +171,9 @@ class NodeSettings:
     packed_copy: Literal["auto", "on", "off"] = "auto"
     seed: int | None = None
     context_tokens: int | None = None
+    model_asked: str = ""
+    no_model: bool = False
+    shared_keep_alive_s: float | None = None
 
     @property
     def rounding(self) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -10,25 +9,19 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 
-import msgspec
 import trio
 
-from meshmoe.core.errors import CapacityError, MeshmoeError
+from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import memory
 from meshmoe.core.system import system
-from meshmoe.core.units import format_size
 from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.gpu_division import GpuRoom
-from meshmoe.engine.engine import Engine, EngineLimits, open_engine
-from meshmoe.engine.kvcache.disk import KvDisk
+from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.memory.division import expert_memory_bytes, kv_bytes_reserved
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
-from meshmoe.model.hub.local import is_download
-from meshmoe.model.store.expert_store import ExpertStore, open_expert_store
-from meshmoe.model.store.forms import Conditions, Form, form_of
+from meshmoe.memory.needs import MemoryOffer
+from meshmoe.model.store.forms import Form, form_of
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.cluster.network import Network
@@ -43,34 +36,30 @@ from meshmoe.node.drivers.memory import MemoryDriver, release_buffers, release_p
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.node.drivers.plan_file import PlanFile
 from meshmoe.node.drivers.routes import PipelineRoutes
+from meshmoe.node.engine_plan import DISK_FREE_BYTES as DISK_FREE_BYTES  # released under this module
+from meshmoe.node.engine_plan import plan_engine
 from meshmoe.node.measure.cpu_contention import CpuContention
 from meshmoe.node.measure.speed_watch import DiskWatch
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.measure.warm_up import warm_up
-from meshmoe.node.models.needs import needs_of_loaded, placement_sizes
+from meshmoe.node.models.needs import placement_sizes
 from meshmoe.node.models.source import ModelSource
-from meshmoe.node.offers import GpuRooms, engine_ram_bytes, first_offer, next_offer, started_offer
-from meshmoe.node.paths import KV_FILES, PACKED, weight_dirs
+from meshmoe.node.offers import engine_ram_bytes, next_offer
 from meshmoe.node.rates import MeasuredRates
 from meshmoe.node.readiness import Readiness
 from meshmoe.node.serving.kv_sharing import KvSharing
 from meshmoe.node.serving.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving.requests import Coverage, Serving
-from meshmoe.node.serving.vision import VisionService, fetch_encoder
+from meshmoe.node.serving.vision import fetch_encoder
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.weights.loading_ahead import ExpertsAhead
 from meshmoe.node.weights.rechecks import FileChecks
-from meshmoe.node.weights.reloader import announce_packed_copy, conditions_of
+from meshmoe.node.weights.reloader import announce_packed_copy
 from meshmoe.remote.calls import Home
 from meshmoe.remote.client import Client
 from meshmoe.remote.peer_times import SpotChecks
 from meshmoe.remote.releases import SequenceReleases
 from meshmoe.remote.server import Server
-
-_log = logging.getLogger("meshmoe.node.instance.worker")
-
-DISK_FREE_BYTES = 10 << 30
-"""The most disk space that must remain free after packed weights are written to the cache."""
 
 _DECODING_S = 0.5
 """Moving weights yield for this long after a decode step for a peer."""
@@ -201,14 +190,18 @@ class Worker:
 
     def memory_offer(self, settings: NodeSettings) -> MemoryOffer:
         """Return the memory that this node would have for another model, once it has dropped this one."""
+        free_bytes = memory().available_bytes // nodes_here(self.placement.peers) + self.weights_ram_bytes
+        room = None if self.engine.backend.gpu is None else self.gpu_room
+        return next_offer(settings, self.model, free_bytes, room)
+
+    @property
+    def weights_ram_bytes(self) -> int:
+        """The RAM that the weights take now."""
         # Linux does not count mapped files as available, and other systems do.
         is_in_ram = not self.maps_experts or form_of(0, self.custody.reloader.conditions) is not Form.MAPPED
         expert_bytes = self.pool.used_bytes if is_in_ram else min(self.pool.used_bytes, system.mapped_bytes())
         held_bytes = expert_bytes + engine_ram_bytes(self.model, self.engine.backend, self.trunk_bytes)
-        held_bytes += self.serving.vision.weight_bytes
-        free_bytes = memory().available_bytes // _nodes_here(self.placement.peers) + held_bytes
-        room = None if self.engine.backend.gpu is None else self.gpu_room
-        return next_offer(settings, self.model, free_bytes, room)
+        return held_bytes + self.serving.vision.weight_bytes
 
     @property
     def compact_percent(self) -> int:
@@ -261,26 +254,12 @@ async def open_worker(
     """
     speeds = speeds or SpeedSource()
     network.gossip.view.limit([layer.n_experts for layer in model.layers])
-    files = open_expert_store(source.source, model.files)
-    is_rounded = model.rounded is not None
-    maps = await trio.to_thread.run_sync(partial(files.can_page, model.expert_bytes, is_rounded=is_rounded))
-    kv_dir = weight_dirs(settings.state_dir)[0] / KV_FILES
-    kept = KvDisk(kv_dir, f"{source.manifest.model_digest} {settings.weights}", settings.kv_disk_bytes)
-    limits = EngineLimits(
-        drafts=settings.drafts,
-        threads=settings.threads,
-        threads_max=settings.threads_max,
-        kv_cache_bytes=settings.kv_cache_bytes,
-        kv_disk=kept if settings.kv_disk_bytes else None,
-        context_tokens=settings.context_tokens,
-        expects_requests=settings.http is not None or not settings.peers,
-    )
-    needs = needs_of_loaded(model)
-    rooms = GpuRooms(model, limits)
-    offer = first_offer(settings, model, needs.trunk_bytes, rooms.planned, maps=maps)
-    pool = _pool_for(offer, needs, settings, source, model, maps=maps)
+    plan = await plan_engine(settings, source, model)
+    files = plan.files
+    maps = plan.maps
+    needs = plan.needs
+    pool = plan.pool
     pool.subscribe(network.gossip.publish_change)
-    limits = replace(limits, kv_cache_bytes_max=kv_bytes_reserved(offer, needs))
 
     checks = None
     if settings.spot_check:
@@ -297,18 +276,12 @@ async def open_worker(
             announce_packed_copy(model, files)
         ahead = ExpertsAhead(model, files)
         nursery.start_soon(ahead.run)
-    async with open_engine(model, pool, client, limits, remote_layers=client if passes_on else None) as engine:
-        expert_scores = ExpertScoresFile(engine.backend, settings.state_dir, source.manifest.model_digest)
-        await expert_scores.restore()
+    async with open_engine(model, pool, client, plan.limits, remote_layers=client if passes_on else None) as engine:
+        conditions, expert_scores = await plan.start(engine)
         server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)
         if model.modules is not None:
             releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
             engine.backend.remote_releases = releases
-        # --capacity may exceed the RAM.
-        in_ram = msgspec.structs.replace(offer.without_gpus(), capacity_bytes=None, capacity_share=None)
-        pool.ram_bytes = expert_memory_bytes(in_ram, needs)
-        ram_bytes = pool.capacity_bytes if settings.capacity is None else pool.ram_bytes
-        conditions = await trio.to_thread.run_sync(_conditions, settings, source, model, files, pool, maps, ram_bytes)
         custody = CustodyDriver(
             network,
             source,
@@ -323,9 +296,8 @@ async def open_worker(
         custody.reloader.ahead = ahead
         if maps:
             client.on_lacking = custody.need
-        offer = started_offer(offer, rooms.planned, rooms.in_use(engine.backend), maps=maps)
         sizing = MemoryDriver(
-            offer, needs, engine, network.peers, lambda: custody.budget.size_of(custody.wanted), can_page=maps
+            plan.offer, needs, engine, network.peers, lambda: custody.budget.size_of(custody.wanted), can_page=maps
         )
         await sizing.update()
         known = replace(placement_sizes(source.source, model.dtype, model.rounded), needs=needs)
@@ -333,18 +305,17 @@ async def open_worker(
         # Experts that are too small for files of their own are fetched again in moments.
         is_large = min(model.expert_bytes) >= SIZE_BYTES_MIN
         plans = None
-        if is_large:
-            plans = PlanFile(
-                settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, source.share
-            )
+        if is_large or source.planned:
+            fits = custody.budget.size_of(source.planned) <= custody.budget.memory_bytes
+            share = source.planned if source.planned and (fits or maps) else source.share
+            plans = PlanFile(settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, share)
         placement = PlacementDriver(
             settings, network, known, node_run, engine.routing.take, custody.follow, plans, engine.is_computing
         )
         file_key = f"{source.manifest.model_digest} {settings.context_tokens} {settings.kv_cache_bytes}"
         context = ContextDriver(engine.backend, sizing.expected_tokens, placement, settings.state_dir, file_key)
         await context.restore()
-        fetch = partial(fetch_encoder, network)
-        vision = VisionService(source.source, model, fetch, limits.kv_disk, settings.images_from, settings.image_tokens)
+        vision = plan.vision(partial(fetch_encoder, network))
         spares = None
         if files.is_from_peers and source.path is None:  # a partial download is the user's to delete
             spares = SpareExperts(files, settings.spare_share, pool, custody, network.peers)
@@ -378,7 +349,7 @@ async def open_worker(
             trunk_bytes=needs.trunk_bytes,
             speeds=speeds,
             memory=sizing,
-            gpu_room=rooms.working(engine.backend),
+            gpu_room=plan.rooms.working(engine.backend),
             context=context,
             expert_scores=expert_scores,
         )
@@ -387,54 +358,7 @@ async def open_worker(
         yield worker
 
 
-def _nodes_here(peers: Peers) -> int:
+def nodes_here(peers: Peers) -> int:
     """Count the nodes that share this machine's memory."""
     hosts = {name: view.info.endpoints.host for name, view in peers.view.nodes.items() if view.info is not None}
     return max(1, list(hosts.values()).count(hosts.get(peers.node, "")))
-
-
-def _conditions(
-    settings: NodeSettings,
-    source: ModelSource,
-    model: LoadedModel,
-    files: ExpertStore,
-    pool: ExpertPool,
-    maps: bool,
-    ram_bytes: int,
-) -> Conditions:
-    """Gather what decides the forms of this node's experts. Blocks."""
-    return conditions_of(
-        model,
-        files,
-        pool.capacity_bytes,
-        can_page=maps,
-        packed_copy=settings.packed_copy,
-        is_download=source.path is not None and is_download(source.path),
-        ram_bytes=ram_bytes,
-    )
-
-
-def _pool_for(
-    offer: MemoryOffer,
-    needs: ModelNeeds,
-    settings: NodeSettings,
-    source: ModelSource,
-    model: LoadedModel,
-    *,
-    maps: bool,
-) -> ExpertPool:
-    sizes = [model.expert_bytes[expert.layer] for expert in model.experts]
-    capacity_bytes = expert_memory_bytes(offer, needs)
-    lacks_space = not maps and settings.packed_copy != "off" and min(sizes) >= SIZE_BYTES_MIN
-    if lacks_space and any(gpu.integrated for gpu in model.gpus):
-        _log.warning(
-            "%s has no space for the packed weights, so those on the GPU take RAM twice: keep %s free on that disk",
-            settings.cache_dir / PACKED,
-            format_size(sum(sizes) + DISK_FREE_BYTES),
-        )
-    if capacity_bytes < min(sizes):
-        raise CapacityError(
-            f"capacity {format_size(capacity_bytes)} is too small for one "
-            f"{source.source.architecture.part} of this model ({format_size(min(sizes))}): give more with --capacity"
-        )
-    return ExpertPool(min(capacity_bytes, sum(sizes)))

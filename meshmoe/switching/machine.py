@@ -64,6 +64,7 @@ class Propose:
     previous: ModelRef
     wall_ms: int
     forced: bool = False
+    may_sleep: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,10 +269,10 @@ class SwitchMachine:
 
     def _take_in(self, event: SwitchEvent) -> None:
         match event:
-            case Propose(model, previous, wall_ms, forced):
+            case Propose(model, previous, wall_ms, forced, may_sleep):
                 latest = self.ledger.latest
                 number = max(wall_ms, latest.number + 1 if latest is not None else 0)
-                self._record(Ledger(proposed=Switch(number, self._node, model, previous, forced)))
+                self._record(Ledger(proposed=Switch(number, self._node, model, previous, forced, may_sleep=may_sleep)))
             case LedgerReceived(ledger):
                 self._record(ledger)
             case PeersChanged(reports):
@@ -333,7 +334,8 @@ class SwitchMachine:
             return
         elif not late:
             previous = self.ledger.model or proposal.previous
-            self._record(Ledger(replace(proposal, stage="loading", previous=previous)))
+            decided = replace(proposal, stage="loading", previous=previous, previous_may_sleep=self.ledger.may_sleep)
+            self._record(Ledger(decided))
         elif not self._fetching:
             self._fetching = True
             capacities = {node: one.capacity_bytes for node, one in reported.items()}
@@ -342,8 +344,7 @@ class SwitchMachine:
     # -- after the decision --------------------------------------------------------------------------------------------
 
     def _has_right_model(self) -> bool:
-        wanted = self.ledger.model
-        return self._model_digest is not None and (wanted is None or wanted.digest == self._model_digest)
+        return self._model_digest is not None and self.ledger.model_digest in (None, self._model_digest)
 
     def _judge_loading(self, now: float) -> None:
         switch = self.ledger.loading

@@ -70,6 +70,9 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
         return ModelNeeds(*sizes, self.head_bytes, self.context, self.gpus_max)
 
 
+NO_MODEL = ModelRef("0" * 40, "no model", "", 0, None, 0, 1, 1, 1)
+"""Stands for the model of a mesh that shares none: in handshakes, in reports, and as `Switch.previous`."""
+
 SwitchId = tuple[Generation, NodeName]
 """A switch's number and the node that proposed it. The greater id is the later switch."""
 
@@ -85,6 +88,8 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
         forced: Whether the check of the mesh's memory is skipped.
         stage: ``preparing`` and ``refused`` come before the decision, and the other stages after it.
         failure: Why the switch was refused or reverted.
+        may_sleep: Whether the model sleeps when it is idle. Older nodes omit it, so a stage that they write drops it.
+        previous_may_sleep: The same for the previous model.
     """
 
     number: Generation
@@ -94,6 +99,8 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
     forced: bool = False
     stage: Stage = "preparing"
     failure: Text = ""
+    may_sleep: bool = False
+    previous_may_sleep: bool = False
 
     @property
     def id(self) -> SwitchId:
@@ -136,10 +143,25 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def model(self) -> ModelRef | None:
-        """The model that the mesh should serve. None if the mesh has never switched, and serves what it began with."""
-        if self.decided is None:
-            return None
+        """The model that the mesh should serve. None if no switch has succeeded, so that it is as it began."""
+        return None if self.decided is None or self.model_digest == NO_MODEL.digest else self._outcome
+
+    @property
+    def model_digest(self) -> str | None:
+        """The digest that a run must have, which may be that of `NO_MODEL`. None if no switch has been decided."""
+        return None if self.decided is None else self._outcome.digest
+
+    @property
+    def _outcome(self) -> ModelRef:
+        assert self.decided is not None
         return self.decided.previous if self.decided.stage == "reverted" else self.decided.model
+
+    @property
+    def may_sleep(self) -> bool:
+        """Whether `model` was shared on the terms that it sleeps when it is idle."""
+        if self.decided is None:
+            return False
+        return self.decided.previous_may_sleep if self.decided.stage == "reverted" else self.decided.may_sleep
 
     @property
     def preparing(self) -> Switch | None:

@@ -84,6 +84,8 @@ class Hello(Message, frozen=True, tag="hello"):
     """The sender's ``--weights``. All nodes of a mesh must use the same value, or their tokens would differ."""
     ledger: Ledger | None = None
     """The sender's record of its mesh's model switches. Absent if there has been none, and ignored from a new node."""
+    may_lack_model: bool = False
+    """Whether the sender can be a member of a mesh that shares no model. Older nodes cannot."""
 
 
 class Welcome(Message, frozen=True, tag="welcome"):
@@ -94,6 +96,7 @@ class Welcome(Message, frozen=True, tag="welcome"):
     endpoints: Endpoints
     software: ShortText
     model_digest: Digest
+    """All zeros if the mesh shares no model."""
     model_name: ShortText
     """The name under which every node of the mesh lists the model."""
     manifest_bytes: ByteCount

@@ -72,6 +72,15 @@ class TestMesh:
         self.nodes: list[Node] = []
         self.nursery = nursery
 
+    def start(self, name: str, model: Path | None, share: float, speeds: SpeedSource | None = None, **changes) -> Node:
+        """Start a node, and return at once."""
+        if self.nodes and "peers" not in changes:
+            changes["peers"] = (parse_peer(self.nodes[0].join_token()),)
+        node = make_node(settings(self.directory, name, model, share, **changes), speeds)
+        self.nursery.start_soon(node.run, name=name)
+        self.nodes.append(node)
+        return node
+
     async def add(
         self,
         name: str,
@@ -86,13 +95,11 @@ class TestMesh:
 
         Without ``wait``, return as soon as its engine runs, for tests of what happens before that.
         """
-        if self.nodes and "peers" not in changes:
-            changes["peers"] = (parse_peer(self.nodes[0].join_token()),)
-        node = make_node(settings(self.directory, name, model, share, **changes), speeds)
-        self.nursery.start_soon(node.run, name=name)
+        node = self.start(name, model, share, speeds, **changes)
+        self.nodes.pop()  # Others may be added meanwhile, and join through the first that is ready.
         with trio.fail_after(READY_TIMEOUT_S):
             await node.ready.wait()
-            while wait and is_on_its_way(node):
+            while wait and not node.is_resting and is_on_its_way(node):
                 await trio.sleep(0.01)
         self.nodes.append(node)
         return node

@@ -38,6 +38,7 @@ from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encod
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
+from meshmoe.node.local.registry import Selection
 from meshmoe.node.models.dependents import Member, what_depends_on
 from meshmoe.node.node import Node
 from meshmoe.node.status.schema import LocalModelStatus, NodeStatus
@@ -45,13 +46,16 @@ from meshmoe.switching.records import ModelRef
 
 
 async def list_models(request: Request) -> JsonResponse:
-    """Answer ``GET /v1/models``. The mesh's model comes first."""
+    """Answer ``GET /v1/models``. The one that ``default`` means comes first."""
     service: Node = request.app.state.service
-    require_model(service, None)
-    local = await local_models(request)
-    models = [_model(request, name) for name in (service.model_name, *service.model_aliases)]
-    models += [_local_model(request, model) for model in local]
-    ends = {"first_id": models[0]["id"], "last_id": models[-1]["id"], "has_more": False}
+    registry = registry_of(request)
+    local = sorted(await local_models(request), key=lambda model: model.name != registry.default_name)
+    if not registry.shares_none:
+        require_model(service, None)
+    shared = (service.model_name, *service.model_aliases) if service.model_name else ()
+    models = [_model(request, name) for name in shared] + [_local_model(request, model) for model in local]
+    ids = [model["id"] for model in models] or [None]
+    ends = {"first_id": ids[0], "last_id": ids[-1], "has_more": False}
     return JsonResponse({"object": "list", "data": models, **(ends if _is_anthropics(request) else {})})
 
 
@@ -100,6 +104,8 @@ def _model(request: Request, name: str) -> dict[str, Any]:
             model["max_input_tokens"] = tokens
         return {**model, "max_model_len": tokens, "meta": {"n_ctx": tokens}, "meshmoe": own}
     except MeshmoeError:
+        if registry_of(request).delays(Selection(name)):
+            return {**model, "meshmoe": {"kind": "generate", "loaded": False, "shared": True}}
         return model
 
 
@@ -111,7 +117,8 @@ async def health(request: Request) -> JsonResponse:
     """
     service: Node = request.app.state.service
     try:
-        service.require_ready()
+        if not getattr(service, "is_resting", False):
+            service.require_ready()
     except MeshmoeError as error:
         return JsonResponse({"status": "unavailable", "reason": str(error)}, status_code=503)
     if reason := getattr(service, "stall", "") or getattr(service, "loss", ""):  # A program's own may have neither.
@@ -216,11 +223,17 @@ async def forget(request: Request) -> JsonResponse:
 
 
 class UseModelBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Body of ``POST /mesh/model``: a ``path`` on the node's machine, or the ``name`` of a listed or earlier model."""
+    """Body of ``POST /mesh/model``: a ``path`` on the node's machine, or the ``name`` of a listed or earlier model.
+
+    Beside a path, ``asked`` is the user's name for it, which chooses the Modelfile of a file in Ollama's store.
+    With ``may_sleep``, the model sleeps when it is idle. Otherwise it stays loaded.
+    """
 
     path: Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*\Z")] = ""
     name: Annotated[str, Meta(max_length=500, pattern=r"^[^\x00]*\Z")] = ""
     force: bool = False
+    may_sleep: bool = False
+    asked: Annotated[str, Meta(max_length=4096)] = ""
 
 
 _PROGRESS_S = 0.25
@@ -242,7 +255,9 @@ async def mesh_model(request: Request) -> ASGIApp:
     switcher = request.app.state.service.switcher
     wanted: Path | ModelRef = Path(body.path)
     if body.name:
-        if (files := (await request.app.state.choices.on_disk(request)).get(body.name)) is not None:
+        if (entry := await registry_of(request).own_entry(body.name)) is not None:
+            wanted = entry.path
+        elif (files := (await request.app.state.choices.on_disk(request)).get(body.name)) is not None:
             wanted = files.path
         elif (known := switcher.history.called(body.name)) is not None:
             wanted = known.ref
@@ -262,7 +277,9 @@ async def mesh_model(request: Request) -> ASGIApp:
         try:
             async with watching(request), trio.open_nursery() as nursery:
                 nursery.start_soon(report)
-                name, switched = await switcher.use(wanted, forced=body.force)
+                name, switched = await switcher.use(
+                    wanted, forced=body.force, may_sleep=body.may_sleep, asked=body.asked or body.name
+                )
                 nursery.cancel_scope.cancel()
             await pieces.send(encode_line({"done": True, "model": name, "switched": switched}) + b"\n", more=False)
         except Exception as group:

@@ -62,6 +62,7 @@ from meshmoe.api.openai.completions import CompletionBody, completions
 from meshmoe.api.openai.response_input import ResponsesBody
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.responses import input_items, input_tokens, responses, stored_response
+from meshmoe.api.placing import ModelPlace, PlaceBody, mesh_place
 from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.core.errors import RequestError, cause
 from meshmoe.node.local.registry import ModelRegistry
@@ -233,6 +234,8 @@ def description() -> dict[str, Any]:
         NewTokenBody,
         ExpelBody,
         ForgetBody,
+        PlaceBody,
+        ModelPlace,
         ErrorAnswer,
         NodeStatus,
         HistorySample,
@@ -259,7 +262,7 @@ def description() -> dict[str, Any]:
     listed = {"type": "object", "required": ["tokens"], "properties": {"tokens": _list(of[TokenStatus])}}
     paths = {
         "/health": {"get": operation("Check whether the node can serve a request now", _OBJECT)},
-        "/v1/models": {"get": operation("List the mesh's model and the local models", _OBJECT)},
+        "/v1/models": {"get": operation("List the models of all nodes", _OBJECT)},
         "/v1/models/{name}": {"get": operation("Get a model", _OBJECT, **named("name"))},
         "/v1/completions": {"post": operation("Create a completion", _OBJECT, of[CompletionBody])},
         "/v1/chat/completions": {"post": operation("Create a chat completion", _OBJECT, of[ChatBody])},
@@ -272,6 +275,7 @@ def description() -> dict[str, Any]:
         "/mesh/history": {"get": operation("Get recent performance samples", _list(of[HistorySample]))},
         "/mesh/models": {"get": operation("List the downloaded and the recommended models", _OBJECT)},
         "/mesh/models/{name}": {"get": operation("Estimate a model's fit and speed", _OBJECT, **named("name"))},
+        "/mesh/place": {"post": operation("Find out where a model would run", of[ModelPlace], of[PlaceBody])},
         "/mesh/tokens": {
             "get": operation("List the join tokens that were issued", listed),
             "post": operation("Create a join token", of[TokenStatus], of[NewTokenBody]),
@@ -356,6 +360,7 @@ _ROUTES = [
     Route("/mesh/trace", mesh_trace),
     Route("/mesh/leave", mesh_leave, methods=["POST"]),
     Route("/mesh/model", mesh_model, methods=["POST"]),
+    Route("/mesh/place", mesh_place, methods=["POST"]),
     Route("/mesh/models", list_choices),
     Route("/mesh/models/{name:path}", one_choice),
 ]

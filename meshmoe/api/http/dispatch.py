@@ -27,7 +27,7 @@ from meshmoe.api.http.journal import Journal
 from meshmoe.api.http.precheck import Handler as Handler
 from meshmoe.api.http.precheck import with_precheck
 from meshmoe.api.http.relay import NODE_HEADER as NODE_HEADER  # released under this module
-from meshmoe.api.models import registry_of
+from meshmoe.api.models import keep_alive_s_of, registry_of
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.origin import originating
 from meshmoe.api.prompt.request_body import GenerationFields
@@ -97,6 +97,8 @@ class _ModelRoute:
             await Failover(request, send, selection, answer_here, is_vector=self._is_queued).run()
         else:
             await answer_here(selection, send)
+        if selection.kind == "generate" and request.scope["path"] in PREAMBLES and fields.keep_alive != 0:
+            await registry_of(request).note_run(selection.name)
 
     async def _answer_here(
         self, request: Request, fields: ModelFields, selection: Selection, send: Send, attempt: Attempt | None = None
@@ -108,9 +110,11 @@ class _ModelRoute:
             state.lease = Lease(selection, fields.keep_alive, stack, attempt)
             stack.callback(setattr, state, "model", None)
             stack.enter_context(originating(state.origin))
-            if selection.entry is None:  # held at once, so that the mesh cannot switch to a model of another name
-                state.model = await stack.enter_async_context(registry.use(selection))
-            elif (spreading := registry.spreading) is not None:
+            if selection.entry is None and not registry.delays(selection):
+                # It is held at once, so that the mesh cannot switch to a model of another name.
+                using = registry.use(selection, _lenient_keep_alive_s(fields.keep_alive))
+                state.model = await stack.enter_async_context(using)
+            elif selection.entry is not None and (spreading := registry.spreading) is not None:
                 if state.origin is not None:
                     state.journal = Journal(state.origin, state.calls, partial(spreading.identity, selection.entry))
                 if attempt is not None and attempt.expected is not None:  # also for routes that load no model
@@ -119,9 +123,8 @@ class _ModelRoute:
             await response(request.scope, request.receive, send)
 
     async def _handle(self, request: Request, selection: Selection) -> ASGIApp:
-        residency = registry_of(request).residency
         can_stream = request.scope["path"] in PREAMBLES and selection.kind == "generate"
-        if can_stream and selection.entry is not None and residency is not None and residency.delays(selection.entry):
+        if can_stream and state_of(request).model is None and registry_of(request).delays(selection):
             return await with_precheck(request, self._handler, selection.entry)
         return await self._handler(request)
 
@@ -136,6 +139,14 @@ async def _select(request: Request, name: str | None) -> Selection:
         selection = await registry.select(name)
         if not registry.must_wait(name):
             return selection
+
+
+def _lenient_keep_alive_s(value: object) -> float | None:
+    """Parse ``keep_alive`` for a shared model that is loaded, which has never refused a request because of it."""
+    try:
+        return keep_alive_s_of(value)
+    except RequestError:
+        return None
 
 
 def _terms_of(head: RequestHead, registry: ModelRegistry) -> Attempt | None:

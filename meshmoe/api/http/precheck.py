@@ -1,4 +1,4 @@
-"""Finds a request's errors while its local model is still loading.
+"""Finds a request's errors while its model is still loading.
 
 A stream that has waited for `SILENCE_S_MAX` is opened with status 200, so that its client does not give up. An error
 can then only be an event, which many clients show as an empty answer. Most errors need only the model's tokenizer and
@@ -16,7 +16,7 @@ import trio
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.models import registry_of
+from meshmoe.api.models import registry_of, selection_of
 from meshmoe.api.request_state import STATE_KEY, state_of
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.node.local.catalog import CatalogEntry
@@ -62,8 +62,11 @@ class _UnloadedEncoder:
         raise _NeedsWeightsError
 
 
-async def with_precheck(request: Request, handler: Handler, entry: CatalogEntry) -> ASGIApp:
-    """Call a handler that has to load a model. Raises what it does, but a `RequestError` without waiting for that."""
+async def with_precheck(request: Request, handler: Handler, entry: CatalogEntry | None) -> ASGIApp:
+    """Call a handler that has to load a model, which is the shared one if there is no ``entry``.
+
+    It raises what the handler does, but a `RequestError` without waiting for the model.
+    """
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_precheck, request, handler, entry)
@@ -74,13 +77,14 @@ async def with_precheck(request: Request, handler: Handler, entry: CatalogEntry)
     return response
 
 
-async def _precheck(request: Request, handler: Handler, entry: CatalogEntry) -> None:
+async def _precheck(request: Request, handler: Handler, entry: CatalogEntry | None) -> None:
     await trio.sleep(_DELAY_S)
     state = state_of(request)
     if state.model is not None:
         return
+    selection = selection_of(request)._replace(entry=entry)
     try:
-        card = await registry_of(request).read_card(entry)
+        card = await registry_of(request).card_of(selection)
     except MeshmoeError:  # loading reports it
         return
     body = await request.body()
@@ -88,7 +92,7 @@ async def _precheck(request: Request, handler: Handler, entry: CatalogEntry) -> 
     async def receive() -> dict[str, Any]:
         return {"type": "http.request", "body": body}
 
-    trial_state = replace(state, model=_UnloadedModel(entry.name, card), journal=None)
+    trial_state = replace(state, model=_UnloadedModel(selection.name, card), journal=None)
     trial = Request({**request.scope, STATE_KEY: trial_state}, receive)
     try:
         with suppress(_NeedsWeightsError):

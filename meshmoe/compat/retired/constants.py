@@ -8,6 +8,7 @@ CONSTANTS: dict[str, dict[str, Any]] = {
         "REPLACEMENTS": {"gptoss": "ggml-org/gpt-oss-20b-GGUF", "glm4moelite": "unsloth/GLM-4.7-Flash-GGUF"}
     },
     "meshmoe.model.hub.parts": {"HEADER_BYTES_MAX": 100_000_000},
+    "meshmoe.node.local.loading": {"KV_TOKENS_MIN": 4096, "KV_TOKENS_WANTED": 32_768, "KV_SPARE_SHARE": 0.25},
     "meshmoe.node.local.registry": {"REMEMBERED_S": 300.0},
     "meshmoe.node.measure.calibration": {"LOOK_S": 0.25, "MOVING_S_MAX": 600.0},
     "meshmoe.node.drivers.group.leading": {"STILL_S_MAX": 3.0, "MOVING_GAIN": 2.0, "RETRY_MOVES": 50},

@@ -64,7 +64,7 @@ class Disk:
     weights: dict[str, set[int]] = field(default_factory=dict)
 
 
-class _SwitchWorld:
+class SwitchWorld:
     """The nodes by name, and their network."""
 
     def __init__(self, seed: int, machine: type[SwitchMachine] = SwitchMachine) -> None:
@@ -80,9 +80,13 @@ class _SwitchWorld:
         self.capacities = {name: self.rng.choice((70, 100, 200)) for name in names}
         self.endpoints = {name: Endpoints("10.0.0.1", 1024 + number) for number, name in enumerate(names)}
         self.disks = {name: Disk(weights={FIRST.digest: set(range(EXPERTS))}) for name in names}
-        self.nodes = {name: _SwitchNode(self, name) for name in names}
+        self.nodes = {name: self.new_node(name) for name in names}
 
-    def send(self, sender: NodeId, peer: NodeId, handle: Callable[[_SwitchNode], None]) -> None:
+    def new_node(self, name: NodeId) -> SwitchNode:
+        """Start a process of a node."""
+        return SwitchNode(self, name)
+
+    def send(self, sender: NodeId, peer: NodeId, handle: Callable[[SwitchNode], None]) -> None:
         """Deliver to whichever process runs under the peer's name on arrival."""
 
         def deliver() -> None:
@@ -117,7 +121,14 @@ class _SwitchWorld:
     def restart(self, name: NodeId) -> None:
         """Start a node's process again if it has ended."""
         if not self.nodes[name].process.alive:
-            self.nodes[name] = _SwitchNode(self, name)
+            self.nodes[name] = self.new_node(name)
+
+    def heal(self) -> None:
+        """End all faults."""
+        self.network.heal()
+        for name, node in self.nodes.items():
+            node.process.resume()
+            self.restart(name)
 
     def settle(self) -> Ledger:
         """Run until all nodes serve the same model together with no switch in progress, and return their ledger."""
@@ -133,10 +144,10 @@ class _SwitchWorld:
         raise InvariantError(f"the mesh has not settled on one model: {states}")
 
 
-class _SwitchNode:
+class SwitchNode:
     """One process of a node, through all its runs."""
 
-    def __init__(self, world: _SwitchWorld, name: NodeId) -> None:
+    def __init__(self, world: SwitchWorld, name: NodeId) -> None:
         self.world = world
         self.name = name
         self.disk = world.disks[name]
@@ -221,10 +232,7 @@ class _SwitchNode:
     def _step(self) -> None:
         """Start a request now and then, prepare a little, and report as the driver's polling does."""
         self._later(STEP_S, self._step)
-        if self.loaded and self._accepting and self.world.rng.random() < 0.3:
-            self._require(not self.machine.report.drained, "a request begins on a drained node")
-            self._requests += 1
-            self._later(self.world.rng.expovariate(1 / 2), self._request_ended)
+        self._begin_request()
         if not self._accepting and not self._requests:
             self.feed(protocol.Drained())
         self._prepare()
@@ -237,6 +245,12 @@ class _SwitchNode:
             self.disk.weights[self.model.digest] |= stored
         obstacle = "too few nodes" if self.loaded and not complete else ""
         self.feed(protocol.Coverage(self.loaded, complete, obstacle))
+
+    def _begin_request(self) -> None:
+        if self.loaded and self._accepting and self.world.rng.random() < 0.3:
+            self._require(not self.machine.report.drained, "a request begins on a drained node")
+            self._requests += 1
+            self._later(self.world.rng.expovariate(1 / 2), self._request_ended)
 
     def _request_ended(self) -> None:
         self._requests -= 1
@@ -350,7 +364,7 @@ class _SwitchNode:
         model = self.model
         ledger = self.machine.ledger
 
-        def arrive(node: _SwitchNode) -> None:
+        def arrive(node: SwitchNode) -> None:
             if node._mesh is None:
                 return
             node.feed(protocol.LedgerReceived(ledger))
@@ -367,7 +381,7 @@ class _SwitchNode:
         generation = self._generation
         packed = msgspec.msgpack.encode(message)
 
-        def arrive(node: _SwitchNode) -> None:
+        def arrive(node: SwitchNode) -> None:
             if node._mesh is not None and generation > node._parted.get(name, -1):
                 received = Received(name, generation, msgspec.msgpack.decode(packed, type=type(message)))
                 (node._mesh.tell if isinstance(message, GOSSIP_MESSAGES) else node._mesh.feed)(received)
@@ -389,16 +403,13 @@ def run_switch_seed(seed: int, machine: type[SwitchMachine] = SwitchMachine) -> 
     Raises:
         InvariantError: One of the properties in the module's docstring does not hold.
     """
-    world = _SwitchWorld(seed, machine)
+    world = SwitchWorld(seed, machine)
     world.settle()
     until_s = world.clock.now + _FAULTS_S
     while world.clock.now < until_s:
         world.inject_fault()
         world.clock.run_until(world.clock.now + world.rng.expovariate(1 / 2.5))
-    world.network.heal()
-    for name, node in world.nodes.items():
-        node.process.resume()
-        world.restart(name)
+    world.heal()
     before = world.settle().model or FIRST
     model = world.rng.choice((FIRST, SMALL, _LARGE, _HUGE, _BROKEN))
     world.use(world.rng.choice(sorted(world.nodes)), model)

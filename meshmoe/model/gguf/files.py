@@ -41,7 +41,7 @@ from meshmoe.model.hub.names import (
     shards_of,
     stem_of,
 )
-from meshmoe.model.hub.ollama import modelfile_beside
+from meshmoe.model.hub.ollama import Modelfile, modelfile_beside
 from meshmoe.model.hub.replacements import replacement_for
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import digest_of
@@ -176,6 +176,7 @@ class GgufFiles(TensorFiles):
         tensors: Dtype and shape of every tensor, by its name in the files.
         metadata: The first file's metadata. Values are numbers, strings, and lists of them.
         from_ollama: Whether Ollama's converter wrote the file. Tensors and metadata are translated in that case.
+        modelfile: One that becomes part of the model, in place of any beside the file.
     """
 
     def __init__(self, paths: tuple[Path, ...], *, vocabulary: bool = True) -> None:
@@ -188,6 +189,7 @@ class GgufFiles(TensorFiles):
         self.paths = paths
         self.metadata: dict[str, Any] = {}
         self.from_ollama = False
+        self.modelfile: Modelfile | None = None
         with self.offering_replacement():
             self._open(paths, self._scan_gguf)
 
@@ -319,7 +321,7 @@ def small_files_of(files: GgufFiles, cache_dir: Path) -> Path:
     """
     first = files.paths[0]
     prints = repr((_FORMAT, transformers.__version__, str(first.resolve()), fingerprint(list(files.paths))))
-    if (modelfile := modelfile_beside(first)) is not None:
+    if (modelfile := files.modelfile or modelfile_beside(first)) is not None:
         prints += repr(modelfile)
     if files.from_ollama:
         prints += repr(_OLLAMA_FORMAT)
@@ -337,6 +339,7 @@ def restore_small_files(files: GgufFiles, directory: Path) -> None:
 
 
 def _write(files: GgufFiles, directory: Path) -> None:
+    modelfile = files.modelfile or modelfile_beside(files.paths[0])
     if not files._has_vocabulary:
         files = GgufFiles(files.paths)
     first = files.paths[0]
@@ -352,7 +355,7 @@ def _write(files: GgufFiles, directory: Path) -> None:
     _put(directory / "generation_config.json", _generation(data, config))
     try:
         tokenizer = tokenizer_of(data, first)
-        if (modelfile := modelfile_beside(first)) is not None:
+        if modelfile is not None:
             keep_modelfile(modelfile, tokenizer)
         tokenizer.save_pretrained(directory)
     except CheckpointError:

@@ -1,4 +1,4 @@
-"""Local models: those that one node runs by itself, beside the model that the mesh shares.
+"""Local models: those that one node runs by itself, whether or not the mesh shares another.
 
 The node needs no restart, and notices updated files within 5 s. An inference request never starts a download, and a
 name that no node has gets a 404 with the names that exist. ``meshmoe list``, the web page, ``/v1/models`` and
@@ -9,12 +9,12 @@ A model loads at its first request, and concurrent requests share one load. It i
 model is never unloaded during a request. A request's ``keep_alive`` field sets the time for its model, in seconds or as
 a duration such as ``"10m"``: 0 unloads the model after the response, and a negative value keeps it. As in Ollama, a
 request to ``/api/generate`` or ``/api/chat`` without a prompt only loads the model, or unloads it if ``keep_alive`` is
-0. The mesh's model always stays loaded.
+0.
 
-A model reserves memory for its weights and its KV cache. The cache holds 32,768 tokens or one full context, whichever
-is more, if that takes at most a quarter of the spare memory. Otherwise it is smaller, down to 4,096 tokens, and
-``/api/ps`` reports the context length that results. Without ``--local-memory``, local models use what the mesh's model
-leaves free.
+A model is loaded as the shared one is (`meshmoe.node.engine_plan`), and `meshmoe.memory.division` divides the memory
+that it gets. Idle models are unloaded until it has room for its weights and 4,096 tokens, and ``/api/ps`` reports the
+context length that results. The shared model gives way too, unless it must stay loaded. A model that is too large even
+then is paged from disk, unless there is a ``--local-memory``.
 
 If models in use hold the memory that another needs, its requests wait for up to 5 minutes. A model that cannot fit gets
 a 503 at once, which says how many bytes are missing.
@@ -41,8 +41,7 @@ experts. ``/v1/responses`` is spread only with ``"store": false``.
 Limits:
 
 - Each local model has its own ``--threads`` threads. A request to one slows down the mesh's model while it runs.
-- ``--weights``, ``--dtype`` and ``--kv-cache-type`` apply only to the mesh's model. Local models are computed as
-  published, and their KV cache is not kept on disk.
+- Loaded models may together exceed ``--kv-cache-disk``, until the next one is loaded.
 - The memory of a vision encoder, which loads at the first image, is not reserved.
 - A forwarded request must carry its images; ``--images-from`` does not apply to it. A forwarded ``/v1/responses``
   request is stored on the node that answered, so ``GET /v1/responses/ID`` works only there.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -62,6 +63,7 @@ class Catalog:
 
     Attributes:
         pulled_as: The short names of the downloads that have one, by their full names, as of the latest scan.
+        added: Further paths that the user has run. One whose files are gone is left out without a warning.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class Catalog:
         lm_studio_dirs: Sequence[Path] = (),
     ) -> None:
         self.pulled_as: dict[str, str] = {}
+        self.added: Sequence[Path] = ()
         self._lm_studio_dirs = lm_studio_dirs
         self._has_hub_cache = has_hub_cache
         self._models_dir = models_dir
@@ -104,7 +107,8 @@ class Catalog:
             if copy.place == "fetched":
                 fetched.setdefault(copy.name, copy.path)
         found: dict[str, CatalogEntry] = {}
-        for name, path in [*fetched.items(), *((None, path) for path in self._own)]:
+        own = [*self._own, *filter(os.path.exists, self.added)]
+        for name, path in [*fetched.items(), *((None, path) for path in own)]:
             try:
                 entry = self._entry(name or model_name(path), model_path(path))
             except Exception as error:  # no file, however damaged, may stop the node

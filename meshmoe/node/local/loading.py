@@ -1,9 +1,10 @@
-"""Loads a local model, and runs it with an engine of its own."""
+"""Loads a model that one node runs alone: with the shared model's loader and memory rule, but without a mesh."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -11,45 +12,41 @@ from typing import Any, NamedTuple, Protocol
 import trio
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.core.ids import ExpertId
+from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.embedding import Embedder, memory_needed
-from meshmoe.engine.engine import STATES_MIN, Engine, EngineLimits, open_engine
-from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
-from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.engine.encoder_gpus import encoder_gpus
+from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.runtime.thread import ComputeError
-from meshmoe.model.chat_formats.modelfile import apply_template
+from meshmoe.memory.division import divide_memory, usable_offer
+from meshmoe.memory.lone import resident_bytes, small_cache_bytes, wanted_ram_bytes
+from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.files import open_embedding_model
-from meshmoe.model.hub.local import is_download
-from meshmoe.model.hub.ollama import read_modelfile
-from meshmoe.model.store.expert_store import open_expert_store
-from meshmoe.model.store.forms import Form, form_of, may_write_files
+from meshmoe.model.hub.ollama import Modelfile, read_modelfile
+from meshmoe.model.store.forms import Conditions, may_write_files
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.vision.encoder import unsupported_reason
 from meshmoe.model.vision.mmproj import find_mmproj
-from meshmoe.native.packed_files import PackedFiles
+from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.node.drivers.memory import release_pinned_memory
+from meshmoe.node.engine_plan import EnginePlan, plan_engine
 from meshmoe.node.local.catalog import CatalogEntry
-from meshmoe.node.local.gpus import on_gpus_with_room
-from meshmoe.node.models.modelfile_defaults import defaults_in, pulled_defaults
+from meshmoe.node.measure.warm_up import warm_up
+from meshmoe.node.models.modelfile_defaults import add_modelfile, pulled_defaults
+from meshmoe.node.models.needs import needs_of
 from meshmoe.node.models.removal import mark_in_use, note_custody
-from meshmoe.node.models.source import open_checkpoint
-from meshmoe.node.paths import PACKED
-from meshmoe.node.served_model import ServedModel
+from meshmoe.node.models.source import load_for_node, open_checkpoint
+from meshmoe.node.offers import gpus_of, offer_with
+from meshmoe.node.served_model import ServedModel, fingerprint_of
 from meshmoe.node.serving.requests import Meters, Serving
-from meshmoe.node.serving.vision import VisionService
-from meshmoe.node.settings import NodeSettings, RequestDefaults
-from meshmoe.node.weights.reloader import conditions_of
+from meshmoe.node.settings import NodeSettings
+from meshmoe.node.weights.rechecks import FileChecks
+from meshmoe.node.weights.reloader import Reloader
 
 OVERHEAD_BYTES = 64 << 20
 """Counted for every model beside its weights and KV cache: the tokenizer, activations and a compute thread."""
-
-_KV_TOKENS_MIN = 4096
-"""Idle models are unloaded to give a new one a KV cache of this many tokens, or of its context if that is shorter."""
-
-_KV_TOKENS_WANTED = 32_768
-_KV_SPARE_SHARE = 0.25
-"""A KV cache grows to the model's context or to `_KV_TOKENS_WANTED`, using at most this share of the spare memory."""
 
 
 class ModelCard(NamedTuple):
@@ -78,41 +75,76 @@ def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
         dimensions = len(model.pooling) * int(model.config.hidden_size) if is_plain else 0
         dimensions = min(dimensions, model.dimensions_max or dimensions)
         return ModelCard(str(model.config.model_type), model.tokens_max, None, {}, False, dimensions)
-    source = Checkpoint.open(entry.path, cache_dir=cache_dir)
-    has_vision = False
-    with suppress(CheckpointError):
-        has_vision = find_mmproj(source) is not None or not unsupported_reason(source)
+    return card_of(Checkpoint.open(entry.path, cache_dir=cache_dir), _modelfile_of(entry))
+
+
+def card_of(source: WeightSource, modelfile: Modelfile | None = None, *, has_vision: bool = False) -> ModelCard:
+    """Do what `read_card` does for an opened model. ``has_vision`` is for one whose weights have come from peers."""
+    if isinstance(source, Checkpoint):
+        with suppress(CheckpointError):
+            has_vision = find_mmproj(source) is not None or not unsupported_reason(source)
     tokenizer = load_tokenizer(source.directory)
-    sampling = _apply_modelfile(entry, tokenizer).sampling
+    add_modelfile(modelfile, tokenizer)
+    defaults = pulled_defaults(tokenizer)
+    sampling = {} if defaults is None else defaults.sampling
     return ModelCard(source.family, source.context_length, tokenizer, sampling, has_vision)
 
 
-def _apply_modelfile(entry: CatalogEntry, tokenizer: Any) -> RequestDefaults:
-    """Give one of Ollama's models its chat format, and return its own defaults. Raises `CheckpointError`."""
-    if not entry.is_ollamas:
-        return pulled_defaults(tokenizer) or RequestDefaults()
-    modelfile = read_modelfile(entry.name, entry.path)
-    apply_template(modelfile, tokenizer)
-    return defaults_in(modelfile, tokenizer)
+def _modelfile_of(entry: CatalogEntry) -> Modelfile | None:
+    return read_modelfile(entry.name, entry.path) if entry.is_ollamas else None
 
 
 class Reserve(Protocol):
     """Reserves memory for the model that is being loaded."""
 
-    async def __call__(self, total_bytes: int, /) -> int:
-        """Set the model's reservation, unloading idle models if necessary. Returns the bytes that remain spare.
+    async def __call__(self, total_bytes: int, /, *, least_bytes: int | None = None) -> int:
+        """Set the model's reservation of RAM, unloading other models if necessary.
+
+        If ``total_bytes`` cannot be had, it gets what there is, provided that this is ``least_bytes`` or more.
+
+        Returns:
+            The bytes that remain spare, which is negative if it got less.
 
         Raises:
             CapacityError: It does not fit. The message says how many bytes are missing.
         """
+
+    async def free_vram(self, is_short: Callable[[], bool]) -> None:
+        """Unload idle models from the GPUs for as long as a function, which may block, returns True."""
+
+    def settle(self, total_bytes: int) -> None:
+        """Replace the reservation with what the loaded model takes."""
+
+
+@asynccontextmanager
+async def make_room(settings: NodeSettings, needs: ModelNeeds, reserve: Reserve) -> AsyncIterator[int]:
+    """Free the VRAM that a model can use, and yield the RAM that it then wants. The GPUs stay open meanwhile."""
+    gpus = () if needs.gpus_max == 0 else await trio.to_thread.run_sync(gpus_of, settings)
+    if gpus:
+        await reserve.free_vram(lambda: offer_with(settings, gpus).vram_bytes < resident_bytes(needs))
+    yield await trio.to_thread.run_sync(
+        lambda: wanted_ram_bytes(usable_offer(offer_with(settings, gpus), needs), needs)
+    )
+
+
+def unshared_settings(settings: NodeSettings, family: str | None = None) -> NodeSettings:
+    """Return a node's options as they apply to a model that it runs alone.
+
+    The options that divide the memory with the mesh do not. Nor is a model refused because an option demands a GPU or
+    the native backend for the shared one. An engine launches kernels from its own thread, so it cannot use a GPU that
+    has been opened for another.
+    """
+    device = settings.device if isinstance(settings.device, str) else "cpu"
+    settings = replace(settings, capacity=None, local_memory_bytes=None, peers=(), device=device)
+    if family is None or family in FAMILIES:
+        return replace(settings, decode="auto") if settings.decode == "lean" else settings
+    return replace(settings, decode="auto", kv_cache_type="auto", device="cpu")
 
 
 def open_local_model(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
 ) -> AbstractAsyncContextManager[ServedModel | Embedder]:
     """Load a model of any kind for the duration of the block. ``reserve`` is called before memory is taken.
-
-    The mesh's rounding options do not apply, so every node that has the model gives the same answer.
 
     Raises:
         CapacityError: It does not fit.
@@ -127,7 +159,8 @@ def open_local_model(
 @asynccontextmanager
 async def _open_embedder(entry: CatalogEntry, settings: NodeSettings, reserve: Reserve) -> AsyncIterator[Embedder]:
     await reserve(await trio.to_thread.run_sync(memory_needed, entry.path))
-    embedder = await trio.to_thread.run_sync(Embedder.load, entry.path, settings.threads)
+    threads = max(settings.threads, settings.threads_max)
+    embedder = await trio.to_thread.run_sync(Embedder.load, entry.path, threads, encoder_gpus(settings.device))
     try:
         mark_in_use(entry.path, in_use := _InUse())
         yield embedder
@@ -145,69 +178,88 @@ class _InUse:
 async def _open_generator(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
 ) -> AsyncIterator[ServedModel]:
-    spare_bytes = await reserve(entry.size_bytes + OVERHEAD_BYTES)
-    source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None)
-    # From this note, `meshmoe model rm` learns which packed copy to delete with the model.
-    await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
-    files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
-    place = files if may_write_files(settings.packed_copy, is_from_peers=False) else None
-    load = partial(load_model, source.source, files=place, mtp=settings.drafts.kind in ("auto", "fixed"))
-    model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
-    defaults = await trio.to_thread.run_sync(_apply_modelfile, entry, model.tokenizer)
-    kv_bytes = _kv_cache_bytes(model, spare_bytes)
-    pool = ExpertPool(sum(model.expert_bytes[expert.layer] for expert in model.experts))
-    spare_bytes = await reserve(source.source.trunk_bytes + pool.capacity_bytes + OVERHEAD_BYTES + kv_bytes)
-    limits = EngineLimits(
-        threads=settings.threads, threads_max=settings.threads_max, drafts=settings.drafts, kv_cache_bytes=kv_bytes
-    )
-    async with AsyncExitStack() as stack:
-        placed = await stack.enter_async_context(on_gpus_with_room(model, limits, settings.device, spare_bytes))
-        await trio.to_thread.run_sync(_load_experts, pool, placed, source.source, entry, settings)
-        engine = await stack.enter_async_context(open_engine(placed, pool, limits=limits))
-        nursery = await stack.enter_async_context(trio.open_nursery())
-        vision = VisionService(source.source, model, _never_fetched, None, settings.images_from, settings.image_tokens)
-        serving = Serving(engine, vision)
+    plan = await _load_trunk(entry, settings, reserve)
+    async with open_engine(plan.model, plan.pool, limits=plan.limits) as engine, trio.open_nursery() as nursery:
+        conditions, scores = await plan.start(engine)
+        reserve.settle(await _size_kv_cache(plan, engine, is_limited=settings.local_memory_bytes is not None))
+        await _load_experts(plan, engine, conditions)
+        await warm_up(engine)
+        serving = Serving(engine, plan.vision(_never_fetched))
         serving.meters = meters
-        local = ServedModel(entry.name, engine, serving)
-        local.defaults = defaults
-        nursery.start_soon(_raise_on_failure, engine)
-        nursery.start_soon(vision.run)
+        model = ServedModel(entry.name, engine, serving)
+        model.fingerprint = fingerprint_of(plan.settings)
+        checks = FileChecks(plan.files, plan.pool, None, engine, _raise_damage, _never_fetched)
+        for task in (serving.vision.run, scores.run, checks.run):
+            nursery.start_soon(task)
+        for watch in (_raise_on_failure, release_pinned_memory):
+            nursery.start_soon(watch, engine)
         try:
-            yield local
+            yield model
         finally:
-            local.close()
+            model.close()
         nursery.cancel_scope.cancel()
 
 
-def _load_experts(
-    pool: ExpertPool, model: LoadedModel, source: WeightSource, entry: CatalogEntry, settings: NodeSettings
-) -> None:
-    """Load all experts in the form that they would have in the mesh's model, on a node with the RAM for them."""
-    files = open_expert_store(source, model.files)
-    conditions = conditions_of(
-        model,
-        files,
-        pool.capacity_bytes,
-        can_page=False,
-        packed_copy=settings.packed_copy,
-        is_download=is_download(entry.path),
-    )
-    in_ram = form_of(0, conditions) is Form.RAM
-    if in_ram and files.has_copies() and not files.are_copies_shared():
-        files.drop_copies(model.experts)
-    for expert in model.experts:
-        trio.from_thread.check_cancelled()
-        pool.add(expert, model.load_expert(source, expert, in_ram=in_ram))
+async def _load_trunk(entry: CatalogEntry, node_settings: NodeSettings, reserve: Reserve) -> EnginePlan:
+    """Reserve memory, which needs only the model's headers, and then read it."""
+    opening = partial(Checkpoint.open, entry.path, cache_dir=node_settings.cache_dir)
+    checkpoint = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
+    settings = unshared_settings(node_settings, checkpoint.family)
+    needs = await trio.to_thread.run_sync(needs_of, checkpoint, settings.weights, settings.dtype)
+    has_files = may_write_files(settings.packed_copy, is_from_peers=False) and needs.expert_bytes_max >= SIZE_BYTES_MIN
+    can_page = has_files and node_settings.local_memory_bytes is None
+    async with make_room(settings, needs, reserve) as wanted_bytes:
+        least_bytes = min(wanted_bytes, resident_bytes(needs, can_page=can_page))
+        spare_bytes = await reserve(wanted_bytes + OVERHEAD_BYTES, least_bytes=least_bytes + OVERHEAD_BYTES)
+        source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint)
+        # From this note, `meshmoe model rm` learns which packed copy to delete with the model.
+        await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
+        load = partial(load_for_node, settings, source, needs_gpu=False)
+        model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
+    # It is added afterwards, so that the names of one file share its digest and its packed copy.
+    await trio.to_thread.run_sync(lambda: add_modelfile(_modelfile_of(entry), model.tokenizer))
+    plan = await plan_engine(settings, source, model, wanted_bytes + spare_bytes)
+    if can_page and not plan.maps and spare_bytes < 0:  # the disk has no space for the packed experts
+        await reserve(min(wanted_bytes, resident_bytes(needs)) + OVERHEAD_BYTES)
+    return plan
 
 
-def _kv_cache_bytes(model: LoadedModel, spare_bytes: int) -> int:
-    cache = model.cache
-    context = model.context_length
-    states_bytes = STATES_MIN * cache.fixed_bytes
-    least_bytes = cache.bytes_for(min(2 * context, _KV_TOKENS_MIN)) + states_bytes
-    # No sequence can use the last block.
-    most_bytes = cache.bytes_for(max(context + BLOCK_TOKENS, min(8 * context, _KV_TOKENS_WANTED))) + states_bytes
-    return max(least_bytes, min(most_bytes, int(spare_bytes * _KV_SPARE_SHARE)))
+async def _size_kv_cache(plan: EnginePlan, engine: Engine, *, is_limited: bool) -> int:
+    """Give the KV cache its part of the memory, and return the RAM that the model then takes at most.
+
+    Where experts cannot give way, because they have no files or ``--local-memory`` is a limit, the context does.
+    """
+    needs = plan.needs
+    (own,) = divide_memory(needs, [plan.offer]).nodes
+    is_on_gpu = engine.backend.gpu is not None
+    expert_bytes = min(own.expert_bytes, needs.expert_bytes) if plan.maps and not is_limited else needs.expert_bytes
+    weight_bytes = needs.trunk_bytes + expert_bytes
+    kv_bytes = own.kv_bytes
+    if not is_on_gpu:
+        kv_bytes = min(kv_bytes, max(small_cache_bytes(needs), plan.offer.free_bytes - weight_bytes))
+    if plan.offer.kv_cache_bytes is None:
+        await engine.resize_kv_cache(kv_bytes, own.blocks_bytes if kv_bytes == own.kv_bytes else 0)
+    return OVERHEAD_BYTES + weight_bytes + (0 if is_on_gpu else engine.backend.kv_cache_bytes)
+
+
+async def _load_experts(plan: EnginePlan, engine: Engine, conditions: Conditions) -> None:
+    """Load all experts, each in the form that it would have in the shared model."""
+    model = plan.model
+    loader = Reloader(model, plan.files, plan.pool, conditions, engine.is_computing)
+    loader.plan(model.experts)
+    plan.pool.capacity_bytes = plan.needs.expert_bytes  # those beyond the memory are paged
+    await trio.to_thread.run_sync(loader.announce_copy)
+
+    def load_some(experts: Iterator[ExpertId]) -> None:
+        for expert in experts:
+            trio.from_thread.check_cancelled()
+            plan.pool.add(expert, loader.load(expert))
+
+    remaining = iter(model.experts)
+    async with trio.open_nursery() as nursery:
+        for _ in range(max(plan.settings.threads, plan.settings.threads_max)):
+            nursery.start_soon(trio.to_thread.run_sync, load_some, remaining)
+    await trio.to_thread.run_sync(loader.drop_unused_copies)
 
 
 async def _raise_on_failure(engine: Engine) -> None:
@@ -215,5 +267,10 @@ async def _raise_on_failure(engine: Engine) -> None:
     raise ComputeError(f"its compute thread failed ({type(error).__name__}: {error})")
 
 
-async def _never_fetched(_file: Path) -> None:
-    raise AssertionError("a complete checkpoint has its own vision encoder")
+def _raise_damage(expert: ExpertId) -> None:
+    """End the model, whose next load packs the expert again."""
+    raise CheckpointError(f"the packed copy of its expert {expert} was damaged while in use: try again")
+
+
+async def _never_fetched(*_: object) -> None:
+    raise AssertionError("a complete checkpoint has all of its files")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -18,27 +19,33 @@ from meshmoe.core.units import format_age
 from meshmoe.gossip.messages import LocalModelInfo, LocalModels
 from meshmoe.gossip.store import NodeView
 from meshmoe.gossip.whereabouts import MemberRecord
+from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.description import ModelKind
-from meshmoe.model.hub.names import LIBRARY_HOST, HubName, parse_hub_name
+from meshmoe.model.embedding.files import kind_of
+from meshmoe.model.hub.names import LIBRARY_HOST, HubName, listed, parse_hub_name
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
 from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
-from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card
+from meshmoe.node.local.loading import ModelCard, Reserve, card_of, open_local_model, read_card
+from meshmoe.node.local.memory import ModelMemory, promised_bytes
 from meshmoe.node.local.ranking import Attempt
 from meshmoe.node.local.references import References
 from meshmoe.node.local.residency import Residency
 from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
+from meshmoe.node.local.usage import PATHS_MAX, Usage, read_usage, write_usage
+from meshmoe.node.models.history import ModelHistory
 from meshmoe.node.models.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, not_found
 from meshmoe.node.models.places import listed_library_name
 from meshmoe.node.models.source import ModelSource
-from meshmoe.node.paths import REFERENCES_FILE
-from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, leaving_error, unused_kv_bytes
+from meshmoe.node.paths import REFERENCES_FILE, model_name
+from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, leaving_error, switching_error
 from meshmoe.node.serving.requests import Meters
 from meshmoe.node.serving.waiting import POLL_S, WaitQueue
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status.availability import last_seen, start_advice
 from meshmoe.node.status.schema import LocalModelStatus
 from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.switch.sleeping import SleepDriver
 from meshmoe.node.worker import Worker
 from meshmoe.transport.base import next_beat
 from meshmoe.transport.messages import Patience, RequestHead
@@ -87,20 +94,39 @@ class ModelRegistry:
     Without a ``host`` node, there are no local models.
 
     Attributes:
-        residency: The loaded local models; None until `run` has started.
+        residency: The loaded local models; None without a host.
+        memory: Lets the shared model give way to them, and them to it; None without ``sleep``.
         spreading: Shares bursts with the peers that have the same model; None until `run` has started.
         references: What the names have meant so far.
         forwarding: Exchanges requests with peers; None until `connect` is called.
         handler: Answers the requests that peers forward. The API sets it.
     """
 
-    def __init__(self, mesh: ServedModel, host: Host | None = None, switcher: SwitchDriver | None = None) -> None:
+    def __init__(
+        self,
+        mesh: ServedModel,
+        host: Host | None = None,
+        switcher: SwitchDriver | None = None,
+        sleep: SleepDriver | None = None,
+    ) -> None:
         self.mesh = mesh
         self.host = host
         self._switcher = switcher
         self._queue = WaitQueue()
         self._accepted = 0
+        self._sleep = sleep
+        self._usage = Usage()
+        self._saving = trio.Lock()
         self.residency: Residency | None = None
+        self.memory: ModelMemory | None = None
+        if host is not None:
+            limits = host.settings.local_memory_bytes, host.settings.keep_alive_s
+            self.residency = Residency(self._open, *limits, lambda: promised_bytes(host.worker))
+            self.residency.on_change = self.announce
+            self.residency.queue = self._queue
+        if sleep is not None and self.residency is not None and isinstance(mesh, MeshModel):
+            self.memory = ModelMemory(mesh, sleep, self.residency)
+            sleep.is_forwarding = self._is_forwarding
         self.spreading: Spreading | None = None
         self.references = References()
         self.forwarding: Forwarding | None = None
@@ -121,9 +147,9 @@ class ModelRegistry:
         if settings.local_memory_bytes != 0:
             self._catalog = Catalog.of_node(settings)
         self.references = await trio.to_thread.run_sync(References, settings.state_dir / REFERENCES_FILE)
-        self.residency = Residency(self._open, settings.local_memory_bytes, settings.keep_alive_s, self._promised_bytes)
-        self.residency.on_change = self.announce
-        self.residency.queue = self._queue
+        self._usage = await trio.to_thread.run_sync(read_usage, settings.state_dir)
+        self._catalog.added = self._added_paths()
+        assert self.residency is not None
         async with trio.open_nursery() as nursery:
             await nursery.start(self.residency.run)
             self.spreading = Spreading(self, self._node, nursery)
@@ -147,7 +173,7 @@ class ModelRegistry:
 
     async def refresh(self) -> None:
         """Search the disk for models again, and announce any change."""
-        if self.residency is None:
+        if self.residency is None or self.spreading is None:
             return
         begun = self._scans_begun
         async with self._scanning:
@@ -161,10 +187,64 @@ class ModelRegistry:
         if self._node.network is not None:  # A member that has been listed must be remembered, however soon it fails.
             self._node.network.roster.observe()
 
+    # -- what the user has run ---------------------------------------------------------------------------------------
+
+    async def add(self, path: Path) -> str:
+        """List a model's file or directory from now on, unless it is listed, and return its name.
+
+        Raises:
+            CheckpointError: It is damaged or not supported.
+            RequestError: Another model has its name.
+        """
+        path = await trio.to_thread.run_sync(model_path, path)
+        await self.refresh()
+        if (name := self._name_at(path)) is not None:
+            return name
+        name = await trio.to_thread.run_sync(_checked_name, path, self._node.settings.cache_dir)
+        replaced = self._scanned.get(name)  # of two files with one name, the one that was run last is meant
+        others = [one for one in self._usage.paths if Path(one) not in (path, replaced and replaced.path)]
+        await self._save(msgspec.structs.replace(self._usage, paths=(str(path), *others)[:PATHS_MAX]))
+        await self.refresh()
+        if self._name_at(path) is None or is_among(name, [DEFAULT_NAME, *self.mesh_names()]):
+            raise RequestError(f"another model is already named {name!r}: rename {path}", http_status=409)
+        return name
+
+    def _name_at(self, path: Path) -> str | None:
+        source = self._node.model_source
+        if source is not None and source.path is not None and _is_same_model(path, model_path(source.path)):
+            return self.mesh.model_name
+        return next((name for name, entry in self._own().items() if _is_same_model(entry.path, path)), None)
+
+    def _added_paths(self) -> list[Path]:
+        return [Path(path) for path in self._usage.paths]
+
+    async def note_run(self, name: str) -> None:
+        """Make a model the one that ``default`` means while there is no shared one."""
+        if self.host is not None and name != self._usage.last_name:
+            await self._save(msgspec.structs.replace(self._usage, last_name=name))
+
+    async def adopt_last_shared(self, history: ModelHistory) -> None:
+        """Keep a lone node's last shared model available, and the default, when it starts without one."""
+        last = history.models[-1] if history.models else None
+        if last is not None and last.ollama_name:
+            await self.note_run(last.ollama_name)
+        elif last is not None and last.path:
+            with suppress(MeshmoeError, OSError):
+                await self.note_run(await self.add(Path(last.path)))
+
+    async def _save(self, usage: Usage) -> None:
+        self._usage = usage
+        self._catalog.added = self._added_paths()
+        with trio.CancelScope(shield=True):  # the client of a finished response may already have gone
+            async with self._saving:
+                await trio.to_thread.run_sync(write_usage, self._node.settings.state_dir, self._usage)
+
     # -- names -------------------------------------------------------------------------------------------------------
 
     def mesh_names(self) -> list[str]:
         """Return all names of the mesh's model, including those that it was downloaded under."""
+        if not self.mesh.model_name:
+            return []
         names = [self.mesh.model_name, *self.mesh.model_aliases]
         if (source := self._node.model_source) is None:
             return names
@@ -173,7 +253,9 @@ class ModelRegistry:
         if self._resolved[0] != (path := source.source.origin):
             self._resolved = path, model_path(Path(path))
         names += filter(None, [source.hub_name, cached_repository(Path(path))])
-        return names + [name for name, entry in self._scanned.items() if _is_same_model(entry.path, self._resolved[1])]
+        same = [entry for entry in self._scanned.values() if _is_same_model(entry.path, self._resolved[1])]
+        # Ollama's other names for the file have Modelfiles of their own.
+        return names + [entry.name for entry in same if source.ollama_name in ("", entry.name)]
 
     def listed_name(self, name: str) -> str:
         """Return the short name with which a model was pulled, or else the model's own name."""
@@ -259,11 +341,12 @@ class ModelRegistry:
 
     def _serving_peers(self) -> dict[NodeId, NodeView]:
         views = self._node.network.peers.serving() if self._node.network is not None else {}
-        return {node: view for node, view in views.items() if view.info and view.info.state == "serving"}
+        return {node: view for node, view in views.items() if view.takes_requests}
 
     def must_wait(self, name: str | None) -> bool:
         """Return whether a request should `wait` before `select`. Only loaded local models answer during a switch."""
-        if self._switcher is None or not self._switcher.is_switching:
+        is_regrouping = self._sleep is not None and self._sleep.is_regrouping
+        if not is_regrouping and (self._switcher is None or not self._switcher.is_switching):
             return False
         loaded = filter(self._stays_loaded, self.residency.slots) if self.residency is not None else ()
         return not is_among(name or DEFAULT_NAME, (entry.name for entry in loaded))
@@ -282,13 +365,14 @@ class ModelRegistry:
             MeshmoeError: The node does not know the mesh's model yet, or the node with the model is unavailable.
         """
         name = name or DEFAULT_NAME
+        if self.shares_none and (is_default(name) or is_among(name, self.mesh.model_aliases)):
+            return await self._select_last()
         loaded = self.residency.slots if self.residency is not None else ()
-        if not is_among(name, (entry.name for entry in loaded)):
-            if not is_default(name) and not is_among(name, self.mesh_names()):
-                await self.refresh()
-            if not self.mesh.model_name:
-                self.mesh.require_ready()
+        is_known = is_default(name) or is_among(name, [*self.mesh_names(), *(entry.name for entry in loaded)])
+        if not is_known:
+            await self.refresh()
         if is_default(name):
+            self._require_known_mesh()
             return Selection(self.mesh.model_name)
         own = self._own()
         theirs = self._of_peers()
@@ -298,6 +382,8 @@ class ModelRegistry:
         if (before := self.references.full_name(name)) is not None and any(before in group for group in groups):
             groups[2] = {before}.intersection(groups[2])
         match = best_match(name, groups) or self._match_former(name, groups)
+        if match is None or match[0] == 2:
+            self._require_known_mesh()
         if match is None:
             raise not_found(name, self.mesh.model_name, {*own, *theirs, *away})
         group, found = match
@@ -311,6 +397,32 @@ class ModelRegistry:
         kind = holders[0][1].kind if entry is None else entry.kind
         return Selection(found, kind, entry, [node for node, model in holders if model.kind == kind])
 
+    @property
+    def shares_none(self) -> bool:
+        """Whether the node has started, and its mesh shares no model."""
+        return self._node.phase == "idle"
+
+    def _require_known_mesh(self) -> None:
+        """Raise `MeshmoeError` while a name may yet turn out to be that of the shared model."""
+        if not self.mesh.model_name and not self.shares_none:
+            self.mesh.require_ready()
+
+    @property
+    def default_name(self) -> str:
+        """The model that ``default`` means: the shared one, or else the last one that was run. It may be empty."""
+        return self._usage.last_name if self.shares_none else self.mesh.model_name
+
+    async def _select_last(self) -> Selection:
+        if self._usage.last_name:
+            with suppress(RequestError):
+                return await self.select(self._usage.last_name)
+        await self.refresh()
+        names = self.names_of("generate")
+        why = f"{self._usage.last_name} is gone" if self._usage.last_name else "none has been run yet"
+        advice = f"name one of {listed(names)}" if names else "download one with `meshmoe pull NAME`"
+        what = f"there is no default model, because {why}: {advice}"
+        raise RequestError(what, param="model", code="model_not_found", http_status=404)
+
     def _match_former(self, name: str, groups: Sequence[Collection[str]]) -> tuple[int, str] | None:
         """Find an earlier model of the mesh among the local ones, where it has its name on the hub.
 
@@ -323,6 +435,8 @@ class ModelRegistry:
                     continue
                 if known.ref.hub_name and (match := best_match(known.ref.hub_name, groups)) is not None:
                     return match
+                if not self.mesh.model_name:
+                    return None
                 raise RequestError(
                     f"the mesh serves {self.mesh.model_name!r} now, not {known.ref.name!r}: ask for {DEFAULT_NAME!r} "
                     "to follow every switch, switch with `meshmoe model use NAME`, or serve both by restarting with "
@@ -332,6 +446,12 @@ class ModelRegistry:
                     http_status=404,
                 )
         return None
+
+    async def own_entry(self, name: str) -> CatalogEntry | None:
+        """Return the files of this node's local model that generates text and has exactly this name."""
+        await self.refresh()
+        entry = self._own().get(name)
+        return entry if entry is not None and entry.kind == "generate" else None
 
     def select_own(self, name: str) -> Selection:
         """Find the local model that a peer has forwarded a request for, by the name that this node announced.
@@ -366,7 +486,7 @@ class ModelRegistry:
     ) -> AsyncIterator[Any]:
         """Hold a model of this node for the duration of the block, loading it if necessary.
 
-        A local model then stays loaded for ``keep_alive_s``. None keeps the previous time. An ``attempt`` sets the
+        It then stays loaded for ``keep_alive_s`` at least. None keeps the previous time. An ``attempt`` sets the
         terms, without which the request waits for memory.
 
         Yields:
@@ -376,14 +496,16 @@ class ModelRegistry:
             MeshmoeError: It does not fit or cannot be loaded, does not meet the terms, or the node is starting.
         """
         if selection.is_mesh_model:
-            with nullcontext(self.mesh) if self.host is None else self.host.pinned() as pinned:
-                if isinstance(pinned, PinnedModel):
-                    pinned.admit()
-                yield pinned
+            async with nullcontext() if self._sleep is None else self._sleep.hold(self._queue, keep_alive_s):
+                if selection.name != self.mesh.model_name:  # the mesh has switched while the request waited
+                    raise switching_error()
+                with nullcontext(self.mesh) if self.host is None else self.host.pinned() as pinned:
+                    if isinstance(pinned, PinnedModel):
+                        pinned.admit()
+                    yield pinned
             return
         assert selection.entry is not None
-        # Until the mesh's model is loaded, it is not known how much memory that leaves.
-        if self.residency is None or (self._node.worker is None and not self._stays_loaded(selection.entry)):
+        if self.residency is None or self.spreading is None:
             raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
         attempt = attempt or Attempt(self._node.settings.node)
         may_load = attempt.patience is not Patience.LOADED
@@ -402,6 +524,33 @@ class ModelRegistry:
             )
         async with holding as model:
             yield model
+
+    def delays(self, selection: Selection) -> bool:
+        """Return whether `use` would make a request wait for a model of this node to load."""
+        if selection.entry is not None:
+            return self.residency is not None and self.residency.delays(selection.entry)
+        return selection.is_mesh_model and self._sleep is not None and self._sleep.delays
+
+    @property
+    def shared_expires_s(self) -> int | None:
+        """The Unix time at which this node lets the idle shared model sleep; None for never."""
+        return None if self._sleep is None else self._sleep.expires_s
+
+    async def unload(self, selection: Selection) -> None:
+        """Unload a model of this node as soon as it is idle, unless it is the shared one and must stay loaded."""
+        if selection.is_mesh_model and self._sleep is not None:
+            await self._sleep.unload()
+        elif self.residency is not None:
+            await self.residency.unload(selection.name)
+
+    async def card_of(self, selection: Selection) -> ModelCard:
+        """Describe a model of this node without loading it. Raises `MeshmoeError`."""
+        if selection.entry is not None:
+            return await self.read_card(selection.entry)
+        if (source := self._node.model_source) is None:
+            raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
+        read = partial(card_of, source.source, has_vision=bool(source.encoder_digest))
+        return await trio.to_thread.run_sync(read, limiter=self._reading, abandon_on_cancel=True)
 
     async def read_card(self, entry: CatalogEntry) -> ModelCard:
         """Describe a local model without loading it. Raises `CheckpointError`."""
@@ -423,10 +572,11 @@ class ModelRegistry:
     def _open(self, entry: CatalogEntry, reserve: Reserve, meters: Meters) -> Any:
         return open_local_model(entry, self._node.settings, reserve, meters)
 
-    def _promised_bytes(self) -> int:
-        """Return the memory that the mesh's model may still take: for more experts, and for its KV cache."""
-        worker = self._node.worker
-        return 0 if worker is None else worker.pool.free_bytes + unused_kv_bytes(worker.engine)
+    def _is_forwarding(self) -> bool:
+        """Return whether a response to a peer may have begun. One that has not is sent again after a reconnection."""
+        if self.forwarding is None or self.forwarding.is_idle or self.residency is None:
+            return False
+        return any(slot.users and slot.state == "loaded" for slot in self.residency.slots.values())
 
     async def _serve_peer(self, head: RequestHead, body: bytes, write: Write) -> None:
         if head.path == PRELOAD_PATH:
@@ -480,6 +630,13 @@ async def _cancel_for_lost_peers(network: Network, forwarding: Forwarding) -> No
         for node, _ in before - runs:
             forwarding.drop_requests_of(node)
         await network.gossip.changes.wait()
+
+
+def _checked_name(path: Path, cache_dir: Path) -> str:
+    """Return the name under which a path is listed. Raises `CheckpointError` if there is no model. Blocks."""
+    if not path.exists() or kind_of(path) == "generate":
+        Checkpoint.open(path, cache_dir=cache_dir)
+    return model_name(path)
 
 
 def _status_of(node: NodeId, model: LocalModelInfo) -> LocalModelStatus:

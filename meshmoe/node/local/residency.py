@@ -1,8 +1,11 @@
-"""Loads local models on first use, and unloads them when they are idle or their memory is needed.
+"""Loads models on first use, and unloads them when they are idle or their memory is needed.
 
 Each loaded model lives in a task of its own, so a request that is cancelled does not interrupt a load that others wait
 for, and an error ends that model and nothing else. Models load one at a time. A model in use is never unloaded:
 one that needs its memory waits, and further requests to the model in use queue up behind that one.
+
+The shared model takes its memory by the same rule. It gives way after the other idle ones, because all nodes must then
+let it sleep, and never if it has to stay loaded.
 
 Up to 256 requests wait, for up to 5 minutes including the load; beyond that they get a 503. A request that has waited
 is served even if the model's queue is full. A model that cannot fit gets a 503 at once that says how many bytes are
@@ -23,7 +26,8 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate
-from typing import Any, Literal
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
 
 import trio
 
@@ -47,6 +51,24 @@ Opener = Callable[[CatalogEntry, Reserve, Meters], AbstractAsyncContextManager[A
 
 class MemoryInUseError(CapacityError):
     """A model would fit, but models in use hold the memory, and its requests may not wait."""
+
+
+class SharedPart(NamedTuple):
+    """The memory that the shared model would free on this node by sleeping.
+
+    Attributes:
+        name: Its name.
+        ram_bytes: The RAM that it has taken, or has been promised.
+        vram_bytes: Its memory on GPUs.
+        is_in_use: Whether this node has requests for it.
+        is_unloading: Whether the memory is about to be free.
+    """
+
+    name: str
+    ram_bytes: int
+    vram_bytes: int
+    is_in_use: bool
+    is_unloading: bool = False
 
 
 @dataclass(eq=False)
@@ -85,7 +107,7 @@ class _Slot:
 
 
 class Residency:
-    """The loaded local models of a node.
+    """The models that a node has loaded to run alone, and the memory that they share with the mesh's.
 
     Args:
         opener: Loads a model.
@@ -100,6 +122,8 @@ class Residency:
         on_change: Called when a model has been loaded or unloaded.
         on_use: Called when a request begins or ends to use one.
         queue: The requests that wait for a model.
+        shared: Returns the shared model's memory; None if it is not loaded, or may not sleep.
+        want_shared_memory: Has it sleep once it is idle. It is called repeatedly until then.
     """
 
     def __init__(
@@ -115,6 +139,9 @@ class Residency:
         self.on_change: Callable[[], None] = lambda: None
         self.on_use: Callable[[], None] = lambda: None
         self.queue = WaitQueue()
+        self.shared: Callable[[], SharedPart | None] = lambda: None
+        self.want_shared_memory: Callable[[], None] = lambda: None
+        self._shared_slot: _Slot | None = None
         self._loading = trio.Lock()
         self._nursery: trio.Nursery | None = None
 
@@ -176,7 +203,7 @@ class Residency:
     def _is_closing(self, entry: CatalogEntry) -> bool:
         """Return whether a model takes no further requests until it has been unloaded."""
         slot = self.slots.get(entry)
-        is_awaited = any(slot in other.waits_for for other in self.slots.values())
+        is_awaited = any(slot in other.waits_for for other in filter(None, (*self.slots.values(), self._shared_slot)))
         return slot is not None and (is_awaited or slot.state == "unloading" or slot.life.cancel_called)
 
     async def unload(self, name: str) -> bool:
@@ -234,7 +261,7 @@ class Residency:
         async with AsyncExitStack() as stack:
             async with self._loading:
                 began_s = trio.current_time()
-                opened = self._opener(slot.entry, partial(self._reserve, slot), self.meters[name])
+                opened = self._opener(slot.entry, _Reservation(self, slot), self.meters[name])
                 slot.model = await stack.enter_async_context(opened)
             logger.info("loaded %s in %.1f s (%s)", name, trio.current_time() - began_s, format_size(slot.memory_bytes))
             self.counts[name]["loads"] += 1
@@ -250,34 +277,99 @@ class Residency:
                 slot.model = None
         logger.info("unloaded %s", name)
 
-    async def _reserve(self, slot: _Slot, total_bytes: int) -> int:
+    @asynccontextmanager
+    async def loading_shared(self, name: str) -> AsyncIterator[Reserve]:
+        """Give the shared model its turn to load, for the duration of the block."""
+        slot = _Slot(CatalogEntry(name, Path(), "generate", 0, 0, ""), math.inf, users=1, may_wait=True)
+        async with self._loading:
+            self._shared_slot = slot
+            try:
+                yield _Reservation(self, slot)
+            finally:
+                self._shared_slot = None
+
+    @property
+    def taken_bytes(self) -> int:
+        """The RAM that the loaded models have taken from the operating system."""
+        loaded = (slot for slot in self.slots.values() if slot.state == "loaded")
+        return sum(max(0, slot.memory_bytes - getattr(slot.model, "unused_bytes", 0)) for slot in loaded)
+
+    @property
+    def vram_bytes(self) -> int:
+        """The memory that they take on GPUs."""
+        return sum(map(_vram_bytes, self.slots.values()))
+
+    def reachable_bytes(self) -> int:
+        """Return the RAM that a model could get if all others that may give way did."""
+        slots = [slot for slot in self.slots.values() if slot.state != "loading"]
+        spare_bytes, _ = self._spare_bytes(slots, 0, 0)
+        return spare_bytes + sum(slot.memory_bytes for slot in slots) + self._shared_part().ram_bytes
+
+    def _shared_part(self) -> SharedPart:
+        """Return what the shared model can give up. With a budget, its RAM is no concern of the other models."""
+        part = self.shared() or SharedPart("", 0, 0, is_in_use=False)
+        return part if self._budget_bytes is None else part._replace(ram_bytes=0)
+
+    async def _reserve(self, slot: _Slot, total_bytes: int, least_bytes: int) -> int:
         """Implement `Reserve`. Nothing is unloaded for a model that would not fit anyway."""
         while True:
             others = [other for other in self.slots.values() if other is not slot]
             spare_bytes, advice = self._spare_bytes(others, total_bytes, total_bytes - slot.memory_bytes)
-            if spare_bytes >= 0:
-                slot.memory_bytes = total_bytes
-                slot.waits_for = ()
-                return spare_bytes
             idle = [other for other in others if other.state != "loading" and not other.users]
-            missing_bytes = -spare_bytes - sum(other.memory_bytes for other in idle)
-            if missing_bytes > 0:
-                in_use = [other for other in others if other.users and other.memory_bytes]
-                enough = _enough_of(in_use, missing_bytes)
-                slot.waits_for = enough if slot.may_wait and slot.users else ()
-                if slot.waits_for:
-                    await trio.sleep(POLL_S)
-                    continue
-                busy = ", ".join(other.entry.name for other in in_use)
-                kind = MemoryInUseError if enough else CapacityError
-                raise kind(
-                    f"{slot.entry.name} needs at least {format_size(total_bytes)} of memory, of which "
+            in_use = [other for other in others if other.users and other.memory_bytes]
+            shared = self._shared_part()
+            busy_shared_bytes = shared.ram_bytes if shared.is_in_use else 0
+            busy_bytes = busy_shared_bytes + sum(other.memory_bytes for other in in_use)
+            idle_bytes = shared.ram_bytes - busy_shared_bytes + sum(other.memory_bytes for other in idle)
+            missing_bytes = -spare_bytes - idle_bytes
+            is_too_large = missing_bytes > busy_bytes
+            if is_too_large and slot.may_wait:  # A request that may not wait has another copy to try.
+                missing_bytes -= total_bytes - least_bytes
+            slot.waits_for = ()
+            if missing_bytes > 0 and missing_bytes <= busy_bytes and slot.may_wait and slot.users:
+                slot.waits_for = _enough_of(in_use, missing_bytes)
+                if not slot.waits_for:
+                    slot.waits_for = in_use if missing_bytes > busy_shared_bytes else ()
+                    self.want_shared_memory()
+                await trio.sleep(POLL_S)
+            elif missing_bytes > 0:
+                needed_bytes = least_bytes if is_too_large and slot.may_wait else total_bytes
+                could_run = missing_bytes - busy_bytes <= needed_bytes - least_bytes
+                busy = [other.entry.name for other in in_use] + [shared.name] * bool(busy_shared_bytes)
+                raise (MemoryInUseError if could_run else CapacityError)(
+                    f"{slot.entry.name} needs at least {format_size(needed_bytes)} of memory, of which "
                     f"{format_size(missing_bytes)} ({missing_bytes} bytes) are missing: {advice}"
-                    + (f", or wait for the requests to {busy} to finish" if busy else "")
+                    + (f", or wait for the requests to {', '.join(busy)} to finish" if busy else "")
                 )
+            elif spare_bytes >= 0 or not await self._unload_one(slot, idle, shared if shared.ram_bytes else None):
+                if spare_bytes + total_bytes < least_bytes:
+                    raise MemoryInUseError(f"{slot.entry.name} needs the memory of {shared.name}: try again")
+                slot.memory_bytes = total_bytes + min(0, spare_bytes)
+                return spare_bytes
+
+    async def _free_vram(self, slot: _Slot, is_short: Callable[[], bool]) -> None:
+        """Implement `Reserve.free_vram`. A model in use keeps its GPU, because the new one can do with the CPU."""
+        while True:
+            idle = [other for other in self.slots.values() if not other.users and _vram_bytes(other)]
+            shared = self._shared_part()
+            if not (idle or shared.vram_bytes) or not await trio.to_thread.run_sync(is_short):
+                return
+            idle = [other for other in idle if not other.users]
+            if not await self._unload_one(slot, idle, shared if shared.vram_bytes else None):
+                return
+
+    async def _unload_one(self, slot: _Slot, idle: list[_Slot], shared: SharedPart | None) -> bool:
+        """Unload the idle model that was used longest ago, or else go on to let the shared one sleep, if possible."""
+        if idle:
             oldest = min(idle, key=lambda other: (other.state != "unloading", other.used_s))
             oldest.life.cancel()
             await oldest.gone.wait()
+            return True
+        if shared is None or shared.is_in_use or not (slot.users or shared.is_unloading):
+            return False
+        self.want_shared_memory()
+        await trio.sleep(POLL_S)
+        return True
 
     def _spare_bytes(self, others: list[_Slot], total_bytes: int, more_bytes: int) -> tuple[int, str]:
         """Return the memory that a reservation would leave, which may be negative, and how to get more."""
@@ -288,6 +380,28 @@ class Residency:
             return free_bytes - self._promised_bytes(), advice
         left_bytes = self._budget_bytes - total_bytes - sum(other.memory_bytes for other in others)
         return min((free_bytes, "free some memory"), (left_bytes, "raise --local-memory"))
+
+
+class _Reservation:
+    """The `Reserve` of one model."""
+
+    def __init__(self, residency: Residency, slot: _Slot) -> None:
+        self._residency = residency
+        self._slot = slot
+
+    async def __call__(self, total_bytes: int, /, *, least_bytes: int | None = None) -> int:
+        least_bytes = total_bytes if least_bytes is None else least_bytes
+        return await self._residency._reserve(self._slot, total_bytes, least_bytes)
+
+    async def free_vram(self, is_short: Callable[[], bool]) -> None:
+        await self._residency._free_vram(self._slot, is_short)
+
+    def settle(self, total_bytes: int) -> None:
+        self._slot.memory_bytes = total_bytes
+
+
+def _vram_bytes(slot: _Slot) -> int:
+    return getattr(slot.model, "vram_bytes", 0)
 
 
 def _enough_of(slots: list[_Slot], wanted_bytes: int) -> list[_Slot]:

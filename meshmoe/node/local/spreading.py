@@ -345,7 +345,7 @@ class Spreading:
     async def preload(self, entry: CatalogEntry) -> None:
         """Load a model for a peer's burst, unless models in use hold the memory. Raises `MeshmoeError`."""
         residency = self._registry.residency
-        if residency is not None and self._host.phase == "serving":
+        if residency is not None and self._host.phase != "leaving":
             async with residency.use(entry, may_wait=False):
                 pass
 
@@ -420,7 +420,7 @@ class Spreading:
         return {
             peer: info
             for peer, view in views.items()
-            if view.info and view.info.state == "serving"
+            if view.takes_requests
             for info in view.models
             if info.name == name
         }

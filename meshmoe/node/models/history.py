@@ -32,10 +32,14 @@ def absolute_path(text: str) -> Path | None:
 
 
 class KnownModel(msgspec.Struct, frozen=True):
-    """A model that this node has served or prepared for. ``path`` is empty if its weights came from peers."""
+    """A model that this node has served or prepared for. ``path`` is empty if its weights came from peers.
+
+    ``ollama_name`` is the name in Ollama's store whose Modelfile is part of the model, if any.
+    """
 
     ref: ModelRef
     path: str = ""
+    ollama_name: str = ""
 
     def has_files(self) -> bool:
         """Return whether there is still a model at its path."""
@@ -72,11 +76,15 @@ class Choice(msgspec.Struct, frozen=True):
 
 
 class ModelHistory(msgspec.Struct, frozen=True):
-    """The file's contents. ``models`` has the most recently used model last."""
+    """The file's contents. ``models`` has the most recently used model last.
+
+    ``shares_none`` is whether the node last ran without a shared model, whatever its custody file says.
+    """
 
     ledger: Ledger = Ledger()
     models: tuple[KnownModel, ...] = ()
     choice: Choice | None = None
+    shares_none: bool = False
 
     def with_choice_restored(self) -> ModelHistory:
         """Return the history with the ledger that the node had before it served a replacement, if it has done so."""
@@ -97,11 +105,13 @@ class ModelHistory(msgspec.Struct, frozen=True):
         """Return the most recent model that a user's text names; see `KnownModel.is_called`."""
         return next((known for known in reversed(self.models) if known.is_called(text)), None)
 
-    def with_model(self, ref: ModelRef, path: Path | None = None) -> ModelHistory:
+    def with_model(self, ref: ModelRef, path: Path | None = None, ollama_name: str = "") -> ModelHistory:
         """Return the history with this model as the most recent one. A path or hub name that was known is kept."""
         before = self.of_digest(ref.digest) or KnownModel(ref)
         ref = msgspec.structs.replace(ref, hub_name=ref.hub_name or before.ref.hub_name)
-        known = KnownModel(ref, str(model_path(path)) if path is not None else before.path)
+        known = msgspec.structs.replace(before, ref=ref)
+        if path is not None:
+            known = KnownModel(ref, str(model_path(path)), ollama_name)
         others = [other for other in self.models if other.ref.digest != ref.digest]
         return msgspec.structs.replace(self, models=(*others, known)[-_MODELS_MAX:])
 

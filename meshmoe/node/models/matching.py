@@ -19,7 +19,7 @@ from meshmoe.model.hub.ollama import is_registry_off
 from meshmoe.node.models.recommended import RecommendedModel, full_name, recommended_model
 
 DEFAULT_NAME = "default"
-"""Always means the mesh's model, as does an empty name."""
+"""Means the shared model, or else the one that was last run. So does an empty name."""
 
 NAME_CHARS_MAX = 200
 
@@ -124,14 +124,16 @@ def _may_be(model: RecommendedModel, name: str) -> bool:
 
 def not_found(asked: str, mesh_name: str, others: Collection[str] = ()) -> RequestError:
     """Build the error for a name that matches no model."""
-    also = f", and its nodes have {listed(others)}" if others else ""
-    advice = "download another with `meshmoe model fetch OWNER/NAME`"
+    known = f"this mesh serves {mesh_name!r}" + (f", and its nodes have {listed(others)}" if others else "")
+    if not mesh_name:
+        known = f"the models are {listed(others)}" if others else "there is no model yet"
+    advice = f"download {'another' if mesh_name or others else 'one'} with `meshmoe model fetch OWNER/NAME`"
     if library_name(asked) is not None and not is_registry_off():
         advice += f", or one of Ollama's library with `meshmoe pull {asked.strip()}`"
     if (model := recommended_model(asked)) is not None:
         advice = f"download it ({model.download}) with `meshmoe pull {model.name}`"
     return RequestError(
-        f"the model {asked[:NAME_CHARS_MAX]!r} does not exist here: this mesh serves {mesh_name!r}{also}; {advice}",
+        f"the model {asked[:NAME_CHARS_MAX]!r} does not exist here: {known}; {advice}",
         param="model",
         code="model_not_found",
         http_status=404,

@@ -33,8 +33,10 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
 from meshmoe.model.tokenizer import template_problem
 from meshmoe.model.vision.encoder_unit import ENCODER, expect_digest, expected_digest
+from meshmoe.native.gpu import GpuError
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.cluster.network import Network
+from meshmoe.node.models.modelfile_defaults import modelfile_named
 from meshmoe.node.models.needs import DTYPES as DTYPES  # released under this module
 from meshmoe.node.models.needs import needs_of
 from meshmoe.node.models.removal import mark_in_use
@@ -69,6 +71,8 @@ class ModelSource:
         path: The path that a user gave for the model; None if its weights came from peers.
         hub_name: Its name on a hub without a commit, where ``origin`` is empty because nothing may be downloaded.
         share: After a switch, the experts that this node has prepared to hold, unless it can hold all of them.
+        planned: After a sleep, the experts that this node held before it.
+        ollama_name: The name in Ollama's store whose Modelfile is part of it; empty if there is none.
     """
 
     source: WeightSource
@@ -80,6 +84,8 @@ class ModelSource:
     path: Path | None = None
     hub_name: str = ""
     share: tuple[ExpertId, ...] = ()
+    planned: tuple[ExpertId, ...] = ()
+    ollama_name: str = ""
 
     @property
     def store(self) -> PartialStore | None:
@@ -95,18 +101,25 @@ class ModelSource:
 
 
 async def open_checkpoint(
-    directory: Path, cache_dir: Path, progress: Progress, settings: NodeSettings | None = None
+    directory: Path,
+    cache_dir: Path,
+    progress: Progress,
+    settings: NodeSettings | None = None,
+    *,
+    checkpoint: Checkpoint | None = None,
 ) -> ModelSource:
     """Open a checkpoint and compute its digests, or load them from the cache.
 
     With a node's ``settings``, its memory is checked first, because hashing a large model takes many minutes.
+    ``checkpoint`` is the directory's, if the caller has read its headers already.
 
     Raises:
         CapacityError: The trunk can neither be mapped nor fit in this machine's memory.
         CheckpointError: It is not usable. The message gives the reason.
     """
     with start_phase("headers"):
-        checkpoint = await trio.to_thread.run_sync(partial(Checkpoint.open, directory, cache_dir=cache_dir))
+        opening = partial(Checkpoint.open, directory, cache_dir=cache_dir)
+        checkpoint = checkpoint or await trio.to_thread.run_sync(opening)
     if settings is not None:
         await trio.to_thread.run_sync(_check_memory, settings, checkpoint)
     await trio.to_thread.run_sync(mark_in_use, directory, checkpoint)
@@ -156,9 +169,12 @@ def _must_map_trunk(settings: NodeSettings, needs: ModelNeeds) -> bool:
 
 
 async def open_model(
-    directory: Path, cache_dir: Path, progress: Progress, settings: NodeSettings | None = None
+    directory: Path, cache_dir: Path, progress: Progress, settings: NodeSettings | None = None, *, asked: str = ""
 ) -> ModelSource:
     """Open the model that the user named: a complete checkpoint, or a store with part of one.
+
+    ``asked`` is the user's name for it. In Ollama's store, several names share a file, each with its own Modelfile.
+    That becomes part of the model, so that peers receive it.
 
     Raises:
         CapacityError: See `open_checkpoint`.
@@ -166,7 +182,13 @@ async def open_model(
     """
     if await trio.to_thread.run_sync(is_store, directory):
         return await _open_store(directory)
-    return await open_checkpoint(directory, cache_dir, progress, settings)
+    modelfile = await trio.to_thread.run_sync(modelfile_named, asked, directory)
+    if modelfile is None:
+        return await open_checkpoint(directory, cache_dir, progress, settings)
+    opening = partial(Checkpoint.open, directory, cache_dir=cache_dir, modelfile=modelfile)
+    checkpoint = await trio.to_thread.run_sync(opening)
+    source = await open_checkpoint(directory, cache_dir, progress, settings, checkpoint=checkpoint)
+    return replace(source, name=modelfile.name, ollama_name=modelfile.name)
 
 
 async def _open_store(directory: Path) -> ModelSource:
@@ -193,8 +215,13 @@ async def _stored_model(store: PartialStore, name: str, path: Path | None = None
     return ModelSource(store, store.manifest, name, whole=whole, encoder_digest=encoder, path=path)
 
 
-def load_for_node(settings: NodeSettings, source: ModelSource, *, trial: bool = False) -> LoadedModel:
-    """Load a model's trunk with a node's options. A ``trial`` uses neither a GPU nor the disk. Blocks.
+def load_for_node(
+    settings: NodeSettings, source: ModelSource, *, trial: bool = False, needs_gpu: bool = True
+) -> LoadedModel:
+    """Load the trunk of any model that generates text, with a node's options. Blocks.
+
+    A ``trial`` uses neither a GPU nor the disk. Without ``needs_gpu``, the CPU computes a model that the GPU of
+    ``--device`` cannot.
 
     Raises:
         MeshmoeError: See `load_model`.
@@ -202,17 +229,25 @@ def load_for_node(settings: NodeSettings, source: ModelSource, *, trial: bool = 
     files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
     has_files = not trial and may_write_files(settings.packed_copy, is_from_peers=source.store is not None)
     needs = _require_trunk(settings, source.source, has_files=has_files)
-    model = load_model(
+    load = partial(
+        load_model,
         source.source,
         None if settings.dtype == "auto" else DTYPES[settings.dtype],
         settings.decode,
-        "cpu" if trial else settings.device,
-        settings.weights,
-        files if has_files else None,
-        not trial and settings.drafts.kind in ("auto", "fixed"),
-        settings.kv_cache_type,
+        weights=settings.weights,
+        files=files if has_files else None,
+        mtp=not trial and settings.drafts.kind in ("auto", "fixed"),
+        kv_cache_type=settings.kv_cache_type,
         map_trunk=_must_map_trunk(settings, needs),
     )
+    try:
+        model = load(device="cpu" if trial else settings.device)
+    except GpuError as error:
+        if needs_gpu:
+            raise
+        logger.warning("%s: %s is computed on the CPU", error, source.name)
+        model = load(device="cpu")
+    model = model if needs_gpu else replace(model, gpu_wanted=False)
     if model.maps_trunk:
         logger.info("only the layers that this node computes take RAM: the trunk is in %s", settings.cache_dir / PACKED)
     if not trial and (problem := template_problem(model.tokenizer)):

@@ -1,4 +1,4 @@
-"""Carries out model switches on a node. `meshmoe.switching` has the protocol.
+"""Carries out model switches on a node. `meshmoe.switching` has the protocol, and `sleeping` drives that of sleep.
 
 The stages, which the command and the status show:
 
@@ -22,8 +22,6 @@ Limits:
 
 - A node needs disk space for its share of both models.
 - The memory check is an estimate. What it misses ends in a revert.
-- Loaded local models are not unloaded for a switch, so their memory does not count toward a node's default capacity.
-  Unload them first if the new model needs it.
 - A node's request counters start again at zero.
 - A model may have at most 40,000 experts.
 """

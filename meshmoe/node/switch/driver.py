@@ -27,6 +27,7 @@ from meshmoe.core.errors import (
     RequestError,
 )
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.models.finding import candidates_for
@@ -60,7 +61,7 @@ from meshmoe.switching.machine import (
     SwitchMachine,
     Wake,
 )
-from meshmoe.switching.records import EXPERTS_MAX, Ledger, ModelRef, Switch, SwitchId
+from meshmoe.switching.records import EXPERTS_MAX, NO_MODEL, Ledger, ModelRef, Switch, SwitchId
 
 logger = logging.getLogger(__name__)
 
@@ -86,6 +87,7 @@ class SwitchDriver:
     Attributes:
         machine: The state machine that makes the decisions.
         gate: Counts the running requests, and stops new ones before a run ends.
+        offer: Returns the memory that the node would have for another model; None to ask its worker.
     """
 
     def __init__(self, settings: NodeSettings, restart: Callable[[], None], host: MeshModel | None = None) -> None:
@@ -101,6 +103,7 @@ class SwitchDriver:
         self._has_file = (settings.state_dir / HISTORY_FILE).exists()
         self.machine = SwitchMachine(DEFAULT, settings.node, self._history.ledger)
         self.gate = RequestGate()
+        self.offer: Callable[[], MemoryOffer | None] = lambda: None
         self._assignment = _Assignment(None)
         self._candidates: dict[str, Candidate] = {}
         """The models that are kept open for a switch, by digest."""
@@ -180,6 +183,8 @@ class SwitchDriver:
             return
         self.keep_choice(None)
         for ref in (switch.previous, switch.model):
+            if ref == NO_MODEL:
+                continue
             known = self._history.of_digest(ref.digest)
             if known is None or (ref.hub_name and not known.ref.hub_name):
                 self._history = self._history.with_model(ref)
@@ -234,11 +239,11 @@ class SwitchDriver:
         return Coverage((len(lacking), fetched_bytes, worker.pool.used_bytes), complete, obstacle)
 
     async def save(self, *, even_if_unchanged: bool = False) -> None:
-        """Write the history if it has changed. There is no file until there is a switch or a model's path in it."""
+        """Write the history if it has changed. A node that has only served the bundled model has no file."""
         async with self._writing:
             history = self.history
             has_paths = any(known.path not in ("", str(bundled_model_dir())) for known in history.models)
-            is_wanted = self._has_file or has_paths or history.ledger.latest is not None
+            is_wanted = self._has_file or has_paths or history.shares_none or history.ledger.latest is not None
             if not is_wanted or (history == self._written and not even_if_unchanged):
                 return
             try:
@@ -270,7 +275,8 @@ class SwitchDriver:
         """Return why the node does not serve the model that the user chose, or nothing."""
         choice = self._history.choice
         source = self._host.model_source
-        if choice is None or source is None or source.manifest.model_digest == choice.model.digest:
+        digest = NO_MODEL.digest if self._host.phase == "idle" else source and source.manifest.model_digest
+        if choice is None or digest in (None, choice.model.digest):
             return ""
         return (
             f"the files of {choice.model.name} were missing or damaged at the start: restart the node when they are "
@@ -303,12 +309,14 @@ class SwitchDriver:
                     self.receive(view.ledger)
             await network.gossip.changes.wait()
 
-    async def serve(self, network: Network, server: UnitServer, source: ModelSource) -> None:
-        """Prepare for each proposal while a run has this model, until cancelled."""
+    async def serve(self, network: Network, server: UnitServer, source: ModelSource | None) -> None:
+        """Prepare for each proposal while a run has this model, or none, until cancelled."""
         if self._owns_host:
             self._host.model_source = source
         self._candidates.clear()
-        self.feed(ModelChosen(source.manifest.model_digest))
+        self._history = msgspec.structs.replace(self._history, shares_none=source is None)
+        self._changed.set()
+        self.feed(ModelChosen(NO_MODEL.digest if source is None else source.manifest.model_digest))
         while True:
             switch = self._assignment.switch
             leftover = None
@@ -322,11 +330,13 @@ class SwitchDriver:
                 if leftover is not None:
                     await trio.to_thread.run_sync(partial(shutil.rmtree, leftover, ignore_errors=True))
 
-    async def _prepare(self, network: Network, server: UnitServer, switch: Switch, current: ModelSource) -> Path | None:
+    async def _prepare(
+        self, network: Network, server: UnitServer, switch: Switch, current: ModelSource | None
+    ) -> Path | None:
         """Prepare until cancelled, or until that fails. Returns the new store, if it has filled the disk."""
-        in_service = switch.model.digest == current.manifest.model_digest
+        in_service = current is not None and switch.model.digest == current.manifest.model_digest
         try:
-            candidate = Candidate(current) if in_service else await self._find(switch.model)
+            candidate = Candidate(current) if current is not None and in_service else await self._find(switch.model)
         except (MeshmoeError, OSError) as error:
             self.feed(failure(switch, self._settings.node, error))
             return None
@@ -334,19 +344,19 @@ class SwitchDriver:
         preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed)
         self._assignment.fetch = preparer.fetch
         try:
-            await preparer.run(candidate, self._host.worker, in_service=in_service)
+            await preparer.run(candidate, self._host.worker, in_service=in_service, offer=self.offer())
         finally:
             if preparer.candidate is not None:
                 self._candidates[switch.model.digest] = preparer.candidate
         return preparer.leftover
 
-    def end_run(self) -> None:
-        """Let go of a run that has ended, and reset the machine for the next."""
+    def end_run(self, *, loads: bool = True) -> None:
+        """Let go of a run that has ended, and reset the machine. Requests wait if the next run ``loads`` a model."""
         if self._owns_host:
             self._host = MeshModel()
         self._prepare_for(None)
         self.gate.accepting = True
-        self._loading_until_s = trio.current_time() + WAIT_S_MAX
+        self._loading_until_s = trio.current_time() + WAIT_S_MAX if loads else -math.inf
         self.feed(RunStarted())
 
     # -- models on this node -------------------------------------------------------------------------------------------
@@ -356,7 +366,7 @@ class SwitchDriver:
         digest = source.manifest.model_digest
         known = self._history.of_digest(source.manifest.model_digest)
         ref = known.ref if known is not None and loaded is None else describe(source, loaded)
-        self._history = self._history.with_model(ref, source.path)
+        self._history = self._history.with_model(ref, source.path, source.ollama_name)
         self._changed.set()
         if source.path is not None:
             await trio.to_thread.run_sync(note_custody, source.path, self._settings.state_dir, digest)
@@ -382,7 +392,8 @@ class SwitchDriver:
         known = self._history.of_digest(model.digest)
         for path in await trio.to_thread.run_sync(self.paths_to_try, known) if known is not None else ():
             try:
-                source = await open_model(path, self._settings.cache_dir, lambda *_: None)
+                asked = "" if known is None else known.ollama_name
+                source = await open_model(path, self._settings.cache_dir, lambda *_: None, asked=asked)
                 is_own = known is not None and path == Path(known.path)  # The user may edit the files they have named.
                 if source.manifest.model_digest == model.digest and (
                     is_own or source.has_encoder(model.encoder_digest)
@@ -396,12 +407,16 @@ class SwitchDriver:
 
     # -- for the API ---------------------------------------------------------------------------------------------------
 
-    async def use(self, model: Path | ModelRef, *, forced: bool = False) -> tuple[str, bool]:
+    async def use(
+        self, model: Path | ModelRef, *, forced: bool = False, may_sleep: bool = False, asked: str = ""
+    ) -> tuple[str, bool]:
         """Switch the mesh to a model, and wait for the outcome. After the proposal, cancelling only ends the wait.
 
         Args:
             model: Its files on this machine, or a model that the mesh has served before.
             forced: Whether to skip the check of the mesh's memory.
+            may_sleep: Whether the model sleeps when it is idle, and otherwise stays loaded.
+            asked: The user's name for those files; see `open_model`.
 
         Returns:
             The model's name, and whether there was a switch. Asking for the current model cancels a pending switch.
@@ -412,7 +427,7 @@ class SwitchDriver:
         self._require_run()
         ref: ModelRef | CheckpointError
         try:
-            ref = await self._check(model) if isinstance(model, Path) else model
+            ref = await self._check(model, asked) if isinstance(model, Path) else model
         except CheckpointError as error:
             ref = copy.copy(error)  # without the traceback, which would keep the files locked against `model rm`
         if isinstance(ref, CheckpointError):
@@ -424,7 +439,7 @@ class SwitchDriver:
             self._require_run()
             if ref.experts > EXPERTS_MAX:
                 raise CheckpointError(f"{ref.name} has more than {EXPERTS_MAX} experts: use `meshmoe join --new-mesh`")
-            self.feed(Propose(ref, previous, time.time_ns() // 1_000_000, forced))
+            self.feed(Propose(ref, previous, time.time_ns() // 1_000_000, forced, may_sleep))
             switch = self.ledger.proposed
         else:
             if (pending := self.ledger.preparing) is not None:
@@ -440,13 +455,15 @@ class SwitchDriver:
     def _require_run(self) -> ModelRef:
         """Return the current run's model, or refuse a command that comes while there is none."""
         source = self._host.model_source
+        if self.machine.report.model_digest == NO_MODEL.digest and not self._paused:
+            return NO_MODEL
         known = self._history.of_digest(source.manifest.model_digest) if source is not None else None
         if known is None or self._paused:
             what = "leaving the mesh: use another node" if self._paused else "starting: try again in a moment"
             raise NotReadyError(f"node {self._settings.node} is {what}")
         return known.ref
 
-    async def _check(self, path: Path) -> ModelRef:
+    async def _check(self, path: Path, asked: str = "") -> ModelRef:
         """Open a model, compute its digests and load it on trial."""
         if self._checking is not None:
             raise RequestError(f"this node is checking {self._checking.model}: try again afterwards", http_status=409)
@@ -461,12 +478,12 @@ class SwitchDriver:
         try:
             if (source := self._host.model_source) and source.store is not None and source.path == path:
                 return previous  # this process has the store locked
-            source = await open_model(path, self._settings.cache_dir, progress)
+            source = await open_model(path, self._settings.cache_dir, progress, asked=asked)
             if source.manifest.model_digest == previous.digest:
                 await self.remember(source)
                 return previous
             ref, arithmetic = await trio.to_thread.run_sync(try_model, self._settings, source)
-            self._history = self._history.with_model(ref, path)
+            self._history = self._history.with_model(ref, path, source.ollama_name)
             await self.remember(source)
             self._candidates[ref.digest] = Candidate(source, arithmetic)
             return ref
@@ -520,6 +537,10 @@ def _story(switch: Switch) -> str:
     """Describe a switch's stage in one line."""
     new = switch.model.name
     old = switch.previous.name
+    if switch.previous == NO_MODEL and switch.stage != "held":
+        return (
+            f"the mesh cannot share {new}: {switch.failure}" if switch.failure else f"{switch.stage} {new} on all nodes"
+        )
     return {
         "preparing": f"{switch.by} asks to switch from {old} to {new}: preparing",
         "refused": f"the mesh keeps {old} and does not switch to {new}: {switch.failure}",

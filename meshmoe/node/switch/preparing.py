@@ -18,12 +18,13 @@ from meshmoe.core.resources import memory
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.gossip.messages import pack_bitmap
 from meshmoe.memory.division import holdable_bytes
-from meshmoe.memory.needs import ModelNeeds
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.tokenizer import load_tokenizer, template_problem
 from meshmoe.node.cluster.compatibility import arithmetic_of
 from meshmoe.node.cluster.network import Network
+from meshmoe.node.cluster.peers import Peers
 from meshmoe.node.models.needs import needs_of, needs_of_loaded, stored_needs
 from meshmoe.node.models.source import ModelSource, fetch_model, load_for_node
 from meshmoe.node.offers import idle_offer
@@ -116,10 +117,13 @@ def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None)
     """
     if worker is None:
         return holdable_bytes(idle_offer(settings), model.needs)
-    peers = worker.placement.peers
-    loads = (view.load for name, view in peers.serving().items() if name != peers.node)
+    return _capacity(model, worker.memory_offer(settings), worker.placement.peers)
+
+
+def _capacity(model: ModelRef, offer: MemoryOffer, peers: Peers) -> int:
+    loads = (view.load for view in peers.serving().values())
     offers = [load.offer for load in loads if load is not None and load.offer is not None]
-    return holdable_bytes(worker.memory_offer(settings), model.needs, offers)
+    return holdable_bytes(offer, model.needs, offers)
 
 
 class Preparer:
@@ -161,20 +165,25 @@ class Preparer:
         self._share = share
         self._may_fetch.set()
 
-    async def run(self, candidate: Candidate | None, worker: Worker | None, *, in_service: bool) -> None:
+    async def run(
+        self, candidate: Candidate | None, worker: Worker | None, *, in_service: bool, offer: MemoryOffer | None = None
+    ) -> None:
         """Prepare, and then keep the weights available to peers until cancelled.
 
         Args:
             candidate: What this node already has of the model.
             worker: The current model, whose memory will be free.
             in_service: Whether the proposed model is the current one, whose store only custody may write to.
+            offer: The memory that this node would have for the model. By default, ``worker`` decides that.
         """
         store = store_for(self._settings.state_dir, self._switch.model.digest)
         is_new = not store.exists()
         try:
-            self._report(
-                capacity_bytes=capacity_for(self._switch.model, self._settings, worker), **self._has(candidate)
-            )
+            if offer is None:
+                capacity_bytes = capacity_for(self._switch.model, self._settings, worker)
+            else:
+                capacity_bytes = _capacity(self._switch.model, offer, self._network.peers)
+            self._report(capacity_bytes=capacity_bytes, **self._has(candidate))
             await self._may_fetch.wait()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._report_progress)

@@ -57,7 +57,7 @@ class FileChecks:
         self,
         files: ExpertStore,
         pool: ExpertPool,
-        intake: ExpertIntake,
+        intake: ExpertIntake | None,
         engine: Engine,
         on_damage: Callable[[ExpertId], None],
         fetch: Callable[[PartialStore, UnitName], Awaitable[None]],
@@ -67,7 +67,7 @@ class FileChecks:
         Args:
             files: The files to check.
             pool: The resident experts.
-            intake: Reports lost experts to custody.
+            intake: Reports lost experts to custody; None for a model that is not shared.
             engine: Content is read only while it is idle.
             on_damage: Receives each resident expert whose weights have changed.
             fetch: Fetches a unit from peers into a store.
@@ -95,7 +95,8 @@ class FileChecks:
                 nursery.start_soon(self._recover, store)
 
     def _is_idle(self) -> bool:
-        return not (self._engine.is_computing(within_s=_LOOK_S) or self._intake.is_busy)
+        is_loading = self._intake is not None and self._intake.is_busy
+        return not (self._engine.is_computing(within_s=_LOOK_S) or is_loading)
 
     def _file_of(self, expert: ExpertId) -> MappedFile | None:
         weights = self._pool.get(expert)
@@ -179,7 +180,7 @@ class FileChecks:
     async def _follow_store(self, store: PartialStore) -> None:
         """Report to custody what the store has lost or found, whichever read has shown it."""
         seen = 0
-        while True:
+        while self._intake is not None:
             await trio.sleep(_LOOK_S / 4)
             if store.surprises != seen:
                 seen = store.surprises

@@ -157,7 +157,7 @@ class Reloader:
             if state == finished:
                 continue
             await self._convert(intake, is_settled=is_settled)
-            if is_settled and not self._woken.is_set() and await trio.to_thread.run_sync(self._drop_unused_copies):
+            if is_settled and not self._woken.is_set() and await trio.to_thread.run_sync(self.drop_unused_copies):
                 finished = state
 
     async def _convert(self, intake: ExpertIntake, *, is_settled: bool) -> None:
@@ -181,7 +181,7 @@ class Reloader:
         if is_copied and not self._files.has_copies():
             announce_packed_copy(self._model, self._files)
 
-    def _drop_unused_copies(self) -> bool:
+    def drop_unused_copies(self) -> bool:
         """Delete the packed copies that the plan does without. Returns False if that must wait for another node.
 
         Deleting files that the other node has mapped would free no space, and its next start would pack them again.

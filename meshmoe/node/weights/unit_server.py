@@ -60,9 +60,10 @@ class UnitServer:
         pacer: The node's pacer, which tells whether receivers should yield to this node's decode steps.
     """
 
-    def __init__(self, messenger: Messenger, source: WeightSource, pacer: WeightPacer | None = None) -> None:
+    def __init__(self, messenger: Messenger, source: WeightSource | None, pacer: WeightPacer | None = None) -> None:
+        """Serve the shared model's weights. Without a ``source``, only those of a switch are served."""
         self._messenger = messenger
-        self._sources: dict[str | None, WeightSource] = {None: source}
+        self._sources: dict[str | None, WeightSource] = {} if source is None else {None: source}
         self._turns = trio.CapacityLimiter(_SERVED_MAX)
         self._serving: Counter[NodeId] = Counter()
         self._nursery: trio.Nursery | None = None

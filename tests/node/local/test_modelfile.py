@@ -1,17 +1,14 @@
 """One of Ollama's downloads follows its Modelfile when a node serves it as a local model."""
 
 import json
-from hashlib import sha256
-from pathlib import Path
 from string import ascii_letters
 
 import pytest
 
-from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
+from tests.node.local.ollama_store import add_to_ollama, weights_without_template
 from tests.node.local.support import client_of, in_trio
 from tests.node.support import open_test_mesh
 
-GGUF = Path(__file__).parents[2] / "model/gguf_fixtures/llama-Q8_0.gguf"
 HELLO = [{"role": "user", "content": "Hi"}]
 GREEDY = {"temperature": 0, "max_tokens": 40, "ignore_eos": True, "stream": False}
 ROUTES = [
@@ -19,25 +16,6 @@ ROUTES = [
     ("/v1/completions", {"prompt": "Hi"}, lambda answer: answer["choices"][0]["text"]),
     ("/api/generate", {"prompt": "Hi", "raw": True}, lambda answer: answer["response"]),
 ]
-
-
-def weights_without_template(directory):
-    metadata, tensors = read_gguf(GGUF)
-    metadata.pop("tokenizer.chat_template", None)
-    return rewrite_gguf(directory / "a.gguf", metadata, tensors).read_bytes()
-
-
-def add_to_ollama(root, name, **contents):
-    """Store a model whose layers have these contents."""
-    layers = []
-    (root / "blobs").mkdir(parents=True, exist_ok=True)
-    for kind, content in contents.items():
-        digest = sha256(content).hexdigest()
-        (root / "blobs" / f"sha256-{digest}").write_bytes(content)
-        layers.append({"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{digest}"})
-    manifest = root / "manifests/registry.ollama.ai/library" / name / "latest"
-    manifest.parent.mkdir(parents=True)
-    manifest.write_text(json.dumps({"layers": layers}))
 
 
 @pytest.mark.slow

@@ -1,9 +1,4 @@
-"""Gives a local model the GPUs of its node, if all of it fits in the memory that is free there.
-
-A local model that generates text runs on the node's GPU if its weights and its KV cache fit in the memory that is free
-there when it is loaded. Otherwise it runs on the CPU. A mesh's model that starts later gets only the rest. Its first
-load compiles kernels and runs the GPU's self-test. ``--device cpu`` keeps all models on the CPU.
-"""
+"""Gives a model the GPUs of its node if all of it fits there. Nodes offload any model instead."""
 
 from __future__ import annotations
 

@@ -1,0 +1,41 @@
+"""The memory that a model wants on one node, which decides whether other models are unloaded for it.
+
+`meshmoe.memory.division` divides the memory that a node has. These functions ask it how much the node would need.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+from msgspec.structs import replace
+
+from meshmoe.memory.division import divide_memory
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+
+_CONTEXT_TOKENS_MIN = 4096
+"""Idle models are unloaded to give a new one this context, or its own if that is shorter."""
+
+_STEP_BYTES = 1 << 20
+_STEPS_MAX = 1 << 24
+
+
+def wanted_ram_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
+    """Return the least `MemoryOffer.free_bytes` with which a node holds all weights and a small context."""
+
+    def outcome(steps: int) -> tuple[int, int]:
+        division = divide_memory(needs, [replace(offer, free_bytes=steps * _STEP_BYTES)])
+        expert_bytes = min(division.nodes[0].expert_bytes, needs.expert_bytes)
+        return expert_bytes, min(division.context_tokens, _CONTEXT_TOKENS_MIN)
+
+    best = outcome(_STEPS_MAX)
+    return _STEP_BYTES * bisect_left(range(_STEPS_MAX), True, key=lambda steps: outcome(steps) == best)
+
+
+def small_cache_bytes(needs: ModelNeeds) -> int:
+    """Return the size of the KV cache for the small context."""
+    return needs.context.size_bytes(_CONTEXT_TOKENS_MIN)
+
+
+def resident_bytes(needs: ModelNeeds, *, can_page: bool = False) -> int:
+    """Return the memory for the small context and the weights, without the experts if they can be paged from disk."""
+    return needs.trunk_bytes + (needs.expert_bytes_max if can_page else needs.expert_bytes) + small_cache_bytes(needs)

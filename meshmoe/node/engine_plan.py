@@ -1,0 +1,171 @@
+"""Decides how a loaded trunk becomes a running engine. Every model goes through this, whether it is shared or not."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import trio
+
+from meshmoe.core.errors import CapacityError
+from meshmoe.core.units import format_size
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.encoder_gpus import encoder_gpus
+from meshmoe.engine.engine import Engine, EngineLimits
+from meshmoe.engine.kvcache.disk import KvDisk
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.memory.division import expert_memory_bytes, kv_bytes_reserved
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.model.hub.local import is_download
+from meshmoe.model.store.expert_store import ExpertStore, open_expert_store
+from meshmoe.model.store.forms import Conditions
+from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.node.drivers.expert_scores import ExpertScoresFile
+from meshmoe.node.models.needs import needs_of_loaded
+from meshmoe.node.models.source import ModelSource
+from meshmoe.node.offers import GpuRooms, first_offer, started_offer
+from meshmoe.node.paths import KV_FILES, PACKED, weight_dirs
+from meshmoe.node.serving.vision import VisionService
+from meshmoe.node.settings import NodeSettings
+from meshmoe.node.weights.reloader import conditions_of
+
+_log = logging.getLogger("meshmoe.node.instance.worker")
+
+DISK_FREE_BYTES = 10 << 30
+"""The most disk space that must remain free after packed weights are written to the cache."""
+
+
+@dataclass(slots=True)
+class EnginePlan:
+    """What an engine for one model on this node is made of. `plan_engine` creates it.
+
+    Attributes:
+        settings: The node's options.
+        source: The model's files.
+        model: Its loaded trunk.
+        files: Its experts' files.
+        maps: Whether experts are mapped from files, so that the node can hold more than fits in memory.
+        needs: Its sizes.
+        rooms: The memory of its GPUs, before the engine takes any.
+        offer: The memory that the node has for it.
+        limits: For `open_engine`.
+        pool: Its resident experts, of which there are none yet.
+    """
+
+    settings: NodeSettings
+    source: ModelSource
+    model: LoadedModel
+    files: ExpertStore
+    maps: bool
+    needs: ModelNeeds
+    rooms: GpuRooms
+    offer: MemoryOffer
+    limits: EngineLimits
+    pool: ExpertPool
+
+    async def start(self, engine: Engine) -> tuple[Conditions, ExpertScoresFile]:
+        """Prepare a new engine for its experts, and take the GPUs that it has failed to start on out of `offer`.
+
+        Returns:
+            What decides the experts' forms, and the file of their scores, which the caller runs.
+        """
+        settings = self.settings
+        source = self.source
+        scores = ExpertScoresFile(engine.backend, settings.state_dir, source.manifest.model_digest)
+        await scores.restore()
+        # --capacity may exceed the RAM.
+        in_ram = msgspec.structs.replace(self.offer.without_gpus(), capacity_bytes=None, capacity_share=None)
+        self.pool.ram_bytes = expert_memory_bytes(in_ram, self.needs)
+        self.offer = started_offer(self.offer, self.rooms.planned, self.rooms.in_use(engine.backend), maps=self.maps)
+
+        def conditions() -> Conditions:
+            return conditions_of(
+                self.model,
+                self.files,
+                self.pool.capacity_bytes,
+                can_page=self.maps,
+                packed_copy=settings.packed_copy,
+                is_download=source.path is not None and is_download(source.path),
+                ram_bytes=self.pool.capacity_bytes if settings.capacity is None else self.pool.ram_bytes,
+            )
+
+        return await trio.to_thread.run_sync(conditions), scores
+
+    def vision(self, fetch: Callable[[Path], Awaitable[None]]) -> VisionService:
+        """Create the service that encodes images. ``fetch`` gets an encoder that this node lacks."""
+        settings = self.settings
+        return VisionService(
+            self.source.source,
+            self.model,
+            fetch,
+            self.limits.kv_disk,
+            settings.images_from,
+            settings.image_tokens,
+            threads=max(settings.threads, settings.threads_max),
+            gpus=encoder_gpus(settings.device),
+        )
+
+
+async def plan_engine(
+    settings: NodeSettings, source: ModelSource, model: LoadedModel, free_bytes_max: int | None = None
+) -> EnginePlan:
+    """Measure the memory for a model whose trunk has just been loaded, and size its engine.
+
+    ``free_bytes_max`` is the RAM that has been reserved for a model that is not shared, which is known to suffice.
+
+    Raises:
+        CapacityError: The capacity is too small for a single expert.
+    """
+    files = open_expert_store(source.source, model.files)
+    is_rounded = model.rounded is not None
+    maps = await trio.to_thread.run_sync(partial(files.can_page, model.expert_bytes, is_rounded=is_rounded))
+    kv_dir = weight_dirs(settings.state_dir)[0] / KV_FILES
+    kept = KvDisk(kv_dir, f"{source.manifest.model_digest} {settings.weights}", settings.kv_disk_bytes)
+    limits = EngineLimits(
+        drafts=settings.drafts,
+        threads=settings.threads,
+        threads_max=settings.threads_max,
+        kv_cache_bytes=settings.kv_cache_bytes,
+        kv_disk=kept if settings.kv_disk_bytes else None,
+        context_tokens=settings.context_tokens,
+        expects_requests=settings.http is not None or not settings.peers,
+    )
+    needs = needs_of_loaded(model)
+    rooms = GpuRooms(model, limits)
+    offer = first_offer(settings, model, needs.trunk_bytes, rooms.planned, maps=maps)
+    if free_bytes_max is not None:
+        offer = msgspec.structs.replace(offer, free_bytes=min(offer.free_bytes, free_bytes_max))
+    pool = _pool_for(offer, needs, settings, source, model, maps=maps, must_fit=free_bytes_max is None)
+    limits = replace(limits, kv_cache_bytes_max=kv_bytes_reserved(offer, needs))
+    return EnginePlan(settings, source, model, files, maps, needs, rooms, offer, limits, pool)
+
+
+def _pool_for(
+    offer: MemoryOffer,
+    needs: ModelNeeds,
+    settings: NodeSettings,
+    source: ModelSource,
+    model: LoadedModel,
+    *,
+    maps: bool,
+    must_fit: bool,
+) -> ExpertPool:
+    sizes = [model.expert_bytes[expert.layer] for expert in model.experts]
+    capacity_bytes = expert_memory_bytes(offer, needs)
+    lacks_space = not maps and settings.packed_copy != "off" and min(sizes) >= SIZE_BYTES_MIN
+    if lacks_space and any(gpu.integrated for gpu in model.gpus):
+        _log.warning(
+            "%s has no space for the packed weights, so those on the GPU take RAM twice: keep %s free on that disk",
+            settings.cache_dir / PACKED,
+            format_size(sum(sizes) + DISK_FREE_BYTES),
+        )
+    if must_fit and capacity_bytes < min(sizes):
+        raise CapacityError(
+            f"capacity {format_size(capacity_bytes)} is too small for one "
+            f"{source.source.architecture.part} of this model ({format_size(min(sizes))}): give more with --capacity"
+        )
+    return ExpertPool(min(capacity_bytes, sum(sizes)))

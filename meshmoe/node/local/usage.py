@@ -1,0 +1,46 @@
+"""The file ``own-models.msgpack`` in a node's state directory: what its user has run, whichever mesh it is in."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+import msgspec
+
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.files import write_whole
+
+logger = logging.getLogger(__name__)
+
+_FILE = "own-models.msgpack"
+
+PATHS_MAX = 64
+"""The number of paths that are remembered."""
+
+
+class Usage(msgspec.Struct, frozen=True):
+    """The file's contents.
+
+    Attributes:
+        last_name: The model that has last generated text for this node's clients; empty if none has.
+        paths: The models that were run by their paths, the most recent first.
+    """
+
+    last_name: str = ""
+    paths: tuple[str, ...] = ()
+
+
+def read_usage(state_dir: Path) -> Usage:
+    """Read the file. One that is missing or damaged counts as empty. Blocks."""
+    try:
+        return msgspec.msgpack.decode((state_dir / _FILE).read_bytes(), type=Usage)
+    except (OSError, msgspec.MsgspecError, ValueError):
+        return Usage()
+
+
+def write_usage(state_dir: Path, usage: Usage) -> None:
+    """Replace the file. A failure is only logged. Blocks."""
+    try:
+        write_whole(state_dir / _FILE, msgspec.msgpack.encode(usage))
+    except (MeshmoeError, UnicodeError) as error:
+        logger.warning("the last model will not be remembered after a restart: %s", error)

@@ -1,0 +1,152 @@
+"""The shared model sleeps and wakes on real nodes."""
+
+import weakref
+
+import pytest
+import trio
+
+from meshmoe.core.errors import CapacityError
+from meshmoe.core.resources import Memory
+from meshmoe.node import node as node_module
+from meshmoe.node.local import residency
+from meshmoe.node.switch import sleeping
+from tests.node.local.serving_support import loaded, until
+from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
+from tests.node.support import open_test_mesh
+
+pytestmark = pytest.mark.slow
+
+
+async def all_asleep(*nodes):
+    await until(lambda: all(node.phase == "asleep" and not node.sleep.is_regrouping for node in nodes))
+
+
+async def put_to_sleep(client, *nodes):
+    await client.post("/api/generate", json={"model": "default", "keep_alive": 0})
+    for node in nodes:
+        node.sleep.machine.note_use(trio.current_time(), 0.0)
+    await all_asleep(*nodes)
+
+
+@in_trio
+async def test_a_mesh_sleeps_and_any_node_wakes_it_without_moving_weights(tiny, tmp_path):
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 0.6, shared_keep_alive_s=3600.0)
+        b = await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        here = await client_of(a, mesh)
+        there = await client_of(b, mesh)
+        expected = tokens_of(await complete(here, "default"))
+        trunks = [weakref.ref(node.worker.model.trunk) for node in (a, b)]
+
+        for client in (there, here):
+            await put_to_sleep(client, a, b)
+            assert [trunk() for trunk in trunks] == [None, None]
+            for path in ("/health", "/v1/models", "/api/tags", "/metrics", "/mesh/models"):
+                assert (await client.get(path)).status_code == 200, path
+            assert (await client.post("/api/show", json={"model": "default"})).status_code == 200
+            assert (await client.get("/api/ps")).json()["models"] == []
+            assert (await complete(client, "default", temperature="hot")).status_code == 400
+            assert [peer.state for peer in b.status().peers] == ["alive", "alive"]
+            assert (a.phase, b.phase) == ("asleep", "asleep")
+
+            assert tokens_of(await complete(client, "default")) == expected
+            await mesh.settle()
+            assert (a.unit_server.sent_bytes, b.unit_server.sent_bytes) == (0, 0)
+        assert a.meters().totals.completion_tokens == 2 * len(expected)
+
+        await put_to_sleep(here, a, b)
+        await mesh.remove(a)
+        await until(lambda: not b.network.peers.serving())
+        assert "start a" in (await complete(there, "default")).text
+        a = await mesh.add("a", None, 0.6, peers=(), shared_keep_alive_s=3600.0)
+        await until(lambda: b.worker is not None and b.status().serving.ready)
+        assert tokens_of(await complete(there, "default")) == expected
+
+
+@in_trio
+async def test_only_a_model_that_was_shared_on_those_terms_sleeps(tiny, tmp_path, monkeypatch):
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", tiny(), 1.0, keep_alive_s=0.0)
+        client = await client_of(node, mesh)
+        await client.post("/api/generate", json={"model": "default", "keep_alive": 0})
+        assert (node.sleep.may_sleep, node.phase) == (False, "serving")
+
+        await client.post("/mesh/model", json={"path": str(tiny(seed=1)), "may_sleep": True})
+        await all_asleep(node)
+        expected = tokens_of(await complete(client, "default"))
+        await mesh.remove(node)
+        node = await mesh.add("a", None, 1.0, keep_alive_s=0.0, socket_path=tmp_path / "2.sock")
+        client = await client_of(node, mesh)
+        assert node.phase == "asleep"
+
+        def fail(*_):
+            raise CapacityError("there is no memory")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(node_module, "load_for_node", fail)
+            patch.setattr(sleeping, "_RETRY_S", 1.0)
+            refused = await complete(client, "default")
+            assert (refused.status_code, "there is no memory" in refused.text) == (503, True)
+        await trio.sleep(1.0)
+        assert tokens_of(await complete(client, "default")) == expected
+
+        await all_asleep(node)
+        await node.switcher.use(tiny())
+        assert (node.sleep.may_sleep, node.phase) == (False, "serving")
+
+
+@in_trio
+async def test_the_shared_model_and_another_take_turns_in_memory_that_holds_one(tiny, tmp_path, monkeypatch):
+    install(tiny(seed=1), tmp_path / "models", "Org/Small")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0, shared_keep_alive_s=3600.0, models_dir=tmp_path / "models")
+        b = await mesh.add("b", None, 1.0)
+        await mesh.settle()
+        await client_of(a, mesh)
+        client = await client_of(b, mesh)
+        await until(b.models.status)
+        small = tokens_of(await complete(client, "small"))
+        shared = tokens_of(await complete(client, "default"))
+        await a.models.residency.unload("Org/Small")
+        size_bytes = 1 << 30
+
+        def memory():
+            is_free = a.worker is None and not any(slot.model for slot in a.models.residency.slots.values())
+            return Memory(2 * size_bytes, size_bytes if is_free else 0)
+
+        part_of = a.models.memory._part_of
+        monkeypatch.setattr(a.models.memory, "_part_of", lambda one: part_of(one)._replace(ram_bytes=size_bytes))
+        monkeypatch.setattr(
+            residency._Reservation, "settle", lambda one, _: setattr(one._slot, "memory_bytes", size_bytes)
+        )
+        monkeypatch.setattr(residency, "memory", memory)
+        assert tokens_of(await complete(client, "small")) == small
+        await all_asleep(a, b)
+        assert tokens_of(await complete(client, "default")) == shared
+        assert loaded(a) == []
+
+        async def ask(name, expected):
+            assert tokens_of(await complete(client, name)) == expected
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(ask, "small", small)
+                nursery.start_soon(ask, "default", shared)
+
+
+@in_trio
+async def test_a_node_that_leaves_a_sleeping_mesh_hands_its_experts_over(tiny, tmp_path):
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0, shared_keep_alive_s=3600.0)
+        b = await mesh.add("b", None, 0.6)
+        c = await mesh.add("c", None, 0.6)
+        await mesh.settle()
+        client = await client_of(b, mesh)
+        expected = tokens_of(await complete(client, "default"))
+        await put_to_sleep(client, a, b, c)
+        async with a.leave() as steps:
+            assert not [step async for step in steps if step.is_warning and "could not" in step.text]
+        await mesh.remove(a)
+        await until(lambda: b.status().serving.ready)
+        assert tokens_of(await complete(client, "default")) == expected
