@@ -5,8 +5,8 @@ published files. A replica has either the published size, or a few layers with a
 
 Write one at full size with ``python -m tests.replicas.models NAME DIRECTORY``.
 
-No package has the vocabulary of Qwen3.5, MiniMax or Inkling 2, so those replicas pad Qwen2's and gpt-oss's. Qwen3.6 and
-3.8 have Qwen3.5's template, MiniMax-M2.5 has M2's, Gemma has the 31B model's, and Inkling-2-Mini has Inkling-2-Small's.
+No package has the vocabulary of MiniMax or Inkling 2, so those replicas pad gpt-oss's. Qwen3.6 and 3.8 have Qwen3.5's
+template, MiniMax-M2.5 has M2's, Gemma has the 31B model's, and Inkling-2-Mini has Inkling-2-Small's.
 """
 
 from __future__ import annotations
@@ -175,11 +175,11 @@ def _qwen35(size, *, is_tied=True, **widths):
 
 
 _QWEN38_MIXTURES = {
-    ("ffn_gate", "ffn_up", "ffn_down"): Counter(IQ4_XS=88, Q4_K=44, Q5_K=42, Q3_K=7, IQ4_NL=7, IQ3_S=4),
-    ("attn_qkv", "attn_gate", "ssm_out", "attn_q", "attn_output"): Counter(Q5_K=81, Q4_K=59, IQ4_XS=29, Q6_K=7),
+    ("ffn_gate", "ffn_up", "ffn_down"): Counter(IQ4_XS=88, Q4_K=36, Q5_K=50, Q3_K=7, IQ4_NL=7, IQ3_S=4),
+    ("attn_qkv", "attn_gate", "ssm_out", "attn_q", "attn_output"): Counter(Q5_K=73, Q4_K=67, IQ4_XS=29, Q6_K=7),
     ("attn_k", "attn_v"): Counter(Q6_K=16, Q8_0=8, Q5_K=8),
 }
-"""The number of matrices of each type in UD-Q4_K_M. The totals are the published ones, but their places are made up."""
+"""The number of matrices of each type in UD-Q4_K_M. Totals and file size are the published ones; places are made up."""
 
 
 def _qwen38(size):
@@ -277,7 +277,8 @@ def _inkling(size):
     sliding = [(at + 1) % max(block, 2) != 0 for at in range(size.layers)]
     settings = {
         "block_count": size.layers, "context_length": 1_048_576, "embedding_length": hidden, "vocab_size": 201_024,
-        "vocab_size_unpadded": 200_058, "attention.head_count": 24, "attention.head_count_kv": 8,
+        "vocab_size_unpadded": 200_058, "attention.head_count": [24] * size.layers,
+        "attention.head_count_kv": [8] * size.layers,
         "attention.key_length": 128, "attention.value_length": 128, "attention.key_length_swa": 128,
         "attention.value_length_swa": 128, "attention.sliding_window": 1024,
         "attention.sliding_window_pattern": sliding, "attention.layer_norm_rms_epsilon": 1e-6,
@@ -305,6 +306,35 @@ def _inkling(size):
         tensors[f"blk.{at}.exp_probs_b.bias"] = _bias(size.experts)
     del tensors["blk.0.attn_res_query.weight"]  # the first layer has only the embedding to read
     return Contents({"general.architecture": "inkling2_loop", **_prefixed("inkling2_loop", settings)}, tensors)
+
+
+def _unsloths_mainline_inkling(size):
+    """Unsloth's file for llama.cpp itself. Most experts are in NVFP4, with a scale each."""
+    metadata, tensors = _inkling(size)
+    for name, tensor in list(tensors.items()):
+        if name.endswith(("sink_proj.weight", "conv_proj.weight")):
+            tensors[name] = replace(tensor, kind="BF16")
+        elif tensor.kind == "IQ4_NL":
+            tensors[name] = replace(tensor, kind="GGUF_NVFP4")
+            tensors[name.replace(".weight", ".scale")] = _scale(size.experts)
+        elif name.endswith("gate_up_exps.weight"):
+            tensors[name] = replace(tensor, kind="Q5_K")
+    return Contents(metadata | {"inkling2_loop.feed_forward_length": 1152}, tensors)
+
+
+def _unsloths_inkling(size):
+    """Unsloth's main files count each visit of a layer as a block, and name the loop's tensors differently."""
+    metadata, tensors = _unsloths_mainline_inkling(size)
+    own = {key.removeprefix("inkling2_loop."): value for key, value in metadata.items() if key.startswith("inkling2")}
+    start, end, count, _ = (own.pop(f"loop.{key}") for key in ("start", "end", "count", "varying"))
+    visits = [*range(start), *list(range(start, end)) * count, *range(end, size.layers)]
+    own |= {key: [value[layer] for layer in visits] for key, value in own.items() if isinstance(value, list)}
+    own |= {"block_count": len(visits), "num_loops": count, "loop.core_start": start, "loop.core_end": end}
+    renamed = {f"loop_{name}_query.weight": _matrix("F32", 2 * (end - start), 2304) for name in ("res", "kv_res")}
+    for name, tensor in tensors.items():
+        if "loop_msg_query" not in name:
+            renamed[name.replace("q_ctrl", "attn").replace("ffn_ctrl", "mlp").replace("_ctrl", "")] = tensor
+    return Contents({"general.architecture": "inkling2", **_prefixed("inkling2", own)}, renamed)
 
 
 def _inkling_encoder(size):
@@ -515,12 +545,11 @@ REPLICAS = {
     ),
     "gpt-oss": Replica(
         name="ggml-org/gpt-oss-120b-GGUF",
-        stem="gpt-oss-120b-mxfp4",
+        stem="gpt-oss-120b-MXFP4",
         vocabulary=vocabularies.gpt_oss,
         model=_gpt_oss,
         published=Size(36, 128),
         small=Size(2, 8),
-        shards=3,
     ),
     "minimax": Replica(
         name="unsloth/MiniMax-M2.5-GGUF:Q4_K_M",
@@ -533,6 +562,14 @@ REPLICAS = {
     ),
 }
 
+UNSLOTHS_INKLINGS = {
+    f"inkling-unsloth{suffix}": replace(
+        REPLICAS["inkling"], name="unsloth/Inkling-2-Mini-GGUF", stem="Inkling-2-Mini-UD-Q4_K_M", model=model
+    )
+    for suffix, model in (("", _unsloths_inkling), ("-mainline", _unsloths_mainline_inkling))
+}
+"""The most downloaded files of this model, which the docs do not recommend."""
+
 if __name__ == "__main__":
-    chosen = REPLICAS[sys.argv[1]]
+    chosen = (REPLICAS | UNSLOTHS_INKLINGS)[sys.argv[1]]
     chosen.write(Path(sys.argv[2]), chosen.published)

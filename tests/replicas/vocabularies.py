@@ -1,6 +1,6 @@
 """The tokenizer metadata of the recommended models.
 
-Gemma's and gpt-oss's vocabularies are the published ones. The others are Qwen2's or gpt-oss's, padded to the
+Gemma's, Qwen's and gpt-oss's vocabularies are the published ones. The others are gpt-oss's, padded to the
 published size, with the model's own pre-tokenizer and its chat tokens at their own ids.
 The templates are the model makers', from llama.cpp's tree. Quantizers sometimes edit them.
 """
@@ -16,7 +16,8 @@ _QWEN_ADDED = (
     "<|endoftext|> <|im_start|> <|im_end|> <|object_ref_start|> <|object_ref_end|> <|box_start|> <|box_end|> "
     "<|quad_start|> <|quad_end|> <|vision_start|> <|vision_end|> <|vision_pad|> <|image_pad|> <|video_pad|> "
     "<tool_call> </tool_call> <|fim_prefix|> <|fim_middle|> <|fim_suffix|> <|fim_pad|> <|repo_name|> <|file_sep|> "
-    "<tool_response> </tool_response> <think> </think>"
+    "<tool_response> </tool_response> <think> </think> <|audio_start|> <|audio_end|> <tts_pad> <tts_text_bos> "
+    "<tts_text_eod> <tts_text_bos_single> <|audio_pad|>"
 )
 _MINIMAX_CONTROL = {
     200_000: "]!p~[", 200_001: "<fim_prefix>", 200_002: "<fim_middle>", 200_003: "<fim_suffix>", 200_004: "<fim_pad>",
@@ -39,14 +40,13 @@ def gemma():
 def qwen(size=248_320):
     """A smaller `size` keeps the commonest words, and moves the added tokens down."""
     first_added = size - 276
-    qwen2 = read_metadata(downloaded("llama-models/ggml-vocab-qwen2.gguf"))
     added = {
-        number: (token, TokenType.CONTROL if "|" in token else TokenType.USER_DEFINED)
+        number: (token, TokenType.CONTROL if "|" in token or "tts_" in token else TokenType.USER_DEFINED)
         for number, token in enumerate(_QWEN_ADDED.split(), first_added)
     }
-    count = min(first_added, 151_643)
-    merges = qwen2["tokenizer.ggml.merges"][: count - 256]  # each makes the next token after the bytes
-    words = _byte_level(qwen2["tokenizer.ggml.tokens"][:count], merges, added, size)
+    published = json.loads(downloaded("qwen3.5/vocabulary.json").read_bytes())
+    merges = list(filter(None, published["merges"][:first_added]))
+    words = _byte_level(published["tokens"][:first_added], merges, added, size)
     return _entries(
         "Qwen3.5-4B", **words, pre="qwen35", eos_token_id=first_added + 2, padding_token_id=first_added + 11
     )
@@ -71,7 +71,7 @@ def inkling():
     tokens, merges, _ = _o200k()
     added = {number: (f"<|{name}|>", TokenType.CONTROL) for number, name in _INKLING_CONTROL.items()}
     roles = {"eos_token_id": 200_006, "padding_token_id": 199_999, "add_bos_token": False}
-    words = _byte_level(tokens, merges, added, 201_024)
+    words = _byte_level(tokens, merges, added, 200_058)  # the embeddings have more rows
     return _entries("thinkingmachines-Inkling-2-Small", **words, **roles, pre="inkling2")
 
 
