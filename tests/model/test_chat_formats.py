@@ -198,6 +198,16 @@ def test_deepseek_r1_skips_its_reasoning_on_request_and_forgets_the_old():
     assert prompt_of(tokenizer, chat, reasoning_effort="none") == f"{prompt}<think>\n\n</think>\n\n"
 
 
+def test_qwen38_keeps_its_reasoning_and_is_told_the_effort():
+    tokenizer = with_both(None, renderer="qwen3.8")
+    chat = [("system", "S"), ("user", "a"), ("assistant", "b"), ("user", "c")]
+    assert prompt_of(tokenizer, chat).startswith("<|im_start|>system\nS<|im_end|>")
+    assert "assistant\n<think>\n\n</think>\n\nb" in prompt_of(tokenizer, chat)
+    for effort, level in (("low", "low"), ("high", "xhigh")):
+        assert f"system\nReasoning effort is set to {level}." in prompt_of(tokenizer, chat, reasoning_effort=effort)
+    assert "effort" not in prompt_of(tokenizer, chat, reasoning_effort="medium")
+
+
 @pytest.mark.parametrize("inherited", [None, "{{ messages }}{{ tools }}"])
 def test_a_template_that_writes_only_the_prompt_makes_a_base_model(inherited):
     templates = {go.BASE_CODER: True, "{{- .Prompt }}": True, go.CODER: False, "Q: {{ .Prompt }}": False}

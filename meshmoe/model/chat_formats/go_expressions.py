@@ -121,7 +121,9 @@ def loop_over(collection: Expression, name: str) -> tuple[str, Expression, Expre
     if kind in _MAPS:
         statement = f"for {name} in {code} | sort(case_sensitive=true)"
         return statement, Expression(name, "text"), _item(collection, name)
-    statement = f"for {name} in {code}" + f" if {name}" * (kind == "messages")  # the last may be a placeholder
+    statement = f"for {name} in {code}"
+    if kind == "messages":  # the last may be a placeholder
+        statement += f" if {name}"
     return statement, Expression("loop.index0"), Expression(name, _LISTS[kind])
 
 
@@ -137,8 +139,9 @@ def _field(owner: Expression, name: str) -> Expression:
     code = f"{owner.code}.get('{key}')"
     if kind == "types":
         return Expression(f"([{code}] if {code} is string else {code} or [])", kind)
-    empty = "''" if kind == "text" else "[]" if kind in _LISTS else "{}"
-    return Expression(f"({code} or {empty})", kind)
+    if kind == "text":
+        return Expression(f"({code} or '')", kind)
+    return Expression(f"({code} or {'[]' if kind in _LISTS else '{}'})", kind)
 
 
 class Scope(NamedTuple):

@@ -237,7 +237,9 @@ class _Translator:
     def _branch(self, statement: str, keyword: str, words: list[str]) -> None:
         names, condition = self._with_names(words)
         self._tag(f"{statement} {condition.code}")
-        for name in [*names, *["."] * (keyword == "with")]:
+        if keyword == "with":
+            names.append(".")
+        for name in names:
             self._declare(name, condition)
 
     def _otherwise(self) -> None:

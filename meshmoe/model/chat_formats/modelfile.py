@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import re
-from contextlib import suppress
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -121,20 +120,22 @@ def apply_template(modelfile: Modelfile, tokenizer: Any) -> None:
     """Give a tokenizer the chat format that Ollama would use: its renderer's, or else its Go template.
 
     The GGUF file's own template stays if that format cannot be written, or if it can do more than the Go template. If
-    the file has none then, the tokenizer gets a template that refuses every chat with the reason.
+    the file has none then, the tokenizer gets a template that refuses every chat with the reason. A Go template that
+    writes nothing but the prompt makes a base model (`is_base_model`).
     """
     files_template = _files_template(tokenizer)
     template = modelfile.template
     translated = jinja_of(template) if template else None
+    probed = None if translated is None else _probe(tokenizer, translated, "user")
     if modelfile.renderer:
         if (rendering := renderer_template(modelfile.renderer)) is not None:
             tokenizer.chat_template = SIGNATURE + rendering
         elif not tokenizer.chat_template:
             tokenizer.chat_template = _refusal(modelfile, f"its built-in renderer {modelfile.renderer}")
-    elif translated is None:
+    elif translated is None or probed is None:
         if template and not files_template:
             _imitate(modelfile, tokenizer)
-    elif _writes_only_the_prompt(tokenizer, translated, template):
+    elif probed.strip() == "probe of user" and not fields_in(template) & {"System", "Messages"}:
         tokenizer.chat_template = _BASE_MODEL + files_template.removeprefix(_BASE_MODEL) if files_template else None
     elif not _abilities_of_jinja(files_template) > _abilities_of_go(template):
         tokenizer.chat_template = _completed(translated, template, tokenizer)
@@ -150,19 +151,10 @@ def _abilities_of_jinja(template: str) -> set[str]:
     return {ability for ability, (_, pattern) in _ABILITIES.items() if re.search(pattern, template)}
 
 
-def _writes_only_the_prompt(tokenizer: Any, translated: str, template: str) -> bool:
-    """Return whether a Go template is that of a base model. One for code has a second branch, for a suffix."""
-    chat = [{"role": "user", "content": "probe"}]
-    with suppress(Exception):  # a template may raise anything, and each chat will then report it
-        text = tokenizer.apply_chat_template(chat, chat_template=translated, tokenize=False, add_generation_prompt=True)
-        return bool(text.strip() == "probe") and not fields_in(template) & {"System", "Messages"}
-    return False
-
-
 def _completed(translated: str, template: str, tokenizer: Any) -> str:
     """Add what Ollama does around a Go template, and let the file's template handle tools if only that can."""
     files_template = _files_template(tokenizer)
-    if _drops_tool_results(tokenizer, translated):
+    if "probe of tool" not in (_probe(tokenizer, translated, "user", "assistant", "tool") or ""):
         translated = RESULTS_FROM_USER + translated
     if adds_bos(tokenizer) and not template.lstrip().startswith(tokenizer.bos_token):
         translated = "{{ bos_token }}" + translated
@@ -172,7 +164,7 @@ def _completed(translated: str, template: str, tokenizer: Any) -> str:
         with_tools = files_template.removesuffix("\n")
         return f"{SIGNATURE}{{% if tools %}}\n{with_tools}{{% else %}}{translated}{{% endif %}}"
     # The API lists the tools itself if it finds the syntax of calls in a template.
-    syntax = re.sub("#}|tools", "", files_template) if "tool_call" in files_template else ""
+    syntax = re.sub("#}|tools", " ", files_template) if "tool_call" in files_template else ""
     return f"{SIGNATURE}{translated}{{#- {syntax} #}}"
 
 
@@ -192,12 +184,15 @@ def _imitate(modelfile: Modelfile, tokenizer: Any) -> None:
     tokenizer.chat_template = SIGNATURE + arrangement + tokenizer.chat_template.removeprefix(SIGNATURE)
 
 
-def _drops_tool_results(tokenizer: Any, template: str) -> bool:
-    chat = [{"role": role, "content": f"probe of {role}"} for role in ("user", "assistant", "tool")]
+def _probe(tokenizer: Any, template: str, *roles: str) -> str | None:
+    """Render a chat whose messages say ``probe of ROLE``. Returns None if the template fails."""
+    chat = [{"role": role, "content": f"probe of {role}"} for role in roles]
     try:
-        return chat[-1]["content"] not in tokenizer.apply_chat_template(chat, chat_template=template, tokenize=False)
-    except Exception:  # a template may raise anything, and each chat will then report it
-        return False
+        return str(
+            tokenizer.apply_chat_template(chat, chat_template=template, tokenize=False, add_generation_prompt=True)
+        )
+    except Exception:  # a template may raise anything
+        return None
 
 
 def _files_template(tokenizer: Any) -> str:

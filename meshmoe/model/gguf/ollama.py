@@ -143,13 +143,13 @@ def translate_metadata(metadata: Mapping[str, Any], origin: str, shapes: Shapes 
             f"{origin}: its experts are in an early layout of Ollama's; use another file of the model"
         )
     own = {theirs: own[ollamas] for ollamas, theirs in _KEYS.items() if ollamas in own} | own
-    if len(sections := own.get("rope.dimension_sections", ())) == 3:
-        own["rope.dimension_sections"] = [*sections, 0]
-    if (correct := _CORRECTIONS.get(architecture)) is not None:
-        try:
+    try:
+        if len(sections := own.get("rope.dimension_sections", ())) == 3:
+            own["rope.dimension_sections"] = [*sections, 0]
+        if (correct := _CORRECTIONS.get(architecture)) is not None:
             correct(own, others, shapes)
-        except (LookupError, TypeError) as error:
-            raise CheckpointError(f"{origin}: its metadata is incomplete ({error}); download it again") from None
+    except (LookupError, TypeError) as error:
+        raise CheckpointError(f"{origin}: its metadata is incomplete ({error}); download it again") from None
     return others | {f"{prefix}{key}": value for key, value in own.items()}
 
 

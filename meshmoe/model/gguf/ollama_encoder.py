@@ -122,7 +122,7 @@ class BundledEncoder(TensorFiles):
                 self._plan_qwen()
             elif self.metadata["clip.vision.projector_type"] == "pixtral":
                 self._plan_pixtral()
-        except (LookupError, ValueError) as error:
+        except (LookupError, TypeError, ValueError) as error:
             raise CheckpointError(f"{path}: its vision encoder is incomplete ({error}); download it again") from None
 
     def read(self, key: str) -> Tensor:

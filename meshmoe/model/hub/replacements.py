@@ -12,6 +12,7 @@ _SIZES = {
     "glm-4.7-flash": ("unsloth/GLM-4.7-Flash-GGUF", ("",)),
     "gpt-oss": ("ggml-org/gpt-oss-{}-GGUF", ("20b", "120b")),
     "qwen3-next": ("unsloth/Qwen3-Next-{}-Thinking-GGUF", ("80B-A3B",)),
+    "qwen3-vl": ("unsloth/Qwen3-VL-{}-Thinking-GGUF", ("8B", "2B", "4B", "32B", "30B-A3B", "235B-A22B")),
     "qwen3.5": ("unsloth/Qwen3.5-{}-GGUF", ("9B", "0.8B", "2B", "4B", "27B", "35B-A3B", "122B-A10B")),
     "qwen3.6": ("unsloth/Qwen3.6-{}-GGUF", ("35B-A3B", "27B")),
     "qwen3.8": ("unsloth/Qwen3.8-{}-GGUF", ("27B",)),

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+import gguf
 import pytest
 import torch
 import trio
@@ -32,7 +33,9 @@ from meshmoe.model.vision.encoder import VisionEncoder
 from meshmoe.model.vision.encoder_unit import ENCODER_KEY
 from meshmoe.model.vision.mmproj import encoder_directory, find_mmproj
 from meshmoe.node.settings import RequestDefaults
+from tests.engine.embedding_support import embed, unit
 from tests.engine.support import likeliest_tokens
+from tests.model.embedding.embedding_models import make_model, write_gguf
 from tests.model.ollama.models import SERVED, vision_model
 from tests.model.ollama.server import open_ollama
 from tests.model.ollama.templates import TEMPLATES
@@ -102,6 +105,12 @@ def convert(ollama, tmp_path_factory):
     return converted
 
 
+@pytest.fixture(scope="module", params=SERVED)
+def name(request):
+    """A model's name. Its tests run one after the other, so that Ollama loads it only once."""
+    return request.param
+
+
 def for_ollama(request):
     """Translate a request of OpenAI's API to Ollama's. Reasoning is off unless the request turns it on."""
     messages = copy.deepcopy(request["messages"])
@@ -139,7 +148,6 @@ def expected_log_probabilities(converted, answer, ids):
         return converted.original(torch.tensor([ids])).logits[0, -1].log_softmax(0).topk(20).values.tolist()
 
 
-@pytest.mark.parametrize("name", SERVED)
 def test_a_chat_has_the_same_tokens_and_log_probabilities(ollama, convert, name):
     converted = convert(name)
     tokenizer = converted.model.tokenizer
@@ -171,7 +179,6 @@ def requests_for(capabilities):
                 yield title, request | {"chat_template_kwargs": {"enable_thinking": thinks}}
 
 
-@pytest.mark.parametrize("name", SERVED)
 def test_conversations_have_ollamas_prompts_with_and_without_tools_and_reasoning(ollama, convert, name):
     converted = convert(name)
     capabilities = ollama.post("/api/show", model=converted.name)["capabilities"]
@@ -197,6 +204,20 @@ def test_the_vision_encoder_inside_a_file_has_the_original_weights(convert, name
     sight = ChatImages("", encoder.mark, {id(parts[0]): look})
     prompt = render_chat(convert(name).model.tokenizer, ChatBody(messages=[ChatMessage("user", parts)]), sight=sight)
     assert (f"<|vision_start|>{look.text}<|vision_end|>What?" if "qwen" in name else f"{look.text}What?") in prompt.text
+
+
+@pytest.mark.parametrize(("family", "pooling"), [("bert", "CLS"), ("nomic_bert", "MEAN")])
+def test_an_embedding_model_has_the_same_tokens_and_vectors(ollama, family, pooling, tmp_path):
+    texts = ["the mesh.", "nodes, tokens and a cafe"]  # Ollama 0.24 keeps accents, and for Nomic capitals
+    source = make_model(tmp_path / "source", family)
+    file = tmp_path / "file/model.gguf"
+    file.parent.mkdir()
+    write_gguf(source, file, gguf.PoolingType[pooling], more=lambda writer: writer.add_eos_token_id(3))
+    ollama.create("embedder", file.parent)
+    theirs = ollama.post("/api/embed", model="embedder", input=texts, options={"num_thread": 1})
+    ours = embed(file, texts)
+    assert ours.tokens == theirs["prompt_eval_count"]
+    torch.testing.assert_close(unit(ours.vectors), torch.tensor(theirs["embeddings"]), atol=0.01, rtol=0)
 
 
 def png_of(image):

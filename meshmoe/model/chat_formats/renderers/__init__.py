@@ -28,6 +28,7 @@ _RENDERERS = {
     "qwen3-vl-instruct": _Renderer(("qwen3-vl",)),
     "qwen3-vl-thinking": _Renderer(("qwen3-vl",), can_think=True),
     "qwen3.5": _Renderer(("qwen_xml", "qwen3.5")),
+    "qwen3.8": _Renderer(("qwen_xml", "qwen3.8", "qwen3.5")),
 }
 
 
