@@ -135,6 +135,7 @@ def _is_model(text: str) -> bool:
     metavar="KINDS",
     help=f"Inject only these faults: {', '.join(KINDS)}. `none` injects no faults and sends all kinds of requests.",
 )
+@click.option("--sleep", "sleeps", is_flag=True, help="Also put the model to sleep amid the faults, again and again.")
 @click.option(
     "--netns", is_flag=True, help="Run each node in a network namespace, so that links can be cut. Needs root."
 )

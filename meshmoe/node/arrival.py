@@ -23,6 +23,7 @@ from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.returning import is_returning, knows_members, remember_join
 from meshmoe.node.cluster.roster_driver import last_mesh_model
 from meshmoe.node.handshake import JoinClient, NoAnswerError, RefusedError, contact_of, former_members, rejoin
+from meshmoe.node.local.usage import last_run
 from meshmoe.node.models.finding import DIGEST_CHARS, find, paths_of
 from meshmoe.node.models.history import Choice, log_following, log_using_peers
 from meshmoe.node.models.places import list_copies
@@ -111,7 +112,9 @@ class Arrival:
         wanted = self._wanted
         if settings.model is None and wanted is None and is_member:
             self.may_lack_model = await self._starts_without_model(is_alone=is_alone)
-            if self.may_lack_model:
+            if is_alone and switcher.history.shares_none and not self.may_lack_model:
+                self.own = await self._open_last_run(progress)
+            if self.may_lack_model or self.own is not None:
                 return
         self.own = await self._open_named(progress)
         if self.own is not None:
@@ -191,6 +194,13 @@ class Arrival:
                 )
             return ""
         return settings.model_asked
+
+    async def _open_last_run(self, progress: Progress) -> ModelSource | None:
+        """Open the model that was run last while the node shared none, if it is still usable."""
+        if (entry := await trio.to_thread.run_sync(last_run, self._settings)) is not None:
+            with suppress(CheckpointError):
+                return await open_model(entry.path, self._settings.cache_dir, progress, asked=entry.name)
+        return None
 
     async def _open_last(self) -> ModelSource | None:
         """Open the model that this node served last, if it is still on this machine."""

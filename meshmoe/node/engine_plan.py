@@ -31,7 +31,8 @@ from meshmoe.node.offers import GpuRooms, first_offer, started_offer
 from meshmoe.node.paths import KV_FILES, PACKED, weight_dirs
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.node.settings import NodeSettings
-from meshmoe.node.weights.reloader import conditions_of
+from meshmoe.node.weights.loading_ahead import ExpertsAhead
+from meshmoe.node.weights.reloader import announce_packed_copy, conditions_of
 
 _log = logging.getLogger("meshmoe.node.instance.worker")
 
@@ -66,6 +67,16 @@ class EnginePlan:
     offer: MemoryOffer
     limits: EngineLimits
     pool: ExpertPool
+
+    async def load_ahead(self, nursery: trio.Nursery) -> ExpertsAhead | None:
+        """Map all experts while a GPU's engine starts, on a node that will hold all of them."""
+        if not self.model.gpus or not self.maps or self.files.is_from_peers:
+            return None
+        if not await trio.to_thread.run_sync(self.files.has_copies):
+            announce_packed_copy(self.model, self.files)
+        ahead = ExpertsAhead(self.model, self.files)
+        nursery.start_soon(ahead.run)
+        return ahead
 
     async def start(self, engine: Engine) -> tuple[Conditions, ExpertScoresFile]:
         """Prepare a new engine for its experts, and take the GPUs that it has failed to start on out of `offer`.
@@ -139,12 +150,12 @@ async def plan_engine(
     offer = first_offer(settings, model, needs.trunk_bytes, rooms.planned, maps=maps)
     if free_bytes_max is not None:
         offer = msgspec.structs.replace(offer, free_bytes=min(offer.free_bytes, free_bytes_max))
-    pool = _pool_for(offer, needs, settings, source, model, maps=maps, must_fit=free_bytes_max is None)
+    pool = pool_for(offer, needs, settings, source, model, maps=maps, must_fit=free_bytes_max is None)
     limits = replace(limits, kv_cache_bytes_max=kv_bytes_reserved(offer, needs))
     return EnginePlan(settings, source, model, files, maps, needs, rooms, offer, limits, pool)
 
 
-def _pool_for(
+def pool_for(
     offer: MemoryOffer,
     needs: ModelNeeds,
     settings: NodeSettings,
@@ -152,8 +163,9 @@ def _pool_for(
     model: LoadedModel,
     *,
     maps: bool,
-    must_fit: bool,
+    must_fit: bool = True,
 ) -> ExpertPool:
+    """Create the pool for the experts' part of an offer. Raises `CapacityError` if one ``must_fit`` and none does."""
     sizes = [model.expert_bytes[expert.layer] for expert in model.experts]
     capacity_bytes = expert_memory_bytes(offer, needs)
     lacks_space = not maps and settings.packed_copy != "off" and min(sizes) >= SIZE_BYTES_MIN

@@ -430,8 +430,9 @@ class Node(MeshModel):
             self.ready = trio.Event()
         self._run = Run(self._run.arrival.after(self.network))
         self._enter(None)
-        if kept is not None and self.sleep.is_asleep:
+        if kept is not None and self.sleep.is_asleep:  # To clients, it is asleep already.
             self.model_name = kept.name
+            self._run.arrival.own = kept
         self.switcher.end_run(loads=kept is None and self.switcher.ledger.model is not None)
         await self.switcher.save()
         if self.security is not None:
@@ -685,7 +686,8 @@ class Node(MeshModel):
     def status(self) -> NodeStatus:
         """Return a snapshot of the node's status."""
         problem = None if self.is_resting else self._problem()
-        source = self.model_source
+        is_asleep = self.is_resting and self.sleep.is_asleep
+        source = self.model_source or (self._run.arrival.own if is_asleep else None)
         security = self.security
         word = self.join_token()
         known = security.member_list if security is not None else None
@@ -694,7 +696,7 @@ class Node(MeshModel):
             generation=self.generation,
             software=__version__,
             uptime_s=time.monotonic() - self._began_s,
-            phase=str(self.phase),
+            phase=str(Phase.ASLEEP if is_asleep and self.worker is None else self.phase),
             rss_bytes=rss_bytes(),
             model=model_status(source, self.worker) if source is not None else None,
             peers=[],

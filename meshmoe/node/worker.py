@@ -52,9 +52,7 @@ from meshmoe.node.serving.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving.requests import Coverage, Serving
 from meshmoe.node.serving.vision import fetch_encoder
 from meshmoe.node.settings import NodeSettings
-from meshmoe.node.weights.loading_ahead import ExpertsAhead
 from meshmoe.node.weights.rechecks import FileChecks
-from meshmoe.node.weights.reloader import announce_packed_copy
 from meshmoe.remote.calls import Home
 from meshmoe.remote.client import Client
 from meshmoe.remote.peer_times import SpotChecks
@@ -270,12 +268,7 @@ async def open_worker(
     # Spot checks compare single experts, so a node that makes them does not send layers to peers.
     passes_on = shares_layers and not settings.spot_check
     is_alone = not settings.peers and not network.membership.present()
-    ahead = None
-    if model.gpus and maps and is_alone and not files.is_from_peers:  # it will map every expert
-        if not await trio.to_thread.run_sync(files.has_copies):
-            announce_packed_copy(model, files)
-        ahead = ExpertsAhead(model, files)
-        nursery.start_soon(ahead.run)
+    ahead = await plan.load_ahead(nursery) if is_alone else None
     async with open_engine(model, pool, client, plan.limits, remote_layers=client if passes_on else None) as engine:
         conditions, expert_scores = await plan.start(engine)
         server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)

@@ -17,3 +17,21 @@ def test_every_promise_is_kept(tmp_path):
     assert result.exit_code == 0, result.output + result.stderr
     assert "every promise was kept" in result.output
     assert image.read_text().startswith("<svg")
+
+
+def test_every_promise_is_kept_while_the_model_sleeps_and_wakes(tmp_path):
+    model = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
+    flags = [
+        "--seed",
+        "3",
+        "--duration",
+        "90s",
+        "--nodes",
+        "3",
+        "--model",
+        str(model),
+        "--only",
+        "kill,partition,leave",
+    ]
+    result = CliRunner().invoke(cli, ["chaos", *flags, "--sleep"])
+    assert result.exit_code == 0, result.output + result.stderr

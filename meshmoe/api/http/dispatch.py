@@ -97,7 +97,8 @@ class _ModelRoute:
             await Failover(request, send, selection, answer_here, is_vector=self._is_queued).run()
         else:
             await answer_here(selection, send)
-        if selection.kind == "generate" and request.scope["path"] in PREAMBLES and fields.keep_alive != 0:
+        unloads = _lenient_keep_alive_s(fields.keep_alive) == 0
+        if selection.kind == "generate" and request.scope["path"] in PREAMBLES and not unloads:
             await registry_of(request).note_run(selection.name)
 
     async def _answer_here(
@@ -142,7 +143,7 @@ async def _select(request: Request, name: str | None) -> Selection:
 
 
 def _lenient_keep_alive_s(value: object) -> float | None:
-    """Parse ``keep_alive`` for a shared model that is loaded, which has never refused a request because of it."""
+    """Parse ``keep_alive`` where an invalid one is no reason to refuse, as for a shared model that is loaded."""
     try:
         return keep_alive_s_of(value)
     except RequestError:

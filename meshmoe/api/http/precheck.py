@@ -25,7 +25,7 @@ from meshmoe.node.settings import RequestDefaults
 
 Handler = Callable[[Request], Awaitable[ASGIApp]]
 
-_DELAY_S = 2.0
+_DELAY_S = 8.0
 """A model that loads within this time checks the request itself, which spares reading its tokenizer twice."""
 
 

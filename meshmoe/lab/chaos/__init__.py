@@ -12,6 +12,8 @@ The seed fixes the following, but not the timing. ``--model`` and ``--join`` ove
 - The requests: long prompts, shared prefixes, continued conversations, sampling, penalties, schemas, stop strings and
   disconnects. They come in waves with quiet periods between them, because a new request would hide a lost wake-up.
 
+With ``--sleep``, random nodes also put the model to sleep, amid the faults, and the next requests wake it.
+
 The command prints a ``PROBLEM`` line and exits with 1 if one of these guarantees is broken:
 
 - Every response has the token ids, log probabilities, text and finish reason of a single node without drafts or prefix

@@ -30,6 +30,7 @@ from meshmoe.lab.chaos.fork_server import open_fork_server
 from meshmoe.lab.chaos.plan import KINDS, make_plan
 from meshmoe.lab.chaos.report import ChaosLoad, Findings, show, timeline
 from meshmoe.lab.chaos.scenario import Scenario, draw_scenario, flag_value
+from meshmoe.lab.chaos.sleeps import KEEP_ALIVE, Sleeps
 from meshmoe.lab.chaos.watch import STEPS_AHEAD, MeshWatch, describe_leak, held_bytes
 from meshmoe.lab.chaos.waves import ComparedRequest, WaveLoad
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, open_local_mesh
@@ -83,6 +84,7 @@ def run_chaos(
     netns: bool,
     image: Path | None,
     run_ahead: bool = False,
+    sleeps: bool = False,
 ) -> None:
     """Run ``meshmoe chaos``; its ``--help`` describes the arguments."""
     kinds: tuple[str, ...] = ()
@@ -101,7 +103,7 @@ def run_chaos(
     scenario = draw_scenario(seed, names, run_ahead=run_ahead)
     console = Console(highlight=False)
     with open_namespaces(names) if netns else nullcontext() as spaces, _run_directory(console, findings) as directory:
-        options = _Options(clients, tokens, model, flags, kinds, run_ahead, image)
+        options = _Options(clients, tokens, model, flags, kinds, run_ahead, image, sleeps)
         trio.run(_run, console, directory, findings, scenario, options, spaces)
     if findings.problems:
         raise PromisesBrokenError(f"seed {seed} broke {len(findings.problems)} promises: {findings.problems[0]}")
@@ -118,6 +120,7 @@ class _Options:
     kinds: tuple[str, ...]
     run_ahead: bool
     image: Path | None
+    sleeps: bool
 
 
 async def _run(
@@ -175,6 +178,7 @@ class _Run:
         )
         console.print(f"{model_dir.name}, {scenario.layout} layout, links of {scenario.rtt_ms} ms", markup=False)
         common = ["--threads", "1", "--no-discovery"]
+        shared = ["--shared-keep-alive", KEEP_ALIVE] if options.sleeps else []
         groups = flag_value("--groups", options.flags)
         self._forms_groups = scenario.layout == "groups" if groups is None else groups == "always"
         self._nodes: dict[str, LocalNode] = {}
@@ -183,7 +187,7 @@ class _Run:
             console.print(f"  {name}: {shlex.join(flags)}", markup=False, soft_wrap=True)
             if not self._nodes:  # The first node reads the model from disk, also after a restart.
                 flags = ["--model", str(model_dir), *flags]
-            node = mesh.add(name, *common, "--links", str(mesh.directory / "links.toml"), *flags)
+            node = mesh.add(name, *common, *shared, "--links", str(mesh.directory / "links.toml"), *flags)
             if spaces is not None:
                 node.prefix = spaces.command(name)
                 node.listen(f"{spaces.host(name)}:0")
@@ -195,6 +199,7 @@ class _Run:
                 plain += [flag, value]
         self.plain = mesh.add(_ALONE, *common, *plain)
         self._watch = MeshWatch(self._nodes)
+        self._sleeps = Sleeps(self._nodes, Random(findings.seed))
         faults_rng = Random(self._rng.random())
         self.faults = Faults(
             self._nodes, mesh.directory, self._watch.join_token, self._now_s, faults_rng, spaces, scenario.rtt_ms
@@ -239,6 +244,8 @@ class _Run:
             nursery.start_soon(self._watch.run)
             nursery.start_soon(_watch_memory, self._nodes, self._warm)
             nursery.start_soon(_tell_every_minute, self._console, self._nodes, load)
+            if options.sleeps:
+                nursery.start_soon(self._sleeps.run)
             async with trio.open_nursery() as asking:
                 asking.start_soon(load.run, options.clients, not options.kinds)
                 await self.faults.run(plan, load.wait_for_tokens)
@@ -261,6 +268,8 @@ class _Run:
         if ended:
             return False
         try:
+            if self._options.sleeps:
+                await self._sleeps.wake(START_S_MAX)
             await self._mesh.wait_serving(*self._nodes, timeout_s=START_S_MAX)
             await self._mesh.wait_settled(*self._nodes, timeout_s=_SETTLE_S_MAX)
             findings.agreed_after_s = self._now_s() - ended_s
@@ -319,6 +328,9 @@ class _Run:
         findings.groups = await self._watch.findings()
         findings.reached = self._watch.reached()
         findings.steps_ahead = findings.reached.get(STEPS_AHEAD, 0)
+        if self._options.sleeps:
+            findings.reached["sleeps"] = self._sleeps.count
+            problems += [] if self._sleeps.count else ["the model has never slept, in spite of --sleep"]
         problems[:0] = _bad_requests(load)
         if flag_value("--groups", self._options.flags) == "always" and not any(findings.groups.waited_s.values()):
             problems.append("no group has computed anything, in spite of --groups always")

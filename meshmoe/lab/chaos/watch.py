@@ -63,7 +63,7 @@ class MeshWatch(GroupWatch):
         serving = status["serving"]
         if not serving["ready"] and (name, pid) not in self._counts:
             return
-        if serving["ready"]:
+        if serving["ready"] and status["coverage"] is not None:  # A sleeping model has no KV cache.
             self.contexts.record(name, pid, status["model"]["context_tokens"])
         if status["join_command"]:
             self._join_tokens[name, pid] = status["join_command"].split()[-1]

@@ -53,7 +53,12 @@ def identity_of(entry: CatalogEntry, settings: NodeSettings, *, is_native: bool,
         if (settings.rounding, settings.dtype) != ("published", "auto"):  # Older nodes ignore these options.
             facts += [settings.rounding, settings.dtype]
     if not is_native:  # The order of torch's sums depends on these.
-        facts += [version("torch"), system.name, sorted(system.cpu_flags()), settings.threads]
+        facts += [
+            version("torch"),
+            system.name,
+            sorted(system.cpu_flags()),
+            max(settings.threads, settings.threads_max),
+        ]
     return _digest(facts)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,7 @@ from meshmoe.node.offers import gpus_of, offer_with
 from meshmoe.node.served_model import ServedModel, fingerprint_of
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.settings import NodeSettings
+from meshmoe.node.weights.loading_ahead import ExpertsAhead
 from meshmoe.node.weights.rechecks import FileChecks
 from meshmoe.node.weights.reloader import Reloader
 
@@ -179,10 +180,13 @@ async def _open_generator(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
 ) -> AsyncIterator[ServedModel]:
     plan = await _load_trunk(entry, settings, reserve)
-    async with open_engine(plan.model, plan.pool, limits=plan.limits) as engine, trio.open_nursery() as nursery:
+    async with AsyncExitStack() as stack:
+        ahead = await plan.load_ahead(await stack.enter_async_context(trio.open_nursery()))
+        engine = await stack.enter_async_context(open_engine(plan.model, plan.pool, limits=plan.limits))
+        nursery = await stack.enter_async_context(trio.open_nursery())
         conditions, scores = await plan.start(engine)
         reserve.settle(await _size_kv_cache(plan, engine, is_limited=settings.local_memory_bytes is not None))
-        await _load_experts(plan, engine, conditions)
+        await _load_experts(plan, engine, conditions, ahead)
         await warm_up(engine)
         serving = Serving(engine, plan.vision(_never_fetched))
         serving.meters = meters
@@ -242,10 +246,11 @@ async def _size_kv_cache(plan: EnginePlan, engine: Engine, *, is_limited: bool) 
     return OVERHEAD_BYTES + weight_bytes + (0 if is_on_gpu else engine.backend.kv_cache_bytes)
 
 
-async def _load_experts(plan: EnginePlan, engine: Engine, conditions: Conditions) -> None:
+async def _load_experts(plan: EnginePlan, engine: Engine, conditions: Conditions, ahead: ExpertsAhead | None) -> None:
     """Load all experts, each in the form that it would have in the shared model."""
     model = plan.model
     loader = Reloader(model, plan.files, plan.pool, conditions, engine.is_computing)
+    loader.ahead = ahead
     loader.plan(model.experts)
     plan.pool.capacity_bytes = plan.needs.expert_bytes  # those beyond the memory are paged
     await trio.to_thread.run_sync(loader.announce_copy)

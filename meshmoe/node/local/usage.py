@@ -9,6 +9,8 @@ import msgspec
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
+from meshmoe.node.local.catalog import Catalog, CatalogEntry
+from meshmoe.node.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +38,16 @@ def read_usage(state_dir: Path) -> Usage:
         return msgspec.msgpack.decode((state_dir / _FILE).read_bytes(), type=Usage)
     except (OSError, msgspec.MsgspecError, ValueError):
         return Usage()
+
+
+def last_run(settings: NodeSettings) -> CatalogEntry | None:
+    """Return the files of the model that was run last, if this machine still has them. Blocks."""
+    usage = read_usage(settings.state_dir)
+    if not usage.last_name:
+        return None
+    catalog = Catalog.of_node(settings)
+    catalog.added = [Path(path) for path in usage.paths]
+    return catalog.scan().get(usage.last_name)
 
 
 def write_usage(state_dir: Path, usage: Usage) -> None:

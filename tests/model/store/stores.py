@@ -16,7 +16,7 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native import packed_cache, packed_files
-from meshmoe.node import worker
+from meshmoe.node import engine_plan
 
 
 def receive(source: WeightSource, store: PartialStore, unit: UnitName, chunk_bytes: int = 10_000) -> None:
@@ -70,7 +70,7 @@ def as_format_2(path: Path) -> None:
 
 def map_small_experts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have the experts of test models stored in files, as those of real models are."""
-    for module in (packed_files, loaded_model, worker):
+    for module in (packed_files, loaded_model, engine_plan):
         monkeypatch.setattr(module, "SIZE_BYTES_MIN", 0)
-    monkeypatch.setattr(worker, "DISK_FREE_BYTES", 0)
+    monkeypatch.setattr(engine_plan, "DISK_FREE_BYTES", 0)
     monkeypatch.setattr(packed_cache, "_FREE_BYTES_MIN", 0)

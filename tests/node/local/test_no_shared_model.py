@@ -47,9 +47,15 @@ async def test_a_node_without_a_model_lists_runs_and_remembers_models(tiny, tmp_
         client = await client_of(node, mesh)
         assert await listed(client) == ["mine", "Org/Small"]
         assert tokens_of(await complete(client, "")) == mine
+        await mesh.remove(node)
+        node = await mesh.add("a", None, 1.0, models_dir=models)  # as `meshmoe join` without arguments
+        assert node.model_name == "mine"
+        await mesh.remove(node)
+
+        node = await mesh.add("a", None, 1.0, no_model=True, models_dir=models, socket_path=tmp_path / "3.sock")
+        client = await client_of(node, mesh)
         shutil.rmtree(by_path)
         await node.models.refresh()
-        await until(lambda: not loaded(node))
         gone = await complete(client, "default")
         assert (gone.status_code, "Org/Small" in gone.text) == (404, True)
 

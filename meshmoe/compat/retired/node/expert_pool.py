@@ -5,11 +5,11 @@ from __future__ import annotations
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.node.engine_plan import pool_for
 from meshmoe.node.models.needs import needs_of_loaded
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.offers import GpuRooms, first_offer
 from meshmoe.node.settings import NodeSettings
-from meshmoe.node.worker import _pool_for
 
 
 def make_pool(
@@ -24,4 +24,4 @@ def make_pool(
     """
     needs = needs_of_loaded(model)
     offer = first_offer(settings, model, needs.trunk_bytes, GpuRooms(model, limits).planned, maps=maps)
-    return _pool_for(offer, needs, settings, source, model, maps=maps)
+    return pool_for(offer, needs, settings, source, model, maps=maps)

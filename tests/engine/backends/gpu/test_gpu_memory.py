@@ -39,9 +39,9 @@ from meshmoe.native import gpu_probe, packed_files
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.packed_files import PackedFiles
+from meshmoe.node.engine_plan import pool_for
 from meshmoe.node.offers import first_offer
 from meshmoe.node.settings import NodeSettings
-from meshmoe.node.worker import _pool_for
 from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_allocations import check_several_allocations
 from tests.engine.batches import IDS
@@ -151,7 +151,7 @@ def plan(monkeypatch, gpu, ram_gib, experts_gib, kv_bytes=None, *, maps=True):
     model.trunk_ram_bytes = 0
     settings = replace(SETTINGS, kv_cache_bytes=kv_bytes)
     offer = first_offer(settings, model, needs.trunk_bytes, gpu_room([gpu]), maps=maps)
-    pool = _pool_for(offer, needs, settings, None, model, maps=maps)
+    pool = pool_for(offer, needs, settings, None, model, maps=maps)
     return round(pool.capacity_bytes / GIB), round(shares.kv_bytes / GIB)
 
 

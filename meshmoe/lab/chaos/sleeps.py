@@ -1,0 +1,61 @@
+"""Puts the model of a chaos run to sleep again and again, whatever faults are in effect."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from random import Random
+
+import httpx
+import trio
+
+from meshmoe.lab.local_mesh import LocalNode, NodeFailedError
+
+KEEP_ALIVE = "24h"
+"""The nodes' ``--shared-keep-alive``. Idleness would let the model sleep while the run checks the recovery."""
+
+_PAUSE_S = (8.0, 20.0)
+_ATTEMPT_S = 20.0
+
+
+class Sleeps:
+    """Asks random nodes to unload the model, as a node does that needs its memory.
+
+    Attributes:
+        count: How often the node that was asked has ended its run.
+    """
+
+    def __init__(self, nodes: Mapping[str, LocalNode], rng: Random) -> None:
+        self._nodes = nodes
+        self._rng = rng
+        self.count = 0
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        while True:
+            await trio.sleep(self._rng.uniform(*_PAUSE_S))
+            node = self._nodes[self._rng.choice(list(self._nodes))]
+            with trio.move_on_after(_ATTEMPT_S), suppress(httpx.HTTPError, OSError):
+                generation = (await node.status())["generation"]
+                while (await node.status())["generation"] == generation:
+                    await _set_keep_alive(node, "0")
+                    await trio.sleep(0.1)
+                self.count += 1
+
+    async def wake(self, timeout_s: float) -> None:
+        """Wake the model, and have every node keep it. Raises `NodeFailedError` if one does not serve in time."""
+        for node in self._nodes.values():
+            with trio.move_on_after(timeout_s) as scope:
+                while not await _set_keep_alive(node, KEEP_ALIVE):  # noqa: ASYNC110 - it is in another process
+                    await trio.sleep(1.0)
+            if scope.cancelled_caught:
+                raise NodeFailedError(f"node {node.name} has not woken after {timeout_s:.0f} s: {node.last_words()}")
+
+
+async def _set_keep_alive(node: LocalNode, keep_alive: str) -> bool:
+    """Load or unload the model as Ollama's clients do, and return whether the node has answered with success."""
+    with suppress(httpx.HTTPError, OSError):
+        async with node.client() as client:
+            answer = await client.post("/api/generate", json={"model": "default", "keep_alive": keep_alive})
+            return answer.status_code == 200
+    return False
