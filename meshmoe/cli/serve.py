@@ -289,7 +289,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         keep = f"`meshmoe settings set http {_USUAL_HTTP}` keeps that"
         console.print(f"  web page: {command('open')}", markup=False, soft_wrap=True)
         console.print(f"  API port: off; start with --http {_USUAL_HTTP} ({keep})", soft_wrap=True)
-    if status.model is None or node.is_resting:
+    if status.model is None or status.phase == "asleep":
         print_join_command(console, status, node.settings)
         console.print(f"  check it: {command('status')}", markup=False, soft_wrap=True)
         return

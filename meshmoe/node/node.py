@@ -39,7 +39,6 @@ from meshmoe.core.errors import (
     MeshmoeError,
     NotReadyError,
     RequestError,
-    StartAgainError,
     cause,
 )
 from meshmoe.core.ids import NodeId
@@ -59,6 +58,7 @@ from meshmoe.node.cluster.network import Network, open_listening
 from meshmoe.node.cluster.returning import is_returning
 from meshmoe.node.cluster.security import Security
 from meshmoe.node.drivers.custody.file import CustodyFile
+from meshmoe.node.greetings import Greetings, has_peer_with_model
 from meshmoe.node.handshake import JoinClient, JoinServer, keep_reconnecting
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.measure.speeds import SpeedSource
@@ -82,9 +82,8 @@ from meshmoe.node.switch.preparing import failure
 from meshmoe.node.switch.sleeping import SleepDriver
 from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.node.worker import Worker, open_worker
-from meshmoe.switching.records import NO_MODEL, Ledger
 from meshmoe.transport.base import EmulatedTransport, next_beat
-from meshmoe.transport.messages import Hello, Welcome
+from meshmoe.transport.messages import Welcome
 
 logger = logging.getLogger(__name__)
 
@@ -161,6 +160,7 @@ class Node(MeshModel):
         self._began_s = time.monotonic()
         self.generation = next_generation(self.custody_file.state, time.time_ns() // 1_000_000)
         self._run = Run(Arrival(settings, self.switcher))
+        self._greetings = Greetings(self, lambda: self._run.arrival)
         self._emulated: EmulatedTransport | None = None
         self._listened: Endpoints | None = None
         """The ports of the previous run."""
@@ -252,9 +252,11 @@ class Node(MeshModel):
         async with listening as (transport, self._emulated), trio.open_nursery() as nursery:
             self._listened = transport.endpoints
             network = Network(settings, self.generation, transport, self.security, rng, self.stop, self._speeds.peers)
-            network.on_other_model = partial(self._adopt_peer_model, network)
+            network.on_other_model = partial(self._greetings.adopt_peer_model, network)
             greeter = JoinClient(network.messenger, network.admission, self.switcher.receive)
-            JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
+            JoinServer(
+                network.messenger, network.membership, self._greetings.welcome, nursery.start_soon, network.admission
+            )
             joining = Joining(network, greeter, nursery)
             self._enter(joining)
             self.sleep.connect(network)
@@ -277,10 +279,12 @@ class Node(MeshModel):
     async def _greet(self, run: Run, joining: Joining) -> Welcome | None:
         """Find the mesh. Returns None if the node starts alone."""
         self.phase = Phase.JOINING
-        return await run.arrival.greet(joining.greeter, joining.network, partial(self._hello, joining.network))
+        return await run.arrival.greet(
+            joining.greeter, joining.network, partial(self._greetings.hello, joining.network)
+        )
 
     def _keep_reconnecting(self, run: Run, joining: Joining, source: ModelSource | None) -> None:
-        hello = partial(self._hello, joining.network, source)
+        hello = partial(self._greetings.hello, joining.network, source)
         at_once = self.switcher.ledger.model is not None or self.sleep.is_asleep or source is None
         reconnect = partial(keep_reconnecting, at_once=at_once)
         joining.nursery.start_soon(reconnect, joining.network, joining.greeter, run.arrival.peers, hello, self._heard)
@@ -297,7 +301,7 @@ class Node(MeshModel):
         self._keep_reconnecting(run, joining, None)
         self.sleep.enter("empty")
         await self._rest(Phase.IDLE, joining)
-        while self.switcher.ledger.decided is not None or not _has_peer_with_model(network):
+        while self.switcher.ledger.decided is not None or not has_peer_with_model(network):
             await network.gossip.changes.wait()
         self._end_run()  # A member has been started with a model, which the next run takes.
         await trio.sleep_forever()
@@ -513,94 +517,6 @@ class Node(MeshModel):
 
     # -- messages to other nodes -------------------------------------------------------------------------------------
 
-    def _hello(self, network: Network, model: ModelSource | None) -> Hello:
-        """Build this node's join request."""
-        return Hello(
-            node=self.settings.node,
-            generation=self.generation,
-            endpoints=network.endpoints,
-            software=__version__,
-            model_digest=model.manifest.model_digest if model is not None else None,
-            weights=self.settings.rounding,
-            ledger=self._ledger(),
-            may_lack_model=True,
-        )
-
-    def _ledger(self) -> Ledger | None:
-        return self.switcher.ledger if self.switcher.ledger.latest is not None else None
-
-    def _welcome(self, hello: Hello, member: bool) -> Welcome | None:
-        """Build the reply to a join request. Returns None while this node does not know its model."""
-        if member:
-            self.switcher.receive(hello.ledger)
-        source = self.model_source
-        own = self._run.arrival.own
-        wanted = self.switcher.ledger.model
-        if source is None and own is not None and hello.model_digest == own.manifest.model_digest:
-            source = own  # both come back at once
-        if self.network is None or self.phase == Phase.LEAVING:
-            return None
-        if source is None:
-            return self._welcome_without_model(hello, self.network, member)
-        manifest = source.manifest
-        if wanted is not None and hello.model_digest == wanted.digest != manifest.model_digest:
-            return None  # the sender has switched already, and this node's next run will answer
-        if member and hello.model_digest not in (None, manifest.model_digest):
-            if self.network.admission is not None:
-                self.network.admission.met(NodeId(hello.node), hello.endpoints)
-            if self._adopt_peer_model(self.network, NodeId(hello.node)):
-                return None
-        return Welcome(
-            node=self.settings.node,
-            generation=self.generation,
-            endpoints=self.network.endpoints,
-            software=__version__,
-            model_digest=manifest.model_digest,
-            model_name=source.name,
-            manifest_bytes=len(manifest.encode()),
-            weights=self.settings.rounding,
-            arithmetic=self.network.basis.arithmetic if self.network.basis is not None else "",
-            model_origin=source.origin,
-            encoder_digest=source.encoder_digest or None,
-            ledger=self._ledger(),
-        )
-
-    def _welcome_without_model(self, hello: Hello, network: Network, member: bool) -> Welcome | None:
-        """Reply for a mesh that shares no model. A member that brings one gets no reply, and this node takes it."""
-        is_returning_too = member and self.phase == Phase.JOINING and self._run.arrival.may_lack_model
-        brings_model = member and hello.model_digest is not None and not self.settings.insecure
-        has_model = self.switcher.ledger.model is not None or brings_model or _has_peer_with_model(network)
-        if has_model or not (self.phase == Phase.IDLE or is_returning_too):
-            return None
-        return Welcome(
-            node=self.settings.node,
-            generation=self.generation,
-            endpoints=network.endpoints,
-            software=__version__,
-            model_digest=NO_MODEL.digest,
-            model_name=NO_MODEL.name,
-            manifest_bytes=0,
-            weights=self.settings.rounding,
-            ledger=self._ledger(),
-        )
-
-    def _adopt_peer_model(self, network: Network, node: NodeId) -> bool:
-        """Restart to adopt another member's model, and return whether that happens. It does if this node was not given
-        ``--model``, no other peer serves, and the mesh holds too little of the current model to answer a request."""
-        others = [view for view in network.peers.serving().values() if view.info and view.info.state == "serving"]
-        gives_way = (
-            self.settings.model is None
-            and self.switcher.ledger.latest is None
-            and self.worker is not None
-            and not others
-            and len(network.gossip.view.holder_map()) < len(self.worker.model.experts)
-        )
-        if gives_way:
-            if self.security is not None:
-                self.security.write()  # keep that member's address for the restart
-            self.stop(StartAgainError(f"{node} brings another model: this node starts again, to take that one"))
-        return gives_way
-
     def _announce(self, network: Network) -> None:
         state: State = "serving" if self.worker is not None else "starting"
         if self.phase == Phase.LEAVING:
@@ -753,7 +669,3 @@ class Node(MeshModel):
         if self.worker is None:
             return np.zeros((0, tokens, 1, 1), np.int16)
         return self.worker.placement.keeper.windows(tokens)
-
-
-def _has_peer_with_model(network: Network) -> bool:
-    return any(view.info and view.info.model_digest for view in network.peers.serving().values())

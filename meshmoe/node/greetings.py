@@ -1,0 +1,139 @@
+"""What a node says in the join handshake about itself and its model. `meshmoe.node.handshake` carries the messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from meshmoe import __version__
+from meshmoe.core.errors import MeshmoeError, StartAgainError
+from meshmoe.core.ids import NodeId
+from meshmoe.node.arrival import Arrival
+from meshmoe.node.cluster.network import Network
+from meshmoe.node.cluster.security import Security
+from meshmoe.node.models.source import ModelSource
+from meshmoe.node.phase import Phase
+from meshmoe.node.settings import NodeSettings
+from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.worker import Worker
+from meshmoe.switching.records import NO_MODEL, Ledger
+from meshmoe.transport.messages import Hello, Welcome
+
+
+class _Node(Protocol):
+    """The part of `meshmoe.node.node.Node` that greetings describe."""
+
+    settings: NodeSettings
+    generation: int
+    phase: str
+    security: Security | None
+    switcher: SwitchDriver
+    network: Network | None
+    model_source: ModelSource | None
+    worker: Worker | None
+
+    def stop(self, failure: MeshmoeError | None = None) -> None:
+        """Stop the node at once."""
+
+
+class Greetings:
+    """Builds one node's hellos and welcomes, through all its runs."""
+
+    def __init__(self, node: _Node, arrival: Callable[[], Arrival]) -> None:
+        """``arrival`` returns that of the current run."""
+        self._node = node
+        self._arrival = arrival
+
+    def hello(self, network: Network, model: ModelSource | None) -> Hello:
+        """Build this node's join request."""
+        return Hello(
+            node=self._node.settings.node,
+            generation=self._node.generation,
+            endpoints=network.endpoints,
+            software=__version__,
+            model_digest=model.manifest.model_digest if model is not None else None,
+            weights=self._node.settings.rounding,
+            ledger=self._ledger(),
+            may_lack_model=True,
+        )
+
+    def _ledger(self) -> Ledger | None:
+        return self._node.switcher.ledger if self._node.switcher.ledger.latest is not None else None
+
+    def welcome(self, hello: Hello, member: bool) -> Welcome | None:
+        """Build the reply to a join request. Returns None while this node does not know its model."""
+        if member:
+            self._node.switcher.receive(hello.ledger)
+        source = self._node.model_source
+        own = self._arrival().own
+        wanted = self._node.switcher.ledger.model
+        if source is None and own is not None and hello.model_digest == own.manifest.model_digest:
+            source = own  # both come back at once
+        network = self._node.network
+        if network is None or self._node.phase == Phase.LEAVING:
+            return None
+        if source is None:
+            return self._welcome_without_model(hello, network, member)
+        manifest = source.manifest
+        if wanted is not None and hello.model_digest == wanted.digest != manifest.model_digest:
+            return None  # the sender has switched already, and this node's next run will answer
+        if member and hello.model_digest not in (None, manifest.model_digest):
+            if network.admission is not None:
+                network.admission.met(NodeId(hello.node), hello.endpoints)
+            if self.adopt_peer_model(network, NodeId(hello.node)):
+                return None
+        return Welcome(
+            node=self._node.settings.node,
+            generation=self._node.generation,
+            endpoints=network.endpoints,
+            software=__version__,
+            model_digest=manifest.model_digest,
+            model_name=source.name,
+            manifest_bytes=len(manifest.encode()),
+            weights=self._node.settings.rounding,
+            arithmetic=network.basis.arithmetic if network.basis is not None else "",
+            model_origin=source.origin,
+            encoder_digest=source.encoder_digest or None,
+            ledger=self._ledger(),
+        )
+
+    def _welcome_without_model(self, hello: Hello, network: Network, member: bool) -> Welcome | None:
+        """Reply for a mesh that shares no model. A member that brings one gets no reply, and this node takes it."""
+        is_returning_too = member and self._node.phase == Phase.JOINING and self._arrival().may_lack_model
+        brings_model = member and hello.model_digest is not None and not self._node.settings.insecure
+        has_model = self._node.switcher.ledger.model is not None or brings_model or has_peer_with_model(network)
+        if has_model or not (self._node.phase == Phase.IDLE or is_returning_too):
+            return None
+        return Welcome(
+            node=self._node.settings.node,
+            generation=self._node.generation,
+            endpoints=network.endpoints,
+            software=__version__,
+            model_digest=NO_MODEL.digest,
+            model_name=NO_MODEL.name,
+            manifest_bytes=0,
+            weights=self._node.settings.rounding,
+            ledger=self._ledger(),
+        )
+
+    def adopt_peer_model(self, network: Network, node: NodeId) -> bool:
+        """Restart to adopt another member's model, and return whether that happens. It does if this node was not given
+        ``--model``, no other peer serves, and the mesh holds too little of the current model to answer a request."""
+        others = [view for view in network.peers.serving().values() if view.info and view.info.state == "serving"]
+        gives_way = (
+            self._node.settings.model is None
+            and self._node.switcher.ledger.latest is None
+            and self._node.worker is not None
+            and not others
+            and len(network.gossip.view.holder_map()) < len(self._node.worker.model.experts)
+        )
+        if gives_way:
+            if self._node.security is not None:
+                self._node.security.write()  # keep that member's address for the restart
+            self._node.stop(StartAgainError(f"{node} brings another model: this node starts again, to take that one"))
+        return gives_way
+
+
+def has_peer_with_model(network: Network) -> bool:
+    """Return whether a present peer has a shared model."""
+    return any(view.info and view.info.model_digest for view in network.peers.serving().values())
