@@ -152,8 +152,11 @@ class Roster:
         Call it while the nodes that stay hold every expert.
         """
         for record in self.absent(views):
-            if record.standing is Standing.LEFT and record.node not in {*self.only_models(views), *self.relayed(views)}:
-                self.forget(NodeId(record.node), record.generation, record.seen_s)
+            node = NodeId(record.node)
+            if record.standing is not Standing.LEFT or node in {*self.only_models(views), *self.relayed(views)}:
+                continue
+            if len(parts_without(views, node)) < 2:  # Members that it has cut off seem to run for a few more seconds.
+                self.forget(node, record.generation, record.seen_s)
 
     def forget(self, node: NodeId, generation: int, now_s: float) -> None:
         """Forget a member, up to its recorded run or the given later one."""

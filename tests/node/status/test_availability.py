@@ -80,6 +80,7 @@ def test_a_warning_and_a_refusal_name_the_relay_whenever_the_others_fall_apart(l
     near = {name: views[name] for name in networkx.node_connected_component(graph, "a")}
     if "e" not in near:
         roster.note_leave(off)
+        roster.forget_leavers({name: views[name] for name in graph})  # The others are not yet known to be cut off.
         roster.forget_leavers(near)
         assert "e" in roster.relayed(near)[off]
         availability = Availability("a", DIGEST, {ExpertId(0, 0): 100}, "expert", roster)
@@ -87,3 +88,7 @@ def test_a_warning_and_a_refusal_name_the_relay_whenever_the_others_fall_apart(l
         named, _, cut_off = advice.partition(", without which ")
         assert off in named.replace(",", "").split()
         assert cut_off == "e cannot be reached even while running"
+        for relay in roster.absent(near):
+            if relay.node != "e":
+                roster.forget(relay.node, 1, 0)
+        assert "open the ports of e" in str(availability.problem(near, OwnState(), 0))
