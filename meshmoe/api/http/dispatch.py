@@ -9,7 +9,8 @@ over, and the client receives one response (`meshmoe.api.http.relay`).
 from __future__ import annotations
 
 import logging
-from contextlib import AsyncExitStack, nullcontext, suppress
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -22,7 +23,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.http.early_stream import PREAMBLES, EarlyStream, preamble_of
-from meshmoe.api.http.failover import Failover, failure_of
+from meshmoe.api.http.failover import Failover, LimitedContextError, failure_of
 from meshmoe.api.http.journal import Journal
 from meshmoe.api.http.precheck import Handler as Handler
 from meshmoe.api.http.precheck import with_precheck
@@ -39,7 +40,14 @@ from meshmoe.node.local.ranking import Attempt, Failure
 from meshmoe.node.local.registry import ModelRegistry, Selection
 from meshmoe.node.models.matching import DEFAULT_NAME
 from meshmoe.node.settings import RequestDefaults
-from meshmoe.transport.messages import ExpectedModel, ForwardedDefaults, Patience, RequestHead, ResponseHead
+from meshmoe.transport.messages import (
+    CONTEXT_UNKNOWN,
+    ExpectedModel,
+    ForwardedDefaults,
+    Patience,
+    RequestHead,
+    ResponseHead,
+)
 
 logger = logging.getLogger("meshmoe.api")
 
@@ -120,14 +128,26 @@ class _ModelRoute:
                     state.journal = Journal(state.origin, state.calls, partial(spreading.identity, selection.entry))
                 if attempt is not None and attempt.expected is not None:  # also for routes that load no model
                     await spreading.require_revision(selection.entry, attempt.expected)
-            response = await self._handle(request, selection)
-            await response(request.scope, request.receive, send)
+            with _noting_limited_context(state):
+                response = await self._handle(request, selection)
+                await response(request.scope, request.receive, send)
 
     async def _handle(self, request: Request, selection: Selection) -> ASGIApp:
         can_stream = request.scope["path"] in PREAMBLES and selection.kind == "generate"
         if can_stream and state_of(request).model is None and registry_of(request).delays(selection):
             return await with_precheck(request, self._handler, selection.entry)
         return await self._handler(request)
+
+
+@contextmanager
+def _noting_limited_context(state: RequestState) -> Iterator[None]:
+    """Mark the refusal of a prompt that another copy of the model may have the memory for."""
+    try:
+        yield
+    except RequestError as error:
+        if error.code == "context_length_exceeded" and getattr(state.model, "context_is_limited", False):
+            raise LimitedContextError(str(error), param=error.param, code=error.code) from None
+        raise
 
 
 async def _select(request: Request, name: str | None) -> Selection:
@@ -158,10 +178,11 @@ def _terms_of(head: RequestHead, registry: ModelRegistry) -> Attempt | None:
     return Attempt(registry.host.settings.node, patience, head.expected, head.context_tokens_min)
 
 
-async def _used_copy(state: RequestState, registry: ModelRegistry) -> ExpectedModel | None:
-    """Describe the copy that answers a forwarded request, unless it only stands in for another."""
+async def _used_copy(state: RequestState, registry: ModelRegistry, failure: Failure | None) -> ExpectedModel | None:
+    """Describe the copy that answers a forwarded request or is too small for it, unless it stands in for another."""
     lease = state.lease
-    if lease is None or lease.attempt is not None or state.model is None or registry.spreading is None:
+    is_used = state.model is not None or failure is Failure.TOO_LONG
+    if lease is None or lease.attempt is not None or not is_used or registry.spreading is None:
         return None
     assert lease.selection.entry is not None
     return await registry.spreading.describe(lease.selection.entry)
@@ -173,11 +194,12 @@ def _failure_for_peer(error: BaseException, state: RequestState, registry: Model
     if not isinstance(error, RequestError) or error.code != "context_length_exceeded":
         return failure_of(error)
     if lease is None or lease.attempt is None or lease.selection.entry is None or registry.spreading is None:
-        return None
+        return failure_of(error)
     own = registry.spreading.known_copy(lease.selection.entry)
     expected = lease.attempt.expected
-    is_shorter = own is not None and expected is not None and own.context_tokens < expected.context_tokens
-    return Failure.SHORT_CONTEXT if is_shorter else None
+    if own is not None and expected is not None and own.context_tokens < expected.context_tokens < CONTEXT_UNKNOWN:
+        return Failure.SHORT_CONTEXT
+    return failure_of(error)
 
 
 def _checked_defaults(sent: ForwardedDefaults) -> Any:
@@ -207,7 +229,7 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
         nonlocal response, started
         if message["type"] == "http.response.start":
             headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message["headers"]]
-            copy = await _used_copy(state, app.state.models)
+            copy = await _used_copy(state, app.state.models, failure)
             response = ResponseHead(message["status"], headers, failure or "", copy)
             started = True
         else:

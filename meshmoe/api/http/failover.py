@@ -22,7 +22,7 @@ from meshmoe.api.models import registry_of
 from meshmoe.api.prompt.request_body import defaults_of
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import client_of, watching, while_wanted
-from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, PeerError, cause
+from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, PeerError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.local.assignments import Prompt
 from meshmoe.node.local.ranking import LASTING, Attempt, Failure, Holder, Reference
@@ -51,8 +51,14 @@ class _AnswerHere(Protocol):
         """Send the response, on the terms of ``attempt`` if that is given."""
 
 
+class LimitedContextError(RequestError):
+    """A prompt is too long for a copy of a model whose context is shorter than the model's own."""
+
+
 def failure_of(error: BaseException) -> Failure | None:
     """Classify a node's error. Returns None if it blames the request."""
+    if isinstance(error, LimitedContextError):
+        return Failure.TOO_LONG
     if isinstance(error, CannotStandInError):
         return error.failure
     if isinstance(error, MemoryInUseError):
@@ -78,7 +84,7 @@ def _weight_of(attempt: Attempt, failure: Failure) -> int:
     is_reference = attempt.expected is None
     if failure is Failure.UNAVAILABLE and (is_reference or attempt.patience is Patience.WAIT):
         return 4 if is_reference else 3
-    if failure is Failure.SHORT_CONTEXT and attempt.patience is Patience.WAIT:
+    if failure in (Failure.SHORT_CONTEXT, Failure.TOO_LONG) and attempt.patience is Patience.WAIT:
         return 2
     return int(is_reference and failure is not Failure.BUSY)
 

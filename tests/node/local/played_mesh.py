@@ -202,6 +202,12 @@ def _revision_of(entry, settings):
     return "garbage" if settings.machine.is_damaged else entry.path.name
 
 
+class _Model(SimpleNamespace):
+    @property
+    def context_is_limited(self):
+        return self.context_tokens < WHOLE_CONTEXT
+
+
 @asynccontextmanager
 async def _open_model(entry, settings, reserve, _meters):
     machine = settings.machine
@@ -209,11 +215,10 @@ async def _open_model(entry, settings, reserve, _meters):
     await trio.sleep(2)
     if machine.is_damaged:
         raise CheckpointError("its file is cut short")
-    yield SimpleNamespace(
+    yield _Model(
         name=entry.name,
         revision=entry.path.name,
         context_tokens=machine.context_tokens,
-        context_is_limited=machine.context_tokens < WHOLE_CONTEXT,
         worker=_worker(machine.speed),
     )
 

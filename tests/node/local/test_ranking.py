@@ -88,6 +88,45 @@ def test_every_request_that_succeeded_gives_the_same_output_with_any_further_mac
         play(Path(directory), scenario)
 
 
+COPIES = st.tuples(st.sampled_from([FINDER, FINDER, OTHER_FINDER]), st.sampled_from([300, 9000, WHOLE_CONTEXT]))
+
+
+@settings(max_examples=15, derandomize=True, deadline=None)
+@given(
+    copies=st.lists(COPIES, min_size=2, max_size=3),
+    prompt_tokens=st.sampled_from([500, 9500, WHOLE_CONTEXT]),
+    is_own=st.booleans(),
+    are_loaded=st.booleans(),
+    reference_is_off=RARELY,
+)
+@example([(FINDER, 300), (FINDER, WHOLE_CONTEXT)], 500, False, True, False)
+@example([(FINDER, 300), (FINDER, 9000), (FINDER, WHOLE_CONTEXT)], 9500, True, False, False)
+@example([(FINDER, 300), (OTHER_FINDER, WHOLE_CONTEXT)], 500, False, False, False)
+@example([(FINDER, 300), (FINDER, 9000)], 500, False, False, True)
+def test_no_copy_with_the_same_weights_would_have_answered_a_refused_prompt(
+    copies, prompt_tokens, is_own, are_loaded, reference_is_off
+):
+    async def scenario(mesh):
+        machines = (Machine((model,), context_tokens=tokens) for model, tokens in copies)
+        holders = [await mesh.start(f"node{at}", machine) for at, machine in enumerate(machines)]
+        desk = holders[0] if is_own else await mesh.start("desk", Machine())
+        for holder in holders if are_loaded else ():
+            await holder.ask("Org/Finder")
+        is_off = reference_is_off and not is_own
+        if is_off:
+            await desk.ask("Org/Finder")
+            await mesh.stop("node0")
+        status, body = await desk.ask("Org/Finder", prompt_tokens)
+        weights = copies[0][0]
+        if any(model == weights and tokens > prompt_tokens for model, tokens in copies[is_off:]):
+            assert (status, tuple(body[:2])) == (200, weights)
+        elif not is_off:
+            assert (status, body["error"]["code"]) == (400, "context_length_exceeded")
+
+    with tempfile.TemporaryDirectory() as directory:
+        play(Path(directory), scenario)
+
+
 @pytest.mark.parametrize("was_loaded", [False, True])
 def test_an_equal_copy_spares_the_wait_for_memory(tmp_path, was_loaded):
     async def scenario(mesh):
