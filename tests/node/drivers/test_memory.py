@@ -9,6 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshmoe.cli.views.status_view import show_status
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.system import system
 from meshmoe.engine.kvcache.pool import BlockPool
@@ -38,6 +39,17 @@ def test_a_node_without_a_kv_cache_is_not_ready_and_tells_its_peers(tmp_path, ti
             return node.status().model.context_tokens, node.worker.kv_tokens_max
 
     assert trio.run(main) == (0, 1), "a published 0 would mean the whole context"
+
+
+def test_the_status_says_what_limits_each_part_of_the_memory(tmp_path, tiny, capsys):
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            return (await mesh.add("a", tiny(), 1.0, kv_cache_bytes=1 << 20)).status()
+
+    show_status(trio.run(main), verbose=True)
+    printed = capsys.readouterr().out
+    assert "KV cache: 1.0 MiB, limited by --kv-cache" in printed
+    assert "layers: 100%, limited by the model" in printed
 
 
 def test_the_cache_grows_with_a_second_machine_and_shrinks_only_for_experts():
