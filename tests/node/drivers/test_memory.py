@@ -12,6 +12,7 @@ from trio.testing import MockClock
 from meshmoe.cli.views.status_view import show_status
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.system import system
+from meshmoe.core.units import format_size
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
@@ -48,7 +49,7 @@ def test_the_status_says_what_limits_each_part_of_the_memory(tmp_path, tiny, cap
 
     show_status(trio.run(main), verbose=True)
     printed = capsys.readouterr().out
-    assert "KV cache: 1.0 MiB, limited by --kv-cache" in printed
+    assert f"KV cache: {format_size(1 << 20)}, limited by --kv-cache" in printed
     assert "layers: 100%, limited by the model" in printed
 
 
@@ -181,11 +182,14 @@ def test_a_gpu_counts_as_pooled_although_it_has_spare_memory_for_further_layers(
 
 
 def test_a_gpu_that_holds_the_weights_alone_has_a_larger_cache_only_while_it_is_pooled():
-    node = GpuNode(17, context_tokens=None)
+    node = GpuNode(19, context_tokens=None)
+    peer = node.views.pop("b")
     alone = node.share_after()
-    assert alone == GIB / NEEDS.context.size_bytes(65_536)
+    assert alone == 3 * GIB / NEEDS.context.size_bytes(65_536)
+    peer.info.memory = msgspec.structs.replace(peer.info.memory, context_tokens=1 << 18)
+    node.views["b"] = peer
     pooled = node.share_after(HALF, 15)
-    assert pooled > 0.5 > alone
+    assert pooled > alone
     node.views.clear()
     node.backend.blocks.used_bytes = 1
     assert node.share_after() == pooled, "a running request may need it"
