@@ -84,10 +84,13 @@ class EncoderStack:
     def close(self) -> None:
         """Free the working memory, and give up the GPU for good. Blocks until a running batch has ended."""
         with self._lock:
+            timer = self._idle_timer
             self._stop_timer()
             self._unopened = None
             self._close_gpu()
             library().meshmoe_clear(byref(self._workspace))
+        if timer is not None:
+            timer.join()  # until its thread ends, it keeps the weights alive
 
     def _run_on_cpu(self, batch: EncoderBatch, layer: int) -> None:
         encoder = self._tables.encoder
