@@ -15,6 +15,7 @@ from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from typing import BinaryIO
+from weakref import WeakValueDictionary
 
 from xxhash import xxh3_128
 
@@ -30,6 +31,8 @@ _CHUNK_BYTES = 4 << 20
 _buffers = threading.local()
 
 _LIST_FILE = ".checksums"
+
+_directory_locks: WeakValueDictionary[Path, threading.Lock] = WeakValueDictionary()
 
 _STATE_ALIGNMENT_BYTES = 64
 _ZEROS = bytes(16)
@@ -120,8 +123,12 @@ def generated_directory(directory: Path, generate: Callable[[Path], None]) -> No
         OSError: The directory cannot be written.
         Exception: Whatever ``generate`` raises.
     """
-    if _is_intact(directory):
-        return
+    with _directory_locks.setdefault(directory, threading.Lock()):  # generating a tokenizer twice would take seconds
+        if not _is_intact(directory):
+            _generate(directory, generate)
+
+
+def _generate(directory: Path, generate: Callable[[Path], None]) -> None:
     if (directory / _LIST_FILE).exists():
         logger.warning("a file in %s is damaged: generating it again", directory)
     directory.parent.mkdir(parents=True, exist_ok=True)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import time
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pytest
@@ -49,3 +51,16 @@ def test_libsodium_gives_the_digests_of_hashlib(digest_size):
         ours.update(content)
         theirs.update(content)
         assert ours.hexdigest() == theirs.hexdigest()
+
+
+def test_threads_that_need_the_same_directory_generate_it_once(tmp_path):
+    calls = []
+
+    def generate(fresh):
+        calls.append(fresh)
+        time.sleep(0.05)  # lets the others arrive
+        (fresh / "file").write_text("content")
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(generated_directory, [tmp_path / "generated"] * 3, [generate] * 3))
+    assert len(calls) == 1
