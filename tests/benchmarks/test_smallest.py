@@ -77,6 +77,7 @@ PLACEMENT = "meshmoe.lab.bench.placement."
 
 CASES = {
     "bench rivals": (f"{{gguf}} {BOTH_PROGRAMS} --link gbe --tokens 16 {ONE_TURN} {BRIEFLY}", {}),
+    "bench start": ("{gguf} --program {llama_bench} --turns 1 --seconds 0", {}),
     "bench lifecycle change": (LIFECYCLE, SHORT_LIFE),
     "bench lifecycle refetch": (LIFECYCLE, SHORT_LIFE),
     "bench lifecycle paged": (LIFECYCLE, SHORT_LIFE),

@@ -16,7 +16,7 @@ from meshmoe.lab.bench.console import EXISTING, turns_option
 from meshmoe.lab.bench.cpu.command import calls, cuda, decode, gpu, llama, make_model
 from meshmoe.lab.bench.gpu.offload_command import offload
 from meshmoe.lab.bench.gpu.report_command import gpu_report, gpu_serve, gpu_split
-from meshmoe.lab.bench.lifecycle.command import lifecycle, rivals
+from meshmoe.lab.bench.lifecycle.command import lifecycle, rivals, start
 from meshmoe.lab.bench.meshes.http_command import http
 
 if TYPE_CHECKING:
@@ -96,6 +96,7 @@ for command in (gpu, gpu_report, gpu_serve, gpu_split, offload):
 bench.add_command(http)
 bench.add_command(lifecycle)
 bench.add_command(rivals)
+bench.add_command(start)
 bench.add_command(hidden_alias(gpu, "card"))
 
 

@@ -1,9 +1,10 @@
-"""The commands ``meshmoe bench lifecycle`` and ``meshmoe bench rivals``."""
+"""The commands ``meshmoe bench lifecycle``, ``meshmoe bench rivals`` and ``meshmoe bench start``."""
 
 from __future__ import annotations
 
 import shlex
 import sys
+import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from meshmoe.cli.options import PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import cache_dir, is_usable
 from meshmoe.core.system import system
-from meshmoe.lab.bench.console import EXISTING, show_figures, turns_option
+from meshmoe.lab.bench.console import EXISTING, show_figures, show_progress, turns_option
 
 _RIVALS_ROWS = (
     "start",
@@ -158,10 +159,7 @@ def rivals(
     if "threads" in rows and not {"prefill", "decode", "concurrent"} & set(rows):
         raise ConfigError("--row threads repeats other rows: add --row prefill, --row decode or --row concurrent")
     builds = find_builds([program] if isinstance(program, Path) else program or ())
-    try:
-        flags = shlex.split(join)
-    except ValueError as error:
-        raise ConfigError(f"--join: {error}") from None
+    flags = _split_flags("--join", join)
     directory = (directory or cache_dir() / "rivals").absolute()
     if not is_usable(directory):
         raise ConfigError(f"{directory} cannot be written: choose another with --directory")
@@ -184,6 +182,43 @@ def rivals(
     note = f"{''.join(lines)}the logs are in {directory}\n"
     totals = {"llama_features": features.get(LLAMA, ""), "ik_llama_features": features.get(IK_LLAMA, "")}
     show_figures(figures, rivals_table(figures), as_json, note, **totals)
+
+
+@click.command()
+@click.argument("model", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option("--program", type=EXISTING, metavar="DIR", help="llama.cpp's build/bin. Without it, only meshmoe runs.")
+@click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join`.")
+@option("--llama-flags", default="-c 16384", metavar="FLAGS", help="Further flags of llama.cpp's server.")
+@turns_option(3)
+@option("--seconds", "rest_s", type=click.FloatRange(0), default=5.0, help="Pause before each measurement.")
+@click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
+def start(
+    model: Path, program: Path | None, join: str, llama_flags: str, turns: int, rest_s: float, as_json: bool
+) -> None:
+    """Time the first token of a model that is not loaded, beside the start of llama.cpp's server.
+
+    MODEL is a GGUF file. The rows are a node's first start, a later start, and a request to a running node that has
+    unloaded the model. The page cache stays warm. The node's packed copy of the model goes into $TMPDIR for a while.
+    """
+    if system.name == "Windows":
+        raise ConfigError("this benchmark needs Unix sockets: run it on Linux or macOS")
+    from meshmoe.lab.bench.lifecycle.llama import find_llama
+    from meshmoe.lab.bench.lifecycle.loading import loading_table, measure_loading
+
+    ours = [sys.executable, "-m", "meshmoe", "join", *_split_flags("--join", join)]
+    theirs = [] if program is None else [str(find_llama(program).server), *_split_flags("--llama-flags", llama_flags)]
+    with tempfile.TemporaryDirectory(prefix="meshmoe-") as home:
+        costs = measure_loading(
+            model.absolute(), ours, theirs, Path(home), turns=turns, rest_s=rest_s, progress=show_progress
+        )
+    show_figures({row: cost._asdict() for row, cost in costs.items()}, loading_table(costs), as_json)
+
+
+def _split_flags(name: str, text: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise ConfigError(f"{name}: {error}") from None
 
 
 def _require_linux() -> None:
