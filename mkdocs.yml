@@ -48,6 +48,7 @@ nav:
       - HTTP API: api.md
       - Clients and coding agents: programs.md
       - Web page: page.md
+      - Attachments: attachments.md
       - Operations: operations.md
       - Monitoring: monitoring.md
       - Security: security.md

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from functools import partial
 from typing import Annotated
 
@@ -9,7 +10,8 @@ import msgspec
 from msgspec import Meta
 from starlette.requests import Request
 
-from meshmoe.api.documents.extraction import UnreadableFileError, document_text
+from meshmoe.api.documents.document import PAGE_IMAGES_MAX, UnreadableFileError
+from meshmoe.api.documents.extraction import read_document
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.prompt.content import file_bytes
 from meshmoe.api.prompt.json_body import decode_json
@@ -18,19 +20,24 @@ from meshmoe.core.errors import RequestError
 
 
 class DocumentBody(msgspec.Struct):
-    """Body of ``POST /v1/documents/text``. ``file_data`` is base64 or a data URL."""
+    """Body of ``POST /v1/documents/text``. ``file_data`` is base64 or a data URL.
+
+    With ``images``, pages without usable text are returned as images, for a vision model.
+    """
 
     file_data: str
     filename: Annotated[str, Meta(max_length=1024)] = "the file"
+    images: bool = False
 
 
 async def extract_text(request: Request) -> JsonResponse:
-    """Answer ``POST /v1/documents/text``."""
+    """Answer ``POST /v1/documents/text`` with the fields of `Document`."""
     body = decode_json(await request.body(), DocumentBody)
     try:
         data = file_bytes(body.file_data)
         if data is None:
             raise UnreadableFileError("is not encoded in base64")
-        return JsonResponse({"text": await while_wanted(request, partial(document_text, data))})
+        images_max = PAGE_IMAGES_MAX if body.images else 0
+        return JsonResponse(asdict(await while_wanted(request, partial(read_document, data, images_max))))
     except UnreadableFileError as error:
         raise RequestError(f"{body.filename} {error}", param="file_data", code="invalid_file") from None

@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from meshmoe.cli.advice import note_remote_nodes
+from meshmoe.cli.chat.attachments import Attachment, is_attachment, open_attachment, with_attachments
 from meshmoe.cli.chat.conversation import Conversation
 from meshmoe.cli.chat.files import load_chat
 from meshmoe.cli.chat.input import stdin_errors
@@ -73,6 +74,14 @@ _AS_ONE_PROMPT = "To send the words as a prompt, put them in quotes and add `--m
     help="Send an image (PNG, JPEG, WebP or GIF) with PROMPT. Can be repeated. Implies --chat.",
 )
 @click.option(
+    "--file",
+    "files",
+    type=FILE,
+    metavar="FILE",
+    multiple=True,
+    help="Attach a PDF, Word or text file to PROMPT. Can be repeated. Implies --chat.",
+)
+@click.option(
     "--model", metavar="NAME", help="The model to use, as `meshmoe status` lists it.  [default: the mesh's model]"
 )
 @click.option("--system", "system_prompt", metavar="TEXT", help="The system prompt. Implies --chat.")
@@ -104,6 +113,7 @@ def run(
     socket_path: Path,
     system_prompt: str | None = None,
     nodes: tuple[str, ...] = (),
+    files: tuple[Path, ...] = (),
     **sampling: Any,
 ) -> None:
     """Generate a continuation of PROMPT, or a reply to it with --chat.
@@ -114,21 +124,21 @@ def run(
     could be a model's name needs `--model default`.
 
     If PROMPT is `-`, it is read from standard input unchanged. Otherwise, piped input is placed before PROMPT, unless
-    a shell loop is reading that input line by line.
+    a shell loop is reading that input line by line. A piped PDF, Word file or image is attached, and implies --chat.
 
     In a terminal, `meshmoe run` alone starts an interactive chat, and `meshmoe run MODEL` starts one with that model.
     There, /set changes the system prompt and the sampling, /bye exits and /? lists all commands. After /save NAME,
     `meshmoe run NAME` continues the chat.
     """
     client = _connect(nodes) if nodes else click.get_current_context().with_resource(FailoverClient(socket_path))
-    is_interactive = all(stream.isatty() for stream in (sys.stdin, sys.stdout)) and not images
+    attachments = [open_attachment(one) for one in files]
+    has_files = bool(images or files)
+    is_interactive = all(stream.isatty() for stream in (sys.stdin, sys.stdout)) and not has_files
     own_socket = None if nodes else socket_path
     piped = None
     saved = None
     words = click.get_current_context().args
-    is_message = (
-        chat or file is not None or system_prompt is not None or bool(images) or bool(sampling.get("reasoning"))
-    )
+    is_message = chat or file is not None or system_prompt is not None or has_files or bool(sampling.get("reasoning"))
     # A chat message may be any word. So may a line of a loop's input, or a prompt for which JSON is wanted.
     expects_prompt = not words and (is_message or _is_read_by_loop() or (as_json and not _is_piped()))
     is_named = model is None and prompt is not None and _is_name(prompt, expects_prompt, is_interactive)
@@ -150,8 +160,8 @@ def run(
         model = available_name(client, model) or model
     elif prompt and is_named:
         model = require_model(client, prompt, own_socket)
-        piped = _piped()
-        if piped.strip() or images:  # as in `cat question.txt | ollama run MODEL`
+        piped = _piped(attachments)
+        if piped.strip() or images or attachments:  # as in `cat question.txt | ollama run MODEL`
             prompt = ""
             chat = True
         elif is_interactive:
@@ -167,18 +177,20 @@ def run(
             prompt = None
         else:
             hint(f"No model is named {prompt}, so this is a prompt. `meshmoe pull OWNER/NAME` downloads a model.")
-    elif prompt and may_be_name(prompt) and (piped := _piped()).strip() and (model := chosen_model(client, prompt)):
-        prompt = ""  # as in `cat question.txt | ollama run MODEL`
-        chat = True
+    elif prompt and may_be_name(prompt):
+        piped = _piped(attachments)
+        if (piped.strip() or len(attachments) > len(files)) and (model := chosen_model(client, prompt)):
+            prompt = ""  # as in `cat question.txt | ollama run MODEL`
+            chat = True
     chat = chat or is_message or (is_interactive and prompt is None)
-    if prompt is None and (images or not chat):
+    if prompt is None and (has_files or not chat):
         raise click.UsageError("Missing argument 'PROMPT'")
     if prompt == "-":
-        with stdin_errors():
-            prompt = decode_text(sys.stdin.buffer.read())
+        prompt = _read_input(attachments)
     elif prompt is not None:
-        piped = _piped() if piped is None else piped
+        piped = _piped(attachments) if piped is None else piped
         prompt = "\n\n".join(filter(None, (piped.rstrip("\n"), prompt))) if chat and piped.strip() else piped + prompt
+    chat = chat or bool(attachments)
     (prompt or "").encode()  # report an argument that is not valid Unicode before contacting the node
     asked = {name: value for name, value in sampling.items() if value is not None and value is not False}
     asked |= {"stream": True, "stream_options": {"include_usage": True}, "meshmoe": {"token_ids": True}}
@@ -195,7 +207,9 @@ def run(
                 introduce(describe(client, model))
             talk.chat()
         else:
-            talk.answer([*map(_image, images), {"type": "text", "text": prompt}] if images else prompt)
+            pages, text = with_attachments(client, model, attachments, prompt)
+            parts = [*pages, *map(_image, images)]
+            talk.answer([*parts, {"type": "text", "text": text}] if parts else text)
         return
     about = describe(client, model)
     details = about.get("meshmoe", {"chat_template": True})
@@ -290,15 +304,24 @@ def _is_read_by_loop() -> bool:
     return has_begun or system.is_input_read_by_shell_loop()
 
 
-def _piped() -> str:
-    """Read piped or redirected input. Returns an empty string if there is none."""
+def _piped(attachments: list[Attachment]) -> str:
+    """Read piped or redirected input, like `_read_input`. Returns an empty string if there is none."""
     if not _is_piped() or _is_read_by_loop():
         return ""
     if not system.wait_readable(sys.stdin.fileno(), _FIRST_PIPED_S):
         click.echo("nothing arrived on standard input: continuing without it (use `-` as PROMPT to wait)", err=True)
         return ""
+    return _read_input(attachments)
+
+
+def _read_input(attachments: list[Attachment]) -> str:
+    """Return the text on standard input. A document or an image is added to ``attachments`` instead."""
+    data = sys.stdin.buffer.read()
+    if is_attachment(data):
+        attachments.append(Attachment("standard input", data))
+        return ""
     with stdin_errors():
-        return decode_text(sys.stdin.buffer.read())
+        return decode_text(data)
 
 
 def _image(file: Path) -> dict[str, Any]:

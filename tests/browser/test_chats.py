@@ -11,6 +11,7 @@ from playwright.sync_api import expect
 
 from meshmoe.cli.chat.files import read_messages
 from tests.api.documents.make_files import CHINESE, FILES
+from tests.api.documents.writing import pdf_of, text_at
 from tests.browser.support import chat_of, send, url_of
 
 HOSTILE = "<img src=x onerror=alert(1)><script>alert(2)</script>"
@@ -321,6 +322,8 @@ def test_pdf_and_word_files_are_attached_as_their_text(opened, tmp_path):
             attach(page, name, (FILES / name).read_bytes())
             assert CHINESE in sent_file(page)
         assert served.service.prompt().count(CHINESE) == 2
+        attach(page, "b.pdf", pdf_of(text_at(50, 700, "Sales") + "q 99 0 0 99 50 500 cm /I Do Q"))
+        expect(page.locator("#shown")).to_contain_text("b.pdf: An image or drawing has been left out.")
         attach(page, "a.pdf", (FILES / "encrypted.pdf").read_bytes())
         expect(page.locator("#notice")).to_have_text("a.pdf is encrypted: save a copy without the password.")
         assert "400" in opened.problems.pop()

@@ -19,6 +19,7 @@ from meshmoe.core.errors import CapacityError, ExpertUnavailableError
 from meshmoe.core.starting import starting_note
 from meshmoe.node.settings import RequestDefaults
 from tests.api.chatting import ChattingService
+from tests.api.documents.writing import pdf_of, scan, text_at
 from tests.api.scripted import TEXT, tokenizer
 from tests.api.serving import Served
 from tests.cli.conftest import start
@@ -520,6 +521,22 @@ def test_paths_that_no_shell_has_seen(served: Served, invoke: Invoke, monkeypatc
     monkeypatch.delenv("MESHMOE_SOCKET")
     for home in ("~", "$HOME", "${HOME}"):
         assert invoke("run", "hello", "--max-tokens", "1", f"--socket={home}/m.sock").exit_code == 0
+
+
+@pytest.mark.slow
+def test_files_and_piped_documents_go_with_the_prompt(served: Served, invoke: Invoke, tmp_path: Path) -> None:
+    pdf = pdf_of(text_at(50, 700, "Sales") + "q 99 0 0 99 50 500 cm /I Do Q")
+    (tmp_path / "a.pdf").write_bytes(pdf)
+    (tmp_path / "b.txt").write_text("Costs\n")
+    served.service.context_tokens = 4096
+    result = invoke("run", "--file", str(tmp_path / "a.pdf"), "--file", str(tmp_path / "b.txt"), "Why?")
+    assert "a.pdf: An image or drawing has been left out." in result.stderr
+    assert prompts(served)[-1].startswith("User: File: a.pdf\n```\nSales")
+    assert "left out.]\n```\n\nFile: b.txt\n```\nCosts\n```\n\nWhy?" in prompts(served)[-1]
+    with (tmp_path / "a.pdf").open("rb") as file:
+        start("run", "And why?", stdin=file).communicate()
+    assert prompts(served)[-1].startswith("User: File: standard input\n```\nSales")
+    assert "standard input has no text, and may be a scan" in invoke("run", "-", input=scan()).stderr
 
 
 def test_a_image_goes_with_the_prompt(served: Served, invoke: Invoke, tmp_path: Path) -> None:

@@ -8,13 +8,15 @@ import sys
 from collections import OrderedDict
 from contextlib import suppress
 from hashlib import sha256
-from typing import NamedTuple
 
+import msgspec
 import psutil
 import trio
 from trio.lowlevel import RunVar
 
 from meshmoe.api.documents import reader
+from meshmoe.api.documents.document import DAMAGED, Document
+from meshmoe.api.documents.document import UnreadableFileError as UnreadableFileError  # released under this module
 from meshmoe.core.errors import OverloadedError, cause
 from meshmoe.core.units import format_size
 
@@ -27,19 +29,16 @@ _CHECK_S = 0.02
 """How often the process is compared with those limits. In that time, it can take some tens of megabytes."""
 
 _PROCESSES_MAX = 2
-_REMEMBERED_CHARS_MAX = 16 << 20
+_REMEMBERED_CHARS_MAX = 32 << 20
 _REMEMBERED_FILES_MAX = 1024
 
 
-class UnreadableFileError(Exception):
-    """A file has no text that could be used. The message continues a sentence that begins with the file's name."""
+_Result = Document | str
+"""A file's content, or the reason why it is refused."""
 
 
-class _Result(NamedTuple):
-    """A file's text, or the reason why it is refused."""
-
-    text: str
-    is_refused: bool = False
+def _length(result: _Result) -> int:
+    return len(result) if isinstance(result, str) else len(result.text) + sum(map(len, result.images))
 
 
 class _Extractor:
@@ -47,18 +46,18 @@ class _Extractor:
 
     def __init__(self) -> None:
         self._processes = trio.CapacityLimiter(_PROCESSES_MAX)
-        self._results: OrderedDict[bytes, _Result] = OrderedDict()
+        self._results: OrderedDict[tuple[bytes, int], _Result] = OrderedDict()
 
-    async def result(self, data: bytes) -> _Result:
-        digest = (await trio.to_thread.run_sync(sha256, data)).digest()
-        if digest not in self._results:
+    async def result(self, data: bytes, images_max: int) -> _Result:
+        key = (await trio.to_thread.run_sync(sha256, data)).digest(), images_max
+        if key not in self._results:
             async with self._processes:
-                self._results[digest] = self._results.get(digest) or await _read_in_process(data)
-        self._results.move_to_end(digest)
-        result = self._results[digest]
-        chars = sum(len(one.text) for one in self._results.values())
+                self._results[key] = self._results.get(key) or await _read_in_process(data, images_max)
+        self._results.move_to_end(key)
+        result = self._results[key]
+        chars = sum(map(_length, self._results.values()))
         while chars > _REMEMBERED_CHARS_MAX or len(self._results) > _REMEMBERED_FILES_MAX:
-            chars -= len(self._results.popitem(last=False)[1].text)
+            chars -= _length(self._results.popitem(last=False)[1])
         return result
 
 
@@ -66,7 +65,12 @@ _extractor = RunVar[_Extractor | None]("extractor", default=None)
 
 
 async def document_text(data: bytes) -> str:
-    """Return the text of a PDF or Word file.
+    """Return the text of a PDF or Word file, as a model without vision gets it. See `read_document`."""
+    return (await read_document(data)).text
+
+
+async def read_document(data: bytes, images_max: int = 0) -> Document:
+    """Read a PDF or Word file. Up to ``images_max`` of its pages without usable text become images.
 
     Raises:
         UnreadableFileError: It is of another kind, damaged, encrypted, without text, or beyond a limit.
@@ -78,14 +82,14 @@ async def document_text(data: bytes) -> str:
         raise UnreadableFileError("is neither a PDF nor a Word file")
     extractor = _extractor.get() or _Extractor()
     _extractor.set(extractor)
-    result = await extractor.result(data)
-    if result.is_refused:
-        raise UnreadableFileError(result.text)
-    return result.text
+    result = await extractor.result(data, images_max)
+    if isinstance(result, str):
+        raise UnreadableFileError(result)
+    return result
 
 
-async def _read_in_process(data: bytes) -> _Result:
-    command = [sys.executable, "-P", reader.__file__]
+async def _read_in_process(data: bytes, images_max: int) -> _Result:
+    command = [sys.executable, "-P", reader.__file__, str(images_max)]
     try:
         process = await trio.lowlevel.open_process(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
@@ -109,14 +113,17 @@ async def _read_in_process(data: bytes) -> _Result:
     except ExceptionGroup as group:
         if not isinstance(problem := cause(group), UnreadableFileError):
             raise
-        return _Result(str(problem), is_refused=True)
+        return str(problem)
     finally:
         process.kill()
         with trio.CancelScope(shield=True):
             await process.wait()
     if process.returncode not in (0, reader.REFUSED):
-        return _Result(reader.DAMAGED, is_refused=True)
-    return _Result(output.partition(b"\n")[2].decode(errors="replace"), is_refused=process.returncode == reader.REFUSED)
+        return DAMAGED
+    written = output.partition(b"\n")[2]
+    if process.returncode == reader.REFUSED:
+        return written.decode(errors="replace")
+    return msgspec.json.decode(written, type=Document)
 
 
 async def _send(stream: trio.abc.SendStream, data: bytes) -> None:

@@ -1,4 +1,5 @@
 // The images and files that go with the next message. An image is a data URL, and a file is {name, text}.
+// The scanned pages of a file become images. Until it is sent, a file also has the notes about what its text lacks.
 
 import { decodings, unicodeText } from "./encodings.js";
 import { ask, post, reason } from "./feed.js";
@@ -32,23 +33,28 @@ export class Attachments {
     const limit = isImage || isDocument ? BINARY_BYTES_MAX : TEXT_BYTES_MAX;
     if (file.size > limit) throw new Error(`is larger than ${size(limit)}: attach a part of it.`);
     if (isImage) this.images.push(await dataUrl(file).catch(unreadable));
-    else if (isDocument) this.files.push({ name: file.name, text: await this.documentText(file) });
+    else if (isDocument) this.addDocument(file.name, await this.readDocument(file));
     else this.addText(file.name, new Uint8Array(await file.arrayBuffer().catch(unreadable)));
     this.show();
   }
 
   /** Have the node extract the text of a PDF or Word file. */
-  async documentText(file) {
-    const body = { filename: "", file_data: await dataUrl(file).catch(unreadable) };
+  async readDocument(file) {
+    const body = { filename: "", images: this.takesImages, file_data: await dataUrl(file).catch(unreadable) };
     const waiting = element("span", { text: `Reading ${file.name}…`, className: "muted", attributes: { role: "status" } });
     this.container.append(waiting);
     try {
-      return (await (await ask("v1/documents/text", post(body))).json()).text;
+      return await (await ask("v1/documents/text", post(body))).json();
     } catch (error) {
       throw new Error(error.code === "invalid_file" ? `${error.message}.` : `cannot be read: ${reason(error)}.`, { cause: error });
     } finally {
       waiting.remove();
     }
+  }
+
+  addDocument(name, { text, notes, images }) {
+    this.files.push({ name, text, notes });
+    this.images.push(...images);
   }
 
   /** Add a text file. Nothing in a legacy file says what its encoding is, so the user chooses among the readings. */
@@ -84,6 +90,7 @@ export class Attachments {
     this.container.replaceChildren(
       ...this.images.map((url, i) => removable(this.images, i, `image ${i + 1}`, imageOf(url))),
       ...this.files.flatMap((file, i) => [removable(this.files, i, file.name, file.name), ...(file.readings ? [chooser(file)] : [])]),
+      ...this.files.filter(({ notes }) => notes?.length).map(notesOf),
     );
     this.onChange();
   }
@@ -101,6 +108,10 @@ export function withFiles(text, files = []) {
     return `File: ${file.name}\n${fence}\n${file.text.replace(/\n$/, "")}\n${fence}`;
   });
   return [...fenced, text].filter(Boolean).join("\n\n");
+}
+
+function notesOf({ name, notes }) {
+  return element("span", { text: `${name}: ${notes.join(" ")}`, className: "muted", attributes: { role: "status" } });
 }
 
 function dataUrl(file) {

@@ -8,6 +8,7 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
+from meshmoe.api.documents.document import page_images_max
 from meshmoe.api.errors import context_exceeded, wrong
 from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage, settled
 from meshmoe.api.prompt.chat_template import ChatImages, Prompt, last_user_message, render_chat
@@ -52,7 +53,9 @@ async def encode_chat(
         body = replace(body, messages=_with_defaults(service, encoder, body.messages))
     new = last_user_message(body.messages)
     repeated = new is not None and encoder.refusals.were_sent_before(body.messages[new].content)
-    body = replace(body, messages=await with_file_texts(body.messages, None if repeated else new))
+    has_vision = service.vision is not None and not service.vision.unsupported_reason
+    page_images = page_images_max(service.context_tokens) if has_vision else 0
+    body = replace(body, messages=await with_file_texts(body.messages, None if repeated else new, page_images))
     images = _ImageLoader(service, body.messages, None if repeated else new, follows_urls=encoder.follows_urls)
     if context:
         before = [ChatMessage("user", "?"), ChatMessage("assistant", _PREVIOUS_ANSWER)]

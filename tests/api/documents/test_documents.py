@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import base64
-import io
-import zipfile
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
-from PIL import Image
 
 from meshmoe.api.documents import extraction
 from tests.api.chatting import ChattingService
 from tests.api.documents.make_files import CHINESE, FILES, LEFT, RIGHT, TABLE, TITLE
+from tests.api.documents.writing import pdf_of, scan, word_of
 from tests.api.serving import Served
 
 PARTS = {
@@ -53,41 +51,12 @@ def chat(served, path, part, *later):
         return client.post(path, json={"input" if path == "/v1/responses" else "messages": messages}, timeout=300)
 
 
-def pdf_of(content, filters=b""):
-    """Return a PDF of one page with this content stream."""
-    font = b"/Resources<</Font<</F<</Type/Font/Subtype/Type1/BaseFont/Helvetica>>>>>>"
-    objects = [
-        b"<</Type/Catalog/Pages 2 0 R>>",
-        b"<</Type/Pages/Kids[3 0 R]/Count 1>>",
-        b"<</Type/Page/Parent 2 0 R/MediaBox[0 0 600 800]/Contents 4 0 R%s>>" % font,
-        b"<</Length %d/Filter[%s]>>stream\n%s\nendstream" % (len(content), filters, content),
-    ]
-    body = b"".join(b"%d 0 obj\n%s\nendobj\n" % numbered for numbered in enumerate(objects, 1))
-    return b"%PDF-1.4\n" + body + b"trailer<</Root 1 0 R>>\n%%EOF"
-
-
 def pdf_bomb():
     """Return a PDF of a few kilobytes, whose page unpacks to 4 GiB."""
     packer = zlib.compressobj()
     first = packer.compress(b" " * (1 << 20)) + packer.flush(zlib.Z_FULL_FLUSH)
     further = packer.compress(b" " * (1 << 20)) + packer.flush(zlib.Z_FULL_FLUSH)
-    return pdf_of(zlib.compress(first + further * 4095), b"/FlateDecode/FlateDecode")
-
-
-def word_of(body, **parts):
-    """Return a Word file with this markup as its body, and with further parts."""
-    root = '<w:{0} xmlns:w="http://schemas.openxmlformats.org/wordprocessingml/2006/main">{1}</w:{0}>'
-    file = io.BytesIO()
-    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
-        for name, markup in {"document": f"<w:body>{body}</w:body>", **parts}.items():
-            archive.writestr(f"word/{name}.xml", root.format(name, markup))
-    return file.getvalue()
-
-
-def scan():
-    file = io.BytesIO()
-    Image.new("L", (40, 40)).save(file, "PDF")
-    return file.getvalue()
+    return pdf_of(zlib.compress(first + further * 4095).decode("latin-1"), filters="/FlateDecode/FlateDecode")
 
 
 @pytest.mark.slow
@@ -104,55 +73,9 @@ def test_a_filled_form_has_its_values_and_an_empty_page_a_note(served):
     assert " ".join(text.split()).startswith("[Page 1] Name: Ada Lovelace [Page 2] [This page has no text.")
 
 
-def test_a_word_file_has_its_insertions_and_footnotes_but_not_its_deletions(served):
-    runs = "<w:ins><w:r><w:t>new</w:t></w:r></w:ins><w:del><w:r><w:delText>old</w:delText></w:r></w:del>"
-    body = f'<w:p>{runs}<w:r><w:footnoteReference w:id="1"/></w:r></w:p>'
-    note = '<w:footnote w:id="1"><w:p><w:r><w:t>Source</w:t></w:r></w:p></w:footnote>'
-    assert extract(served, word_of(body, footnotes=note)).json()["text"] == "new^[1]\n\n1. Source"
-
-
-def run_of(text):
-    return f"<w:r><w:t>{text}</w:t></w:r>"
-
-
-def test_no_text_of_a_word_file_is_dropped_or_joined(served):
-    paragraphs = {
-        "Ann": f'<w:fldSimple w:instr="MERGEFIELD name">{run_of("Ann")}</w:fldSimple>',
-        "漢": f"<w:r><w:ruby><w:rt>{run_of('かん')}</w:rt><w:rubyBase>{run_of('漢')}</w:rubyBase></w:ruby></w:r>",
-        "שלום": f'<w:dir w:val="rtl">{run_of("שלום")}</w:dir>',
-        "1\n2\t3\n4": "<w:r><w:cr/></w:r>".join([run_of(1), run_of(2)])
-        + '<w:r><w:ptab/><w:t>3</w:t><w:br w:type="page"/><w:t>4</w:t></w:r>',
-        "↑": run_of("↑"),
-    }
-    body = "".join(f"<w:p>{markup}</w:p>" for markup in paragraphs.values())
-    assert extract(served, word_of(body)).json()["text"].split("\n\n") == list(paragraphs)
-
-
-def test_cells_beside_merged_ones_stay_in_their_columns(served):
-    def cell(text, properties=""):
-        return f"<w:tc><w:tcPr>{properties}</w:tcPr><w:p>{run_of(text)}</w:p></w:tc>"
-
-    rows = [
-        cell("EU", '<w:vMerge w:val="restart"/>') + cell("Cable") + cell(12),
-        cell("", "<w:vMerge/>") + cell("Hub") + cell(7),
-        cell("Total", '<w:gridSpan w:val="2"/>') + cell(19),
-    ]
-    table = "<w:tbl>" + "".join(f"<w:tr>{row}</w:tr>" for row in rows) + "</w:tbl>"
-    lines = extract(served, word_of(table)).json()["text"].replace(" ", "").splitlines()
-    assert lines == ["|EU|Cable|12|", "||Hub|7|", "|Total||19|"]
-
-
-def test_a_column_of_digits_in_a_pdf_is_not_one_number_but_a_rotated_number_is(served):
-    cells = [(50, 700, b"Net"), (50, 680, b"Tax"), (50, 660, b"Tip"), (200, 700, b"10"), (200, 680, b"2")]
-    content = b"".join(b"BT /F 12 Tf %d %d Td (%s) Tj ET " % cell for cell in [*cells, (200, 660, b"3")])
-    rotated = b"BT /F 12 Tf 0 -1 1 0 50 600 Tm (2024) Tj ET"
-    words = extract(served, pdf_of(content + rotated)).json()["text"].split()
-    assert words == ["Net", "Tax", "Tip", "10", "2", "3", "2024"]
-
-
 @pytest.mark.parametrize("path", PARTS)
 def test_every_api_reads_a_file_once_and_refuses_a_bad_one_only_while_it_is_new(served, path, monkeypatch):
-    part = PARTS[path](encoded(pdf_of(b"BT /F 12 Tf 50 700 Td (It is so.) Tj ET")))
+    part = PARTS[path](encoded(pdf_of("BT /F 12 Tf 50 700 Td (It is so.) Tj ET")))
     assert chat(served, path, part).status_code == 200
     assert "user\na.pdf\nIt is so.\n" in served.service.prompt()
     locked = PARTS[path](encoded((FILES / "encrypted.pdf").read_bytes()))

@@ -27,6 +27,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.node.status.schema import GpuStatus
+from tests.api.documents.writing import scan
 from tests.api.engine_service import EngineService
 from tests.api.serving import Served
 from tests.engine.support import pool_of
@@ -113,6 +114,17 @@ def test_a_image_is_known_by_what_is_in_it(served: Served, whole: tuple[Path, As
     other, known = chat(served, shown(noise(4)))
     assert known < 32
     assert other == whole[1](noise(4))
+
+
+@pytest.mark.slow
+def test_a_scanned_page_arrives_as_its_image(served: Served) -> None:
+    data = base64.b64encode(scan()).decode()
+    with served.client() as client:
+        found = client.post("/v1/documents/text", json={"file_data": data, "images": True}, timeout=300).json()
+    (image,) = found["images"]
+    parts = [{"type": "text", "text": found["text"] + "\n"}, {"type": "image_url", "image_url": {"url": image}}]
+    attached = {"role": "user", "content": [{"type": "file", "file": {"file_data": data}}]}
+    assert chat(served, attached)[0] == chat(served, {"role": "user", "content": parts})[0]
 
 
 def test_the_dialects(served: Served, whole: tuple[Path, Ask]) -> None:

@@ -1,4 +1,4 @@
-"""Replaces the PDF and Word files in a chat's messages by their text."""
+"""Replaces the PDF and Word files in a chat's messages by their text, and by images of their scanned pages."""
 
 from __future__ import annotations
 
@@ -8,32 +8,37 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from meshmoe.api.documents.extraction import UnreadableFileError, document_text
-from meshmoe.api.documents.reader import CHARS_MAX, is_document
+from meshmoe.api.documents.document import CHARS_MAX, Document, UnreadableFileError
+from meshmoe.api.documents.extraction import read_document
+from meshmoe.api.documents.reader import is_document
 from meshmoe.api.errors import wrong
 from meshmoe.api.prompt.chat_body import ChatMessage
 from meshmoe.api.prompt.content import ContentPart, file_bytes, text_file
 
 _FILES_MAX = 256
 _TOTAL_CHARS_MAX = 4 * CHARS_MAX
+_IMAGE_BYTES_PER_CHAR = 8
+"""How images count toward that limit, which keeps their memory within 128 MiB."""
+
 _NAME_CHARS_MAX = 200
 
 _ADVICE = "is not UTF-8 text: save it as UTF-8, or name its encoding, as in text/plain;charset=windows-1250"
 
 
-async def with_file_texts(messages: Sequence[ChatMessage], new: int | None) -> list[ChatMessage]:
+async def with_file_texts(messages: Sequence[ChatMessage], new: int | None, images_max: int = 0) -> list[ChatMessage]:
     """Return the messages with a text in place of each file.
 
     Args:
         messages: The chat.
         new: The index of the message that the user has just written. An unreadable file in it fails the request.
             Elsewhere a note replaces the file, so that the conversation can continue.
+        images_max: How many of a file's pages without usable text become images.
 
     Raises:
         RequestError: A file of the new message cannot be read, or the chat has too many files.
         OverloadedError: The machine is too busy to read a file.
     """
-    files = _Files()
+    files = _Files(images_max)
     converted = []
     for index, message in enumerate(messages):
         if isinstance(message.content, list):
@@ -47,7 +52,8 @@ async def with_file_texts(messages: Sequence[ChatMessage], new: int | None) -> l
 class _Files:
     """The files of one chat."""
 
-    def __init__(self) -> None:
+    def __init__(self, images_max: int) -> None:
+        self._images_max = images_max
         self._count = 0
         self._chars = 0
 
@@ -64,18 +70,20 @@ class _Files:
         inner = value["file"] if isinstance(value.get("file"), dict) else value
         name = value.get("title") or inner.get("filename")
         try:
-            text = await self._text(encoded, where)
+            document = await self._read(encoded, where)
         except UnreadableFileError as error:
             problem = f"{str(name or 'the file')[:_NAME_CHARS_MAX]} {error}"
             if is_new:
                 raise wrong(where, problem, "invalid_file") from None
             return {"type": "document", "content": f"[{problem}]"}
-        if text is None:
+        if document is None:
             return value
-        return {"type": "document", "title": name, "context": value.get("context"), "content": text}
+        images = [{"type": "image_url", "image_url": {"url": url}} for url in document.images]
+        content = [document.text, *images] if images else document.text
+        return {"type": "document", "title": name, "context": value.get("context"), "content": content}
 
-    async def _text(self, encoded: str, where: str) -> str | None:
-        """Return a file's text. None if it is of another kind, such as an image."""
+    async def _read(self, encoded: str, where: str) -> Document | None:
+        """Return a file's content. None if it is of another kind, such as an image."""
         data = await trio.to_thread.run_sync(file_bytes, encoded)
         if data is None:
             return None
@@ -83,13 +91,13 @@ class _Files:
             text = await trio.to_thread.run_sync(text_file, encoded)
             if text is None and b"\0" not in data and not data.startswith(b"\xff\xd8"):
                 raise UnreadableFileError(_ADVICE)
-            return text
+            return None if text is None else Document(text)
         self._count += 1
         if self._count > _FILES_MAX or self._chars > _TOTAL_CHARS_MAX:
             raise wrong(where, f"a chat may have {_FILES_MAX} files with {_TOTAL_CHARS_MAX:,} characters: send fewer")
-        text = await document_text(data)
-        self._chars += len(text)
-        return text
+        document = await read_document(data, self._images_max)
+        self._chars += len(document.text) + sum(map(len, document.images)) // _IMAGE_BYTES_PER_CHAR
+        return document
 
 
 def _encoded_file(part: ContentPart) -> str | None:

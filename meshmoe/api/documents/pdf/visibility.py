@@ -1,0 +1,113 @@
+"""Decides which characters a reader can see, by rendering the page.
+
+A PDF has many ways to hide text: white on white, under a box, clipped, off the page, in a layer that is off, or not
+painted at all. Whatever the way, it leaves no trace in the pixels.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from pypdfium2 import raw
+
+from meshmoe.api.documents.pdf.geometry import Box
+from meshmoe.api.documents.pdf.glyphs import Glyphs
+from meshmoe.api.documents.pdf.graphics import Graphics
+
+_PIXELS_MAX = 2000
+"""The limit for the longer side. Smaller pages are rendered with one pixel per point."""
+
+_CONTRAST_MIN = 4
+"""The least difference between two of 256 gray levels that counts as visible."""
+
+_SIZE_MIN = 1.5
+"""Smaller text is a speck, in points."""
+
+_ROWS = sorted(np.arange(24) / 24, key=lambda share: abs(share - 0.6))
+"""The rows of pixels that are searched for a character's ink, as shares of its height, the likeliest first."""
+
+_COVERS_MAX = 2000
+_LATIN_END = 0x180
+
+
+def is_recognized_scan(glyphs: Glyphs, graphics: Graphics) -> bool:
+    """Return whether most of the text is an invisible transcript of the images, as OCR programs add it."""
+    is_transcript = np.zeros(len(glyphs.codes), bool)
+    order = _drawing_order(glyphs, graphics)
+    images = set(graphics.images)
+    for position, box in graphics.covers[:_COVERS_MAX]:
+        if box in images:
+            is_transcript |= _within(glyphs, box) & ((glyphs.style("is_unpainted") > 0) | (order < position))
+    return bool(2 * is_transcript[~glyphs.is_space].sum() > (~glyphs.is_space).sum())
+
+
+def visible(page: Any, glyphs: Glyphs, graphics: Graphics) -> NDArray[np.bool_]:
+    """Return for each character whether it shows. The page must not be rotated."""
+    order = _drawing_order(glyphs, graphics)
+    # Other ink in a character's place proves nothing for these, so the page is rendered again without them.
+    is_doubtful = glyphs.style("may_be_hidden") > 0
+    for position, box in graphics.covers[:_COVERS_MAX]:
+        if position:
+            is_doubtful |= _within(glyphs, box) & (order < position)
+    is_doubtful &= ~glyphs.is_space
+    scale = min(1.0, _PIXELS_MAX / max(page.get_size()))
+    left, _, _, top = page.get_bbox()
+    areas = _ink_boxes(glyphs) - (left, top, left, top)
+    areas = areas[:, [0, 3, 2, 1]] * (scale, -scale, scale, -scale)
+    pixels = _rendered(page, scale)
+    shows = _has_any(np.abs(np.diff(pixels, axis=1)) >= _CONTRAST_MIN, areas)
+    if is_doubtful.any():
+        addresses = np.unique(glyphs.objects[is_doubtful]).tolist()
+        objects = [ctypes.cast(address, raw.FPDF_PAGEOBJECT) for address in addresses]
+        for one in objects:
+            raw.FPDFPageObj_SetIsActive(one, False)
+        shows &= ~is_doubtful | _has_any(np.abs(pixels - _rendered(page, scale)) >= _CONTRAST_MIN, areas)
+        for one in objects:
+            raw.FPDFPageObj_SetIsActive(one, True)
+    # The file may leave a font to the reader's machine, and this one may lack it.
+    may_lack_font = (glyphs.style("is_embedded") == 0) & (glyphs.codes >= _LATIN_END)
+    shows |= may_lack_font & _within(glyphs, Box(*page.get_bbox()))
+    return np.asarray(shows & (glyphs.style("is_unpainted") == 0) & (glyphs.style("size") >= _SIZE_MIN))
+
+
+def _drawing_order(glyphs: Glyphs, graphics: Graphics) -> NDArray[np.int64]:
+    addresses, which = np.unique(glyphs.objects, return_inverse=True)
+    return np.array([graphics.text_order.get(address, 0) for address in addresses.tolist()], np.int64)[which]
+
+
+def _within(glyphs: Glyphs, box: Box) -> NDArray[np.bool_]:
+    x = (glyphs.boxes[:, 0] + glyphs.boxes[:, 2]) / 2
+    y = (glyphs.boxes[:, 1] + glyphs.boxes[:, 3]) / 2
+    return (box.left <= x) & (x <= box.right) & (box.top <= y) & (y <= box.bottom)
+
+
+def _ink_boxes(glyphs: Glyphs) -> NDArray[np.float64]:
+    """Return the characters' boxes, which for horizontal letters and digits end before the neighboring lines."""
+    boxes = glyphs.boxes.copy()
+    baselines = glyphs.style("y")
+    is_on_line = (np.abs(glyphs.style("angle")) < 1e-4) & (boxes[:, 1] <= baselines) & (baselines < boxes[:, 3])
+    is_tall = is_on_line & (glyphs.codes < _LATIN_END) & (glyphs.codes != ord("_"))
+    boxes[is_tall, 1] = baselines[is_tall]
+    boxes[is_tall, 3] = (baselines + 0.7 * glyphs.style("size"))[is_tall]
+    return boxes
+
+
+def _rendered(page: Any, scale: float) -> NDArray[np.int16]:
+    bitmap = page.render(scale=scale, grayscale=True, draw_annots=False, may_draw_forms=False)
+    return np.array(bitmap.to_numpy(), np.int16).reshape(bitmap.height, bitmap.width)
+
+
+def _has_any(marks: NDArray[np.bool_], areas: NDArray[np.float64]) -> NDArray[np.bool_]:
+    """Return for each area, given by its left, top, right and bottom, whether it has a marked pixel."""
+    height, width = marks.shape
+    marked = np.flatnonzero(marks)
+    left, top, right, bottom = np.clip(np.floor(areas) + np.array([0, 0, 1, 1]), 0, (width, height) * 2).astype(int).T
+    found = np.zeros(len(areas), bool)
+    for share in _ROWS:
+        rest = np.flatnonzero(~found & (top < bottom))
+        start = (top[rest] + share * (bottom - top)[rest]).astype(int) * width
+        found[rest] = np.searchsorted(marked, start + right[rest]) > np.searchsorted(marked, start + left[rest])
+    return found

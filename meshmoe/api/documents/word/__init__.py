@@ -1,0 +1,5 @@
+"""Reads Word files (``.docx``): `package` opens their parts, and `text` writes what Word would show.
+
+The markup is read directly. mammoth and docx2python both lose labels such as "Article 3" and "3.1" and the Symbol font,
+and both pass hidden text on.
+"""

@@ -1,0 +1,92 @@
+"""Reads the files that go with a message, from ``--file`` or a pipe, as the web page does."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from meshmoe.api.documents.document import PAGE_IMAGES_MAX, UnreadableFileError, page_images_max
+from meshmoe.api.documents.reader import is_document
+from meshmoe.cli.chat.models import Client, describe
+from meshmoe.cli.chat.output import warn
+from meshmoe.core.errors import ConfigError
+from meshmoe.core.files import decode_text
+
+_IMAGE_STARTS = {"png": rb"\x89PNG", "jpeg": rb"\xff\xd8\xff", "gif": rb"GIF8[79]a.{0,12}\0", "webp": rb"RIFF.{4}WEBP"}
+
+
+class Attachment(NamedTuple):
+    """A file's name and bytes."""
+
+    name: str
+    data: bytes
+
+
+def open_attachment(file: Path) -> Attachment:
+    """Read the file of ``--file``. Raises `ConfigError`."""
+    try:
+        return Attachment(file.name, file.read_bytes())
+    except OSError as error:
+        raise ConfigError(f"--file {file}: cannot read it: {error.strerror}") from None
+
+
+def is_attachment(data: bytes) -> bool:
+    """Return whether piped input is a document or an image, and not text."""
+    return _image_type(data) is not None or is_document(data)
+
+
+def with_attachments(
+    client: Client, model: str | None, attachments: Sequence[Attachment], prompt: str
+) -> tuple[list[dict[str, Any]], str]:
+    """Return a message's images and its text, which has the files before the prompt. Warns about what they lack.
+
+    Raises:
+        ConfigError: A file cannot be read.
+    """
+    urls = []
+    texts = []
+    for name, data in attachments:
+        if kind := _image_type(data):
+            urls.append(f"data:image/{kind};base64,{base64.b64encode(data).decode()}")
+            continue
+        text, images = _read_document(client, model, name, data) if is_document(data) else (_decoded(name, data), [])
+        urls += images
+        fence = "`" * (1 + max([2, *map(len, re.findall("`+", text))]))
+        texts.append("\n".join([f"File: {name}", fence, text.removesuffix("\n"), fence]))
+    parts = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
+    return parts, "\n\n".join(filter(None, [*texts, prompt]))
+
+
+def _image_type(data: bytes) -> str | None:
+    return next((kind for kind, start in _IMAGE_STARTS.items() if re.match(start, data, re.DOTALL)), None)
+
+
+def _decoded(name: str, data: bytes) -> str:
+    try:
+        text = decode_text(data)
+    except ValueError as error:
+        raise ConfigError(f"{name}: {error}") from None
+    if "\0" in text:
+        raise ConfigError(f"{name} is neither a PDF, a Word file, an image nor text: save it as one of these")
+    if not text.strip():
+        raise ConfigError(f"{name} is empty")
+    return text
+
+
+def _read_document(client: Client, model: str | None, name: str, data: bytes) -> tuple[str, list[str]]:
+    import trio  # too slow to import for every prompt
+
+    from meshmoe.api.documents.extraction import read_document
+
+    details = describe(client, model).get("meshmoe", {})
+    images_max = page_images_max(details["context_tokens"]) if details.get("context_tokens") else PAGE_IMAGES_MAX
+    try:
+        document = trio.run(read_document, data, images_max if details.get("images") else 0)
+    except UnreadableFileError as error:
+        raise ConfigError(f"{name} {error}") from None
+    for note in document.notes:
+        warn(f"{name}: {note}")
+    return document.text, document.images

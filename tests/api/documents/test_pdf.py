@@ -1,0 +1,147 @@
+"""What a PDF shows arrives in its place, and what it hides does not."""
+
+from __future__ import annotations
+
+import base64
+import io
+
+import pypdfium2
+import pytest
+from PIL import Image
+
+from meshmoe.api.documents.document import UnreadableFileError
+from meshmoe.api.documents.reader import parse_document
+from tests.api.documents.writing import HELVETICA, pdf_of, scan, stream, text_at
+
+FULL_PAGE = "q 600 0 0 800 0 0 cm /I Do Q "
+SECRET = text_at(100, 700, "secret")
+OVER_SECRET = "98 695 60 18 re f "
+
+
+def text_of(*arguments, **options):
+    return parse_document(pdf_of(*arguments, **options)).text
+
+
+SHOWN = {
+    "10^6 cells": text_at(72, 700, "10") + text_at(85.4, 704.5, "6", 8) + text_at(93, 700, "cells"),
+    "10^-3": "BT /F 12 Tf 72 700 Td (10) Tj 4 Ts (-3) Tj ET",
+    "H_2O": "BT /F 12 Tf 72 700 Td (H) Tj /F 8 Tf -2 Ts (2) Tj /F 12 Tf 0 Ts (O) Tj ET",
+    "^(1)2024 ended": "BT /F 7 Tf 72 700 Td 4 Ts (1) Tj /F 12 Tf 0 Ts (2024 ended) Tj ET",
+    "125000": "BT /F 12 Tf 3 Tc 72 700 Td (125000) Tj ET",
+    "1250": text_at(72, 700, "1250") + text_at(300, 700, " ") * 6 + text_at(72.3, 700, "125") + text_at(92.3, 700, "0"),
+    "~~900~~ 700": text_at(72, 700, "900 700") + "72 703.5 m 92 703.5 l S",
+    "900 700": text_at(72, 700, "900 700") + "72 698.5 m 92 698.5 l S",
+    "☒ yes\t☐ no": "72 699 9 9 re S 72 699 m 81 708 l S 172 699 9 9 re S "
+    + text_at(85, 700, "yes")
+    + text_at(185, 700, "no"),
+    "white on black": "0 0 600 800 re f 1 g " + text_at(72, 700, "white on black"),
+    "| Net | 10 |\n| Tax | |\n| Tip | 3 |": text_at(50, 700, "Net")
+    + text_at(50, 680, "Tax")
+    + text_at(50, 660, "Tip")
+    + text_at(200, 700, "10")
+    + text_at(200, 660, "3"),
+    "| Net | 10 |\n| Tip | 2 |\n\n2024": text_at(50, 700, "Net")
+    + text_at(50, 680, "Tip")
+    + text_at(200, 700, "10")
+    + text_at(200, 680, "2")
+    + "BT /F 12 Tf 0 -1 1 0 50 600 Tm (2024) Tj ET",
+    "| Rent | 900 | |\n| Wage | | 70 |": "40 660 300 60 re S 140 660 m 140 720 l S 240 660 m 240 720 l S "
+    + text_at(50, 700, "Rent")
+    + text_at(150, 700, "900")
+    + text_at(50, 685, "Wage")
+    + text_at(250, 685, "70"),
+}
+
+
+@pytest.mark.parametrize("turn", ["", "0 1 -1 0 750 0 cm "])
+@pytest.mark.parametrize("text", SHOWN)
+def test_figures_keep_their_value_and_place_also_on_a_page_that_is_turned(text, turn):
+    assert text_of(turn + SHOWN[text]) == text
+
+
+HIDDEN = {
+    "white": "1 g " + SECRET,
+    "not painted": "3 Tr " + SECRET,
+    "blacked out": SECRET + OVER_SECRET,
+    "painted over": SECRET + "1 g " + OVER_SECRET,
+    "in the background's color": "0.5 g " + OVER_SECRET + SECRET,
+    "clipped": "0 0 9 9 re W n " + SECRET,
+    "off the page": text_at(700, 700, "secret"),
+    "tiny": text_at(100, 700, "secret", 0.5),
+    "in a layer that is off": f"/OC /L BDC {SECRET} EMC",
+}
+
+
+@pytest.mark.parametrize("way", HIDDEN)
+@pytest.mark.parametrize("x", [100, 300])
+def test_hidden_text_does_not_arrive_even_from_below_other_text(way, x):
+    if way in ("blacked out", "in the background's color"):
+        x = 300
+    layers = "/OCProperties<</OCGs[6 0 R]/D<</OFF[6 0 R]>>>>"
+    assert text_of(f"q {HIDDEN[way]} Q " + text_at(x, 700, "WWW 700"), catalog=layers) == "WWW 700"
+
+
+def test_a_character_beyond_the_basic_plane_cuts_no_number():
+    letters = "begincmap 1 begincodespacerange <00> <FF> endcodespacerange 1 beginbfchar <78> <D835DC65> endbfchar"
+    content = text_at(72, 700, "x and x") + text_at(72, 686, "125000")
+    assert text_of(content, stream(letters + " endcmap"), font=HELVETICA + "/ToUnicode 7 0 R") == "𝑥 and 𝑥\n125000"
+
+
+@pytest.mark.parametrize(
+    ("entries", "shown"),
+    [
+        ("/Subtype/Widget/FT/Tx/T(a)/V(5000)", "Income:\t5000"),
+        ("/Subtype/Widget/FT/Tx/T(a)/V(5000)/F 2", "Income:"),
+        ("/Subtype/Widget/FT/Btn/T(a)/V/Yes/AS/Yes", "Income:\t☒"),
+        ("/Subtype/Widget/FT/Btn/T(a)/V/Off/AS/Off", "Income:\t☐"),
+        ("/Subtype/Widget/FT/Ch/Ff 131072/T(a)/V(2)/Opt[[(1)(Low)][(2)(High)]]", "Income:\tHigh"),
+        ("/Subtype/FreeText/Contents(Room 12)", "Income:\tRoom 12"),
+        ("/Subtype/Stamp/AP<</N 8 0 R>>", "Income:\tPAID"),
+        ("/Subtype/Text/T(Ann)/Contents(Too low)", "Income:\n\n[Comment by Ann: Too low]\n"),
+    ],
+)
+def test_what_is_filled_in_or_added_stays_with_its_label(entries, shown):
+    annotation = f"<</Type/Annot/Rect[200 696 400 714]/DA(/F 12 Tf){entries}>>"
+    resources = f"/Resources<</Font<</F<</Type/Font{HELVETICA}>>>>>>"
+    stamp = stream(text_at(2, 4, "PAID"), f"/Subtype/Form/BBox[0 0 200 18]{resources}")
+    content = text_at(72, 700, "Income:") + text_at(72, 680, "Costs:")
+    catalog = "/AcroForm<</Fields[7 0 R]>>" if "Widget" in entries else ""
+    assert text_of(content, annotation, stamp, page="/Annots[7 0 R]", catalog=catalog) == f"{shown}\nCosts:"
+
+
+def test_a_scan_with_recognized_text_is_read_with_a_warning():
+    lines = "".join(text_at(72, 700 - 14 * line, "The rent is due on the first day.") for line in range(6))
+    document = parse_document(pdf_of(FULL_PAGE + "3 Tr " + lines))
+    assert document.text.count("The rent is due") == 6
+    assert document.notes == ["Scanned pages have text from OCR, which may have errors: 1."]
+
+
+UNMAPPED = (
+    "/Subtype/Type0/BaseFont/A/Encoding/Identity-H/DescendantFonts[<</Type/Font/Subtype/CIDFontType2/BaseFont/A"
+    "/CIDSystemInfo<</Registry(Adobe)/Ordering(Identity)/Supplement 0>>/DW 600/CIDToGIDMap/Identity>>]"
+)
+GLYPHS = "".join(f"{ord(letter) - 29:04x}" for letter in "The total is 1250 euros, due in March.")
+UNUSABLE = {
+    "a stamped scan": pdf_of(FULL_PAGE + text_at(200, 400, "RECEIVED 2024")),
+    "unmapped glyphs": pdf_of(f"BT /F 12 Tf 72 700 Td <{GLYPHS}> Tj ET", font=UNMAPPED),
+    "outlines": pdf_of("".join(f"{x} 700 m {x + 1} 709 {x + 3} 709 {x + 4} 700 c f " for x in range(72, 500, 5))),
+}
+
+
+@pytest.mark.parametrize("kind", UNUSABLE)
+def test_a_page_without_usable_text_is_an_image_or_is_refused(kind):
+    with pytest.raises(UnreadableFileError, match="run text recognition"):
+        parse_document(UNUSABLE[kind])
+    (url,) = parse_document(UNUSABLE[kind], 8).images
+    assert Image.open(io.BytesIO(base64.b64decode(url.partition(",")[2]))).size == (1200, 1600)
+
+
+def test_the_notes_name_the_pages_that_are_missing():
+    mixed = pypdfium2.PdfDocument(pdf_of(text_at(72, 700, "Cover")))
+    mixed.import_pages(pypdfium2.PdfDocument(scan(4)))
+    mixed.save(file := io.BytesIO())
+    for images, missing in ((0, "2-5. Run text recognition"), (3, "5. At most 3 can be sent")):
+        document = parse_document(file.getvalue(), images)
+        assert len(document.images) == images
+        assert document.notes[0].startswith(f"Pages without usable text have been left out: {missing}")
+        assert document.text.endswith(f"[{document.notes[0]}]")

@@ -1,0 +1,137 @@
+"""What a Word file shows arrives in its place, and what it hides does not."""
+
+from __future__ import annotations
+
+import pytest
+
+from meshmoe.api.documents.reader import parse_document
+from meshmoe.api.documents.word.numbering import formatted
+from tests.api.documents.writing import word_of
+
+
+def text_of(body, **parts):
+    return parse_document(word_of(body, **parts)).text
+
+
+def run(text, looks=""):
+    return f"<w:r><w:rPr>{looks}</w:rPr><w:t>{text}</w:t></w:r>"
+
+
+def paragraph(text, settings=""):
+    return f"<w:p><w:pPr>{settings}</w:pPr>{text if text.startswith('<') else run(text)}</w:p>"
+
+
+def field(instruction, result=None, data=""):
+    begin = f'<w:r><w:fldChar w:fldCharType="begin"><w:ffData>{data}</w:ffData></w:fldChar></w:r>'
+    shown = "" if result is None else f'<w:r><w:fldChar w:fldCharType="separate"/></w:r>{run(result)}'
+    return f'{begin}<w:r>{instruction}</w:r>{shown}<w:r><w:fldChar w:fldCharType="end"/></w:r>'
+
+
+STYLES = (
+    '<w:style w:styleId="Secret"><w:rPr><w:vanish/></w:rPr></w:style>'
+    '<w:style w:styleId="Hint"><w:basedOn w:val="Secret"/></w:style>'
+    '<w:style w:styleId="H"><w:name w:val="heading 2"/><w:pPr><w:numPr><w:numId w:val="1"/></w:numPr></w:pPr></w:style>'
+)
+TEXT_BOX = f"<w:txbxContent>{paragraph('Box')}</w:txbxContent>"
+CHOICES = '<w:ddList><w:result w:val="1"/><w:listEntry w:val="Low"/><w:listEntry w:val="High"/></w:ddList>'
+SHOWN = {
+    "new": f"<w:ins>{run('new')}</w:ins><w:del><w:r><w:delText>old</w:delText></w:r></w:del>",
+    "moved": f"<w:moveFrom>{run('moved')}</w:moveFrom><w:moveTo>{run('moved')}</w:moveTo>",
+    "Ann": f'<w:fldSimple w:instr="MERGEFIELD name">{run("Ann")}</w:fldSimple>',
+    "Dear": field("<w:t>IF hidden</w:t>", "Dear"),
+    "漢": f"<w:r><w:ruby><w:rt>{run('かん')}</w:rt><w:rubyBase>{run('漢')}</w:rubyBase></w:ruby></w:r>",
+    "שלום": f'<w:dir w:val="rtl">{run("שלום")}</w:dir>',
+    "1\n2\t3\n4": '<w:r><w:t>1</w:t><w:cr/><w:t>2</w:t><w:ptab/><w:t>3</w:t><w:br w:type="page"/><w:t>4</w:t></w:r>',
+    "5 μg": run("5 ") + run("m", '<w:rFonts w:ascii="Symbol"/>') + run("g"),
+    "≥☑": '<w:r><w:sym w:font="Symbol" w:char="F0B3"/><w:sym w:font="Wingdings" w:char="F0FE"/></w:r>',
+    "10^6": run("10") + run("6", '<w:vertAlign w:val="superscript"/>'),
+    "10^3": run("10") + run("3", '<w:position w:val="8"/>'),
+    "~~900~~700": run("900", "<w:dstrike/>") + run("700"),
+    "open": run("a", "<w:vanish/>") + run("b", '<w:rStyle w:val="Hint"/>') + run("open", '<w:vanish w:val="0"/>'),
+    "☒☐": field("", data="<w:checkBox><w:checked/></w:checkBox>") + field("", data="<w:checkBox/>"),
+    "☒": "<w:sdt><w:sdtPr><w:checkbox><w:checked/></w:checkbox></w:sdtPr></w:sdt>",
+    "High": field("", data=CHOICES),
+    "Box": f"<w:r><w:AlternateContent><w:Choice>{TEXT_BOX}</w:Choice><w:Fallback>{TEXT_BOX}</w:Fallback>"
+    "</w:AlternateContent></w:r>",
+    "2 1/(x+3)": f"<w:oMath>{run(2)}<w:f><w:num>{run(1)}</w:num><w:den>{run('x+3')}</w:den></w:f></w:oMath>",
+}
+
+
+@pytest.mark.parametrize("text", SHOWN)
+def test_a_paragraph_reads_as_word_shows_it(text):
+    assert text_of(paragraph(SHOWN[text]), styles=STYLES).strip() == text
+
+
+def test_clauses_have_the_labels_that_word_computes():
+    formats = [("upperRoman", "Article %1", ""), ("decimal", "%1.%2", "<w:isLgl/>"), ("lowerLetter", "(%3)", "")]
+    levels = "".join(
+        f'<w:lvl w:ilvl="{at}"><w:start w:val="1"/><w:numFmt w:val="{kind}"/>{more}<w:lvlText w:val="{text}"/></w:lvl>'
+        for at, (kind, text, more) in enumerate(formats)
+    )
+    restart = '<w:lvlOverride w:ilvl="0"><w:startOverride w:val="9"/></w:lvlOverride>'
+    numbering = f'<w:abstractNum w:abstractNumId="0">{levels}</w:abstractNum>' + "".join(
+        f'<w:num w:numId="{name}"><w:abstractNumId w:val="0"/>{more}</w:num>' for name, more in ((1, ""), (2, restart))
+    )
+
+    def item(level, name=1, more=""):
+        return paragraph("x", f'<w:numPr><w:ilvl w:val="{level}"/><w:numId w:val="{name}"/></w:numPr>{more}')
+
+    deleted = item(0, more="<w:rPr><w:del/></w:rPr>").replace(run("x"), "")
+    heading = paragraph("x", '<w:pStyle w:val="H"/>')
+    body = [heading, item(1), item(2), item(0, 0), item(2), deleted, item(0), item(1), item(0, 2), item(0, 2)]
+    labels = [
+        line.removesuffix("x").strip()
+        for line in text_of("".join(body), numbering=numbering, styles=STYLES).split("\n\n")
+    ]
+    assert labels == ["## Article I", "1.1", "(a)", "", "(b)", "Article II", "2.1", "Article IX", "Article X"]
+
+
+def test_numbers_are_spelled_as_in_word():
+    cases = {
+        "AA": (27, "upperLetter"),
+        "xliv": (44, "lowerRoman"),
+        "二十一": (21, "chineseCounting"),
+        "07": (7, "decimalZero"),
+    }
+    assert [formatted(*case) for case in cases.values()] == list(cases)
+
+
+def test_cells_beside_merged_and_missing_ones_stay_in_their_columns():
+    def cell(text, properties=""):
+        return f"<w:tc><w:tcPr>{properties}</w:tcPr>{paragraph(text)}</w:tc>"
+
+    rows = [
+        cell("EU", '<w:vMerge w:val="restart"/>') + cell("A|B") + cell("12"),
+        cell("covered", "<w:vMerge/>") + cell("Hub") + cell("7"),
+        '<w:trPr><w:gridBefore w:val="1"/></w:trPr>' + cell("Plug"),
+        "<w:trPr><w:del/></w:trPr>" + cell("deleted"),
+        cell("Total", '<w:gridSpan w:val="2"/>') + f"<w:sdt><w:sdtContent>{cell('19')}</w:sdtContent></w:sdt>",
+    ]
+    lines = text_of("<w:tbl>" + "".join(f"<w:tr>{row}</w:tr>" for row in rows) + "</w:tbl>").splitlines()
+    assert lines == ["| EU | A\\|B | 12 |", "| | Hub | 7 |", "| | Plug | |", "| Total | | 19 |"]
+
+
+def test_headers_notes_and_comments_arrive_if_they_are_shown():
+    references = '<w:r><w:footnoteReference w:id="7"/><w:commentReference w:id="0"/></w:r>'
+    margins = '<w:headerReference r:id="header"/><w:headerReference w:type="first" r:id="unused"/>'
+    text = text_of(
+        paragraph(run("900") + references) + f'<w:sectPr>{margins}<w:footerReference r:id="footer"/></w:sectPr>',
+        header=paragraph("Invoice 4711"),
+        unused=paragraph("Draft"),
+        footer=paragraph("Account 5522"),
+        footnotes=f'<w:footnote w:id="7">{paragraph("Net")}</w:footnote>',
+        comments=f'<w:comment w:id="0" w:author="Ann">{paragraph("700")}</w:comment>',
+    )
+    notes = "[1] Net\n\n[Comment 1] Ann: 700"
+    assert text == f"[Header]\nInvoice 4711\n\n900^[1] [Comment 1]\n\n{notes}\n\n[Footer]\nAccount 5522"
+
+
+def test_a_chart_gives_its_values_and_a_picture_a_note():
+    def points(axis, *values):
+        return f"<{axis}>{''.join(f'<pt idx={str(at)!r}><v>{one}</v></pt>' for at, one in values)}</{axis}>"
+
+    series = points("tx", (0, "Sales")) + points("cat", (0, "May"), (1, "June")) + points("val", (1, 12))
+    drawings = '<w:r><w:drawing><chart r:id="chart"/></w:drawing><w:drawing><blip r:embed="x"/></w:drawing></w:r>'
+    document = parse_document(word_of(paragraph(drawings), chart=f"<ser>{series}</ser>"))
+    assert "[Chart]\n| | May | June |\n| Sales | | 12 |\n[Image]" in document.text
+    assert document.notes == ["An image or drawing has been left out."]
