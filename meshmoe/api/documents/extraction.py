@@ -24,7 +24,7 @@ FILE_BYTES_MAX = 32 << 20
 """A request may have 64 MiB, and base64 adds a third."""
 
 _MEMORY_BYTES_MAX = 512 << 20
-_CPU_S_MAX = 20.0
+_CPU_S_MAX = 30.0
 _CHECK_S = 0.02
 """How often the process is compared with those limits. In that time, it can take some tens of megabytes."""
 

@@ -155,7 +155,7 @@ def _groups(lines: Sequence[Line]) -> Iterator[Sequence[Line]]:
     is_gapped = [len(pieces_of(line)) > 1 for line in lines]
     done = 0
     for at in range(len(lines)):
-        if at < done or not is_gapped[at]:
+        if at < done or not is_gapped[at] or _is_line_of_columns(lines[at]):
             continue
         start = at
         while start > done and _is_row(lines[start - 1], lines[at]) and _is_near(lines[start - 1], lines[start]):
@@ -164,6 +164,11 @@ def _groups(lines: Sequence[Line]) -> Iterator[Sequence[Line]]:
         done = _table_end(lines, is_gapped, at)
         yield lines[start:done]
     yield from ([line] for line in lines[done:])
+
+
+def _is_line_of_columns(line: Line) -> bool:
+    """Return whether all pieces of a line are prose, as when only one line of two columns fits on a page."""
+    return all(_prose_width([piece]) > 1.5 * _PROSE_WIDTH_MIN for piece in pieces_of(line))
 
 
 def _table_end(lines: Sequence[Line], is_gapped: Sequence[bool], start: int) -> int:

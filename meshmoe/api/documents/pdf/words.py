@@ -104,7 +104,8 @@ def _is_overprint(glyphs: Glyphs, shows: NDArray[np.bool_]) -> NDArray[np.bool_]
     is_repeated = np.zeros(len(shows), bool)
     for shift in (0, 0.5):  # Two that are close share a band in at least one of the passes.
         order = np.lexsort((x, np.floor(y / size + shift), glyphs.codes[indexes]))
-        first, second = indexes[order[:-1]], indexes[order[1:]]
+        first = indexes[order[:-1]]
+        second = indexes[order[1:]]
         is_near = np.abs(np.diff(x[order])) < 0.3 * np.minimum(right - x, size)[order[1:]]
         is_near &= np.abs(np.diff(y[order])) < 0.12 * size[order[1:]]
         is_copy = (glyphs.codes[first] == glyphs.codes[second]) & (glyphs.objects[first] != glyphs.objects[second])
@@ -201,9 +202,11 @@ def _with_marks_at_bases(codes: NDArray[np.int64], middles: NDArray[np.float64])
 def mark_struck(words: Sequence[Word], rules: Sequence[Box]) -> None:
     """Mark the words through which a line runs that begins and ends with them, unlike the grid of a chart."""
     lines = sorted(((rule.top + rule.bottom) / 2, rule) for rule in rules if rule.width > rule.height)
+    if not lines:
+        return
     heights = [y for y, _ in lines]
     crossed: dict[Box, list[Word]] = {}
-    for word in words if lines else []:
+    for word in words:
         if word.is_block:
             continue
         first = bisect(heights, word.baseline - 0.45 * word.size)

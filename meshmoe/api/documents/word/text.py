@@ -56,7 +56,8 @@ class _Field:
 
 def _shown(parent: Element, *tags: str) -> Iterator[Element]:
     """Yield the outermost elements with these tags, from within content controls, insertions and other wrappers."""
-    for child in parent[:1] if parent.tag == "AlternateContent" else parent:
+    children = parent[:1] if parent.tag == "AlternateContent" else list(parent)
+    for child in children:
         if child.tag in tags:
             yield child
         elif child.tag not in _UNSHOWN:
@@ -85,7 +86,8 @@ class _Reader:
 
     def document(self, images_max: int) -> Document:
         blocks = self._blocks(self._root)
-        headers, footers = self._margins("header"), self._margins("footer")
+        headers = self._margins("header")
+        footers = self._margins("footer")
         for kind in self._references:
             blocks += self._referenced(kind)
         text = "\n\n".join([*headers, *blocks, *footers])
