@@ -116,7 +116,7 @@ def test_a_image_is_known_by_what_is_in_it(served: Served, whole: tuple[Path, As
     assert other == whole[1](noise(4))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_scanned_page_arrives_as_its_image(served: Served) -> None:
     data = base64.b64encode(scan()).decode()
     with served.client() as client:
