@@ -103,7 +103,7 @@ def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool = Fals
     def add(finding: Finding) -> None:
         findings.append(finding)
         if not as_json:
-            _show(finding)
+            show_finding(finding)
 
     if self_test:
         _self_test(add)
@@ -122,10 +122,15 @@ def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool = Fals
         sys.exit(1)
 
 
+def anonymous_machine_findings() -> list[Finding]:
+    """Describe the machine without its names or addresses, for a report that may be published."""
+    return [Finding("system", "ok", platform.platform()), _software(), _cpu(), *_gpus(), _memory()]
+
+
 def _self_test(add: Callable[[Finding], None]) -> None:
-    """Describe the machine without its names or addresses, since the report may be published, and then test it."""
+    """Describe the machine, and then test it."""
     began_s = time.perf_counter()
-    for finding in (Finding("system", "ok", platform.platform()), _software(), _cpu(), *_gpus(), _memory(), _files()):
+    for finding in (*anonymous_machine_findings(), _files()):
         add(finding)
 
     import trio
@@ -148,13 +153,14 @@ def _self_test(add: Callable[[Finding], None]) -> None:
         add(Finding("self-test", "ok", f"passed in {took}"))
 
 
-def _show(finding: Finding) -> None:
+def show_finding(finding: Finding, adapt: Callable[[str], str] = addressed) -> None:
+    """Print a finding to standard output. By default, the commands that it advises are adapted to this machine."""
     console = Console(highlight=False, soft_wrap=True)
     mark, style = _MARKS[finding.state]
     console.print(f"[{style}]{mark}[/]", end="  ")
-    console.print(f"{_TITLES.get(finding.what, finding.what)}: {addressed(finding.text)}", markup=False)
+    console.print(f"{_TITLES.get(finding.what, finding.what)}: {adapt(finding.text)}", markup=False)
     if finding.advice:
-        advice = addressed(finding.advice)
+        advice = adapt(finding.advice)
         console.print(f"      {advice}", markup=False, style="dim" if finding.state == "ok" else None)
 
 

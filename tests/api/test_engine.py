@@ -362,3 +362,15 @@ def test_the_entry_that_lm_eval_drops_is_there_if_the_model_stops_at_once(client
     answer = client.completions.create(**asked, max_tokens=1, **ending)
     assert [len(choice.logprobs.token_logprobs) for choice in answer.choices] == [4, 2]
     assert answer.usage.completion_tokens == 0
+
+
+def test_tokenize_takes_any_length_and_spells_special_tokens_if_asked(served: Served) -> None:
+    tokenizer = served.service.tokenizer
+    text = f"a{tokenizer.eos_token}" + " word" * served.service.context_tokens
+    with served.client() as client:
+        parsed = client.post("/tokenize", json={"content": text}).json()["tokens"]
+        spelled = client.post("/tokenize", json={"content": text, "parse_special": False}).json()["tokens"]
+        refusals = [{"content": "a" * (3 << 20)}, {"content": "a", "with_pieces": True}, {"prompt": "a"}]
+        assert [client.post("/tokenize", json=body).status_code for body in refusals] == [400] * 3
+    assert parsed == tokenizer.encode(text, add_special_tokens=False) and tokenizer.eos_token_id in parsed
+    assert tokenizer.decode(spelled) == text and tokenizer.eos_token_id not in spelled

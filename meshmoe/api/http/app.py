@@ -64,6 +64,7 @@ from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.responses import input_items, input_tokens, responses, stored_response
 from meshmoe.api.placing import ModelPlace, PlaceBody, mesh_place
 from meshmoe.api.prompt.chat_body import ChatBody
+from meshmoe.api.tokens import TokenizeBody, tokenize
 from meshmoe.core.errors import RequestError, cause
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.node import Node
@@ -230,6 +231,7 @@ def description() -> dict[str, Any]:
         EmbeddingsBody,
         RerankBody,
         InfillBody,
+        TokenizeBody,
         DocumentBody,
         NewTokenBody,
         ExpelBody,
@@ -270,6 +272,7 @@ def description() -> dict[str, Any]:
         "/v1/embeddings": {"post": operation("Create embeddings", _OBJECT, of[EmbeddingsBody])},
         "/v1/rerank": {"post": operation("Rank documents by their relevance to a query", _OBJECT, of[RerankBody])},
         "/infill": {"post": operation("Complete code between a prefix and a suffix", _OBJECT, of[InfillBody])},
+        "/tokenize": {"post": operation("Tokenize a text", _OBJECT, of[TokenizeBody])},
         "/v1/documents/text": {"post": operation("Extract the text of a PDF or Word file", _OBJECT, of[DocumentBody])},
         "/mesh/status": {"get": operation("Get the status of this node and its mesh", of[NodeStatus])},
         "/mesh/history": {"get": operation("Get recent performance samples", _list(of[HistorySample]))},
@@ -332,6 +335,7 @@ _ROUTES = [
     model_route("/v1/embeddings", embeddings, is_queued=True),
     *(model_route(path, rerank, is_queued=True) for path in ("/v1/rerank", "/v2/rerank", "/rerank")),
     model_route("/infill", infill),
+    model_route("/tokenize", tokenize),
     Route("/v1/documents/text", extract_text, methods=["POST"]),
     model_route("/v1/messages", messages),
     model_route("/v1/messages/count_tokens", count_tokens),

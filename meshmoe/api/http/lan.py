@@ -30,6 +30,7 @@ _INFERENCE_PATHS = frozenset(
         "/health",
         "/infill",
         "/rerank",
+        "/tokenize",
         "/v2/rerank",
         *(f"/api/{name}" for name in ("chat", "generate", "embed", "embeddings", "tags", "ps", "show", "version")),
     }
