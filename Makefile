@@ -132,8 +132,9 @@ gpu: .venv/dev  ## On an otherwise idle NVIDIA GPU, test failures and full memor
 chaos: .venv/runtime  ## Inject faults into five real processes for ten minutes, and check every guarantee (DURATION=600s SEED=1)
 	@$(BIN)/meshmoe chaos --duration $(or $(DURATION),600s) --seed $(or $(SEED),1) $(OPTIONS)
 
-wheels: .venv/cross-compiler  ## Build wheels for Linux (x86-64 and Arm), Windows and macOS into dist/
-	@for machine in x86_64 aarch64 x86_64-windows aarch64-macos; do MESHMOE_WHEEL=$$machine $(BIN)/python -m hatchling build -t wheel || exit 1; done
+WHEELS := x86_64 aarch64 x86_64-windows aarch64-macos
+wheels: .venv/cross-compiler  ## Build wheels for Linux (x86-64 and Arm), Windows and macOS into dist/ (WHEELS=x86_64)
+	@for machine in $(WHEELS); do MESHMOE_WHEEL=$$machine $(BIN)/python -m hatchling build -t wheel || exit 1; done
 
 clean:          ## Remove the virtual environment and caches
 	rm -rf .venv .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
