@@ -76,8 +76,8 @@ _UNSCORED_CHARS = 300
 """The length of the repetition, and of its beginning, from which the model has to notice that it is one."""
 
 _COPYING_LOSS_MAX = 0.2
-"""Granite 3.1 1B-A400M has 0.003, Gemma 3 270M 0.037 and SmolVLM-256M 0.057. SmolLM2-135M has 0.35 with a RoPE base
-that is ten times too high, and 0.92 with one that is ten times too low."""
+"""Granite 3.1 1B-A400M has 0.003, SmolLM2-135M 0.018, Gemma 3 270M 0.037 and SmolVLM-256M 0.057. SmolLM2 has 0.35
+with a RoPE base that is ten times too high, and 0.92 with one that is ten times too low."""
 
 _RECURRENT_FAMILIES = ("mamba", "rwkv", "recurrent")
 

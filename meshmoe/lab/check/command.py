@@ -103,6 +103,7 @@ def check(
         name = describe(NodeClient(socket_path), "default")["id"]
     served = _served_name(NodeClient(socket_path), name) if has_node else None
     is_temporary = served is None or nodes is not None or device is not None
+    files: str | None
     try:
         files = _files_of(name, NodeClient(socket_path) if served else None)
     except CheckpointError:

@@ -44,7 +44,7 @@ class Perplexity(NamedTuple):
 
 def bundled_text() -> str:
     """Return about 1,100 words of plain English, which are two chunks for common vocabularies."""
-    return resources.files(__package__).joinpath("text.txt").read_text("utf-8")
+    return resources.files("meshmoe.lab.check").joinpath("text.txt").read_text("utf-8")
 
 
 def predicts_plain_text(subject: Subject) -> bool:
