@@ -624,6 +624,7 @@ class Node(MeshModel):
             join_command=f"meshmoe join {'--insecure ' * self.settings.insecure}--peer {word}" if word else "",
             secured=not self.settings.insecure,
             members=len(known.records) if known is not None else 0,
+            encoders=self.models.encoder_backends(),
             local_models=self.models.status(),
             switch=self.switcher.status(),
             model_warning=self.switcher.model_warning(),
@@ -632,6 +633,8 @@ class Node(MeshModel):
             status = with_network(status, self.network, self.worker, self.models.only_models())
             if self.worker is not None:
                 status = with_worker(status, self.network, self.worker, problem)
+        if status.model is not None and self.worker is not None and (backend := self.worker.serving.vision.backend):
+            status.encoders[status.model.name] = backend
         status.slowdowns = find_slowdowns(status)
         return status
 

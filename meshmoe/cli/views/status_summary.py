@@ -92,6 +92,8 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         yield "Warning", status.model_warning, "yellow"
     if status.local_models:
         yield "Local", _local_models(status.local_models), ""
+    if status.encoders:
+        yield "Encoders", "; ".join(f"{name}: {backend}" for name, backend in status.encoders.items()), ""
     if status.switch is not None and status.switch.stage not in ("held", "refused"):
         yield (
             "Switch",

@@ -595,6 +595,18 @@ class ModelRegistry:
         theirs = [pair for _, holders in sorted(self._of_peers().items()) for pair in holders]
         return [_status_of(node, model) for node, model in own + theirs]
 
+    def encoder_backends(self) -> dict[str, str]:
+        """Return what computes this node's loaded embedding models, and the vision encoders of its unshared models."""
+        backends = {}
+        for name, entry in sorted(self._own().items()):
+            slot = self.residency.slots.get(entry) if self.residency is not None else None
+            if slot is None or slot.state != "loaded":
+                continue
+            encoder = slot.model.vision if entry.kind == "generate" else slot.model
+            if encoder is not None and encoder.backend:
+                backends[name] = encoder.backend
+        return backends
+
     def _describe_own(self) -> list[LocalModelInfo]:
         described = []
         for name, entry in sorted(self._own().items()):

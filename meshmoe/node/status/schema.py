@@ -460,6 +460,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         gpu: None on a node without a GPU.
         model_warning: Why the node serves a replacement for the model that the user chose; empty if it does not.
         gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
+        encoders: What computes the embedding, reranking and vision encoders that this node has used, by model name.
         local_models: The models that single nodes run beside the mesh's, this node's first.
         switch: The change of model that is in progress, or else the last one; None if there has been none.
         kv_cache: KV blocks in use, those exchanged with peers, and standby copies; None on the transformers backend.
@@ -498,6 +499,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     gpu: GpuStatus | None = None
     model_warning: str = ""
     gpu_warning: str = ""
+    encoders: dict[str, str] = {}
     local_models: list[LocalModelStatus] = []
     switch: SwitchStatus | None = None
     kv_cache: KvCacheStatus | None = None

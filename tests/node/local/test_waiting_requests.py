@@ -132,5 +132,6 @@ async def test_a_forwarded_query_passes_a_book_in_every_queue(tiny, tmp_path, mo
             nursery.start_soon(embed, "a a")
             await until(lambda: [slot.users for slot in a.models.residency.slots.values()] == [17])
             released.set()
+        assert list(a.status().encoders.values()) == ["native on the CPU"]
     del lengths[0]  # Loading computes a sample.
     assert len(lengths) == 31 and lengths.index(min(lengths)) < 8
