@@ -83,6 +83,6 @@ class Batcher:
 
     async def _compute_together(self, parts: Sequence[_Part]) -> None:
         vectors = await self._forward([one for part in parts for one in part.inputs])
-        for part, own in zip(parts, vectors.split([len(part.inputs) for part in parts]), strict=True):
+        for part, own in zip(parts, vectors.split_with_sizes([len(part.inputs) for part in parts]), strict=True):
             part.vectors = own
             part.waiting.cancel()

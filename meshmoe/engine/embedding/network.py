@@ -120,7 +120,7 @@ class Network:
             family, stack = self._native
             rows = family.embed(batch)
             stack.run(rows, self._threads, self._before_layer)
-            states = list(rows.x.split(list(rows.lengths)))
+            states = list(rows.x.split_with_sizes(list(rows.lengths)))
         else:
             output = self._forward_padded(batch)
             if not self._pooling:

@@ -162,13 +162,12 @@ class VisionEncoder:
         """
         self._device = device
         self._threads = threads or torch.get_num_threads()
-        self._native: NativeVision | None = None
         self.digest = digest
         self._processing = threading.Lock()
         """Held while an image is decoded and processed: that takes much memory, and processors are not thread-safe."""
         try:
             self._config = config = load_config(directory)
-            self._module = self._load(files, str(directory), gpus)
+            self._module, self._native = self._load(files, str(directory), gpus)
             self._tokenizer = load_tokenizer(directory)
             self._processor = _processor(config.model_type, directory)
         except CheckpointError:
@@ -203,18 +202,17 @@ class VisionEncoder:
         self.token = int(config.image_token_id)
         self.mark = str(self._tokenizer.convert_ids_to_tokens(self.token))
 
-    def _load(self, files: TensorFiles, origin: str, gpus: GpuSource | None) -> Any:
-        """Load the weights, and return transformers' model. It has none if the C library has taken them."""
+    def _load(self, files: TensorFiles, origin: str, gpus: GpuSource | None) -> tuple[Any, NativeVision | None]:
+        """Return transformers' model, and the C library's encoder if it has one. Only one of them has the weights."""
         tensors = _mapped_tensors(files, origin)
         if is_native(self._config):
             with building(), quiet_transformers(), torch.device("meta"):
                 empty = _without_text(self._config)(self._config)
             if (named := _by_module_names(tensors, empty)) is not None:
-                self._native = load_native(self._config, named, self._threads, gpus)
-                return empty
+                return empty, load_native(self._config, named, self._threads, gpus)
         # Converting a tensor copies it. One that needs no conversion would stay mapped, and change with its file.
         tensors |= {key: files.read(key) for key, tensor in tensors.items() if tensor.dtype == torch.float32}
-        return _from_pretrained(tensors, self._config, origin).to(self._device)
+        return _from_pretrained(tensors, self._config, origin).to(self._device), None
 
     def release(self) -> None:
         """Free the weights for good, while no `read` is running. All other methods work without them."""

@@ -269,4 +269,4 @@ class _GemmaVision(NativeVision):
         across, down = (positions // side).unbind(1)
         order = torch.argsort(across + (across.max() + 1) * down, stable=True)
         total = ordered_sum(x[order.view(-1, side * side).T])
-        return total * (sqrt(x.shape[1]) / side**2)
+        return total.mul_(sqrt(x.shape[1]) / side**2)
