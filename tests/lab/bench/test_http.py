@@ -78,7 +78,8 @@ def test_a_mesh_on_an_emulated_link_reports_its_longest_pause(tmp_path):
 
 
 @pytest.mark.soak
-def test_encoders_are_measured(tmp_path):
+def test_encoders_are_measured(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.lab.bench.meshes.http_timing._TOKEN_IDS", range(10, 200))
     seeing(tmp_path / "vision", "qwen3_vl")
     figures = figures_of(tmp_path, "--row", "image", "--turns", 1, model=tmp_path / "vision")
     assert list(figures) == ["first start", "first token after an image", "its vision encoder"]
