@@ -56,7 +56,7 @@ _SECTIONS = {
         "ps": _Lazy("meshmoe.cli.manage.models", "ps", "List the models that are loaded."),
         "show": _Lazy("meshmoe.cli.manage.models", "show", "Describe a model, and say whether it fits."),
         "check": _Lazy("meshmoe.lab.check.command", "check", "Test whether a model answers rightly on your machines."),
-        "stop": _Lazy("meshmoe.cli.manage.models", "stop", "Unload a model that runs beside the mesh's."),
+        "stop": _Lazy("meshmoe.cli.manage.models", "stop", "Unload a model."),
         "rm": _Lazy("meshmoe.cli.manage.models", "rm", "Delete a downloaded model."),
         "model": _Lazy("meshmoe.cli.model", "model", "Switch the mesh's model, and more ways to manage models."),
     },

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -77,15 +77,27 @@ def use(name: str, socket_path: Path, force: bool) -> None:
     _switch(client, {"path": str(path.absolute()), "force": force}, console)
 
 
+def switch_on_demand(socket_path: Path, model: str | Path) -> str:
+    """Share a listed model, or one at a path, that sleeps when it is idle. Returns its name. Raises `MeshmoeError`."""
+    console = Console(stderr=True, highlight=False, soft_wrap=True)
+    body = {"path" if isinstance(model, Path) else "name": str(model), "may_sleep": True}
+    return str(_follow_switch(NodeClient(socket_path), body, console)["model"])
+
+
 def _switch(client: NodeClient, body: dict[str, object], console: Console) -> None:
-    """Ask the node for a switch, and show its progress until it has ended."""
+    answer = _follow_switch(client, body, console)
+    click.echo(f"the mesh {'now' if answer['switched'] else 'already'} serves {answer['model']}")
+
+
+def _follow_switch(client: NodeClient, body: Mapping[str, object], console: Console) -> dict[str, object]:
+    """Ask the node for a switch, and show its progress. Returns the last line of its response."""
     shown = ""
     with client.post("/mesh/model", body) as lines, ProgressBars(console) as bars:
         for line in lines:
             answer = msgspec.json.decode(line)
             raise_if_error(answer)
             if "done" in answer:
-                break
+                return dict(answer)
             switch = msgspec.convert(answer, SwitchStatus)
             step = f"{switch.model}: {switch_step(switch, amounts=False)}"
             if step != shown and not switch.failure:
@@ -93,9 +105,7 @@ def _switch(client: NodeClient, body: dict[str, object], console: Console) -> No
                 shown = step
             if switch.done_bytes < switch.total_bytes:
                 bars("hashing" if switch.stage == "checking" else "copying", switch.done_bytes, switch.total_bytes)
-        else:
-            raise NoNodeError("the node went away during the switch: see `meshmoe status` on another node")
-    click.echo(f"the mesh {'now' if answer['switched'] else 'already'} serves {answer['model']}")
+    raise NoNodeError("the node went away during the switch: see `meshmoe status` on another node")
 
 
 @click.command("rm")

@@ -25,10 +25,13 @@ from meshmoe.cli.chat.models import (
     advising,
     available_name,
     chosen_model,
+    completion_details,
     describe,
+    has_default,
     hint_at_base_model,
     introduce,
     is_model_name,
+    is_model_path,
     may_be_model,
     may_be_name,
     require_model,
@@ -82,7 +85,9 @@ _AS_ONE_PROMPT = "To send the words as a prompt, put them in quotes and add `--m
     help="Attach a PDF, Word or text file to PROMPT. Can be repeated. Implies --chat.",
 )
 @click.option(
-    "--model", metavar="NAME", help="The model to use, as `meshmoe status` lists it.  [default: the mesh's model]"
+    "--model",
+    metavar="NAME",
+    help="The model to use, as `meshmoe list` shows it.  [default: the shared or the last one]",
 )
 @click.option("--system", "system_prompt", metavar="TEXT", help="The system prompt. Implies --chat.")
 @click.option(
@@ -119,9 +124,10 @@ def run(
     """Generate a continuation of PROMPT, or a reply to it with --chat.
 
     `meshmoe run MODEL PROMPT` asks that model, as Ollama does. In a terminal, it offers to download the model: a
-    recommended one such as qwen3.5:4b, any other from Ollama's library, or OWNER/NAME from Hugging Face. If this
-    machine has no node, it then starts one in the background, which `meshmoe leave` stops. A PROMPT of one word that
-    could be a model's name needs `--model default`.
+    recommended one such as qwen3.5:4b, any other from Ollama's library, or OWNER/NAME from Hugging Face. MODEL
+    may also be a path. If this machine has no node, one is started in the background, which `meshmoe leave` stops. The
+    model runs here if it fits. If only the mesh can hold it, you are asked whether to switch the mesh to it. A PROMPT
+    of one word that could be a model's name needs `--model default`.
 
     If PROMPT is `-`, it is read from standard input unchanged. Otherwise, piped input is placed before PROMPT, unless
     a shell loop is reading that input line by line. A piped PDF, Word file or image is attached, and implies --chat.
@@ -154,7 +160,9 @@ def run(
         model = _leading_model(client, str(prompt), model, own_socket)
         prompt = " ".join(words)
         chat = True
-    elif model and (recommended_model(model) is not None or (can_ask() and may_be_model(model))):
+    elif model and (
+        recommended_model(model) is not None or is_model_path(model) or (can_ask() and may_be_model(model))
+    ):
         model = require_model(client, model, own_socket)
     elif model:
         model = available_name(client, model) or model
@@ -191,6 +199,10 @@ def run(
         piped = _piped(attachments) if piped is None else piped
         prompt = "\n\n".join(filter(None, (piped.rstrip("\n"), prompt))) if chat and piped.strip() else piped + prompt
     chat = chat or bool(attachments)
+    if not model and saved is None and own_socket is not None and can_ask() and not has_default(client):
+        from meshmoe.cli.starting.model_offers import choose_model
+
+        model = require_model(client, choose_model(own_socket), own_socket)
     (prompt or "").encode()  # report an argument that is not valid Unicode before contacting the node
     asked = {name: value for name, value in sampling.items() if value is not None and value is not False}
     asked |= {"stream": True, "stream_options": {"include_usage": True}, "meshmoe": {"token_ids": True}}
@@ -212,8 +224,8 @@ def run(
             talk.answer([*parts, {"type": "text", "text": text}] if parts else text)
         return
     about = describe(client, model)
-    details = about.get("meshmoe", {"chat_template": True})
-    may_chat = bool(details.keys() & {"chat_template", "kind"})  # local models have a kind, and no further details
+    details = completion_details(client, about)
+    may_chat = "chat_template" in details
     if sys.stderr.isatty() and may_chat:
         hint("This continues your text. To get an answer to it, add --chat.")
     elif sys.stderr.isatty() and str(prompt).rstrip().endswith("?"):

@@ -79,7 +79,7 @@ def enable_at_login(variables: Mapping[str, str]) -> None:
         ConfigError: They cannot be written, or this system does not read them.
     """
     try:
-        item = _login_item(variables)
+        item = _login_item(variables, "--no-model")
         _write(item.path, item.content)
         if system.name != "Linux":
             return
@@ -94,14 +94,15 @@ def enable_at_login(variables: Mapping[str, str]) -> None:
         raise ConfigError("systemd does not run here: add `meshmoe start` to what your session starts")
 
 
-def _login_item(variables: Mapping[str, str]) -> LoginItem:
+def _login_item(variables: Mapping[str, str], *flags: str) -> LoginItem:
     """Return this system's file that starts a node. On Windows, a login has the user's variables anyway."""
     assignments = [f"{name}={value}" for name, value in variables.items()]
     prefix = ["/usr/bin/env", *assignments] if assignments and system.name == "macOS" else []
-    if (item := system.login_item([*prefix, sys.executable, "-m", "meshmoe", "join"])) is not None:
+    if (item := system.login_item([*prefix, sys.executable, "-m", "meshmoe", "join", *flags])) is not None:
         return item
     lines = "".join(f"Environment={json.dumps(one, ensure_ascii=False)}\n".replace("%", "%%") for one in assignments)
     unit = unit_for(Path(sys.argv[0])).replace("EnvironmentFile=", f"{lines}EnvironmentFile=", 1)
+    unit = unit.replace(" join $", " ".join([" join", *flags, "$"]), 1)
     advice = "run a node as a service with `systemctl --user daemon-reload && systemctl --user enable --now meshmoe`"
     return LoginItem(data_dir().parent / "systemd/user/meshmoe.service", os.fsencode(unit), advice)
 

@@ -65,6 +65,42 @@ def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(url
 
 
 @pytest.mark.slow
+def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(url, opened):
+    def pull(route):
+        pulled.append(route.request.post_data_json)
+        listed["models"].append({"name": "org/big", "state": "downloaded", "size_bytes": 1, "command": ""})
+        route.fulfill(json={"status": "success"})
+
+    def switch(route):
+        switches.append(route.request.post_data_json)
+        route.fulfill(json={"done": True})
+
+    pulled = []
+    switches = []
+    listed = httpx.get(f"{url}mesh/models").json() | {"may_change": True}
+    page = opened(url)
+    page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
+    page.route("**/mesh/models/*", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
+    page.route("**/mesh/place", lambda route: route.fulfill(json={"model": "org/big", "place": "mesh", "text": "Big"}))
+    page.route("**/api/pull", pull)
+    page.route("**/mesh/model", switch)
+    page.get_by_role("link", name="Models").click()
+    page.get_by_label("Any other model").fill(" hf.co/org/big ")
+    page.keyboard.press("Enter")
+    chat = card(page, "org/big").get_by_role("button", name="Chat")
+    with page.expect_event("dialog") as question:
+        page.once("dialog", lambda dialog: dialog.dismiss())
+        chat.click()
+    assert question.value.message == "Big. Switch the mesh to it?"
+    expect(page.locator("#models-named .card")).to_have_count(0)
+    page.once("dialog", lambda dialog: dialog.accept())
+    chat.click()
+    expect(page.locator("#prompt")).to_be_visible()
+    assert pulled == [{"model": "hf.co/org/big"}]
+    assert switches == [{"name": "org/big", "may_sleep": True}]
+
+
+@pytest.mark.slow
 @pytest.mark.mesh
 def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
     with ExitStack() as stack:
@@ -75,16 +111,19 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         environment = {**os.environ, "HF_HOME": str(root / "hf"), "HF_ENDPOINT": hub.url, "HF_HUB_DISABLE_XET": "1"}
         machine = Machine("laptop", root / "laptop", environment)
         stack.callback(machine.cut_power)
-        machine.type("meshmoe join")
+        machine.type("meshmoe join --no-model")
         link = machine.type("meshmoe open --print").strip()
         url = link.partition("#")[0]
         page = opened(link)
-        page.get_by_role("link", name="Choose a chat model").click()
+        page.get_by_role("link", name="Get a model").click()
         smallest = card(page, SMALLEST.name)
         expect(smallest).to_contain_text("Fits this mesh")
 
-        card(page, "qwen3.5:4b").get_by_role("button", name="Download", exact=True).click()  # this hub lacks it
-        expect(card(page, "qwen3.5:4b").get_by_role("alert")).to_contain_text("Qwen3.5-4B")
+        page.get_by_label("Any other model").fill("org/misspelled")
+        page.keyboard.press("Enter")
+        expect(card(page, "org/misspelled").get_by_role("alert")).to_contain_text("org/misspelled")
+        card(page, "org/misspelled").get_by_role("button", name="Dismiss").click()
+        expect(card(page, "org/misspelled")).to_have_count(0)
         hub.stall_after_bytes = 100_000
         smallest.get_by_role("button", name="Download and use").click()
         expect(smallest.locator(".step")).to_contain_text("Downloading")
@@ -98,7 +137,7 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         hub.released.set()
 
         expect(page.locator("#prompt")).to_be_visible()
-        expect(page.locator("#model option")).to_have_text(["Qwen3.5-2B-GGUF"])
+        expect(page.locator("#model")).to_have_value(SMALLEST.hub_name)
         expect(page.locator("#mode")).to_have_value("chat")
         limit(page, 8)
         send(page, "Hello")
@@ -112,8 +151,10 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         expect(page.locator(".after")).to_contain_text("tokens/s")
         assert page.locator(".answer").text_content() == answer
         page.get_by_role("link", name="Models").click()
-        expect(card(page, SMALLEST.name)).to_contain_text("In use")
-        expect(card(page, "edge-12m").locator(".facts")).to_contain_text("Fits this mesh")
+        page.on("dialog", lambda dialog: dialog.accept())
+        card(page, SMALLEST.name).get_by_role("button", name="Delete").click()
+        expect(card(page, SMALLEST.name)).to_contain_text("to download")
+        assert SMALLEST.name not in machine.type("meshmoe list")
 
         assert "secret" not in page.url
         for address in (url, link):  # other browsers, without the secret and with the used one

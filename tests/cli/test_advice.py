@@ -138,7 +138,7 @@ def test_every_advised_command_can_be_typed(invoke, tmp_path, monkeypatch, situa
     async def serve_nothing(*_):
         pass
 
-    def start_node(*_):
+    def start_node(*_, **__):
         node.enter_context(Served(ScriptedService(), tmp_path / "m.sock"))
 
     for kind in ("STATE", "CONFIG"):

@@ -22,7 +22,7 @@ from meshmoe.core.system import system
 from meshmoe.model.hub.local import weight_files
 from meshmoe.model.hub.names import USUAL
 from meshmoe.model.store.partial import open_model
-from meshmoe.node.local.catalog import Catalog
+from meshmoe.node.local.catalog import Catalog, CatalogEntry
 from meshmoe.node.models.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
 from meshmoe.node.models.matching import NAME_CHARS_MAX, is_among
 from meshmoe.node.models.mesh_fit import running_fit, shared_options
@@ -41,6 +41,7 @@ class ModelChoice(msgspec.Struct, kw_only=True):
         size_bytes: The size of its weights, or of the download.
         command: The command that switches the mesh to it.
         short_name, description: Empty unless it is recommended.
+        can_be_deleted: Whether it is one of meshmoe's own downloads, which ``/api/delete`` deletes.
     """
 
     name: str
@@ -49,6 +50,7 @@ class ModelChoice(msgspec.Struct, kw_only=True):
     command: str
     short_name: str = ""
     description: str = ""
+    can_be_deleted: bool = False
 
 
 class ModelEstimate(msgspec.Struct, kw_only=True):
@@ -76,6 +78,7 @@ class _Files(msgspec.Struct, frozen=True):
     path: Path
     size_bytes: int
     stamp: str
+    is_download: bool = False
 
 
 class ModelChoices:
@@ -98,7 +101,9 @@ class ModelChoices:
 
         def scan() -> dict[str, _Files]:
             entries = [entry for entry in catalog.scan().values() if entry.kind == "generate"]
-            found = {entry.name: _Files(entry.path, entry.size_bytes, entry.stamp) for entry in entries}
+            found = {
+                entry.name: _Files(entry.path, entry.size_bytes, entry.stamp, _is_ours(entry)) for entry in entries
+            }
             for known in reversed(history.models):
                 path = Path(known.path)
                 if known.has_files() and not any(one.path in (path, path.parent) for one in found.values()):
@@ -124,6 +129,10 @@ class ModelChoices:
             return _estimate(self._outlines[key], status)
 
         return await trio.to_thread.run_sync(work, limiter=self._estimating, abandon_on_cancel=True)
+
+
+def _is_ours(entry: CatalogEntry) -> bool:
+    return "/" in entry.name and not (entry.is_ollamas or entry.is_lm_studios or entry.is_cached)
 
 
 def _estimate(outline: ModelOutline, status: NodeStatus) -> ModelEstimate:
@@ -159,6 +168,7 @@ async def list_choices(request: Request) -> JsonResponse:
             choice = _choice(name, "downloaded", files.size_bytes, recommended_as(name))
             if (pulled_as := registry_of(request).listed_name(name)) != name:
                 choice.short_name = pulled_as
+            choice.can_be_deleted = files.is_download
             if name in updated:
                 choice.description = "Newer than the revision in use"
             models.append(choice)

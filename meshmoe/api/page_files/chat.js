@@ -22,6 +22,7 @@ export class Chat {
     this.messages = find("messages");
     this.hint = find("chat-hint");
     this.baseHint = find("base-hint");
+    this.emptyHint = find("empty-hint");
     this.notice = find("notice");
     this.unsaved = find("unsaved");
     this.send = find("send");
@@ -128,13 +129,24 @@ export class Chat {
   showModels(status) {
     this.meshModel = status.model?.name;
     this.localModels = status.local_models.filter(({ kind }) => kind === "generate").map(({ name }) => name);
+    this.sharesNone = status.phase === "idle";
+    this.emptyHint.hidden = !this.sharesNone || this.localModels.length > 0;
     this.select(this.model.value);
+    if (this.sharesNone && this.localModels.length && !this.model.value) this.chooseDefault().catch(() => {}); // the next status tries again
+  }
+
+  /** Without a shared model, choose the one that was run last. The node lists it first. */
+  async chooseDefault() {
+    const { data } = await (await ask("v1/models")).json();
+    const first = data.find(({ id }) => this.localModels.includes(id));
+    if (first && !this.model.value) this.choose(first.id);
   }
 
   select(chosen) {
-    const names = [this.meshModel ?? "the mesh's model", ...new Set([...this.localModels ?? [], chosen].filter(Boolean).sort())];
+    const names = [this.meshModel ?? (this.sharesNone ? "no model" : "the mesh's model"), ...new Set([...this.localModels ?? [], chosen].filter(Boolean).sort())];
     if (names.join("\n") !== this.offered) this.model.replaceChildren(...names.map((name, i) => new Option(name, i ? name : "")));
     this.offered = names.join("\n");
+    this.model.options[0].hidden = Boolean(this.sharesNone && chosen);
     if (this.model.value !== chosen) this.model.value = chosen;
   }
 
@@ -147,8 +159,8 @@ export class Chat {
 
   /** Adapt to the model. Unless the user has chosen a mode, use chat if it has a chat template and completion if not. */
   async suit(isChosen = false) {
-    if (!this.meshModel) return;
     const model = this.model.value;
+    if (!this.meshModel && !model) return;
     const found = await abilities(model).catch(() => null);
     if (!found || model !== this.model.value) return;
     this.attachments.takesImages = Boolean(found.images);
@@ -241,8 +253,9 @@ export class Chat {
 
 /** Describe a local model, or the mesh's if the name is empty. /v1/models lists local models without their abilities. */
 async function abilities(model) {
-  if (!model) return (await (await ask("v1/models")).json()).data[0]?.meshmoe;
-  const { template, capabilities, parameters } = await (await ask("api/show", post({ model }))).json();
+  const shared = model ? null : (await (await ask("v1/models")).json()).data[0]?.meshmoe;
+  if (!model && !shared?.kind) return shared; // the list has no details of a model that sleeps
+  const { template, capabilities, parameters } = await (await ask("api/show", post({ model: model || "default" }))).json();
   return { chat_template: template !== "{{ .Prompt }}", images: capabilities.includes("vision"), sampling: parameters };
 }
 

@@ -74,6 +74,7 @@ function health({ peers, serving, slowdowns, coverage, phase, switch: change }) 
   if (SWITCHING.includes(change?.stage)) return [`switching to ${change.model}`, "warn"];
   if (!serving.ready) return [serving.reason || phase, "bad"];
   if (slowdowns.some(({ cause }) => cause !== "loading" || !isComplete)) return [`serving ${slowly}, ${nodes}`, "warn"];
+  if (phase === "idle" || phase === "asleep") return [`ready, ${nodes}`, "good"];
   return [`serving, ${nodes}`, "good"];
 }
 
@@ -98,6 +99,7 @@ addEventListener("hashchange", () => {
 });
 route(true);
 
+find("model").addEventListener("change", ({ target }) => target.value && models.offerSwitch(target.value));
 find("menu").addEventListener("click", ({ currentTarget: menu }) => { menu.ariaExpanded = String(menu.ariaExpanded !== "true"); });
 find("side").addEventListener("click", ({ target }) => target.hash === location.hash && route());
 find("key-form").addEventListener("submit", (event) => {

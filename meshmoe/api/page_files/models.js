@@ -1,4 +1,4 @@
-// The models view: the downloaded and the recommended models, how each would do on this mesh, and downloads and switches.
+// The models view: the downloaded and the recommended models, how each would do on this mesh, and downloads, switches and deletions.
 
 import { ask, errorIn, lines, post, reason } from "./feed.js";
 import { button, copyText, element, size, three } from "./format.js";
@@ -7,11 +7,18 @@ const STAGES = { checking: "Checking the files", preparing: "Copying to the othe
 const RETRY_MS = 1000;
 
 export class Models {
-  /** `onChosen` is called with the name of a local model to chat with, or with nothing after a switch of the mesh. */
+  /** `onChosen` is called with the name of a model to chat with, or with nothing after a switch of the mesh. */
   constructor(root, onChosen) {
-    this.lists = { here: root.getElementById("models-here"), missing: root.getElementById("models-recommended") };
-    this.note = root.getElementById("models-note");
-    Object.assign(this, { onChosen, cards: new Map(), round: 0, mesh: "", local: [] });
+    const find = (id) => root.getElementById(id);
+    this.lists = { here: find("models-here"), named: find("models-named"), missing: find("models-recommended") };
+    this.form = find("pull-form");
+    this.form.addEventListener("submit", (event) => {
+      event.preventDefault();
+      this.getNamed(find("pull-name").value.trim());
+      this.form.reset();
+    });
+    this.note = find("models-note");
+    Object.assign(this, { onChosen, cards: new Map(), round: 0, mesh: "", local: [], listed: [] });
     // A download ends with its request. A switch goes on without the page.
     const isDownloading = () => [...this.cards.values()].some((card) => card.running && card.isDownloading);
     addEventListener("beforeunload", (event) => isDownloading() && event.preventDefault());
@@ -21,6 +28,7 @@ export class Models {
   show(status) {
     const nodes = status.peers.map((peer) => [peer.node, peer.state, peer.read_bytes_per_s > 0]);
     this.local = status.local_models.map(({ name }) => name);
+    this.canShare = Boolean(status.model) || status.peers.length > 1;
     const mesh = JSON.stringify([status.model?.digest, status.serving.ready, nodes, this.local]);
     if (mesh !== this.mesh) this.refresh();
     this.mesh = mesh;
@@ -38,7 +46,9 @@ export class Models {
       if (round !== this.round) return;
       this.note.textContent = mayChange ? "" : "This page may not download or switch models, so it shows the commands to run on the "
         + "node's machine. A page that you open there with “meshmoe open” may do both.";
-      this.arrange(models, mayChange);
+      this.form.hidden = !mayChange;
+      this.listed = models;
+      this.arrange(mayChange);
       for (const model of models) { // one at a time, because the node reads each model's headers and plans for it
         await this.cards.get(model.name).estimate();
         if (round !== this.round) return;
@@ -49,15 +59,48 @@ export class Models {
     }
   }
 
-  arrange(models, mayChange) {
+  /** Download a model by any name. It has a card of its own until that has succeeded. */
+  getNamed(name) {
+    if (!name) return;
+    const isNamed = ({ model }) => model.name === name || model.short_name === name;
+    if (![...this.cards.values()].some(isNamed)) {
+      const card = new Card(this);
+      card.show({ name, state: "named" }, true);
+      this.cards.set(name, card);
+      this.arrange(true);
+    }
+    const card = [...this.cards.values()].find(isNamed);
+    card.item.scrollIntoView({ block: "nearest" });
+    if (!card.running) card.act(() => card.download());
+  }
+
+  /** Offer a switch of the mesh if only that can hold a model that the user has chosen in the chat. */
+  async offerSwitch(name) {
+    const found = await placeOf(name).catch(() => null); // a message to the model reports any problem
+    if (found?.place !== "mesh") return;
+    location.hash = "#models";
+    await this.refresh();
+    const card = this.cards.get(name);
+    if (card?.mayChange && !card.running) card.act(() => card.use());
+  }
+
+  arrange(mayChange) {
+    const isListed = ({ name }) => this.listed.some((one) => one.name === name);
+    const named = [...this.cards.values()].map(({ model }) => model).filter((one) => one.state === "named" && !one.isDone && !isListed(one));
+    const models = [...this.listed, ...named];
     const cards = models.map(({ name }) => this.cards.get(name) ?? new Card(this));
     cards.forEach((card, i) => card.show(models[i], mayChange));
     this.cards = new Map(cards.map((card) => [card.model.name, card]));
     for (const [kind, list] of Object.entries(this.lists)) {
-      const items = cards.filter(({ model }) => (model.state === "missing") === (kind === "missing")).map(({ item }) => item);
+      const items = cards.filter(({ model }) => kind === (model.state in this.lists ? model.state : "here")).map(({ item }) => item);
       if (items.length !== list.children.length || items.some((item, i) => item !== list.children[i])) list.replaceChildren(...items);
     }
   }
+}
+
+/** Ask the node where a model would run. */
+async function placeOf(name) {
+  return (await ask("mesh/place", post({ model: name }))).json();
 }
 
 /** One model in the list. */
@@ -81,7 +124,8 @@ class Card {
   show(model, mayChange) {
     Object.assign(this, { model, mayChange });
     this.title.textContent = model.short_name || model.name;
-    const amount = model.state === "missing" ? `${model.size_bytes / 1e9} GB to download` : size(model.size_bytes);
+    const amount = model.state === "missing" ? `${model.size_bytes / 1e9} GB to download` : model.size_bytes && size(model.size_bytes);
+    this.facts.hidden = model.state === "named";
     this.about.textContent = [model.description, amount, model.short_name && model.name].filter(Boolean).join(" · ");
     this.item.classList.toggle("served", model.state === "served");
     this.showActions();
@@ -106,7 +150,7 @@ class Card {
 
   showActions() {
     const { state, name, command } = this.model, fits = this.fit?.fits !== false;
-    const chat = this.view.local.includes(name) ? [button("Chat", () => this.view.onChosen(name))] : [];
+    const action = (label, work, kind) => button(label, () => this.act(work), kind);
     let actions;
     if (this.running) {
       actions = this.isDownloading ? [button("Pause", () => this.running.abort())] : [];
@@ -114,25 +158,33 @@ class Card {
       actions = [element("span", { text: "In use", className: "badge" })];
     } else if (!this.mayChange) {
       const copy = button("Copy", () => copyText(command, copy));
+      const chat = this.view.local.includes(name) ? [button("Chat", () => this.view.onChosen(name))] : [];
       actions = [...chat, element("code", { text: command }), copy];
+    } else if (state === "named") {
+      actions = [action("Download", () => this.download()), action("Dismiss", () => { this.model.isDone = true; })];
     } else if (state === "missing") {
-      actions = [button("Download", () => this.act(true, false)), ...(fits ? [button("Download and use", () => this.act(true, true), "primary")] : [])];
+      const downloadAndUse = () => this.download().then(() => this.use());
+      actions = [action("Download", () => this.download()), ...(fits ? [action("Download and use", downloadAndUse, "primary")] : [])];
     } else {
-      actions = [...chat, ...(fits ? [button("Use on the mesh", () => this.act(false, true), "primary")] : [])];
+      actions = [
+        ...(this.model.can_be_deleted ? [action("Delete", () => this.delete())] : []),
+        ...(fits && this.view.canShare ? [action("Use on the mesh", () => this.switch(false))] : []),
+        action("Chat", () => this.use(), "primary"),
+      ];
     }
     // Equal buttons stay, so that they keep the focus and a click is not lost.
     const labels = (all) => [...all].map((one) => one.textContent).join("\n");
     if (labels(actions) !== labels(this.actions.children)) this.actions.replaceChildren(...actions);
   }
 
-  async act(downloads, switches) {
+  /** Do some work in place of the card's buttons, and show how it has ended. */
+  async act(work) {
     this.running = new AbortController();
+    this.isDownloading = false;
     this.problem.textContent = "";
     let last = "";
     try {
-      if (downloads) await this.download();
-      if (switches) await this.switch();
-      if (switches) this.view.onChosen("");
+      await work();
     } catch (error) {
       if (error.name === "AbortError") last = "Paused. The next download resumes here.";
       else this.problem.textContent = reason(error);
@@ -161,17 +213,36 @@ class Card {
 
   async pull() {
     for await (const line of this.stream("api/pull", { model: this.model.short_name || this.model.name })) {
-      if (line.status === "success") return;
+      this.model.isDone = line.status === "success";
+      if (this.model.isDone) return;
       if (line.total) this.showStep("Downloading", line.completed, line.total);
       else this.showStep(line.status === "pulling manifest" ? "Starting the download" : "Checking the files");
     }
   }
 
-  async switch() {
+  /** Chat with the model: on this machine if it fits, and otherwise after a switch of the mesh, if the user agrees. */
+  async use() {
     this.isDownloading = false;
     this.showStep(STAGES.checking);
-    for await (const line of this.stream("mesh/model", { name: this.model.name })) {
-      if (line.done) return;
+    const { model, place, text } = await placeOf(this.model.name);
+    if (place === "mesh") {
+      if (confirm(`${text}. Switch the mesh to it?`)) await this.switch(true, model);
+    } else if (place !== "nowhere" || confirm(`${text}. Try to page it from disk, which is slow?`)) {
+      this.view.onChosen(place === "shared" ? "" : model);
+    }
+  }
+
+  async delete() {
+    if (!confirm(`Delete ${this.title.textContent} from this machine’s disk?`)) return;
+    this.showStep("Deleting");
+    await ask("api/delete", { ...post({ model: this.model.name }), method: "DELETE" });
+  }
+
+  /** Share the model, which then stays loaded unless it `maySleep`. */
+  async switch(maySleep, name = this.model.name) {
+    this.showStep(STAGES.checking);
+    for await (const line of this.stream("mesh/model", { name, may_sleep: maySleep })) {
+      if (line.done) return this.view.onChosen("");
       if (Object.hasOwn(STAGES, line.stage)) this.showStep(STAGES[line.stage], line.done_bytes, line.total_bytes);
     }
   }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote
@@ -14,11 +14,15 @@ import msgspec
 
 from meshmoe.cli.advice import is_in_mesh
 from meshmoe.cli.chat.output import hint
-from meshmoe.core.errors import ConfigError, NoNodeError, NotReadyError, RequestError, UnknownModelError
+from meshmoe.cli.chat.placing import files_of, place_model
+from meshmoe.cli.client import NodeClient
+from meshmoe.cli.starting.terminal import can_ask
+from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, NotReadyError, RequestError, UnknownModelError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
+from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.hub.names import library_name
-from meshmoe.node.models.matching import NAME_CHARS_MAX, is_default
+from meshmoe.node.models.matching import DEFAULT_NAME, NAME_CHARS_MAX, is_default
 from meshmoe.node.models.recommended import name_to_pull, recommended_model
 
 _FAMILIES = (
@@ -62,9 +66,35 @@ class Client(Protocol):
 
 
 def describe(client: Client, name: str | None) -> dict[str, Any]:
-    """Return a model's entry in ``/v1/models``, by default that of the mesh's model."""
-    found: dict[str, Any] = msgspec.json.decode(client.get(f"/v1/models/{quote(name)}" if name else "/v1/models"))
-    return found if name else dict(found["data"][0])
+    """Return a model's entry in ``/v1/models``, by default that of the default model."""
+    return dict(msgspec.json.decode(client.get(f"/v1/models/{quote(name or DEFAULT_NAME)}")))
+
+
+def completion_details(client: Client, about: dict[str, Any]) -> dict[str, Any]:
+    """Return the ``meshmoe`` field of a model's entry, with ``chat_template`` and ``sampling`` if it has them.
+
+    Only a shared model that is awake has those in its entry. Another machine's node is not asked for them.
+    """
+    details: dict[str, Any] = about.get("meshmoe", {"chat_template": True})
+    if "kind" not in details:
+        return details
+    if details["kind"] != "generate" or not isinstance(client, NodeClient):
+        return {"chat_template": True}
+    with client.post("/api/show", {"model": about["id"]}) as lines:
+        card = msgspec.json.decode("".join(lines))
+    found = {"chat_template": card["template"] != "{{ .Prompt }}", "sampling": card["parameters"]}
+    return {name: value for name, value in found.items() if value}
+
+
+def has_default(client: Client) -> bool:
+    """Return False if the node shares no model, and has none that was run last."""
+    try:
+        describe(client, None)
+    except RequestError:
+        return False
+    except NotReadyError:  # the request itself waits for the node, or reports why it cannot
+        pass
+    return True
 
 
 def available_name(client: Client, text: str) -> str | None:
@@ -92,7 +122,19 @@ def may_be_name(prompt: str) -> bool:
 
 def is_model_name(prompt: str) -> bool:
     """Return whether a prompt is so much like a model's name that continuing it as text would be a mistake."""
+    if is_model_path(prompt):
+        return True
     return len(prompt) <= 2 * NAME_CHARS_MAX and not is_default(prompt) and _MODEL_NAME.fullmatch(prompt) is not None
+
+
+def is_model_path(text: str) -> bool:
+    """Return whether a text is the path of a GGUF file, or has a separator and leads to a directory with weights."""
+    with suppress(OSError, ValueError, MeshmoeError):  # it cannot be a path
+        if text.lower().endswith(".gguf"):
+            return at_home(text).is_file()
+        if "/" in text or os.sep in text:
+            return any(file.suffix in (".gguf", ".safetensors") for file in at_home(text).iterdir())
+    return False
 
 
 def may_be_model(word: str) -> bool:
@@ -105,7 +147,7 @@ def may_be_model(word: str) -> bool:
 
 
 def require_model(client: Client, name: str, socket_path: Path | None, otherwise: str = AS_PROMPT) -> str:
-    """Return the API's name for a model. On a terminal, one that is missing is downloaded if the user agrees.
+    """Return the API's name for a model. On a terminal, it is downloaded or shared if the user agrees to that.
 
     ``socket_path`` is that of this machine's node, or None if the client talks to other nodes. ``otherwise`` is the
     advice for a user who did not mean a model.
@@ -115,16 +157,13 @@ def require_model(client: Client, name: str, socket_path: Path | None, otherwise
     """
     word = system.shell_word(name)
     try:
-        if (found := chosen_model(client, name) if may_be_name(name) else available_name(client, name)) is not None:
+        if (found := _present_model(client, name, socket_path)) is not None:
             return found
     except NoNodeError as error:
         if is_in_mesh():  # its model is not to be replaced
             raise
         raise NoNodeError(str(error).replace("`meshmoe join`", f"`meshmoe join --model {word}`")) from None
-    from meshmoe.cli.starting.model_offers import (  # these are too slow to import for every prompt
-        can_ask,
-        offer_download,
-    )
+    from meshmoe.cli.starting.model_offers import offer_download  # these are too slow to import for every prompt
     from meshmoe.node.models.choosing import what_fits
     from meshmoe.node.status.schema import NodeStatus
 
@@ -132,9 +171,6 @@ def require_model(client: Client, name: str, socket_path: Path | None, otherwise
     if socket_path is not None:
         status = msgspec.json.decode(client.get("/mesh/status"), type=NodeStatus)
     if os.path.lexists(at_home(name)):
-        served = status and status.model
-        if served and at_home(name).resolve() in (Path(served.path).resolve(), Path(served.path).resolve().parent):
-            return served.name
         raise ConfigError(
             f"{name} is a path, not a model's name: serve it with `meshmoe model use {word}`. {otherwise}"
         )
@@ -154,8 +190,21 @@ def require_model(client: Client, name: str, socket_path: Path | None, otherwise
         prompt = f". {otherwise}" if model is None else ""
         raise ConfigError(f"{name} is not downloaded: get it{size} with `meshmoe pull {word}`{where}{prompt}")
     with advising(otherwise):
-        offer_download(name, status, socket_path)
-    return chosen_model(client, str(wanted)) or str(wanted)
+        may_switch = offer_download(name, status, socket_path)
+    return _present_model(client, str(wanted), socket_path, is_agreed=may_switch) or str(wanted)
+
+
+def _present_model(client: Client, name: str, socket_path: Path | None, *, is_agreed: bool = False) -> str | None:
+    """Return the API's name for a model that needs no download, or None. Raises as `place_model` and `chosen_model`."""
+    listed = None if is_model_path(name) else available_name(client, name)
+    if socket_path is None:
+        return listed
+    if listed is not None:  # a script's request goes to the node as any client's
+        return (can_ask() and place_model(socket_path, listed, is_agreed=is_agreed)) or listed
+    is_other_path = os.path.lexists(at_home(name)) and not is_model_path(name)
+    if not is_other_path and (path := files_of(name)) is not None:
+        return place_model(socket_path, path, is_agreed=is_agreed) or chosen_model(client, name)
+    return chosen_model(client, name)
 
 
 @contextmanager
@@ -190,7 +239,7 @@ def introduce(about: dict[str, Any]) -> None:
     if details.get("kind", "generate") != "generate":
         raise ConfigError(f"{about['id']} is an embedding or reranking model, and cannot chat: use it through the API")
     hint(f"Chatting with {about['id']}.")
-    if not details.keys() & {"chat_template", "kind"}:
+    if about["id"] == bundled_model_dir().name or not details.keys() & {"chat_template", "kind"}:
         hint_at_base_model(about["id"])
 
 
@@ -198,5 +247,5 @@ def hint_at_base_model(name: str) -> None:
     """Say that a model without a chat template will not answer questions."""
     from meshmoe.cli.progress import better_model
 
-    better = re.sub("meshmoe .*", r"`\g<0>`", better_model(name) or "")
+    better = better_model(name)
     hint(f"{name} was trained to continue text, not to answer{f'; {better}' if better else '.'}")

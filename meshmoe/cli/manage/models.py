@@ -6,6 +6,7 @@ import math
 import sys
 import time
 from contextlib import suppress
+from datetime import MAXYEAR, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -154,11 +155,11 @@ def ps(socket_path: Path) -> None:
     status = _status(socket_path)
     pulled = [copy for copy in list_copies() if copy.pulled_as]
     rows = []
-    if (served := status.model) is not None:
+    if (served := status.model) is not None and status.phase != "asleep":
         path = Path(served.path).resolve()
         name = next((copy.pulled_as for copy in pulled if copy.path in (path, path.parent)), served.name)
         nodes = [peer.node for peer in status.peers if peer.state == "alive" and (peer.experts_held or peer.is_self)]
-        until = "`meshmoe model use`" if status.serving.ready else "not serving yet"
+        until = _shared_until(socket_path) if status.serving.ready else "not serving yet"
         size_bytes = served.trunk_bytes + served.expert_bytes_total
         rows.append(_running(name, size_bytes, served.context_tokens, nodes or [status.node], until))
     for local in status.local_models:
@@ -168,6 +169,8 @@ def ps(socket_path: Path) -> None:
             rows.append(_running(name, local.memory_bytes, local.context_tokens, [local.node], until))
     if rows:
         _print(rows)
+    elif status.serving.ready:
+        click.echo("no model is loaded: the next request loads one")
     else:
         click.echo(addressed("no model is loaded yet: see `meshmoe status`"))
 
@@ -175,6 +178,13 @@ def ps(socket_path: Path) -> None:
 def _running(name: str, size_bytes: int, tokens: int, nodes: list[str], until: str) -> dict[str, str]:
     size = format_size(size_bytes)
     return {"NAME": name, "SIZE": size, "CONTEXT": str(tokens), "NODES": ", ".join(nodes), "UNTIL": until}
+
+
+def _shared_until(socket_path: Path) -> str:
+    """Say until when the shared model, which ``/api/ps`` lists first, stays loaded."""
+    loaded = msgspec.json.decode(NodeClient(socket_path).get("/api/ps"))["models"]
+    expiry = datetime.fromisoformat(loaded[0]["expires_at"]) if loaded else None
+    return "`meshmoe model use`" if expiry is None or expiry.year == MAXYEAR else _until(int(expiry.timestamp()))
 
 
 def _until(expires_s: int | None) -> str:
@@ -197,9 +207,18 @@ def show(name: str | None, socket_path: Path) -> None:
 @click.argument("name", metavar="MODEL")
 @socket_option
 def stop(name: str, socket_path: Path) -> None:
-    """Unload a model that one node runs beside the mesh's. The next request loads it again."""
-    model = _unload(NodeClient(socket_path), name)
+    """Unload a model. The next request loads it again.
+
+    A shared model that `meshmoe join --model NAME` or `meshmoe model use NAME` has named stays loaded, unless the
+    setting shared-keep-alive lets it sleep.
+    """
+    model, is_shared = _unload(NodeClient(socket_path), name)
     status = _status(socket_path)
+    if is_shared and status.coverage is not None:
+        raise ConfigError(
+            f"{model} is the mesh's model, which stays loaded: replace it with `meshmoe model use NAME`, let it sleep "
+            "with `meshmoe settings set shared-keep-alive 5m` and a restart, or stop the node with `meshmoe leave`"
+        )
     if any(one.memory_bytes for one in status.local_models if (one.name, one.node) == (model, status.node)):
         raise MeshmoeError(f"{model} is answering requests: try again when they have finished")
 
@@ -218,17 +237,12 @@ def rm(context: click.Context, names: tuple[str, ...], socket_path: Path) -> Non
         context.invoke(remove, name=name)
 
 
-def _unload(client: NodeClient, name: str) -> str:
-    """Unload a local model if it is idle, and return its full name. Raises `MeshmoeError` for any other model."""
+def _unload(client: NodeClient, name: str) -> tuple[str, bool]:
+    """Unload a model if it is idle and need not stay. Returns its full name, and whether it is the shared one."""
     about = describe(client, available_name(client, name) or name)
-    if "kind" not in about.get("meshmoe", {}):
-        raise ConfigError(
-            f"{about['id']} is the mesh's model, which stays loaded: replace it with `meshmoe model use NAME`, or stop "
-            "the node with `meshmoe leave`"
-        )
     with client.post("/api/generate", {"model": about["id"], "keep_alive": 0}) as lines:
         list(lines)
-    return str(about["id"])
+    return str(about["id"]), "node" not in about.get("meshmoe", {})
 
 
 def _status(socket_path: Path) -> NodeStatus:

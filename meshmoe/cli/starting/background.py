@@ -11,8 +11,9 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import click
@@ -20,15 +21,18 @@ import msgspec
 from rich.console import Console
 
 from meshmoe.cli.advice import addressed, command
+from meshmoe.cli.chat.models import is_model_path
+from meshmoe.cli.chat.placing import ask_place
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join import check_ports, join
 from meshmoe.cli.join_options import dry_run
 from meshmoe.cli.model_fetch import fetched
 from meshmoe.cli.options import MODEL_OR_NAME, socket_option
 from meshmoe.cli.progress import Step, print_join_command, showing, steps
+from meshmoe.cli.settings.command import stored_value
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.first_run import offer_autostart, required_http
-from meshmoe.cli.starting.model_offers import confirm_download, first_model
+from meshmoe.cli.starting.model_offers import confirm_download
 from meshmoe.cli.starting.terminal import is_listening, node_runs
 from meshmoe.cli.starting.upgrades import warn_if_outdated
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
@@ -55,7 +59,10 @@ _EARLIER_LOG_FILE = "node.log.1"
 _CRASH_LOG_FILE = "crash.log"
 """The log of the last node that has crashed, which later starts leave alone."""
 
-_POLL_S = 0.25
+_POLL_S = 0.1
+
+_JOINING_S = 15.0
+"""After this time, a node that is still joining is taken to wait for machines that are off."""
 
 _PATH_VARIABLES = (SETTINGS_VARIABLE, "HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "OLLAMA_MODELS", "SSL_CERT_FILE")
 """Variables that may name paths in the working directory, which the node does not keep."""
@@ -79,33 +86,53 @@ def start(socket_path: Path) -> None:
         click.echo("this machine's node runs already", err=True)
         warn_if_outdated(socket_path)
     else:
-        start_node(socket_path)
+        start_node(socket_path, needs_model=False)
 
 
-def start_node(socket_path: Path, name: str | None = None) -> None:
-    """Start a node with the user's settings, and wait until it serves. If one is starting already, wait for that.
+def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool = True) -> None:
+    """Start a node with the user's settings, and wait for it. If one is starting already, wait for that.
+
+    The node shares a model only if its mesh does, or if the setting ``model`` names one.
 
     Args:
         socket_path: The node's socket.
-        name: The model to serve, which is downloaded if the user agrees. Without it, the node serves its last model,
-            or one that the user chooses. A member of a mesh always serves that mesh's model.
+        name: The model that the user wants. If no peer can have it, it is downloaded first, if the user agrees.
+        needs_model: Whether to wait until that model, or else the default one, can answer. Without it, the wait also
+            ends if the node can only wait for other machines.
 
     Raises:
         MeshmoeError: The user has declined the download, that has failed, or the node does not start.
     """
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     settings, configured = _settings_of(socket_path)
-    model = None
     if not node_runs(socket_path):
         _require_free(settings)
         is_member = bool(settings.peers) or is_returning(settings) or knows_members(settings)
-        if not is_member and (name is not None or not isinstance(configured, Path)):
-            model = _obtain(name or configured, settings, console)
+        wanted = [configured if isinstance(configured, str) else None, name]
+        for one in [] if is_member else filter(None, wanted):
+            _obtain(one, settings, console)
         offer_autostart(settings, _absolute_variables(_PLACE_VARIABLES))
+    is_enough = partial(_runs_alone, socket_path, name) if needs_model else _waits_for_peers
     with _only_starter(socket_path, console):
-        if node_runs(socket_path) and _wait_until_served(settings, None, console) is not None:
+        if node_runs(socket_path) and _wait_until_served(settings, None, console, is_enough) is not None:
             return
-        _start(settings, model, console)
+        _start(settings, console, is_enough)
+
+
+def _runs_alone(socket_path: Path, name: str | None, _status: NodeStatus) -> bool:
+    """Return whether a model can answer, although the shared one cannot yet."""
+    if name is None:
+        return False
+    with suppress(MeshmoeError):  # the command reports it once the node serves
+        found = ask_place(socket_path, at_home(name).absolute() if is_model_path(name) else name)
+        return found is not None and found.place in ("here", "peer")
+    return False
+
+
+def _waits_for_peers(status: NodeStatus) -> bool:
+    is_short = status.coverage is not None and status.coverage.missing_bytes > 0
+    is_unanswered = status.phase == "joining" and status.uptime_s > _JOINING_S
+    return is_short or is_unanswered or any(peer.needed_experts for peer in status.peers)
 
 
 def _settings_of(socket_path: Path) -> tuple[NodeSettings, Path | str | None]:
@@ -130,17 +157,12 @@ def _require_free(settings: NodeSettings) -> None:
             raise
 
 
-def _obtain(name: str | None, settings: NodeSettings, console: Console) -> str | None:
-    """Have a model on this machine. Returns its value for ``--model``, or None if the node needs none."""
-    if name is None:
-        path = first_model(settings, console, lambda _: None)
-        return None if path is None else str(path)
+def _obtain(name: str, settings: NodeSettings, console: Console) -> None:
+    """Have a model on this machine. Raises `MeshmoeError`."""
     model = MODEL_OR_NAME.convert(name, None, None)
     if isinstance(model, str):
         confirm_download(name, settings, console)
-    path = fetched(model, console, asked=name)
-    assert path is not None
-    return str(path.absolute())
+        fetched(model, console, asked=name)
 
 
 @contextmanager
@@ -159,12 +181,12 @@ def _only_starter(socket_path: Path, console: Console) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _start(settings: NodeSettings, model: str | None, console: Console) -> None:
+def _start(settings: NodeSettings, console: Console, is_enough: Callable[[NodeStatus], bool]) -> None:
     log_path = settings.state_dir / LOG_FILE
     _keep_last_log(settings.socket_path, log_path, console)
     # -P keeps modules in the working directory from being imported.
     words = [sys.executable, "-P", "-m", "meshmoe", "join", "--log-format", "human"]
-    words += [] if model is None else ["--model", model]
+    words += [] if stored_value("model") else ["--no-model"]
     environment = os.environ | _absolute_variables(_PATH_VARIABLES)
     environment |= {SOCKET_VARIABLE: str(settings.socket_path.absolute()), LOG_VARIABLE: str(log_path.absolute())}
     try:
@@ -175,7 +197,7 @@ def _start(settings: NodeSettings, model: str | None, console: Console) -> None:
     except OSError as error:
         raise ConfigError(f"cannot start a node with the log {log_path}: {error.strerror}") from None
     try:
-        status = _wait_until_served(settings, node, console)
+        status = _wait_until_served(settings, node, console, is_enough)
         if status is None:
             ended = f"the node has ended (exit code {node.wait()}): see {log_path}"
             failure = MeshmoeError(last_error(log_path) or ended)
@@ -191,7 +213,10 @@ def _start(settings: NodeSettings, model: str | None, console: Console) -> None:
     console.print(f"This machine's node now runs in the background; its log is {log_path}", markup=False)
     console.print(f"  stop it: {command('leave')}", markup=False)
     console.print(f"  web page: {command('open')}", markup=False)
-    print_join_command(console, status, settings)
+    if not status.serving.ready:
+        console.print(f"  the mesh's model is not served yet: {addressed(status.serving.reason)}", markup=False)
+    if status.join_command:
+        print_join_command(console, status, settings)
 
 
 def _keep_last_log(socket_path: Path, log_path: Path, console: Console) -> None:
@@ -208,9 +233,12 @@ def _keep_last_log(socket_path: Path, log_path: Path, console: Console) -> None:
 
 
 def _wait_until_served(
-    settings: NodeSettings, node: subprocess.Popen[bytes] | None, console: Console
+    settings: NodeSettings,
+    node: subprocess.Popen[bytes] | None,
+    console: Console,
+    is_enough: Callable[[NodeStatus], bool],
 ) -> NodeStatus | None:
-    """Show a node's progress. Returns its status once it serves, or None if it has ended.
+    """Show a node's progress. Returns its status once it serves or that ``is_enough``, or None if it has ended.
 
     ``node`` is its process, if this command has started it.
     """
@@ -223,7 +251,7 @@ def _wait_until_served(
             except NoNodeError:
                 show([Step(starting_activity(socket_path) or "starting this machine's node")])
             else:
-                if status.serving.ready:
+                if status.serving.ready or is_enough(status):
                     return status
                 if status.coverage is not None and status.coverage.missing_bytes and not has_explained:
                     has_explained = True

@@ -14,9 +14,12 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 import click
+import msgspec
 from rich.console import Console
 
 from meshmoe.cli.advice import addressed, command
+from meshmoe.cli.chat.placing import ask_place
+from meshmoe.cli.client import NodeClient
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.model_fetch import fetched
 from meshmoe.cli.options import MODEL_OR_NAME
@@ -25,20 +28,25 @@ from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.system import system
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.node.models.choosing import better_than_served, fit_of, outline_of, suggestions, what_fits
+from meshmoe.node.models.choosing import best_for, better_than_served, fit_of, outline_of, suggestions, what_fits
 from meshmoe.node.models.history import read_history
 from meshmoe.node.models.mesh_fit import machine_fit, offers_of
 from meshmoe.node.models.places import needs_download
-from meshmoe.node.models.recommended import RecommendedModel, name_to_pull, recommended_model
+from meshmoe.node.models.recommended import RECOMMENDED, RecommendedModel, name_to_pull, recommended_model
 from meshmoe.node.paths import CUSTODY_FILE, download_dirs, was_member
 from meshmoe.node.settings import NodeSettings
+from meshmoe.node.status.schema import NodeStatus
 
 if TYPE_CHECKING:
     from meshmoe.memory.needs import MemoryOffer
-    from meshmoe.node.status.schema import NodeStatus
 
 _ANSWER_S = 120.0
 """How long a first start waits for a choice. Nobody may be at the terminal, as in a container that was given one."""
+
+_BUNDLED = "no download; a test model that cannot answer questions"
+
+_PRESENT_MAX = 8
+"""The most downloaded models that a choice lists."""
 
 _LOOK_S = 3.0
 """How often a node looks for machines that have joined."""
@@ -67,12 +75,25 @@ def first_model(settings: NodeSettings, console: Console, note: Callable[[str], 
         return None
     choices = {found[-1].name: f"{_cost(found[-1])}; the smallest"} if len(found) > 1 else {}
     choices = {found[0].name: f"{_cost(found[0])}; the best that fits this machine", **choices}
-    choices[bundled_model_dir().name] = "no download; a test model that cannot answer questions"
+    choices[bundled_model_dir().name] = _BUNDLED
     note("it asks which model to serve")
-    asked, model = _choose(choices)
+    asked, model = _choose("This machine starts a new mesh. Which model should it serve?", choices)
     path = fetched(model, console, note, asked=asked)
     note("")
     return None if path == bundled_model_dir() else path
+
+
+def choose_model(socket_path: Path) -> str:
+    """Let the user of a running node choose among its models and the recommended ones. Returns a name."""
+    status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+    present = [model for model in status.local_models if model.kind == "generate"][:_PRESENT_MAX]
+    choices = {model.name: f"on {model.node}" for model in present}
+    for model, why in ((best_for(status), "the best that fits"), (RECOMMENDED[0], "the smallest")):
+        if model is not None and needs_download(model.name) and _has_disk_space(model):
+            choices.setdefault(model.name, f"{_cost(model)}; {why}")
+    choices.pop(bundled_model_dir().name, None)
+    choices[bundled_model_dir().name] = _BUNDLED
+    return _choose("Which model should answer?", choices)[0]
 
 
 def _own_offer(settings: NodeSettings) -> MemoryOffer:
@@ -94,14 +115,14 @@ def _cost(model: RecommendedModel) -> str:
     return f"{model.download} to download" if needs_download(model.name) else "already downloaded"
 
 
-def _choose(choices: dict[str, str]) -> tuple[str, Path | str]:
+def _choose(question: str, choices: dict[str, str]) -> tuple[str, Path | str]:
     """Ask for one of some described names, of which the first is the default and the last needs no download.
 
     Returns:
         The name, and its value as a `MODEL_OR_NAME`.
     """
     names = list(choices)
-    click.echo("This machine starts a new mesh. Which model should it serve?", err=True)
+    click.echo(question, err=True)
     for number, (name, description) in enumerate(choices.items(), 1):
         click.echo(f"  {number}  {name:{max(map(len, names))}}  {description}", err=True)
     answers = {str(number): name for number, name in enumerate(names, 1)}
@@ -151,28 +172,27 @@ def _confirm(question: str, name: str, *, default: bool) -> None:
         raise ConfigError(f"{name} was not downloaded: `meshmoe pull {system.shell_word(name)}` does that")
 
 
-def offer_download(name: str, status: NodeStatus, socket_path: Path) -> None:
-    """Ask whether to download a model, and do so. If it fits only the whole mesh, offer to switch the mesh to it.
+def offer_download(name: str, status: NodeStatus, socket_path: Path) -> bool:
+    """Ask whether to download a model, and do so. Returns whether the user has also agreed to switch the mesh to it.
 
     Raises:
-        MeshmoeError: The user has declined, the model does not fit, or the download or the switch has failed.
+        MeshmoeError: The user has declined, the model does not fit, or the download has failed.
     """
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     model = recommended_model(name)
     size = _size_on_hub(name, console) if model is None else model.download
-    needs_mesh = model is not None and not fit_of(model).fits
+    found = None if model is None else ask_place(socket_path, model.name)
     question = f"{name} is not on this machine. Download it ({size})?"
-    if model is not None and needs_mesh:
-        if not (fit := fit_of(model, status)).fits:
-            raise ConfigError(f"{name} {fit}: add a machine, or download it anyway with `meshmoe pull {name}`")
-        question = f"{name} fits only as the mesh's model. Download it ({size}), and switch to it?"
+    if found is not None and found.place == "nowhere":
+        raise ConfigError(
+            f"{found.text}: add a machine, or download it anyway with `meshmoe pull {name}`; {what_fits(status)}"
+        )
+    needs_mesh = found is not None and found.place == "mesh"
+    if found is not None and needs_mesh:
+        question = f"{found.text}. Download it ({size}), and switch the mesh to it?"
     _confirm(question, name, default=not needs_mesh)
-    if needs_mesh:
-        from meshmoe.cli.model_admin import use
-
-        click.get_current_context().invoke(use, name=name, socket_path=socket_path)
-    else:
-        fetched(MODEL_OR_NAME.convert(name, None, None), console, asked=name)
+    fetched(MODEL_OR_NAME.convert(name, None, None), console, asked=name)
+    return needs_mesh
 
 
 def _size_on_hub(name: str, console: Console) -> str:

@@ -42,7 +42,7 @@ def open_page(only_print: bool, socket_path: Path, revoke: bool = False) -> None
     if lacks_node(socket_path):
         from meshmoe.cli.starting.background import start_node
 
-        start_node(socket_path)
+        start_node(socket_path, needs_model=False)
     else:
         warn_if_outdated(socket_path)
     if revoke:

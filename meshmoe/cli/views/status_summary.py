@@ -87,7 +87,7 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
     yield "Mesh", *_health(status)
     if absent := _absent(status):
         yield "Absent", absent, "yellow"
-    yield "Model", _model(status.model), ""
+    yield "Model", "none is shared" if status.phase == "idle" else _model(status.model), ""
     if status.model_warning:
         yield "Warning", status.model_warning, "yellow"
     if status.local_models:
@@ -251,6 +251,10 @@ def _health(status: NodeStatus) -> tuple[str, str]:
     if status.coverage is not None and not is_complete:  # Too little is missing to count as a slowdown.
         counts = f"{status.coverage.total - status.coverage.covered:,} of {plural(status.coverage.total, status.part)}"
         return f"degraded but serving: {nodes}; still loading {counts}", "yellow"
+    if status.phase == "idle":
+        return f"healthy: {nodes}, and a request loads its model", "green"
+    if status.phase == "asleep":
+        return f"healthy: {nodes}, the shared model sleeps until a request needs it", "green"
     return f"healthy: {nodes}, the whole model is loaded", "green"
 
 

@@ -80,7 +80,7 @@ def test_a_node_starts_without_the_offered_port_if_that_is_taken(answer, caplog)
 def test_a_login_item_that_cannot_be_written_is_a_warning(answer, monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     item = setup._login_item({})._replace(path=tmp_path / "file/item")
-    monkeypatch.setattr(setup, "_login_item", lambda _: item)
+    monkeypatch.setattr(setup, "_login_item", lambda *_: item)
     shown, settings = answer("y\n")
     assert "warning: no node starts at login" in shown
     assert settings.http is not None
@@ -92,3 +92,4 @@ def test_the_enabled_unit_has_the_users_places_and_a_missing_systemd_is_reported
     assert "systemd does not run here" in answer("y\n")[0]
     unit = Path(tmp_path, "CONFIG/systemd/user/default.target.wants/meshmoe.service").read_text()
     assert '\nEnvironment="OLLAMA_MODELS=/mnt/100%% \\"big\\""\n' in unit
+    assert " meshmoe join --no-model $MESHMOE_FLAGS\n" in unit
