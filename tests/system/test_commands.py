@@ -76,6 +76,12 @@ def test_setup_installs_a_login_item_that_runs_a_node(home):
     assert b"meshmoe join [OPTIONS]" in done.stdout, done.stderr
 
 
+def test_a_daemon_starts_and_writes_to_its_log(home):
+    with (home / "log").open("wb") as log:
+        assert system.start_daemon([sys.executable, "-c", "print('up')"], log, os.environ).wait() == 0
+    assert (home / "log").read_text().strip() == "up"
+
+
 def guarded(statement, **options):
     code = f"import sys; from meshmoe.cli import failures; sys.exit(failures.guarded(lambda: {statement}))"
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONUTF8"}
