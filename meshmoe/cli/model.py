@@ -14,6 +14,7 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
+from meshmoe.cli.chat.models import describe
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_admin import Folder as Folder
 from meshmoe.cli.model_admin import remove, show_list, use
@@ -21,7 +22,7 @@ from meshmoe.cli.model_fetch import fetch
 from meshmoe.cli.model_fit import on_hub
 from meshmoe.cli.options import MODEL, PATH, socket_option
 from meshmoe.core.config import Profile, parse_profile
-from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, WireError
+from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError, WireError
 from meshmoe.core.files import PACKED, cache_dir, write_whole
 from meshmoe.core.units import format_size
 from meshmoe.memory.needs import ModelNeeds
@@ -124,6 +125,9 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
     status = None
     with suppress(MeshmoeError):  # the description does not depend on a node
         status = _status(socket_path)
+    if directory is None and socket_path is not None and status is not None and status.phase == "idle":
+        with suppress(RequestError):  # no model has been run yet
+            directory = describe(NodeClient(socket_path), None)["id"]
     is_served = status is not None and status.model is not None and is_among(directory or "", [status.model.name])
     if directory is not None and not is_served and needs_download(directory):
         found, needs = _describe_on_hub(str(name_to_pull(directory)), status)

@@ -74,7 +74,9 @@ def use(name: str, socket_path: Path, force: bool) -> None:
             return
     path = fetched(model, console, asked=name)
     assert path is not None
-    _switch(client, {"path": str(path.absolute()), "force": force}, console)
+    # Several names in Ollama's store share a file, and each has its own Modelfile.
+    asked = {"asked": name} if path.parent.name == "blobs" else {}
+    _switch(client, {"path": str(path.absolute()), "force": force, **asked}, console)
 
 
 def switch_on_demand(socket_path: Path, model: str | Path) -> str:

@@ -16,7 +16,7 @@ from urllib.parse import quote
 import click
 import msgspec
 
-from meshmoe.cli.chat.models import require_model
+from meshmoe.cli.chat.models import has_default, require_model
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.launch.agents import AGENTS, Agent, Settings, Target
 from meshmoe.cli.launch.policies import require_no_policy
@@ -53,7 +53,7 @@ _OVERRIDES_FILE = "meshmoe.json"
 @click.argument("name", metavar="|".join(AGENTS), type=click.Choice(list(AGENTS)))
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.option("--print", "only_print", is_flag=True, help="Show the settings instead of starting the agent.")
-@click.option("--model", metavar="NAME", help="Use one of the node's local models.  [default: the mesh's model]")
+@click.option("--model", metavar="NAME", help="The model to use.  [default: the shared or the last one]")
 @click.option("--url", metavar="URL", help="Address of the node for the agent, such as the name in its certificate.")
 @socket_option
 def launch(
@@ -73,8 +73,12 @@ def launch(
         start_node(socket_path, None if is_default(model) else model)
     else:
         warn_if_outdated(socket_path)
+    if model is None and can_ask() and not has_default(NodeClient(socket_path)):
+        from meshmoe.cli.starting.model_offers import choose_model
+
+        model = choose_model(socket_path)
     if model is not None and can_ask():
-        model = require_model(NodeClient(socket_path), model, socket_path, "Omit --model to use the mesh's")
+        model = require_model(NodeClient(socket_path), model, socket_path, "Omit --model to use the default one")
     target = _find_target(NodeClient(socket_path), model, url, may_open_port=can_ask() and not only_print)
     _require_fit(agent, target)
     if only_print or program is None:

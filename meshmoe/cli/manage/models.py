@@ -197,7 +197,7 @@ def _until(expires_s: int | None) -> str:
 @click.argument("name", required=False, metavar="[MODEL]")
 @socket_option
 def show(name: str | None, socket_path: Path) -> None:
-    """Describe a model, by default the mesh's, and say whether it fits. It need not be downloaded yet."""
+    """Describe a model, by default the shared or the last one, and say whether it fits. It need not be downloaded."""
     from meshmoe.cli.model import show_model
 
     show_model(name, socket_path, as_json=False, with_profiles=False)

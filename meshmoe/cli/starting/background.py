@@ -105,23 +105,23 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
     """
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     settings, configured = _settings_of(socket_path)
+    is_member = bool(settings.peers) or is_returning(settings) or knows_members(settings)
     if not node_runs(socket_path):
         _require_free(settings)
-        is_member = bool(settings.peers) or is_returning(settings) or knows_members(settings)
         wanted = [configured if isinstance(configured, str) else None, name]
         for one in [] if is_member else filter(None, wanted):
             _obtain(one, settings, console)
         offer_autostart(settings, _absolute_variables(_PLACE_VARIABLES))
-    is_enough = partial(_runs_alone, socket_path, name) if needs_model else _waits_for_peers
+    is_enough = partial(_runs_alone, socket_path, name, is_member) if needs_model else _waits_for_peers
     with _only_starter(socket_path, console):
         if node_runs(socket_path) and _wait_until_served(settings, None, console, is_enough) is not None:
             return
         _start(settings, console, is_enough)
 
 
-def _runs_alone(socket_path: Path, name: str | None, _status: NodeStatus) -> bool:
-    """Return whether a model can answer, although the shared one cannot yet."""
-    if name is None:
+def _runs_alone(socket_path: Path, name: str | None, is_member: bool, status: NodeStatus) -> bool:
+    """Return whether a model can answer, although the shared one depends on other machines and cannot yet."""
+    if name is None or status.phase == "starting" or not (is_member or _waits_for_peers(status)):
         return False
     with suppress(MeshmoeError):  # the command reports it once the node serves
         found = ask_place(socket_path, at_home(name).absolute() if is_model_path(name) else name)
