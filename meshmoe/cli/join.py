@@ -27,8 +27,8 @@ from meshmoe.api.http.listeners import (
 )
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
-from meshmoe.cli.starting.first_run import required_http
 from meshmoe.cli.starting.own_mesh import note_chosen_state, require_no_insecure_mesh, state_to_resume
+from meshmoe.cli.starting.records import required_http
 from meshmoe.core.blas import import_numpy_single_threaded
 from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, SocketInUseError, StartAgainError, cause

@@ -30,9 +30,9 @@ from meshmoe.cli.progress import (
     wait_until_served,
     waiting,
 )
-from meshmoe.cli.starting.first_run import required_http
 from meshmoe.cli.starting.model_offers import first_model, suggest_after_joins
 from meshmoe.cli.starting.own_mesh import other_members
+from meshmoe.cli.starting.records import required_http
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import CheckpointError, ConfigError, JoinError, NotReadyError
 from meshmoe.core.messages import Endpoints

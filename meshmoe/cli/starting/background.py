@@ -31,8 +31,9 @@ from meshmoe.cli.options import MODEL_OR_NAME, socket_option
 from meshmoe.cli.progress import Step, print_join_command, showing, steps
 from meshmoe.cli.settings.command import stored_value
 from meshmoe.cli.settings.schema import checked_settings
-from meshmoe.cli.starting.first_run import offer_autostart, required_http
+from meshmoe.cli.starting.first_run import offer_autostart
 from meshmoe.cli.starting.model_offers import confirm_download
+from meshmoe.cli.starting.records import required_http
 from meshmoe.cli.starting.terminal import is_listening, node_runs
 from meshmoe.cli.starting.upgrades import warn_if_outdated
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
@@ -108,9 +109,9 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
     is_member = bool(settings.peers) or is_returning(settings) or knows_members(settings)
     if not node_runs(socket_path):
         _require_free(settings)
-        wanted = [configured if isinstance(configured, str) else None, name]
-        for one in [] if is_member else filter(None, wanted):
-            _obtain(one, settings, console)
+        for wanted in (configured, name):
+            if isinstance(wanted, str) and not is_member:
+                _obtain(wanted, settings, console)
         offer_autostart(settings, _absolute_variables(_PLACE_VARIABLES))
     is_enough = partial(_runs_alone, socket_path, name, is_member) if needs_model else _waits_for_peers
     with _only_starter(socket_path, console):

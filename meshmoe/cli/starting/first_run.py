@@ -9,15 +9,13 @@ import click
 
 from meshmoe.api.http.listeners import listen_http
 from meshmoe.cli.advice import addressed
+from meshmoe.cli.starting.records import ANSWER_FILE
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import write_whole
 from meshmoe.core.local_socket import LOOPBACK
 from meshmoe.core.system import system
 from meshmoe.node.settings import NodeSettings
-
-_FILE = "first-run"
-"""In the state directory once the user has answered: the address of the API that was opened, or nothing."""
 
 _PORTS = range(11434, 11454)
 """Ollama's port, which programs expect, and those to try if that is taken."""
@@ -33,7 +31,7 @@ def offer_autostart(settings: NodeSettings, variables: dict[str, str]) -> None:
     """
     from meshmoe.cli.setup import starts_at_login
 
-    answer_file = settings.state_dir / _FILE
+    answer_file = settings.state_dir / ANSWER_FILE
     if not can_ask() or answer_file.exists():
         return
     offers = [] if starts_at_login() else ["start meshmoe at every login"]
@@ -57,15 +55,6 @@ def offer_autostart(settings: NodeSettings, variables: dict[str, str]) -> None:
         _start_at_login(variables)
     if address:
         _open_api(address)
-
-
-def required_http(settings: NodeSettings) -> tuple[str, int] | None:
-    """Return the API's address, unless `offer_autostart` has chosen it. Ollama may be the first to take that one."""
-    with suppress(OSError):
-        chosen = (settings.state_dir / _FILE).read_text("utf-8", "replace")
-        if settings.http is not None and chosen == f"{settings.http[0]}:{settings.http[1]}":
-            return None
-    return settings.http
 
 
 def _free_address() -> str:

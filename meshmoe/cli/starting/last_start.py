@@ -14,18 +14,14 @@ import msgspec
 from click.core import ParameterSource
 
 from meshmoe.cli.settings.schema import MAY_BE_PATHS
+from meshmoe.cli.starting.records import FLAGS_FILE, Flags, last_start_s, recorded_flags
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import at_home, write_whole
 from meshmoe.core.system import system
 from meshmoe.node.paths import state_dirs
 
-_FILE = "flags.json"
-
 _NOT_RECORDED = ("model", "peer", "new-mesh", "state", "verbose", "log-format")
 """The node remembers its model and its mesh, and a join token must not be stored. The rest is meant for one start."""
-
-_Flags = dict[str, list[str]]
-"""The values of flags by their keys, both as ``meshmoe settings set`` takes them."""
 
 
 def dropped_flags(context: click.Context, state: Path, node: str) -> list[str]:
@@ -44,7 +40,7 @@ def dropped_flags(context: click.Context, state: Path, node: str) -> list[str]:
     if not values["name"] and not values["state"]:
         before = _last_name(state, values["socket"] if "socket" in given else None) or before
     with suppress(MeshmoeError):  # a node also runs on a read-only disk
-        write_whole(state / _FILE, msgspec.json.encode({key: values[key] for key in given - set(_NOT_RECORDED)}))
+        write_whole(state / FLAGS_FILE, msgspec.json.encode({key: values[key] for key in given - set(_NOT_RECORDED)}))
     values["name"] = [node]
     uses_settings = context.default_map is not None
     return [
@@ -71,23 +67,7 @@ def _words(key: str, value: object) -> list[str]:
     return [text.encode(errors="replace").decode()]
 
 
-def recorded_flags(state: Path) -> _Flags:
-    """Return the flags of a node's last start."""
-    with suppress(OSError, ValueError):
-        return {
-            key: words for key, words in msgspec.json.decode((state / _FILE).read_bytes(), type=_Flags).items() if words
-        }
-    return {}
-
-
-def last_start_s(state: Path) -> float:
-    """Return the Unix time of a node's last start, or 0."""
-    with suppress(OSError):
-        return (state / _FILE).stat().st_mtime
-    return 0.0
-
-
-def _last_name(state: Path, socket: list[str] | None) -> _Flags:
+def _last_name(state: Path, socket: list[str] | None) -> Flags:
     """Return the ``--name`` of this user's latest start with this ``--socket``, if that had another state directory."""
     with suppress(KeyError):
         states = [one for one in state_dirs() if recorded_flags(one).get("socket") == socket]

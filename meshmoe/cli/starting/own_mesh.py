@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.cli.starting.last_start import last_start_s, recorded_flags
+from meshmoe.cli.starting.records import last_start_s, recorded_flags
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import default_socket_path, user_dir, write_whole
 from meshmoe.node.paths import MESH_FILE, ROSTER_FILE, is_running, state_dirs, was_member

@@ -11,6 +11,7 @@ from meshmoe.cli import setup
 from meshmoe.cli.serve import _usable_http
 from meshmoe.cli.starting import first_run
 from meshmoe.cli.starting.background import _settings_of
+from meshmoe.cli.starting.records import required_http
 from meshmoe.core.files import forget_settings
 from meshmoe.core.system import system
 
@@ -65,12 +66,12 @@ def test_only_what_is_missing_is_offered(answer, invoke):
     invoke("settings", "set", "http", "127.0.0.1:8080")
     shown, settings = answer("y\n")
     assert shown.startswith("Start meshmoe at every login? [Y/n]")
-    assert first_run.required_http(settings) == ("127.0.0.1", 8080)
+    assert required_http(settings) == ("127.0.0.1", 8080)
 
 
 def test_a_node_starts_without_the_offered_port_if_that_is_taken(answer, caplog):
     _, settings = answer("y\n")
-    assert first_run.required_http(settings) is None
+    assert required_http(settings) is None
     assert _usable_http(settings) == settings.http
     with socket.create_server(settings.http):
         assert _usable_http(settings) is None
