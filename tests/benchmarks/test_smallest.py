@@ -120,7 +120,7 @@ CASES = {
     "predicted": ("{pair}", {"TEXTS": 1, "TOKENS": 8, "LOOKS_S": 0.0}),
     "rounding": ("{texts} {tiny}", {"WINDOWS_MAX": 1}),
     "shortcuts relay": (f"{{tiny}} {ONE_TURN}", {}),
-    "shortcuts spreading": (f"{{bundled}} --requests 2 --tokens 8 {ONE_TURN}", {}),
+    "shortcuts spreading": (f"{{tiny}} --requests 2 --tokens 8 {ONE_TURN}", {}),
     "weight_transfer": ("{directory}/model.gguf --rate 20mbit", {}),
     "wire": ("", {"TURNS": 1, "ROUNDS": 2}),
 }
