@@ -165,7 +165,7 @@ def _with_longer_context(
 ) -> list[Attempt]:
     """Return the copies that may hold a prompt that the reference does not: the longest first, then unloaded ones."""
     full = {attempt.node for attempt, why in failures.items() if why is Failure.TOO_LONG and _is_uncut(attempt)}
-    refused_tokens = max(map(_known_tokens, [copy, *(holder for holder in usable if holder.node in full)]))
+    refused_tokens = max([_known_tokens(copy), *(_known_tokens(holder) for holder in usable if holder.node in full)])
     others = [holder for holder in usable if holder is not home and not 0 < _known_tokens(holder) <= refused_tokens]
     others.sort(key=lambda holder: (not holder.is_trusted, -_known_tokens(holder)))
     return _with_same_weights(others, replace(copy, context_tokens=CONTEXT_UNKNOWN))
