@@ -58,6 +58,9 @@ async def mesh_place(request: Request) -> JsonResponse:
         raise RequestError("a path can be given on the Unix socket only", code="socket_only", http_status=403)
     if body.path and (body.model or not Path(body.path).is_absolute()):
         raise RequestError("give either a model's name or an absolute path")
+    if registry.memory is None:  # a program's own service has only its one model
+        name = (await registry.select(body.model or body.path)).name
+        return JsonResponse(ModelPlace(name, "shared", f"{name} is the only model"))
     node: Node = request.app.state.service
     if body.path and node.settings.local_memory_bytes == 0:
         return JsonResponse(await _place(node, body.path, await _read_needs(node, Path(body.path))))

@@ -18,9 +18,9 @@ from meshmoe.engine.embedding import Embedder, memory_needed
 from meshmoe.engine.encoder_gpus import encoder_gpus
 from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.runtime.thread import ComputeError
-from meshmoe.memory.division import divide_memory, usable_offer
+from meshmoe.memory.division import context_loss, divide_memory, usable_offer
 from meshmoe.memory.lone import resident_bytes, small_cache_bytes, wanted_ram_bytes
-from meshmoe.memory.needs import ModelNeeds
+from meshmoe.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.files import open_embedding_model
 from meshmoe.model.hub.ollama import Modelfile, read_modelfile
@@ -122,10 +122,14 @@ async def make_room(settings: NodeSettings, needs: ModelNeeds, reserve: Reserve)
     """Free the VRAM that a model can use, and yield the RAM that it then wants. The GPUs stay open meanwhile."""
     gpus = () if needs.gpus_max == 0 else await trio.to_thread.run_sync(gpus_of, settings)
     if gpus:
-        await reserve.free_vram(lambda: offer_with(settings, gpus).vram_bytes < resident_bytes(needs))
+        await reserve.free_vram(lambda: _lacks_vram(offer_with(settings, gpus), needs))
     yield await trio.to_thread.run_sync(
         lambda: wanted_ram_bytes(usable_offer(offer_with(settings, gpus), needs), needs)
     )
+
+
+def _lacks_vram(offer: MemoryOffer, needs: ModelNeeds) -> bool:
+    return offer.vram_bytes < resident_bytes(needs) or bool(context_loss(offer, needs))
 
 
 def unshared_settings(settings: NodeSettings, family: str | None = None) -> NodeSettings:

@@ -504,7 +504,10 @@ class SwitchDriver:
                 raise (CapacityError if "capacity" in switch.failure else MeshmoeError)(_story(switch))
             if self._paused:
                 raise NotReadyError(f"node {self._settings.node} is leaving: see `meshmoe status` on another node")
-            if switch.stage == "held" and self.machine.report.model_digest == model.digest and self._host.worker:
+            is_held = switch.stage == "held" and self.machine.report.model_digest == model.digest
+            if is_held and self._host.phase == "asleep":
+                return
+            if is_held and self._host.worker:
                 until_s = min(until_s, trio.current_time() + DEFAULT.revert_s)  # a holder may have died since
                 if self._host.worker.problem() is None or trio.current_time() > until_s:
                     return

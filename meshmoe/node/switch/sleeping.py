@@ -37,6 +37,9 @@ _PEERS_LOAD_S_MAX = 120.0
 _PLAN_S_MAX = 20.0
 """How long after that a request waits if the mesh seems to lack capacity."""
 
+_CLAIMS_STILL_S = 3.0
+"""Custody has settled when no claim has changed for this long."""
+
 _RETRY_S = 30.0
 """After the model has failed to wake, how long requests get that error before the node tries again."""
 
@@ -157,15 +160,27 @@ class SleepDriver:
                 await trio.sleep(POLL_S)
 
     async def wake_all(self) -> None:
-        """Do what `wake` does, and also wait until every peer follows a plan, so that it can take experts over."""
+        """Do what `wake` does, and also wait until the peers have taken up their custody again.
+
+        Nodes that wake together claim the same slots at first, and one that is leaving cannot settle that.
+        """
         await self.wake()
         self._running += 1
         try:
             with trio.move_on_after(_PEERS_LOAD_S_MAX):
-                while not all(view.plan is not None for view in self._peers()):  # noqa: ASYNC110
-                    await trio.sleep(POLL_S)
+                before = None
+                while (claims := self._settled_claims()) is None or claims != before:
+                    before = claims
+                    await trio.sleep(_CLAIMS_STILL_S)
         finally:
             self._running -= 1
+
+    def _settled_claims(self) -> list[object] | None:
+        """Return the peers' claims, or None while one of them has no plan or is loading experts."""
+        peers = self._peers()
+        if any(view.plan is None or view.load is None or view.load.loading_bytes for view in peers):
+            return None
+        return [view.claims for view in peers]
 
     def _are_peers_loaded(self) -> bool:
         return all(view.info is not None and view.info.state != "starting" for view in self._peers())

@@ -135,6 +135,7 @@ async def test_the_shared_model_and_another_take_turns_in_memory_that_holds_one(
                 nursery.start_soon(ask, "default", shared)
 
 
+@pytest.mark.soak
 @in_trio
 async def test_a_node_that_leaves_a_sleeping_mesh_hands_its_experts_over(tiny, tmp_path):
     async with open_test_mesh(tmp_path) as mesh:
