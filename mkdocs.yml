@@ -43,7 +43,7 @@ nav:
       - Models: models.md
       - Predicting speed: planning.md
       - Switching and deleting models: switching.md
-      - Local models: local-models.md
+      - Running several models: local-models.md
       - Embeddings and reranking: embeddings.md
       - HTTP API: api.md
       - Clients and coding agents: programs.md
