@@ -1,8 +1,9 @@
 """Test and measure all that needs 16 cores or an NVIDIA GPU: ``python -m tests.benchmarks.large_machine DIR``.
 
 The most important steps come first, and each line goes to ``DIR/report.txt`` at once. After an interruption, the same
-command continues with the steps that have not passed. ``DIR`` needs 60 GB for models and packed copies. Gemma's replica
-needs the vocabulary that ``.ci/replica-tools`` downloads, and nothing else uses the network.
+command continues with the steps that have not passed. ``DIR`` needs 70 GB for models and packed copies. The replicas
+need the vocabularies that ``.ci/replica-tools`` downloads, and nothing else uses the network. Each part writes the
+models that it needs. The part ``files`` writes them all, and may run in a second process beside the part ``tests``.
 """
 
 import argparse
@@ -15,7 +16,8 @@ import trio
 
 from meshmoe.lab.bench.gpu.report_steps import MESHMOE, Report, Step
 
-PARTS = ("tests", "cores", "shared-gpu", "offload", "starts")
+PARTS = ("tests", "encoders", "racecheck", "cores", "shared-gpu", "offload", "starts", "files")
+_LARGE_ONLY = ("tests", "racecheck", "offload", "files")
 
 STEP_S_MAX = 480.0
 
@@ -39,6 +41,15 @@ class Plan:
     def tests(self):
         yield Step("GPU tests", [*GPU_TESTS, "-n", "auto", "-k", "bits or draft or window"])
         yield Step("GPU failures", [*GPU_TESTS, "-k", "not (bits or draft or window)"])  # These need an idle GPU.
+
+    def encoders(self):
+        minilm, nomic, vision = yield from self._encoders()
+        if not self.is_small:
+            yield self._http("screenshot", vision, self._device, "--row", "image")
+            yield self._http("Nomic", nomic, self._device, "--row", "embed")
+        yield self._http("MiniLM", minilm, self._device, "--row", "embed")
+
+    def racecheck(self):
         yield Step("racecheck", [*RACECHECK, *GPU_TESTS, "-n", "auto", "-k", "bits and not published"])
 
     def cores(self):
@@ -61,7 +72,13 @@ class Plan:
 
     def starts(self):
         model = yield from self._qwen() if self.is_small else self._gemma()
-        yield self._http("Gemma", model, self._device, "--row", "prefill", "--row", "decode", "--row", "restart")
+        options = "--join", self._device, "--turns", "1", "--seconds", "0" if self.is_small else "2"
+        yield Step("starts", [*MESHMOE, "bench", "start", model, *options])
+
+    def files(self):
+        yield from self._encoders()
+        yield from self._qwen()
+        yield from self._gemma()
 
     @property
     def _device(self):
@@ -78,6 +95,13 @@ class Plan:
         folder = self.directory / "gemma"
         yield Step("Gemma's files", [sys.executable, "-m", "tests.replicas.models", "gemma-4", str(folder)])
         return str(folder / "gemma-4-26B-A4B-it-UD-Q4_K_M.gguf")
+
+    def _encoders(self):
+        folder = self.directory / "encoders"
+        yield Step("embedding models' files", [sys.executable, "-m", "tests.replicas.encoders", str(folder)])
+        if not self.is_small:
+            yield Step("Qwen3.5's files", [sys.executable, "-m", "tests.replicas.models", "qwen3.5-4b", str(folder)])
+        return [str(folder / f"{name}.gguf") for name in ("minilm", "nomic", "Qwen3.5-4B-Q4_K_M")]
 
     def _http(self, name, model, join, *options):
         sizes = ["--tokens", "16", "--max-tokens", "2", "--streams", "2", "--turns", "1", "--seconds", "0"]
@@ -114,7 +138,7 @@ def main():
     parser.add_argument("--minutes", type=float, default=25, help="stop after this long")
     parser.add_argument("--small", action="store_true", help="try the steps that two cores without a GPU can run")
     options = parser.parse_args()
-    parts = options.part or [part for part in PARTS if not options.small or part not in ("tests", "offload")]
+    parts = options.part or [part for part in PARTS if not options.small or part not in _LARGE_ONLY]
     directory = options.directory.absolute()
     directory.mkdir(parents=True, exist_ok=True)
     path = directory / "report.txt"

@@ -17,13 +17,13 @@ from meshmoe.native.encoder.stack import EncoderStack
 from meshmoe.native.library import Activation, Kind, Norm, ThreadPool
 from meshmoe.native.matrix import pack, plain_matrix
 
-HIDDEN = 48
-
 
 def _describe(
     dtype,
     *,
     rounded=None,
+    hidden=48,
+    heads=2,
     head_dim=24,
     kv_heads=2,
     width=72,
@@ -37,30 +37,30 @@ def _describe(
     random = partial(torch.randn, generator=generator)
     has_biases = settings["norm"] == Norm.LAYER
 
-    def linear(outputs, inputs=HIDDEN):
+    def linear(outputs, inputs=hidden):
         weights = (2 * random(outputs, inputs) / inputs**0.5).to(dtype)
         matrix = pack(plain_matrix(weights), 2 * random(outputs) if has_biases else None, rounded)
         return (
             Linear(matrix, tuple((torch.tensor([-2, 2, -3, 3]) + random(4) / 4).tolist())) if clamps else Linear(matrix)
         )
 
-    def factors(size=HIDDEN):
+    def factors(size=hidden):
         return 1 + random(size) / 4
 
     def norm():
-        return NormWeights(factors(), random(HIDDEN) if has_biases else None)
+        return NormWeights(factors(), random(hidden) if has_biases else None)
 
     layers = [
         EncoderLayer(
             attention_norm=norm(),
-            q=linear(2 * head_dim),
+            q=linear(heads * head_dim),
             k=linear(kv_heads * head_dim),
             v=linear(kv_heads * head_dim),
-            o=linear(HIDDEN, 2 * head_dim),
+            o=linear(hidden, heads * head_dim),
             mlp_norm=norm(),
             gate=linear(width) if gated else None,
             up=linear(width),
-            down=linear(HIDDEN, width),
+            down=linear(hidden, width),
             q_norm=factors(head_dim) if gated else None,
             k_norm=factors(head_dim) if gated else None,
             attention_out_norm=factors() if gemma else None,
@@ -88,12 +88,31 @@ ENCODERS = {
     "causal in 4 bits": partial(_describe, torch.float32, rounded=Kind.Q4_0, **_QWEN),
 }
 
+_QWEN_VISION = {"activation": Ungated.GELU, "norm": Norm.LAYER, "heads": 16, "kv_heads": 16}
+_GEMMA_VISION = _GEMMA | {"heads": 16, "kv_heads": 16, "values_normed": True}
+_NOMIC = {"activation": Activation.SILU, "norm": Norm.LAYER, "gated": True, "norms_in_place": True}
+
+PUBLISHED_ENCODERS = {
+    "Qwen3.5-4B": partial(_describe, torch.bfloat16, hidden=1024, head_dim=64, width=4096, **_QWEN_VISION),
+    "Qwen3.8": partial(_describe, torch.bfloat16, hidden=1152, head_dim=72, width=4304, **_QWEN_VISION),
+    "Gemma 4": partial(_describe, torch.bfloat16, hidden=1152, head_dim=72, width=4304, **_GEMMA_VISION),
+    "MiniLM": partial(_describe, torch.float32, hidden=384, heads=12, kv_heads=12, head_dim=32, width=1536, **_BERT),
+    "Nomic": partial(_describe, torch.float16, hidden=768, heads=12, kv_heads=12, head_dim=64, width=3072, **_NOMIC),
+    "Qwen3-Embedding": partial(
+        ENCODERS["causal in 4 bits"], rounded=Kind.Q8_0, hidden=1024, heads=16, kv_heads=8, head_dim=128, width=3072
+    ),
+    "EmbeddingGemma": partial(
+        _describe, torch.bfloat16, hidden=768, heads=3, head_dim=256, width=1152, reaches=(256, None), **_GEMMA
+    ),
+}
+"""Two layers at the widths of published models."""
+
 
 def sequence_of(description, length, seed=0):
     """Return the hidden states and the two RoPE tables of a sequence, which depend only on its length and seed."""
     generator = torch.Generator().manual_seed(1000 * seed + length)
     tables = torch.rand(2, length, 2, description.head_dim, generator=generator)
-    return torch.randn(length, HIDDEN, generator=generator), *tables
+    return torch.randn(length, description.layers[0].q.matrix.inputs, generator=generator), *tables
 
 
 def batch_of(description, lengths):

@@ -90,6 +90,7 @@ def _serving(command: Sequence[str], home: Path, model: str) -> Iterator[tuple[_
     log = home / "log"
     environment = os.environ | {f"XDG_{kind}_HOME": str(home / kind.lower()) for kind in ("STATE", "CACHE", "DATA")}
     environment |= {"HF_HOME": str(home / "hub"), "MESHMOE_SETTINGS": os.devnull}
+    environment["CUDA_CACHE_PATH"] = str(home / "cuda")  # NVRTC keeps what it has compiled in the driver's cache
     transport = httpx.HTTPTransport(uds=str(socket))
     with (
         log.open("wb") as output,
