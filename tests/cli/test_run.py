@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import re
 import signal
 import subprocess
@@ -537,6 +538,21 @@ def test_files_and_piped_documents_go_with_the_prompt(served: Served, invoke: In
         start("run", "And why?", stdin=file).communicate()
     assert prompts(served)[-1].startswith("User: File: standard input\n```\nSales")
     assert "standard input has no text, and may be a scan" in invoke("run", "-", input=scan()).stderr
+
+
+def test_a_chat_sends_attached_files_with_the_next_message(served: Served, invoke: Invoke, tmp_path: Path) -> None:
+    file = tmp_path / "last year.txt"
+    file.write_text("Sales")
+    served.service.context_tokens = 4096
+    for path in (str(file), f"'{file}' ", str(file).replace(" ", "\\ ") if os.sep == "/" else f'"{file}"'):
+        result = invoke("run", "--chat", input=typed(f"/attach {path}\nWhy?\nAnd?\n"))
+        assert "Attached last year.txt to your next message." in result.stderr
+        assert prompts(served)[-1].startswith("User: File: last year.txt\n```\nSales\n```\n\nWhy?")
+        assert prompts(served)[-1].count("Sales") == 1
+    assert invoke("run", "--chat", input=typed(f"/attach {file}\n/clear\nWhy?\n")).exit_code == 0
+    assert "Sales" not in prompts(served)[-1]
+    assert "there is no such file" in invoke("run", "--chat", input=typed(f"/attach {tmp_path}\n")).stderr
+    assert "write /attach FILE" in invoke("run", "--chat", input=typed("/attach\n")).stderr
 
 
 def test_a_image_goes_with_the_prompt(served: Served, invoke: Invoke, tmp_path: Path) -> None:

@@ -1,8 +1,9 @@
-"""Reads the files that go with a message, from ``--file`` or a pipe, as the web page does."""
+"""Reads the files that go with a message, from ``--file``, ``/attach`` or a pipe, as the web page does."""
 
 from __future__ import annotations
 
 import base64
+import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,12 +26,27 @@ class Attachment(NamedTuple):
     data: bytes
 
 
-def open_attachment(file: Path) -> Attachment:
-    """Read the file of ``--file``. Raises `ConfigError`."""
+def open_attachment(file: Path, option: str = "--file") -> Attachment:
+    """Read the file that the user has named with ``option``. Raises `ConfigError`."""
     try:
         return Attachment(file.name, file.read_bytes())
     except OSError as error:
-        raise ConfigError(f"--file {file}: cannot read it: {error.strerror}") from None
+        raise ConfigError(f"{option} {file}: cannot read it: {error.strerror}") from None
+
+
+def typed_attachment(text: str) -> Attachment:
+    """Read the file of ``/attach``. Terminals quote or escape the path of a file that is dropped on them.
+
+    Raises:
+        ConfigError: There is no such file, or it cannot be read.
+    """
+    if not text:
+        raise ConfigError("write /attach FILE, with the path of a PDF, Word, text or image file")
+    spellings = [text, text.strip("\"'").replace("'\\''", "'"), re.sub(r"\\(.)", r"\1", text)]
+    path = next(filter(os.path.isfile, map(os.path.expanduser, spellings)), None)
+    if path is None:
+        raise ConfigError(f"/attach {text[:200]}: there is no such file")
+    return open_attachment(Path(path), "/attach")
 
 
 def is_attachment(data: bytes) -> bool:

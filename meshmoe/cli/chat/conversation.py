@@ -11,6 +11,7 @@ import click
 import msgspec
 
 from meshmoe.cli.advice import command
+from meshmoe.cli.chat.attachments import typed_attachment, with_attachments
 from meshmoe.cli.chat.files import SavedChat, load_chat, read_messages, save_chat, write_messages
 from meshmoe.cli.chat.input import inputs, parse_setting, request_fields, settable_options
 from meshmoe.cli.chat.models import Client, chosen_model, describe, introduce
@@ -24,6 +25,7 @@ _HELP = """\
 /set reasoning X  Turn the model's reasoning off or on, or set its effort to low, medium or high.
 /set nowordwrap   Leave long lines to the terminal. Likewise nohistory, quiet and format json, and their opposites.
 /show             Show the system prompt and these settings. /show info describes the model.
+/attach FILE      Send a PDF, Word, text or image file with the next message.
 /list             List the models.
 /save NAME        Save the conversation with its model and settings.
 /load NAME        Continue a saved conversation, or start a new one with this model.
@@ -63,6 +65,8 @@ class Conversation:
         self._file = file
         self._as_json = as_json
         self._messages = [] if file is None else read_messages(file)
+        self._attached: list[tuple[list[dict[str, Any]], str]] = []
+        """The images and the text of each file that goes with the next message."""
         self._remedy = "start a new conversation"
         self._is_on = {"wordwrap": True, "history": True, "statistics": True, "json": False}
 
@@ -77,7 +81,7 @@ class Conversation:
                 return
             try:
                 if is_quoted or not self._run_command(line):
-                    self.answer(line)
+                    self.answer(self._take_attached(line))
             except (KeyboardInterrupt, MeshmoeError) as error:
                 if not sys.stdin.isatty():
                     raise
@@ -115,6 +119,13 @@ class Conversation:
         if not self._as_json and output.has_filled_context(body.get("max_tokens")):
             warn(f"The reply was cut off, because the context is full: {self._remedy}.")
 
+    def _take_attached(self, line: str) -> str | list[dict[str, Any]]:
+        """Return the message for an input line. Its files are sent only once, so a refused one blocks no other."""
+        images = [image for parts, _ in self._attached for image in parts]
+        text = "\n\n".join([*(text for _, text in self._attached if text), line])
+        self._attached = []
+        return [*images, {"type": "text", "text": text}] if images else text
+
     def _keep(self, messages: list[dict[str, Any]]) -> None:
         self._messages = messages
         if self._file is not None:
@@ -131,7 +142,10 @@ class Conversation:
         with_arguments = {"/set": self._set, "/show": self._show, "/save": self._save, "/load": self.load}
         if command in with_arguments:
             with_arguments[command](arguments.strip())
+        elif command == "/attach":
+            self._attach(arguments.strip())
         elif line == "/clear":
+            self._attached = []
             self._keep(self._system_messages())
             hint("Cleared the conversation.")
         elif line == "/list":
@@ -144,6 +158,11 @@ class Conversation:
                 hint(f"{line[:40]} is no command, so it goes to the model. /? lists the commands.")
             return False
         return True
+
+    def _attach(self, path: str) -> None:
+        file = typed_attachment(path)
+        self._attached.append(with_attachments(self._client, self._asked.get("model"), [file], ""))
+        hint(f"Attached {file.name} to your next message.")
 
     def _set(self, arguments: str) -> None:
         what, _, text = arguments.partition(" ")
