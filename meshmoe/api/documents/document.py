@@ -50,9 +50,7 @@ class Document:
 
 
 def with_notes(text: str, notes: Sequence[str], images: Sequence[str] = ()) -> Document:
-    """Return the document with this text, to which the notes are appended. Raises `UnreadableFileError`."""
-    if len(text) > CHARS_MAX:
-        raise UnreadableFileError(TOO_LONG)
+    """Return the document with this text, to which the notes are appended."""
     if UNKNOWN in text:
         notes = [*notes, _UNKNOWN_NOTE]
     return Document("\n\n".join(filter(None, [text, *(f"[{note}]" for note in notes)])), list(notes), list(images))
@@ -99,10 +97,13 @@ def marked(runs: Iterable[Run]) -> str:
 
 
 def table_text(rows: Iterable[Sequence[str]]) -> str:
-    """Write a table with one line for each row that has text, as in ``| Cable | | 12 |``."""
+    """Write a table with one line for each row that has text, as in ``| Cable | | 12 |``.
+
+    A line break within a cell becomes ``<br>``, because a space would make 12 500 of 12 and 500.
+    """
     lines = []
     for row in rows:
-        cells = [" ".join(cell.split()).replace("|", "\\|") for cell in row]
+        cells = [" ".join(re.sub(r"\n\s*", " <br> ", cell.strip()).split()).replace("|", "\\|") for cell in row]
         if any(cells):
             lines.append("|" + "".join(f" {cell} |" if cell else " |" for cell in cells))
     return "\n".join(lines)

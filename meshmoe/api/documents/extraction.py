@@ -25,6 +25,11 @@ FILE_BYTES_MAX = 32 << 20
 
 _MEMORY_BYTES_MAX = 512 << 20
 _CPU_S_MAX = 30.0
+_CPU_S_PER_PAGE = 0.25
+"""Each finished page of a PDF extends the limit, so a long book is read, and a file that is stuck is refused early."""
+
+_EXTENDED_CPU_S_MAX = 180.0
+
 _CHECK_S = 0.02
 """How often the process is compared with those limits. In that time, it can take some tens of megabytes."""
 
@@ -99,13 +104,14 @@ async def _read_in_process(data: bytes, images_max: int) -> _Result:
     assert process.stdin is not None and process.stdout is not None
     output = bytearray()
     try:
-        with trio.fail_after(reader.WAIT_S_MAX - 1):
+        with trio.fail_after(reader.WAIT_S_MAX - 1) as waiting:
             async with process.stdout, trio.open_nursery() as nursery:
                 nursery.start_soon(_send, process.stdin, data)
                 async for piece in process.stdout:
                     if not output and (first_line := re.match(rb"(\d+)\n", piece)):
-                        nursery.start_soon(_enforce_limits, int(first_line[1]))
+                        nursery.start_soon(_enforce_limits, int(first_line[1]), output)
                     output += piece
+                    waiting.deadline = trio.current_time() + reader.WAIT_S_MAX - 1
                 await process.wait()
                 nursery.cancel_scope.cancel()
     except trio.TooSlowError:
@@ -120,7 +126,7 @@ async def _read_in_process(data: bytes, images_max: int) -> _Result:
             await process.wait()
     if process.returncode not in (0, reader.REFUSED):
         return DAMAGED
-    written = output.partition(b"\n")[2]
+    written = output.partition(b"\n")[2].lstrip(b"\n")
     if process.returncode == reader.REFUSED:
         return written.decode(errors="replace")
     return msgspec.json.decode(written, type=Document)
@@ -132,8 +138,10 @@ async def _send(stream: trio.abc.SendStream, data: bytes) -> None:
             await stream.send_all(data)
 
 
-async def _enforce_limits(pid: int) -> None:
+async def _enforce_limits(pid: int, output: bytearray) -> None:
     """Raise `UnreadableFileError` once a process has taken too much memory or CPU time.
+
+    ``output`` is what the process has written so far, which has a line for its id and for each finished page.
 
     It polls because macOS enforces no limit on a process's memory, and Windows has another mechanism than Linux.
     """
@@ -143,8 +151,9 @@ async def _enforce_limits(pid: int) -> None:
             if process.memory_info().rss > _MEMORY_BYTES_MAX:
                 what = f"{format_size(_MEMORY_BYTES_MAX)} of memory"
                 break
-            if sum(process.cpu_times()[:2]) > _CPU_S_MAX:
-                what = f"{_CPU_S_MAX:.0f} s"
+            cpu_s_max = min(_CPU_S_MAX + _CPU_S_PER_PAGE * (output.count(b"\n") - 1), _EXTENDED_CPU_S_MAX)
+            if sum(process.cpu_times()[:2]) > cpu_s_max:
+                what = f"{cpu_s_max:.0f} s"
                 break
             await trio.sleep(_CHECK_S)
         process.kill()

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import base64
+import io
+import threading
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import psutil
+import pypdfium2
 import pytest
+import trio
 
 from meshmoe.api.documents import extraction
 from tests.api.chatting import ChattingService
 from tests.api.documents.make_files import CHINESE, FILES, LEFT, RIGHT, TABLE, TITLE
-from tests.api.documents.writing import pdf_of, scan, word_of
+from tests.api.documents.writing import pdf_of, scan, text_at, word_of
 from tests.api.serving import Served
 
 PARTS = {
@@ -146,3 +150,24 @@ def test_a_file_that_takes_too_long_is_refused(served, monkeypatch):
     monkeypatch.setattr(extraction, "_CPU_S_MAX", 0.0)
     endless = word_of("<w:p><w:r><w:t>a</w:t></w:r></w:p>" * 500_000)
     assert "a.pdf takes more than 0 s to read" in extract(served, endless).text
+
+
+@pytest.mark.slow
+def test_each_finished_page_extends_the_time_limit(served, monkeypatch):
+    book = pypdfium2.PdfDocument(pdf_of(text_at(50, 700, "Once more")))
+    book.import_pages(pypdfium2.PdfDocument(pdf_of(text_at(50, 700, "And again"))), [0] * 199)
+    book.save(file := io.BytesIO())
+    has_page = threading.Event()
+    enforce_limits = extraction._enforce_limits
+
+    async def from_first_page(pid, output):
+        while output.count(b"\n") < 2:
+            await trio.sleep(0.001)
+        has_page.set()
+        await enforce_limits(pid, output)
+
+    monkeypatch.setattr(extraction, "_enforce_limits", from_first_page)
+    monkeypatch.setattr(extraction, "_CPU_S_MAX", 0.0)
+    monkeypatch.setattr(extraction, "_CPU_S_PER_PAGE", 600.0)
+    assert extract(served, file.getvalue()).json()["text"].endswith("[Page 200]\nAnd again")
+    assert has_page.is_set()

@@ -34,6 +34,11 @@ SHOWN = {
     "☒ yes\t☐ no": "72 699 9 9 re S 72 699 m 81 708 l S 172 699 9 9 re S "
     + text_at(85, 700, "yes")
     + text_at(185, 700, "no"),
+    "Matemática garçon": "BT /F 12 Tf 72 700 Td [(Matem)-100(\xb4)440(atica garc)420(\xb8)-90(on)] TJ ET",
+    "| | Net | Tax |\n| Rent | 900 | 12 |": "BT /F 12 Tf 0 1 -1 0 210 715 Tm (Net) Tj 0 -100 Td (Tax) Tj ET "
+    + text_at(50, 700, "Rent")
+    + text_at(200, 700, "900")
+    + text_at(300, 700, "12"),
     "white on black": "0 0 600 800 re f 1 g " + text_at(72, 700, "white on black"),
     "| Net | 10 |\n| Tax | |\n| Tip | 3 |": text_at(50, 700, "Net")
     + text_at(50, 680, "Tax")
@@ -81,6 +86,31 @@ def test_hidden_text_does_not_arrive_even_from_below_other_text(way, x):
     assert text_of(f"q {HIDDEN[way]} Q " + text_at(x, 700, "WWW 700"), catalog=layers) == "WWW 700"
 
 
+@pytest.mark.parametrize("borders", ["", "40 655 200 60 re S 140 655 m 140 715 l S 40 675 200 20 re S "])
+@pytest.mark.parametrize("matrix", ["2 0 0 2 120 678", "1 1 -1 1 135 655"])
+def test_a_watermark_stays_out_of_the_cells_that_it_crosses(borders, matrix):
+    rows = {700: ("Rent", 900), 680: ("Wage", 70), 660: ("Tip", 3)}
+    table = borders + "".join(text_at(50, y, name) + text_at(150, y, value) for y, (name, value) in rows.items())
+    watermark = f"q 0.8 g BT /F 20 Tf {matrix} Tm (COPY 2) Tj ET Q "
+    assert text_of(watermark + table) == text_of(table) + "\n\n[Written across the page: COPY 2]"
+
+
+@pytest.mark.parametrize("turn", ["", "0 1 -1 0 750 0 cm "])
+@pytest.mark.parametrize("name", ["2", ")", "≥", "ÿ", " ", "\x03", "\xad", "\u200b", "\ue000"])
+def test_a_minus_sign_stays_one_whatever_its_font_calls_it(name, turn):
+    names = f"begincmap 1 begincodespacerange <00> <FF> endcodespacerange 1 beginbfchar <2D> <{ord(name):04X}>"
+    content = turn + text_at(72, 700, "2 at x=-10")
+    font = HELVETICA + "/ToUnicode 7 0 R"
+    assert text_of(content, stream(names + " endbfchar endcmap"), font=font) == "2 at x=-10"
+
+
+@pytest.mark.parametrize(("kind", "shown"), [("StrikeOut", "~~900~~ 700"), ("Square/IC[0 0 0]", "700")])
+def test_a_marking_counts_even_if_the_file_leaves_it_to_the_viewer_to_draw(kind, shown):
+    area = "/Rect[71 696 93 711]/QuadPoints[72 710 92 710 72 697 92 697]"
+    annotation = f"<</Type/Annot/Subtype/{kind}/C[0 0 0]{area}>>"
+    assert text_of(text_at(72, 700, "900 700"), annotation, page="/Annots[7 0 R]") == shown
+
+
 def test_a_character_beyond_the_basic_plane_cuts_no_number():
     letters = "begincmap 1 begincodespacerange <00> <FF> endcodespacerange 1 beginbfchar <78> <D835DC65> endbfchar"
     content = text_at(72, 700, "x and x") + text_at(72, 686, "125000")
@@ -109,10 +139,11 @@ def test_what_is_filled_in_or_added_stays_with_its_label(entries, shown):
     assert text_of(content, annotation, stamp, page="/Annots[7 0 R]", catalog=catalog) == f"{shown}\nCosts:"
 
 
-def test_a_scan_with_recognized_text_is_read_with_a_warning():
-    lines = "".join(text_at(72, 700 - 14 * line, "The rent is due on the first day.") for line in range(6))
-    document = parse_document(pdf_of(FULL_PAGE + "3 Tr " + lines))
-    assert document.text.count("The rent is due") == 6
+@pytest.mark.parametrize("sine", [0, 0.01, 0.035, -0.08])
+def test_a_scan_with_recognized_text_is_read_with_a_warning_even_if_it_is_askew(sine):
+    lines = "".join(text_at(72, 700 - 14 * line, f"The whole rent is due on day {line}.") for line in range(6))
+    document = parse_document(pdf_of(f"{FULL_PAGE} 1 {sine} {-sine} 1 0 0 cm 3 Tr {lines}"))
+    assert document.text.startswith("".join(f"The whole rent is due on day {line}.\n" for line in range(6)))
     assert document.notes == ["Scanned pages have text from OCR, which may have errors: 1."]
 
 
@@ -134,6 +165,20 @@ def test_a_page_without_usable_text_is_an_image_or_is_refused(kind):
         parse_document(UNUSABLE[kind])
     (url,) = parse_document(UNUSABLE[kind], 8).images
     assert Image.open(io.BytesIO(base64.b64decode(url.partition(",")[2]))).size == (1200, 1600)
+
+
+def test_too_much_text_is_refused_before_any_page_is_laid_out(monkeypatch):
+    book = pypdfium2.PdfDocument(pdf_of(text_at(72, 700, "Chapter")))
+    book.import_pages(pypdfium2.PdfDocument(pdf_of(text_at(72, 700, "End"))))
+    book.save(file := io.BytesIO())
+    finished = []
+    monkeypatch.setattr("meshmoe.api.documents.pdf.text.CHARS_MAX", len("ChapterEnd") - 1)
+    with pytest.raises(UnreadableFileError, match="is too long"):
+        parse_document(file.getvalue(), 0, lambda: finished.append(True))
+    assert not finished
+    monkeypatch.setattr("meshmoe.api.documents.pdf.text.CHARS_MAX", len("ChapterEnd"))
+    assert parse_document(file.getvalue(), 0, lambda: finished.append(True)).text.endswith("End")
+    assert len(finished) == 2
 
 
 def test_the_notes_name_the_pages_that_are_missing():

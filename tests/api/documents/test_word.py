@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from meshmoe.api.documents.document import UnreadableFileError
 from meshmoe.api.documents.reader import parse_document
 from meshmoe.api.documents.word.numbering import formatted
 from tests.api.documents.writing import word_of
@@ -51,8 +52,13 @@ SHOWN = {
     "☒☐": field("", data="<w:checkBox><w:checked/></w:checkBox>") + field("", data="<w:checkBox/>"),
     "☒": "<w:sdt><w:sdtPr><w:checkbox><w:checked/></w:checkbox></w:sdtPr></w:sdt>",
     "High": field("", data=CHOICES),
-    "Box": f"<w:r><w:AlternateContent><w:Choice>{TEXT_BOX}</w:Choice><w:Fallback>{TEXT_BOX}</w:Fallback>"
-    "</w:AlternateContent></w:r>",
+    "Box": f"<w:r><w:AlternateContent><w:Choice><w:drawing>{TEXT_BOX}</w:drawing></w:Choice>"
+    f"<w:Fallback><w:pict>{TEXT_BOX}</w:pict></w:Fallback></w:AlternateContent></w:r>",
+    "❌": '<w:r><w:AlternateContent><w:Choice><w:symEx w:char="274C"/></w:Choice></w:AlternateContent></w:r>',
+    "2024\n\n5": f"<w:AlternateContent><w:Choice>{paragraph('2024')}{paragraph('5')}</w:Choice></w:AlternateContent>",
+    "2 1/2 cups": f"{run(2)}<w:oMath><w:f><w:num>{run(1)}</w:num><w:den>{run(2)}</w:den></w:f></w:oMath>{run('cups')}",
+    "No[Drawing]\n\n[An image or drawing has been left out.]": run("No")
+    + '<w:r><w:drawing><prstGeom prst="ellipse"/></w:drawing><w:drawing><prstGeom prst="line"/></w:drawing></w:r>',
     "2 1/(x+3)": f"<w:oMath>{run(2)}<w:f><w:num>{run(1)}</w:num><w:den>{run('x+3')}</w:den></w:f></w:oMath>",
 }
 
@@ -109,6 +115,20 @@ def test_cells_beside_merged_and_missing_ones_stay_in_their_columns():
     ]
     lines = text_of("<w:tbl>" + "".join(f"<w:tr>{row}</w:tr>" for row in rows) + "</w:tbl>").splitlines()
     assert lines == ["| EU | A\\|B | 12 |", "| | Hub | 7 |", "| | Plug | |", "| Total | | 19 |"]
+
+
+def test_the_lines_of_a_cell_and_the_rows_of_a_table_in_it_stay_apart():
+    def table(*contents):
+        return "<w:tbl>" + "".join(f"<w:tr><w:tc>{one}</w:tc></w:tr>" for one in contents) + "</w:tbl>"
+
+    rows = [paragraph("12") + paragraph("500"), paragraph(run(3) + "<w:r><w:br/></w:r>" + run(250))]
+    lines = text_of(table(*rows, table(paragraph("1"), paragraph("2")))).splitlines()
+    assert lines == ["| 12 <br> 500 |", "| 3 <br> 250 |", "| \\| 1 \\| <br> \\| 2 \\| |"]
+
+
+def test_a_file_that_only_wraps_another_document_is_not_taken_for_a_scan():
+    with pytest.raises(UnreadableFileError, match="embedded document: open it in Word"):
+        text_of('<w:altChunk r:id="page"/>', page="<h1>Hello</h1>")
 
 
 def test_headers_notes_and_comments_arrive_if_they_are_shown():

@@ -13,6 +13,9 @@ from meshmoe.api.documents.document import TICKED, UNTICKED
 from meshmoe.api.documents.pdf.geometry import Box, box_around
 
 _UNSEEN = raw.FPDF_ANNOT_FLAG_HIDDEN | raw.FPDF_ANNOT_FLAG_NOVIEW
+_MARKINGS = (raw.FPDF_ANNOT_STRIKEOUT, raw.FPDF_ANNOT_SQUARE)
+"""The annotations that can strike out or cover text."""
+
 _PASSWORD = 1 << 13
 """The flag of a text field that shows only dots."""
 
@@ -41,6 +44,8 @@ def take_annotations(page: Any, form: Any) -> tuple[list[Annotation], bool]:
             rect = raw.FS_RECTF()
             raw.FPDFAnnot_GetRect(annotation, rect)
             box = box_around([(rect.left, rect.top), (rect.right, rect.bottom)])
+            if kind in _MARKINGS and not _has_appearance(annotation):
+                page.render(scale=0.01, may_draw_forms=False)  # PDFium creates missing appearances when it draws them.
             value = _value_of(annotation, kind, form)
             if value:
                 found.append(Annotation(value, box))

@@ -24,6 +24,9 @@ _HYPHENS = (0x02, 0xAD, 0xFFFE)
 _SPACES = (0x09, 0x0A, 0x0D, 0x20, 0xA0, *range(0x2000, 0x200B), 0x202F, 0x3000)
 _FORMATTING = (0x200B, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2060, 0x206A), 0xFEFF)
 
+_NEVER_FLAT = re.compile(r"[\s\u200b0-9A-Za-z!#$%&()+/:;<>?@\[\]{}¡-«°-¶À-ÿ≤≥\ufffd]")
+"""Characters that do not look like a dash in any font."""
+
 
 def _with_addresses(function: Any, result: Any, *arguments: Any) -> Any:
     """Declare a function of a text page and an index again, with integers for pointers, which is faster to call."""
@@ -129,7 +132,34 @@ def read_glyphs(text_page: Any) -> Glyphs:
         glyphs.is_space &= codes != ord(UNKNOWN)
     is_control = (codes < 0x20) | ((codes >= 0x7F) & (codes < 0xA0)) | (codes > 0x10FFFF)
     codes[is_control & ~glyphs.is_space] = ord(UNKNOWN)
+    _restore_minus_signs(glyphs, text_page.raw, fonts)
     return glyphs.selected(~np.isin(codes, _FORMATTING))
+
+
+def _restore_minus_signs(glyphs: Glyphs, text_page: Any, fonts: NDArray[np.intp]) -> None:
+    """Recognize minus signs by their shape. The fonts of many journals call them ``2``, ``)``, a space or nothing."""
+    sizes = np.maximum(glyphs.style("size"), 0.1)
+    # A font may have one name for two glyphs, whose widths then tell them apart.
+    extents = np.clip(50 * (glyphs.boxes[:, 2:] - glyphs.boxes[:, :2]).sum(axis=1) / sizes, 0, 255).astype(np.int64)
+    keys = np.where(glyphs.is_generated, -1, fonts << 41 | glyphs.codes << 8 | extents)
+    for key, at in zip(*(one.tolist() for one in np.unique(keys, return_index=True)), strict=True):
+        is_candidate = key >= 0 and _NEVER_FLAT.match(chr(glyphs.codes[at]))
+        if is_candidate and _is_dash(text_page, at, Style(*glyphs.styles[at].tolist())):
+            glyphs.codes[keys == key] = ord("-")
+            glyphs.is_space[keys == key] = False
+
+
+def _is_dash(text_page: Any, index: int, style: Style) -> bool:
+    """Return whether a character's ink is a thin bar along its line, at the height of a minus sign."""
+    left, right, bottom, top = (ctypes.c_double() for _ in range(4))
+    raw.FPDFText_GetCharBox(text_page, index, left, right, bottom, top)
+    origin = complex(style.x, style.y)
+    rotation = 1j**-style.angle / (style.size or 1)
+    first = (complex(left.value, bottom.value) - origin) * rotation
+    second = (complex(right.value, top.value) - origin) * rotation
+    low, high = sorted((first.imag, second.imag))
+    is_bar = 0.02 < high - low < 0.13 and abs(first.real - second.real) > 0.2
+    return is_bar and 0.15 < low < 0.4 and not style.is_unpainted and abs(style.angle - round(style.angle)) < 0.001
 
 
 class _StyleReader:

@@ -155,7 +155,9 @@ def _last_border(positions: Sequence[float], borders: Iterable[float], at: int) 
 
 
 def _cell_text(lines: Sequence[Line], is_reversed: bool) -> str:
-    return " ".join(line_text(line, in_right_to_left=is_reversed) for line in lines)
+    """Join a cell's lines, which have usually been wrapped, but not if that would join two numbers."""
+    text = "\n".join(line_text(line, in_right_to_left=is_reversed) for line in lines)
+    return re.sub(r"(?<!\d)\n|\n(?![-−+]?\d)", " ", text)
 
 
 def _is_figure(line: Line) -> bool:

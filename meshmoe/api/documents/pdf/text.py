@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import io
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -30,9 +30,10 @@ from meshmoe.api.documents.pdf.glyphs import read_glyphs
 from meshmoe.api.documents.pdf.graphics import Graphics
 from meshmoe.api.documents.pdf.layout import page_text
 from meshmoe.api.documents.pdf.lines import in_visual_order
+from meshmoe.api.documents.pdf.overlays import split_watermarks, with_level_headings
 from meshmoe.api.documents.pdf.ruled_tables import with_tables
 from meshmoe.api.documents.pdf.visibility import is_recognized_scan, visible
-from meshmoe.api.documents.pdf.words import main_turns, mark_struck, words_of
+from meshmoe.api.documents.pdf.words import main_turns, mark_struck, straightened, words_of
 
 _PAGES_MAX = 5000
 _IMAGE_PIXELS = 1600
@@ -61,20 +62,24 @@ class _Page(NamedTuple):
     is_recognized: bool = False
 
 
-def read_pdf(data: bytes, images_max: int) -> Document:
+def read_pdf(data: bytes, images_max: int, on_page: Callable[[], None]) -> Document:
     """Read a PDF, and render the first ``images_max`` of the pages that have no usable text.
+
+    ``on_page`` is called after each page.
 
     Raises:
         UnreadableFileError: It is damaged, encrypted or too long, or yields neither text nor images.
     """
     document = _opened(data)
+    _check_length(document)
     pages = []
     chars = 0
     for index in range(len(document)):
         pages.append(_read_page(document, index))
         chars += len(pages[-1].text)
-        if chars > CHARS_MAX:
+        if chars > 2 * CHARS_MAX:  # Comments and the borders of tables add to what has been counted.
             raise UnreadableFileError(TOO_LONG)
+        on_page()
     unreadable = [number for number, page in enumerate(pages, 1) if page.is_unreadable]
     rendered = unreadable[:images_max]
     if not rendered and not any(page.text and not page.is_unreadable for page in pages):
@@ -104,6 +109,16 @@ def _opened(data: bytes) -> Any:
         raise UnreadableFileError(f"has more than {_PAGES_MAX:,} pages: attach a part of it")
     document.init_forms()
     return document
+
+
+def _check_length(document: Any) -> None:
+    """Raise `UnreadableFileError` for too much text, which takes far less time to count than to lay out."""
+    chars = 0
+    for page in document:
+        chars += len(page.get_textpage().get_text_range().replace("\r\n", "\n").strip())
+        page.close()
+        if chars > CHARS_MAX:
+            raise UnreadableFileError(TOO_LONG)
 
 
 def _notes(document: Any, pages: Sequence[_Page], left_out: Sequence[int], images: int) -> list[str]:
@@ -157,7 +172,7 @@ def _page_of(page: Any, annotations: Sequence[Annotation]) -> _Page:
     shows = np.ones(len(glyphs.codes), bool)
     if not is_transcript and not glyphs.is_space.all():
         shows = visible(page, glyphs, graphics)
-    words = words_of(glyphs, shows, turns)
+    words = words_of(straightened(glyphs, turns), shows, turns)
     letters = "".join(word.text for word in words)
     is_garbled = letters.count(UNKNOWN) > _UNKNOWN_SHARE_MAX * len(letters)
     words = [] if is_garbled else words
@@ -169,13 +184,17 @@ def _page_of(page: Any, annotations: Sequence[Annotation]) -> _Page:
     if is_unreadable or is_transcript:
         pictures = []
     rules = [rule.upright(turns) for rule in graphics.rules]
+    words, watermarks = split_watermarks(words)
     mark_struck(words, rules)
     for annotation in [*annotations, *_printed_boxes(graphics, annotations, words, turns)]:
         _insert(words, _word_of(annotation, turns, words))
     for box in pictures:
         _insert(words, block("[Image]", box._replace(bottom=box.top + 1)))
     is_recognized = is_transcript and bool(glyphs.style("is_unpainted").any()) and not is_unreadable
-    return _Page(page_text(with_tables(words, rules)), is_unreadable, len(pictures), is_recognized)
+    text = page_text(with_level_headings(with_tables(words, rules)))
+    if watermarks:
+        text += f"\n\n[Written across the page: {' '.join(watermarks)}]"
+    return _Page(text, is_unreadable, len(pictures), is_recognized)
 
 
 def _is_scan(words: Sequence[Word], pictures: Sequence[Box], sheet: Box) -> bool:
@@ -184,6 +203,7 @@ def _is_scan(words: Sequence[Word], pictures: Sequence[Box], sheet: Box) -> bool
     margin = 0.1 * sheet.height
     inner = [word for word in words if sheet.top + margin < word.baseline < sheet.bottom - margin]
     chars = sum(len(word.text) for word in inner if not word.is_block)
+    chars += sum(map(len, {word.text for word in inner if word.is_block}))  # A watermark may be repeated.
     if not words:
         return bool(pictures)
     return chars < _STAMP_CHARS_MAX if share > 0.6 else share > 0.15 and not inner

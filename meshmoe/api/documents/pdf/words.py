@@ -6,6 +6,7 @@ import re
 import unicodedata
 from bisect import bisect
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 
 import numpy as np
@@ -18,6 +19,9 @@ from meshmoe.api.documents.pdf.lines import RIGHT_TO_LEFT, SPACE_MIN, WIDE_GAP_M
 _SKEW_MAX = 0.02
 """How far a line may deviate from the page's direction, in right angles."""
 
+_TILTS = (0.001, 0.12)
+"""A page whose text deviates by an angle in this range has been scanned askew, in right angles."""
+
 _ACCENTS = dict(
     zip("`´ˆ˜¯˘˙¨˚˝ˇ¸", "\u0300\u0301\u0302\u0303\u0304\u0306\u0307\u0308\u030a\u030b\u030c\u0327", strict=True)
 )
@@ -29,6 +33,26 @@ def main_turns(glyphs: Glyphs) -> int | None:
     """Return by how many right angles most of the text is rotated counterclockwise, or None if there is none."""
     turns = np.round(glyphs.style("angle")[~glyphs.is_space]).astype(int) % 4
     return int(np.bincount(turns).argmax()) if len(turns) else None
+
+
+def straightened(glyphs: Glyphs, turns: int) -> Glyphs:
+    """Turn the characters of a page that has been scanned askew, so that each line has one baseline."""
+    if glyphs.is_space.all():
+        return glyphs
+    tilt = np.median((glyphs.style("angle")[~glyphs.is_space] - turns + 2) % 4 - 2)
+    if not _TILTS[0] < abs(tilt) < _TILTS[1]:
+        return glyphs
+    middles = (glyphs.boxes[:, :2] + glyphs.boxes[:, 2:]) @ np.array([0.5, 0.5j])
+    pivot = middles[~glyphs.is_space].mean()
+    rotation = np.exp(-0.5j * np.pi * tilt)
+    moves = (middles - pivot) * (rotation - 1)
+    origins = pivot + (glyphs.style("x") + 1j * glyphs.style("y") - pivot) * rotation
+    boxes = glyphs.boxes + np.column_stack([moves.real, moves.imag] * 2)
+    straight = replace(glyphs, boxes=boxes, styles=glyphs.styles.copy())
+    straight.style("x")[:] = origins.real
+    straight.style("y")[:] = origins.imag
+    straight.style("angle")[:] -= tilt
+    return straight
 
 
 def words_of(glyphs: Glyphs, shows: NDArray[np.bool_], turns: int) -> list[Word]:
@@ -69,11 +93,16 @@ def words_of(glyphs: Glyphs, shows: NDArray[np.bool_], turns: int) -> list[Word]
     characters = list(map(chr, glyphs.codes.tolist()))
     for at in np.flatnonzero(is_aside & follows_space & ~begins).tolist():
         characters[at] = " " + characters[at]
-    for at in np.flatnonzero(np.isin(glyphs.codes[:-1], list(map(ord, _ACCENTS))) & (gap[1:] < -0.2)).tolist():
-        # TeX draws an accent, and moves back to put the letter below it.
-        characters[at + 1] = unicodedata.normalize("NFC", characters[at + 1] + _ACCENTS.get(characters[at], ""))
-        characters[at] = ""
-        begins[at + 1] = False
+    for at in np.flatnonzero(np.isin(glyphs.codes, list(map(ord, _ACCENTS))) & ~is_aside).tolist():
+        # TeX draws an accent and its letter one after the other, in either order, and moves back between them.
+        middle = (left[at] + right[at]) / 2
+        neighbors = (one for one in (at + 1, at - 1) if 0 <= one < len(characters) and characters[one].isalpha())
+        letter = next((one for one in neighbors if left[one] < middle < right[one]), None)
+        if letter is not None and abs(baseline[letter] - baseline[at]) < 0.6 * size[at]:
+            accented = characters[letter].replace("ı", "i") + _ACCENTS[characters[at]]
+            characters[letter] = unicodedata.normalize("NFC", accented)
+            characters[at] = ""
+            begins[max(at, letter)] = False
     begins[0] = True
 
     starts = np.flatnonzero(begins)

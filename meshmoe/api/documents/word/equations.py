@@ -56,7 +56,8 @@ def equation_text(element: Element) -> str:
         case "phant" if setting([element], "phantPr/show") and not is_on([element], "phantPr/show"):
             return ""
     separator = {"mr": ", ", "m": "; ", "eqArr": "; ", "oMathPara": "; "}.get(tag, "")
-    return " ".join(separator.join(texts).split()) if tag in ("oMath", "oMathPara") else separator.join(texts)
+    # The spaces at the ends stay, because they keep a fraction apart from a number in the text before it.
+    return re.sub(r"\s+", " ", separator.join(texts))
 
 
 def _term(text: str) -> str:

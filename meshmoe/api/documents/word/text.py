@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from xml.etree.ElementTree import Element
 
 from meshmoe.api.documents.document import (
+    CHARS_MAX,
     TICKED,
+    TOO_LONG,
     UNTICKED,
     Document,
     Run,
@@ -34,6 +36,10 @@ _CHARACTERS = {"tab": "\t", "ptab": "\t", "br": "\n", "cr": "\n", "noBreakHyphen
 _UNSHOWN = {"del", "moveFrom", "rt", "pPr", "rPr", "sdtPr", "sdtEndPr", "tcPr", "trPr", "tblPr", "sectPr"}
 _WHITE = (None, "auto", "FFFFFF", "ffffff", "white", "none")
 _IMAGE_TYPES = {"png": "png", "jpg": "jpeg", "jpeg": "jpeg", "gif": "gif", "webp": "webp"}
+_DECORATIONS = ("line", "straightConnector1", "rect", "roundRect")
+"""The shapes that only divide or frame the text."""
+
+_EMBEDDED_NOTE = "An embedded document has been left out. To include it, save the file again with Word."
 
 
 def read_word(data: bytes, images_max: int) -> Document:
@@ -64,6 +70,15 @@ def _shown(parent: Element, *tags: str) -> Iterator[Element]:
             yield from _shown(child, *tags)
 
 
+def _with_choices(run: Element) -> Iterator[Element]:
+    """Yield a run's children. Of the alternatives for newer and older programs, it yields the first one's."""
+    for child in run:
+        if child.tag == "AlternateContent":
+            yield from (chosen for choice in child[:1] for chosen in choice)
+        else:
+            yield child
+
+
 class _Reader:
     """Reads one file."""
 
@@ -91,6 +106,10 @@ class _Reader:
         for kind in self._references:
             blocks += self._referenced(kind)
         text = "\n\n".join([*headers, *blocks, *footers])
+        if len(text) > CHARS_MAX:
+            raise UnreadableFileError(TOO_LONG)
+        if not self._has_words and _EMBEDDED_NOTE in self._notes:
+            raise UnreadableFileError("has its text in an embedded document: open it in Word, and save it again")
         images = [] if self._has_words else self._images(images_max)
         if not self._has_words and not images:
             raise UnreadableFileError("has no text: if it holds scanned pages, attach them as images")
@@ -145,7 +164,7 @@ class _Reader:
                 carried = ""
             elif block.tag == "altChunk":
                 blocks.append("[Embedded document]")
-                self._notes.append("A document that is embedded in this one has been left out.")
+                self._notes.append(_EMBEDDED_NOTE)
             elif block.tag == "oMathPara":
                 blocks.append(equation_text(block))
             elif block.find("pPr/rPr/del") is not None or block.find("pPr/rPr/moveFrom") is not None:
@@ -188,7 +207,7 @@ class _Reader:
             for cell in _shown(row, "tc"):
                 is_shaded = is_colored or setting([cell], "tcPr/shd", "fill") not in _WHITE
                 self._backgrounds += is_shaded
-                text = " ".join(self._blocks(cell))
+                text = "\n".join(self._blocks(cell))
                 self._backgrounds -= is_shaded
                 is_covered = setting([cell], "tcPr/vMerge") not in (None, "restart")
                 cells.append("" if is_covered else text)
@@ -199,9 +218,11 @@ class _Reader:
 
     def _runs(self, parent: Element, styles: Sequence[Element]) -> Iterator[Run]:
         """Yield the text within a paragraph, which has these styles."""
-        for child in _shown(parent, "r", "hyperlink", "sdt", "oMath", "oMathPara"):
+        for child in _shown(parent, "r", "hyperlink", "sdt", "oMath", "oMathPara", "p"):
             if child.tag == "r":
                 yield from self._run(child, styles)
+            elif child.tag == "p":  # as in the cells that WPS Office divides diagonally
+                yield Run(f"\n{self._paragraph(child, '')}\n")
             elif child.tag.startswith("oMath"):
                 self._has_words = True
                 yield Run(equation_text(child))
@@ -221,14 +242,14 @@ class _Reader:
         is_hidden = is_on(layers, "vanish") or self._is_white_on_white(layers)
         is_struck = is_on(layers, "strike") or is_on(layers, "dstrike")
         font = setting(layers, "rFonts", "ascii") or setting(layers, "rFonts", "hAnsi") or ""
-        for child in run:
+        for child in _with_choices(run):
             if child.tag in ("fldChar", "instrText"):
                 shown = self._follow_field(child)
                 self._has_words |= bool(shown) and not is_hidden
                 yield Run("" if is_hidden else shown)
             elif is_hidden or not all(field.is_result and not field.is_replaced for field in self._fields):
                 continue
-            elif child.tag in ("t", "sym"):
+            elif child.tag in ("t", "sym", "symEx"):
                 text = child.text or "" if child.tag == "t" else chr(int(child.get("char", "20"), 16))
                 text = shown_text(text, child.get("font", font))
                 self._has_words |= bool(text.strip())
@@ -239,7 +260,7 @@ class _Reader:
                 yield from self._runs(child, styles)
             elif child.tag.removesuffix("Reference") in self._references:
                 yield self._reference(child)
-            elif child.tag in ("drawing", "pict", "object", "AlternateContent"):
+            elif child.tag in ("drawing", "pict", "object", "contentPart"):
                 yield Run(self._drawing(child))
 
     def _is_white_on_white(self, layers: Sequence[Element]) -> bool:
@@ -302,6 +323,9 @@ class _Reader:
                 self._pictures.append(target)
                 description = setting([drawing], ".//docPr", "descr") or setting([drawing], ".//shape", "alt")
                 pieces.append(f"[Image: {' '.join(description.split())}]" if description else "[Image]")
+        if not any(pieces) and _is_meaningful_shape(drawing):
+            self._pictures.append("")
+            return "[Drawing]"
         return " ".join(pieces)
 
     def _text_box(self, content: Element) -> str:
@@ -312,6 +336,12 @@ class _Reader:
         self._backgrounds -= 1
         self._fields = outer_fields
         return f"\n{text}\n" if text else ""
+
+
+def _is_meaningful_shape(drawing: Element) -> bool:
+    """Return whether a drawing has handwriting, or a shape such as an arrow or a circle around an answer."""
+    has_ink = any(part.tag in ("contentPart", "custGeom") for part in drawing.iter())
+    return has_ink or any(shape.get("prst") not in _DECORATIONS for shape in drawing.iter("prstGeom"))
 
 
 def _script_of(layers: Sequence[Element], text: str) -> str:
