@@ -42,8 +42,8 @@ nav:
       - What is tested: tested.md
       - Models: models.md
       - Predicting speed: planning.md
-      - Switching and deleting models: switching.md
-      - Running several models: local-models.md
+      - Loading and unloading models: loading.md
+      - Switching the shared model: switching.md
       - Embeddings and reranking: embeddings.md
       - HTTP API: api.md
       - Clients and coding agents: programs.md

@@ -78,7 +78,8 @@ def fenced(text: str) -> str:
 
 def code(text: str) -> str:
     """Format alternatives such as ``[on|off]`` as code, without the bar that would end a table's cell."""
-    return " or ".join(f"`{one}`" for one in re.sub(r"[\[\]]", "", text).split("|"))
+    *others, last = (f"`{one}`" for one in re.sub(r"[\[\]]", "", text).split("|"))
+    return f"{', '.join(others)} or {last}" if others else last
 
 
 def escaped(text: str) -> str:
@@ -116,17 +117,17 @@ def sections(name: str, parent: click.Context) -> Iterator[str]:
 
 
 def settings() -> Iterator[str]:
-    """Yield the paragraphs that list every key of the settings file."""
-    options = sorted(options_by_key(join_parameters()).items())
-    keys = [key for key, option in options if option.is_flag or f"--{key}" == option.opts[0]]  # without earlier names
+    """Yield the paragraphs that say which keys the settings file has."""
+    keys = options_by_key(join_parameters())
+    flags = (option.opts[-1] for option in join_parameters() if isinstance(option, click.Option) and not option.hidden)
+    excluded = " and ".join(f"`{flag}`" for flag in flags if flag.removeprefix("--") not in keys)
     places = " and ".join(f"`{place}`" for place in PLACES)
     yield "## Settings"
     yield (
-        "Each key takes the same values as the flag of [`meshmoe join`](#meshmoe-join) that has its name. A switch "
-        "takes `true` or `false`, and a flag that can be repeated takes a list. "
+        f"Each flag of [`meshmoe join`](#meshmoe-join) except {excluded} is a key, and takes the same values. "
+        "A switch takes `true` or `false`, and a flag that can be repeated takes a list. "
         f"[`meshmoe settings`](#meshmoe-settings) describes {places}, which are not flags."
     )
-    yield ", ".join(f"`{key}`" for key in keys) + "."
 
 
 def gpu_names() -> Iterator[str]:
