@@ -11,6 +11,7 @@ import logging
 import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -27,7 +28,7 @@ from meshmoe.api.http.listeners import (
 )
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
-from meshmoe.cli.starting.own_mesh import note_chosen_state, require_no_insecure_mesh, state_to_resume
+from meshmoe.cli.starting.own_mesh import leaving_warnings, note_chosen_state, require_no_insecure_mesh, state_to_resume
 from meshmoe.cli.starting.records import required_http
 from meshmoe.core.blas import import_numpy_single_threaded
 from meshmoe.core.config import parse_capacity, parse_profile
@@ -145,7 +146,7 @@ def join(  # noqa: D103 - the help text stands above
         state = state_before_renaming(default_node_name())
         resumed = None if new_mesh or peers else state_to_resume(state or state_dir(default_node_name()), socket_path)
         state = resumed or state
-    node = node_id(name) if name is not None else _kept_name(state) or default_node_name()
+    node = node_id(name) if name is not None else _kept_name(state) or _name_of(resumed) or default_node_name()
     machine = parse_profile(*read_data_file("nodes", profile, "--profile")) if profile is not None else None
     api_key = read_api_key(api_key_file) if http is not None or api_key_file is not None else None
     networks = tuple(map(parse_network, trusted_networks))
@@ -209,6 +210,8 @@ def join(  # noqa: D103 - the help text stands above
         return settings, named
     if not (settings.insecure or new_mesh or peers):
         require_no_insecure_mesh(state)
+    if (name is not None or chosen_state is not None) and not (new_mesh or peers):
+        warnings += leaving_warnings(state, socket_path)
     if discovery is None:
         discovery = not is_here_only(settings.listen[0])
     _allow_descriptors()
@@ -336,6 +339,14 @@ def _kept_name(state: Path | None) -> NodeId | None:
     from meshmoe.node.cluster.security import name_in_mesh
 
     return name_in_mesh(state)
+
+
+def _name_of(state: Path | None) -> NodeId | None:
+    """Return the ``--name`` that selects a state directory, if one does. An insecure node stores no other."""
+    with suppress(ConfigError):
+        if state is not None and state == state_dir(state.name):
+            return node_id(state.name)
+    return None
 
 
 def _require_own_socket(socket_path: Path, model: str | None) -> None:

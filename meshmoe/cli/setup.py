@@ -13,12 +13,15 @@ import click
 from click.shell_completion import get_completion_class
 
 from meshmoe import __version__
+from meshmoe.cli.advice import addressed
+from meshmoe.cli.starting.records import last_start_s, recorded_flags
 from meshmoe.cli.starting.terminal import node_runs
+from meshmoe.cli.starting.variables import login_variables
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import default_socket_path, user_dir
 from meshmoe.core.system import system
 from meshmoe.core.system.base import LoginItem
-from meshmoe.node.paths import data_dir, shipped_folder
+from meshmoe.node.paths import data_dir, shipped_folder, state_dirs
 
 _COMPLETIONS = {
     "bash": "bash-completion/completions/meshmoe",
@@ -47,13 +50,15 @@ def setup(context: click.Context, remove: bool = False) -> None:
       loginctl enable-linger                  start it at boot, before any login
     """
     share = data_dir().parent
-    item = _login_item({})
+    item = _login_item(login_variables(), "--no-model") if _had_no_model() else _login_item({})
     files = {item.path: item.content}
     advice = item.advice
     if system.name != "Linux":
         advice = f"a node will start at every login until you run `meshmoe setup --remove`; {advice}"
     if node_runs(default_socket_path()):
         advice = f"first stop the running node with `meshmoe leave`; {advice}"
+    elif system.name == "Linux":
+        advice = addressed(f"next: start a node with `meshmoe start`, or {advice}")
     if system.name != "Windows":  # which has neither these shells nor man
         files |= {share / place: text.encode() for place, text in _shell_files(context.find_root().command)}
     if remove:
@@ -63,6 +68,12 @@ def setup(context: click.Context, remove: bool = False) -> None:
         _write(path, content)
         click.echo(path)
     click.echo(advice, err=True)
+
+
+def _had_no_model() -> bool:
+    """Return whether the last node was started as ``meshmoe run`` starts one, which a login then does too."""
+    latest = max(state_dirs(), key=last_start_s, default=None)
+    return latest is not None and "no-model" in recorded_flags(latest)
 
 
 def starts_at_login() -> bool:

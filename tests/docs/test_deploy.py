@@ -193,7 +193,7 @@ def test_setup_puts_everything_where_programs_look(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(sys, "argv", ["/opt/100% mesh/bin/meshmoe", "setup"])
     done = CliRunner().invoke(cli, ["setup"])
     assert done.exit_code == 0, done.output
-    assert "start a node with `meshmoe join`" in done.stderr
+    assert "start a node with `meshmoe start`" in done.stderr
     written = [Path(line).relative_to(tmp_path) for line in done.stdout.splitlines()]
     assert all((tmp_path / path).stat().st_size for path in written)
     unit = (tmp_path / "systemd/user/meshmoe.service").read_text()

@@ -27,6 +27,7 @@ from meshmoe.core.config import parse_settings, setting_key
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import (
     at_home,
+    default_socket_path,
     forget_settings,
     is_usable,
     path_setting,
@@ -37,7 +38,7 @@ from meshmoe.core.files import (
     write_whole,
 )
 from meshmoe.core.token import PREFIX
-from meshmoe.node.paths import state_dirs
+from meshmoe.node.paths import state_dir, state_dirs
 
 _HEADER = "# Each key is a flag of `meshmoe join`, which overrides it. See `meshmoe settings --help`."
 
@@ -89,6 +90,8 @@ def set_value(key: str, values: tuple[str, ...]) -> None:
     store(key, value)
     click.echo(f"set {key} in {settings_path()}; a running node uses it after a restart")
     _warn_of_left_chats(earlier_http)
+    if key in ("name", "state"):
+        _warn_of_left_mesh()
     if key == "storage":
         start_storage(at_home(value))
         click.echo("new models and caches go there; `meshmoe disk` shows what is still in the default places")
@@ -130,6 +133,16 @@ def _warn_of_left_chats(earlier_http: object) -> None:
     if port and port != str(stored_value("http")).rpartition(":")[2]:
         warning = f"a browser that has used port {port} directly keeps those chats there: export them before a restart"
         click.echo(addressed(f"{warning}. The chats of `meshmoe open` stay"), err=True)
+
+
+def _warn_of_left_mesh() -> None:
+    """Warn now, because nobody reads the warning of a node that starts at login."""
+    from meshmoe.cli.starting.own_mesh import leaving_warnings
+
+    with suppress(MeshmoeError):  # other settings are invalid, which has been reported
+        state = path_setting("state") or state_dir(str(stored_value("name")))
+        for warning in leaving_warnings(state, default_socket_path()):
+            click.echo(f"warning: {_as_settings(warning)}", err=True)
 
 
 def _require_start(key: str, value: Any) -> None:

@@ -34,10 +34,11 @@ from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.first_run import offer_autostart
 from meshmoe.cli.starting.model_offers import confirm_download
 from meshmoe.cli.starting.records import required_http
-from meshmoe.cli.starting.terminal import is_listening, node_runs
+from meshmoe.cli.starting.terminal import can_ask, is_listening, node_runs
 from meshmoe.cli.starting.upgrades import warn_if_outdated
-from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
-from meshmoe.core.files import SETTINGS_VARIABLE, SOCKET_VARIABLE, at_home, prepare_directory
+from meshmoe.cli.starting.variables import login_variables, path_variables
+from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError
+from meshmoe.core.files import SOCKET_VARIABLE, at_home, prepare_directory
 from meshmoe.core.starting import (
     LOG_VARIABLE,
     crash_log,
@@ -48,7 +49,9 @@ from meshmoe.core.starting import (
 )
 from meshmoe.core.system import system
 from meshmoe.node.cluster.returning import is_returning, knows_members
-from meshmoe.node.paths import is_running, own_state
+from meshmoe.node.local.usage import read_usage
+from meshmoe.node.models.matching import best_match
+from meshmoe.node.paths import is_running, model_name, own_state
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status.schema import NodeStatus
 
@@ -63,16 +66,7 @@ _CRASH_LOG_FILE = "crash.log"
 _POLL_S = 0.1
 
 _JOINING_S = 15.0
-"""After this time, a node that is still joining is taken to wait for machines that are off."""
-
-_PATH_VARIABLES = (SETTINGS_VARIABLE, "HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "OLLAMA_MODELS", "SSL_CERT_FILE")
-"""Variables that may name paths in the working directory, which the node does not keep."""
-
-_PLACE_VARIABLES = (
-    *("XDG_CONFIG_HOME", "XDG_STATE_HOME", "XDG_DATA_HOME", "XDG_CACHE_HOME", SOCKET_VARIABLE),
-    *_PATH_VARIABLES,
-)
-"""Variables without which a node at login would not find its mesh, its models or its users."""
+"""After this time, the members that have not answered are taken to be off."""
 
 
 @click.command()
@@ -98,8 +92,8 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
     Args:
         socket_path: The node's socket.
         name: The model that the user wants. If no peer can have it, it is downloaded first, if the user agrees.
-        needs_model: Whether to wait until that model, or else the default one, can answer. Without it, the wait also
-            ends if the node can only wait for other machines.
+        needs_model: Whether to wait until that model, or else the default one, can answer. A member does not wait for
+            machines that are off, and without ``needs_model`` no node waits for other machines.
 
     Raises:
         MeshmoeError: The user has declined the download, that has failed, or the node does not start.
@@ -109,19 +103,22 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
     is_member = bool(settings.peers) or is_returning(settings) or knows_members(settings)
     if not node_runs(socket_path):
         _require_free(settings)
-        for wanted in (configured, name):
-            if isinstance(wanted, str) and not is_member:
-                _obtain(wanted, settings, console)
-        offer_autostart(settings, _absolute_variables(_PLACE_VARIABLES))
-    is_enough = partial(_runs_alone, socket_path, name, is_member) if needs_model else _waits_for_peers
+        if isinstance(configured, str) and not is_member:
+            _obtain(configured, settings, console)
+        if name is not None and can_ask() and not is_member and not _is_available(name, settings):
+            _obtain(name, settings, console)
+        offer_autostart(settings, login_variables())
+    is_enough = partial(_can_ask_for, socket_path, name, is_member) if needs_model else _waits_for_peers
     with _only_starter(socket_path, console):
         if node_runs(socket_path) and _wait_until_served(settings, None, console, is_enough) is not None:
             return
         _start(settings, console, is_enough)
 
 
-def _runs_alone(socket_path: Path, name: str | None, is_member: bool, status: NodeStatus) -> bool:
-    """Return whether a model can answer, although the shared one depends on other machines and cannot yet."""
+def _can_ask_for(socket_path: Path, name: str | None, is_member: bool, status: NodeStatus) -> bool:
+    """Return whether a request need not wait for the shared model: it is for another, or would be refused anyway."""
+    if is_member and status.uptime_s > _JOINING_S and _waits_for_peers(status):
+        return True
     if name is None or status.phase == "starting" or not (is_member or _waits_for_peers(status)):
         return False
     with suppress(MeshmoeError):  # the command reports it once the node serves
@@ -142,10 +139,6 @@ def _settings_of(socket_path: Path) -> tuple[NodeSettings, Path | str | None]:
     return settings, model
 
 
-def _absolute_variables(names: tuple[str, ...]) -> dict[str, str]:
-    return {name: str(at_home(os.environ[name]).absolute()) for name in names if os.environ.get(name)}
-
-
 def _require_free(settings: NodeSettings) -> None:
     """Report before a download that a node with another socket has the state directory or the ports."""
     try:
@@ -158,11 +151,22 @@ def _require_free(settings: NodeSettings) -> None:
             raise
 
 
+def _is_available(name: str, settings: NodeSettings) -> bool:
+    """Return whether the node will know a model: as any command does, or by a path or an alias that it was given."""
+    with suppress(CheckpointError):
+        if isinstance(MODEL_OR_NAME.convert(name, None, None), Path):
+            return True
+    paths = [*settings.local_models, *map(Path, read_usage(settings.state_dir).paths)]
+    names = [model_name(path) for path in paths if os.path.exists(path)]  # noqa: PTH110 - this one never raises
+    return best_match(name, [settings.served_model_names, names]) is not None
+
+
 def _obtain(name: str, settings: NodeSettings, console: Console) -> None:
-    """Have a model on this machine. Raises `MeshmoeError`."""
+    """Have a model on this machine. Piped input is never taken for an answer. Raises `MeshmoeError`."""
     model = MODEL_OR_NAME.convert(name, None, None)
     if isinstance(model, str):
-        confirm_download(name, settings, console)
+        if can_ask():
+            confirm_download(name, settings, console)
         fetched(model, console, asked=name)
 
 
@@ -188,7 +192,7 @@ def _start(settings: NodeSettings, console: Console, is_enough: Callable[[NodeSt
     # -P keeps modules in the working directory from being imported.
     words = [sys.executable, "-P", "-m", "meshmoe", "join", "--log-format", "human"]
     words += [] if stored_value("model") else ["--no-model"]
-    environment = os.environ | _absolute_variables(_PATH_VARIABLES)
+    environment = os.environ | path_variables()
     environment |= {SOCKET_VARIABLE: str(settings.socket_path.absolute()), LOG_VARIABLE: str(log_path.absolute())}
     try:
         system.make_private_directory(settings.state_dir)

@@ -37,6 +37,7 @@ def dropped_flags(context: click.Context, state: Path, node: str) -> list[str]:
     sources = {key: context.get_parameter_source(str(option.name)) for key, option in options.items()}
     given = {key for key, source in sources.items() if source is ParameterSource.COMMANDLINE}
     before = recorded_flags(state)
+    before.pop("no-model", None)  # It is as a rule not the user's flag, but that of a start in the background.
     if not values["name"] and not values["state"]:
         before = _last_name(state, values["socket"] if "socket" in given else None) or before
     with suppress(MeshmoeError):  # a node also runs on a read-only disk

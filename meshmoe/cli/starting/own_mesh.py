@@ -15,6 +15,8 @@ import msgspec
 from meshmoe.cli.starting.records import last_start_s, recorded_flags
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import default_socket_path, user_dir, write_whole
+from meshmoe.core.ids import in_words
+from meshmoe.core.system import system
 from meshmoe.node.paths import MESH_FILE, ROSTER_FILE, is_running, state_dirs, was_member
 
 
@@ -37,13 +39,29 @@ def state_to_resume(usual: Path, socket_path: Path) -> Path | None:
     """Return the state directory that a start without ``--name`` and ``--state`` takes instead of its ``usual`` one.
 
     That is the one that was last started at this socket, if its node has other members and the usual one has none.
-    An insecure node is not resumed, because a start is never insecure unasked.
+    A first join that has failed does not count.
     """
+    last = _last_mesh_instead_of(usual, socket_path)
+    return None if last is None or is_running(last) else last
+
+
+def _last_mesh_instead_of(other: Path, socket_path: Path) -> Path | None:
     started = [state for state in (*state_dirs(), *_chosen_state()) if _socket_of(state) == socket_path.absolute()]
-    latest = max(started, key=last_start_s, default=None)
-    if latest is None or latest == usual or is_running(latest) or not was_member(latest):
+    joined = [state for state in started if was_member(state) or "insecure" in recorded_flags(state)]
+    latest = max(joined, key=last_start_s, default=None)
+    if latest is None or latest.absolute() == other.absolute():
         return None
-    return latest if other_members(latest) and not other_members(usual) else None
+    return latest if other_members(latest) and not other_members(other) else None
+
+
+def leaving_warnings(state: Path, socket_path: Path) -> list[str]:
+    """Return a warning if the user's name or state directory for a node takes it out of the mesh of the last start."""
+    if (last := _last_mesh_instead_of(state, socket_path)) is None:
+        return []
+    members = in_words(sorted(other_members(last)))
+    back = f"--name {last.name}" if last.parent == user_dir("state") else f"--state {system.shell_word(str(last))}"
+    problem = f"under this name or state directory, the node starts a new mesh without {members}"
+    return [f"{problem}: to stay in the old one, keep {back}, or join it again with a token"]
 
 
 def require_no_insecure_mesh(state: Path) -> None:

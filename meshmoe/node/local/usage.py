@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
-from meshmoe.node.local.catalog import Catalog, CatalogEntry
 from meshmoe.node.settings import NodeSettings
+
+if TYPE_CHECKING:
+    from meshmoe.node.local.catalog import CatalogEntry
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +45,8 @@ def read_usage(state_dir: Path) -> Usage:
 
 def last_run(settings: NodeSettings) -> CatalogEntry | None:
     """Return the files of the model that was run last, if this machine still has them. Blocks."""
+    from meshmoe.node.local.catalog import Catalog  # It imports torch, which a command that reads the file must not.
+
     usage = read_usage(settings.state_dir)
     if not usage.last_name:
         return None

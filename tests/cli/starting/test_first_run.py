@@ -14,6 +14,7 @@ from meshmoe.cli.starting.background import _settings_of
 from meshmoe.cli.starting.records import required_http
 from meshmoe.core.files import forget_settings
 from meshmoe.core.system import system
+from meshmoe.node.paths import state_dir
 
 
 @pytest.fixture
@@ -94,3 +95,13 @@ def test_the_enabled_unit_has_the_users_places_and_a_missing_systemd_is_reported
     unit = Path(tmp_path, "CONFIG/systemd/user/default.target.wants/meshmoe.service").read_text()
     assert '\nEnvironment="OLLAMA_MODELS=/mnt/100%% \\"big\\""\n' in unit
     assert " meshmoe join --no-model $MESHMOE_FLAGS\n" in unit
+
+
+@pytest.mark.parametrize(("flags", "has_no_model"), [('{"no-model": ["true"]}', True), ("{}", False)])
+def test_setup_starts_the_kind_of_node_that_ran_last(answer, invoke, monkeypatch, flags, has_no_model):
+    monkeypatch.setenv("HF_ENDPOINT", "http://mirror.invalid")
+    state_dir("a").mkdir(parents=True)
+    (state_dir("a") / "flags.json").write_text(flags)
+    item = Path(invoke("setup").stdout.splitlines()[0]).read_text()
+    assert ("--no-model" in item) == has_no_model
+    assert ("HF_ENDPOINT=http://mirror.invalid" in item) == (has_no_model and sys.platform != "win32")

@@ -61,6 +61,10 @@ def test_changed_remembered_and_default_values_are_not_dropped(start, tmp_path):
     assert start("--capacity", "70%") == []
 
 
+def test_the_flag_of_a_start_in_the_background_is_not_missed(start):
+    assert start("--no-model") == start("--model", "edge-12m") == []
+
+
 def test_a_path_is_kept_for_any_directory(start, tmp_path):
     start("--api-key-file", "key")
     assert f"settings set api-key-file {tmp_path / 'key'}`" in start()[0]

@@ -9,8 +9,11 @@ import trio
 from rich.console import Console
 
 from meshmoe.cli import serve
+from meshmoe.cli.join import join
+from meshmoe.cli.join_options import dry_run
 from meshmoe.cli.starting import own_mesh
 from meshmoe.core.errors import ConfigError, JoinError
+from meshmoe.core.files import forget_settings
 from meshmoe.core.token import Contact
 from meshmoe.gossip.whereabouts import MemberRecord, Standing
 from meshmoe.node.paths import MESH_FILE, ROSTER_FILE, own_state, state_dir
@@ -48,6 +51,30 @@ def test_a_start_without_a_name_returns_to_the_last_mesh_at_its_socket(socket, t
     assert own_mesh.state_to_resume(usual, socket) == chosen
     members.add(usual)
     assert own_mesh.state_to_resume(usual, socket) is None
+
+
+def test_a_failed_first_join_does_not_hide_the_last_mesh(socket):
+    named = insecure_member(state_dir("pi2"))
+    usual = started(state_dir("pi"), 2)
+    (usual / MESH_FILE).unlink()
+    assert own_mesh.state_to_resume(usual, socket) == named
+
+
+def test_an_insecure_member_returns_under_its_name(socket):
+    insecure_member(state_dir("pi2"))
+    settings, _ = dry_run(join, {"insecure": True, "listen": "127.0.0.1:0"})
+    assert (settings.node, settings.state_dir) == ("pi2", state_dir("pi2"))
+
+
+@pytest.mark.parametrize("key", ["name", "state"])
+def test_a_setting_that_leaves_the_mesh_is_warned_of(socket, invoke, tmp_path, monkeypatch, request, key):
+    monkeypatch.setenv("MESHMOE_SETTINGS", str(tmp_path / "settings.toml"))
+    request.addfinalizer(forget_settings)
+    same, other = ("pi2", "pi3") if key == "name" else (str(state_dir("pi2")), str(tmp_path / "other"))
+    insecure_member(state_dir("pi2"))
+    assert invoke("settings", "set", key, same).stderr == ""
+    warning = invoke("settings", "set", key, other).stderr
+    assert "a new mesh without desk: to stay in the old one, keep name pi2" in warning
 
 
 def insecure_member(state):
