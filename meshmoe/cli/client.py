@@ -7,6 +7,7 @@ thirds of the run time of ``meshmoe status``.
 from __future__ import annotations
 
 import http.client
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -17,13 +18,16 @@ import msgspec
 from meshmoe.core import local_socket
 from meshmoe.core.errors import NoNodeError, RequestError, raise_for, raise_if_error
 from meshmoe.core.files import check_length
-from meshmoe.core.starting import no_node_error
+from meshmoe.core.starting import crash_log, no_node_error
 
 if TYPE_CHECKING:
     from meshmoe.client.failover import Nodes
 
 _CONNECT_S_MAX = 5.0
 STATUS_S_MAX = 15.0
+
+_EXIT_S = 0.1
+"""A dying process closes its sockets shortly before it counts as ended."""
 
 
 class NodeClient:
@@ -36,6 +40,11 @@ class NodeClient:
     def __init__(self, socket_path: Path) -> None:
         check_length(socket_path)
         self._path = socket_path
+
+    @property
+    def socket_path(self) -> Path:
+        """The node's socket."""
+        return self._path
 
     def get(self, path: str, method: str = "GET") -> bytes:
         """Send ``GET path``, or another method without a request body, and return the response body.
@@ -72,7 +81,7 @@ class NodeClient:
                 event = msgspec.json.decode(data)
                 raise_if_error(event)
                 yield event
-        raise NoNodeError(f"the node at {self._path} broke off its response")
+        raise self._loss("broke off its response")
 
     def events(self, path: str) -> Iterator[tuple[str, Any]]:
         """Follow the server-sent events of ``GET path``, yielding the name and the data of each.
@@ -87,7 +96,14 @@ class NodeClient:
                     name = line.removeprefix("event: ")
                 elif line.startswith("data: "):
                     yield name, msgspec.json.decode(line.removeprefix("data: "))
-        raise NoNodeError(f"the node at {self._path} has stopped")
+        raise self._loss("has stopped")
+
+    def _loss(self, what: str) -> NoNodeError:
+        """Return the error for a response that has ended early, which names the log if the node has crashed."""
+        time.sleep(_EXIT_S)
+        if crash_log(self._path) is not None:
+            return no_node_error(self._path)
+        return NoNodeError(f"the node at {self._path} {what}")
 
     @contextmanager
     def _answer(
@@ -118,7 +134,7 @@ class NodeClient:
         except (TimeoutError, BlockingIOError):
             raise NoNodeError(f"the node at {self._path} does not answer") from None
         except (http.client.HTTPException, OSError) as error:
-            raise NoNodeError(f"the node at {self._path} went away while it answered ({error})") from None
+            raise self._loss(f"went away while it answered ({error})") from None
 
     def _lines(self, response: http.client.HTTPResponse) -> Iterator[str]:
         while True:

@@ -28,9 +28,12 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.settings.schema import checked_settings
+from meshmoe.cli.starting.upgrades import RESTART_ADVICE
+from meshmoe.cli.views.status_summary import resting_note
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir, check_length, settings_path, storage_dir, user_dir
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
+from meshmoe.core.starting import crash_log
 from meshmoe.core.system import UserDir, system
 from meshmoe.core.tcp import has_listener
 from meshmoe.core.units import format_size
@@ -113,7 +116,8 @@ def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool = Fals
         can_start = all(finding.state != "fail" for finding in findings)
         of_mesh = list(_mesh_findings(socket_path, ports=ports))
         if can_start:
-            add(_start(socket_path, has_node=of_mesh[0].advice != _START_ADVICE, ports=ports))
+            has_node = of_mesh[0].advice != _START_ADVICE and crash_log(socket_path) is None
+            add(_start(socket_path, has_node=has_node, ports=ports))
         for finding in of_mesh:
             add(finding)
     if as_json:
@@ -414,10 +418,11 @@ def _node(status: NodeStatus) -> Finding:
     words = f"{status.node}, up {status.uptime_s:.0f} s,"
     advice = ""
     if status.software != __version__:
-        advice = f"it runs meshmoe {status.software}, this command is {__version__}: restart the node"
+        advice = f"it runs meshmoe {status.software}, this command is {__version__}: {RESTART_ADVICE}"
     if not status.serving.ready:
         return Finding("node", "fail", f"{words} refuses requests: {status.serving.reason}", advice)
-    return Finding("node", "note" if advice else "ok", f"{words} is serving", advice)
+    resting = f"; {note}" if (note := resting_note(status)) else ""
+    return Finding("node", "note" if advice else "ok", f"{words} is serving{resting}", advice)
 
 
 def _coverage(status: NodeStatus) -> Iterator[Finding]:

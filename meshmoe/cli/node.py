@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -15,10 +16,12 @@ from meshmoe.admission.status import TokenStatus
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import option, socket_option
-from meshmoe.core.errors import ConfigError, NoNodeError, RequestError, raise_if_error
+from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError, raise_if_error
 from meshmoe.node.status.schema import LeaveProgress, NodeStatus
 
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+
+_STOPPING_S_MAX = 30.0
 
 
 @click.command()
@@ -52,7 +55,18 @@ def leave(socket_path: Path, force: bool = False) -> None:
                 console.print(shown, markup=False, highlight=False, soft_wrap=True)
         else:
             raise NoNodeError("the node went away before it had handed everything over")
+    _wait_until_stopped(socket_path)
     click.echo("this node has left the mesh")
+
+
+def _wait_until_stopped(socket_path: Path) -> None:
+    """Wait for a node that has left to give up its socket, so that the user's next command can start another."""
+    deadline_s = time.monotonic() + _STOPPING_S_MAX
+    with suppress(MeshmoeError):  # it has stopped
+        while time.monotonic() < deadline_s:
+            if msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"))["phase"] != "leaving":
+                return
+            time.sleep(0.05)
 
 
 @click.group()

@@ -268,13 +268,14 @@ def print_join_command(console: Console, status: NodeStatus, settings: NodeSetti
 
 
 def better_model(model: str, status: NodeStatus | None = None) -> str | None:
-    """Suggest a chat model for a mesh or this machine, if ``model`` is the bundled one, which cannot answer."""
+    """Suggest a chat model to share, or without a ``status`` to run, if ``model`` is the bundled one."""
     if model != _BUNDLED:
         return None
     from meshmoe.node.models.choosing import best_for  # too slow to import for every command
 
     best = best_for(status) or RECOMMENDED[0]
-    return f"for a real chat model ({best.download}): {command(f'model use {best.name}')}"
+    verb = "run" if status is None else "model use"
+    return f"for a real chat model ({best.download}): {command(f'{verb} {best.name}')}"
 
 
 def first_request(model: str, *, chats: bool) -> str:

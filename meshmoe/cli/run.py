@@ -34,6 +34,7 @@ from meshmoe.cli.chat.models import (
     is_model_path,
     may_be_model,
     may_be_name,
+    placed,
     require_model,
 )
 from meshmoe.cli.chat.output import Output, hint, warn
@@ -165,7 +166,8 @@ def run(
     ):
         model = require_model(client, model, own_socket)
     elif model:
-        model = available_name(client, model) or model
+        if (listed := available_name(client, model)) is not None:
+            model = placed(client, listed)
     elif prompt and is_named:
         model = require_model(client, prompt, own_socket)
         piped = _piped(attachments)

@@ -37,6 +37,13 @@ def test_the_node_stops_at_the_end(served: Served) -> None:
     assert served.stop() < 20
 
 
+def test_it_ends_only_when_another_node_can_start(served: Served, invoke: Invoke, monkeypatch) -> None:
+    phases = ["leaving", "leaving", "stopped"]
+    status = served.service.status()
+    monkeypatch.setattr(served.service, "status", lambda: msgspec.structs.replace(status, phase=phases.pop(0)))
+    assert (invoke("leave").exit_code, phases) == (0, [])
+
+
 def test_no_node_has_capacity(served: Served, invoke: Invoke) -> None:
     served.service.leave_error = CapacityError("nobody has room for 1 expert")
     result = invoke("leave")

@@ -199,12 +199,19 @@ def _present_model(client: Client, name: str, socket_path: Path | None, *, is_ag
     listed = None if is_model_path(name) else available_name(client, name)
     if socket_path is None:
         return listed
-    if listed is not None:  # a script's request goes to the node as any client's
-        return (can_ask() and place_model(socket_path, listed, is_agreed=is_agreed)) or listed
+    if listed is not None:
+        return placed(client, listed, is_agreed=is_agreed)
     is_other_path = os.path.lexists(at_home(name)) and not is_model_path(name)
     if not is_other_path and (path := files_of(name)) is not None:
         return place_model(socket_path, path, is_agreed=is_agreed) or chosen_model(client, name)
     return chosen_model(client, name)
+
+
+def placed(client: Client, name: str, *, is_agreed: bool = False) -> str:
+    """Return the name to request a listed model by, after `place_model`. A script's request is like any client's."""
+    if not isinstance(client, NodeClient) or is_default(name) or not can_ask():
+        return name
+    return place_model(client.socket_path, name, is_agreed=is_agreed) or name
 
 
 @contextmanager
@@ -225,7 +232,7 @@ def chosen_model(client: Client, prompt: str) -> str | None:
     if not may_be_name(prompt):
         return None
     if (name := available_name(client, prompt)) is not None:
-        return name
+        return placed(client, name)
     from meshmoe.node.models.places import find_named
 
     if find_named(prompt) is not None:

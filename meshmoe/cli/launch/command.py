@@ -24,7 +24,7 @@ from meshmoe.cli.launch.shells import command_line, posix_commands, powershell_c
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.page import new_link
 from meshmoe.cli.starting.terminal import can_ask, lacks_node
-from meshmoe.cli.starting.upgrades import warn_if_outdated
+from meshmoe.cli.starting.upgrades import RESTART_ADVICE, TOO_OLD, warn_if_outdated
 from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
 from meshmoe.core.system import system
 from meshmoe.node.models.matching import is_default
@@ -98,13 +98,16 @@ def _find_target(client: NodeClient, model: str | None, url: str | None, *, may_
     try:
         address = msgspec.json.decode(client.get("/mesh/address"))
     except RequestError:
-        raise ConfigError("the running node is of an older version: restart it") from None
+        raise ConfigError(TOO_OLD) from None
     if not address["url"] and may_open_port:
         link = new_link(client)
         with client.post("/mesh/session", {"secret": link.secret}) as lines:
             address = {"url": link.url, "api_key": msgspec.json.decode("".join(lines))["key"]}
     if not address["url"]:
-        raise ConfigError("the node has no HTTP port, which agents need: restart it with --http 127.0.0.1:11434")
+        raise ConfigError(
+            "the node has no HTTP port, which agents need: restart it with --http 127.0.0.1:11434, or run `meshmoe "
+            f"settings set http 127.0.0.1:11434` and {RESTART_ADVICE}"
+        )
     listed = msgspec.json.decode(client.get(f"/v1/models/{quote(model or 'default')}"))
     with client.post("/api/show", {"model": listed["id"]}) as lines:
         card = msgspec.json.decode("".join(lines))
@@ -137,7 +140,7 @@ def _require_fit(agent: Agent, target: Target) -> None:
     """Raise `ConfigError` if the agent cannot work with the model."""
     if agent.needs_tools and not target.has_tools:
         raise ConfigError(
-            f"{target.model} cannot call tools, which {agent.title} needs: choose another with `meshmoe model use NAME`"
+            f"{target.model} cannot call tools, which {agent.title} needs: choose another with --model NAME"
         )
     if target.history_tokens < agent.own_tokens + _WORK_TOKENS_MIN:
         own = f", whose own prompt takes up to {agent.own_tokens:,}" if agent.own_tokens else ""

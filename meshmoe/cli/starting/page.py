@@ -16,7 +16,7 @@ from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.terminal import lacks_node
-from meshmoe.cli.starting.upgrades import warn_if_outdated
+from meshmoe.cli.starting.upgrades import TOO_OLD, warn_if_outdated
 from meshmoe.core.errors import ConfigError, MeshmoeError, RequestError
 from meshmoe.core.files import is_private, private_dir, write_whole
 from meshmoe.core.system import system
@@ -64,7 +64,7 @@ def new_link(client: NodeClient) -> Link:
             return msgspec.json.decode("".join(lines), type=Link)
     except RequestError as error:
         if error.code == "unknown_url":
-            raise ConfigError("the running node is of an older version: restart it") from None
+            raise ConfigError(TOO_OLD) from None
         raise
 
 

@@ -13,6 +13,10 @@ from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.core.errors import MeshmoeError
 
+RESTART_ADVICE = "restart it with `meshmoe leave`, then `meshmoe start`"
+
+TOO_OLD = f"the running node is of an older version: {RESTART_ADVICE}"
+
 
 class _Software(msgspec.Struct):
     """The part of a status that every version has."""
@@ -30,6 +34,5 @@ def warn_if_outdated(socket_path: Path) -> None:
 def warn_of_version(software: str) -> None:
     """Warn if the version of this machine's node is not this command's."""
     if software != __version__:
-        restart = addressed("`meshmoe leave`, then `meshmoe start`")
         versions = f"this machine's node still runs version {software}, and this command is {__version__}"
-        click.echo(f"warning: {versions}: restart it with {restart}", err=True)
+        click.echo(f"warning: {versions}: {addressed(RESTART_ADVICE)}", err=True)

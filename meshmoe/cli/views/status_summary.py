@@ -42,6 +42,8 @@ _SWITCH_OFF = {
 }
 """The text and style of the column IF OFF."""
 
+_RESTING = {"idle": "models are loaded on request", "asleep": "the shared model sleeps until a request needs it"}
+
 Row = dict[str, Text]
 """The cells of one table row, by column heading."""
 
@@ -251,11 +253,12 @@ def _health(status: NodeStatus) -> tuple[str, str]:
     if status.coverage is not None and not is_complete:  # Too little is missing to count as a slowdown.
         counts = f"{status.coverage.total - status.coverage.covered:,} of {plural(status.coverage.total, status.part)}"
         return f"degraded but serving: {nodes}; still loading {counts}", "yellow"
-    if status.phase == "idle":
-        return f"healthy: {nodes}, and a request loads its model", "green"
-    if status.phase == "asleep":
-        return f"healthy: {nodes}, the shared model sleeps until a request needs it", "green"
-    return f"healthy: {nodes}, the whole model is loaded", "green"
+    return f"healthy: {nodes}, {resting_note(status) or 'the whole model is loaded'}", "green"
+
+
+def resting_note(status: NodeStatus) -> str:
+    """Say why a node that takes requests has no shared model in memory. Empty in any other phase."""
+    return _RESTING.get(status.phase, "")
 
 
 def _model(model: ModelStatus | None) -> str:

@@ -32,6 +32,7 @@ from meshmoe.cli.views.status_summary import (
     labeled,
     node_cell,
     plural,
+    resting_note,
     summary_lines,
     table,
 )
@@ -129,7 +130,8 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
             yield "GPU", f"the CPU reads the other {part}s at {_gigabytes_per_s(gpu.memory_bytes_per_s)}", ""
     if status.memory is not None:
         yield from _memory(status.memory, part)
-    yield from _serving(status.serving, part)
+    if not resting_note(status):  # These figures are of the shared model's current run.
+        yield from _serving(status.serving, part)
     if status.coverage is not None:
         yield from _coverage(status.coverage, part)
     if (agreement := status.agreement) is not None:
@@ -384,7 +386,8 @@ def heat_map(console: Console, status: NodeStatus) -> Iterator[RenderableType]:
     """
     coverage = status.coverage
     if coverage is None:
-        yield Text("the experts are not known yet", "yellow")
+        note = resting_note(status)
+        yield Text(f"no experts are shared now: {note}") if note else Text("the experts are not known yet", "yellow")
         return
     letters = ascii_uppercase + ascii_uppercase.lower()
     sizes = Counter(holder for experts in coverage.holders_by_layer for holders in experts for holder in holders)
@@ -471,10 +474,11 @@ def _one_line(status: NodeStatus) -> str:
     """Summarize a status in one line, for a log."""
     serving = status.serving
     alive = sum(peer.state == "alive" for peer in status.peers)
+    ready = f"serving ({status.phase})" if resting_note(status) else "serving"
     parts = [
         time.strftime("%H:%M:%S"),
         f"{alive} of {len(status.peers)} nodes",
-        "serving" if serving.ready else f"not serving ({serving.reason})",
+        ready if serving.ready else f"not serving ({serving.reason})",
         f"{serving.active} active",
         f"{serving.tokens_per_s_now:.1f} tok/s",
     ]
@@ -499,6 +503,8 @@ def status_graph(status: NodeStatus) -> nx.Graph[str]:
         held = f"{peer.experts_held} {part}s" if not experts else f"{peer.experts_held / experts:.0%} of the {part}s"
         if peer.layers and not gone:
             held = ": ".join(filter(None, [f"layers {peer.layers}", format_placement_reason(peer, status)]))
+        if resting_note(status):
+            held = status.phase
         detail = held if peer.state == "alive" else f"{held}, {peer.state}"
         graph.add_node(
             peer.node,

@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.cli.chat import placing
+from meshmoe.cli.chat import models, placing
 from meshmoe.cli.chat.models import is_model_name
+from meshmoe.cli.client import NodeClient
 from meshmoe.core.errors import ConfigError
 
 
@@ -26,6 +27,17 @@ def test_a_switch_needs_both_a_reason_and_consent(monkeypatch, capsys, place, an
     assert switches == (["org/big"] if place == "mesh" and answer else [])
     assert len(questions) == (place == "mesh" and answer is not None)
     assert ("paged from disk" in capsys.readouterr().err) == (place == "nowhere")
+
+
+def test_every_way_to_name_a_model_at_a_terminal_chooses_its_place(served, invoke, monkeypatch):
+    name = served.service.model_name
+    asked = []
+    monkeypatch.setattr(models, "can_ask", lambda: True)
+    monkeypatch.setattr(models, "place_model", lambda _, model, **__: asked.append(model))
+    for words in ([name, "Hi"], ["--model", name, "Hi"], ["--model", "default", "Hi"]):
+        assert invoke("run", *words, "--max-tokens", "1").exit_code == 0
+    assert models.chosen_model(NodeClient(served.path), name) == name  # as for /load
+    assert asked == [name] * 3
 
 
 def test_only_the_path_of_weights_is_taken_for_a_model(tmp_path):

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 from click.testing import Result
+from msgspec.structs import replace
 from PIL import Image
 from rich.console import Console
 
+from meshmoe.cli.doctor import _node
 from meshmoe.cli.views.drawing import graph_shapes
-from meshmoe.cli.views.status_view import heat_map, status_graph
+from meshmoe.cli.views.status_view import _one_line, heat_map, status_graph
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
@@ -97,3 +99,15 @@ def test_experts_before_they_are_known() -> None:
     for line in heat_map(console, status):
         console.print(line)
     assert out.getvalue() == "the experts are not known yet\n"
+
+
+@pytest.mark.parametrize(("phase", "note"), [("idle", "models are loaded on request"), ("asleep", "model sleeps")])
+def test_every_view_says_why_no_shared_model_is_loaded(served, invoke, monkeypatch, phase, note):
+    status = replace(served.service.status(), phase=phase, coverage=None, custody=None, slowdowns=[])
+    status.peers = status.peers[:1]
+    monkeypatch.setattr(served.service, "status", lambda: status)
+    for flags in ((), ("-v",), ("--experts",)):
+        assert note in " ".join(invoke("status", *flags).stdout.split())
+    assert note in _node(status).text
+    assert phase in _one_line(status)
+    assert status_graph(status).nodes[status.node]["detail"] == phase
