@@ -92,8 +92,7 @@ async def running(request: Request) -> JsonResponse:
     local = [model for model in await local_models(request) if model.memory_bytes]
     registry = registry_of(request)
     models = []
-    if not registry.shares_none and not registry.delays(Selection(service.model_name)):
-        service.require_ready()
+    if not registry.shares_none and not registry.delays(Selection(service.model_name)) and _is_ready(service, local):
         name = registry.listed_name(service.model_name)
         mesh = _mesh_model(service) | {"name": name, "model": name, "expires_at": _expiry(registry.shared_expires_s)}
         models.append({**mesh, "size_vram": 0, "context_length": service.context_tokens})
@@ -102,6 +101,17 @@ async def running(request: Request) -> JsonResponse:
         loaded = {"size": model.memory_bytes, "size_vram": 0, "context_length": model.context_tokens}
         models.append({**_local_model(request, model), "expires_at": expires, **loaded})
     return JsonResponse({"models": models})
+
+
+def _is_ready(service: Node, others: list[LocalModelStatus]) -> bool:
+    """Return whether the shared model answers. If not, raise why, unless ``others`` are loaded, which do."""
+    try:
+        service.require_ready()
+    except MeshmoeError:
+        if not others:
+            raise
+        return False
+    return True
 
 
 def _expiry(expires_s: int | None) -> str:

@@ -16,7 +16,7 @@ from starlette.requests import Request
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import registry_of
 from meshmoe.api.prompt.json_body import decode_json
-from meshmoe.core.errors import RequestError
+from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.core.units import format_size
 from meshmoe.memory.needs import ModelNeeds
 from meshmoe.model.store.partial import open_model
@@ -53,6 +53,15 @@ class ModelPlace(msgspec.Struct):
 async def mesh_place(request: Request) -> JsonResponse:
     """Answer ``POST /mesh/place`` with a `ModelPlace`."""
     body = decode_json(await request.body(), PlaceBody)
+    try:
+        return JsonResponse(await _find_place(request, body))
+    except CheckpointError as error:
+        if not body.path:
+            raise
+        raise RequestError(str(error), param="path") from None
+
+
+async def _find_place(request: Request, body: PlaceBody) -> ModelPlace:
     registry = registry_of(request)
     if body.path and request.scope["state"]["over_tcp"]:
         raise RequestError("a path can be given on the Unix socket only", code="socket_only", http_status=403)
@@ -60,10 +69,10 @@ async def mesh_place(request: Request) -> JsonResponse:
         raise RequestError("give either a model's name or an absolute path")
     if registry.memory is None:  # a program's own service has only its one model
         name = (await registry.select(body.model or body.path)).name
-        return JsonResponse(ModelPlace(name, "shared", f"{name} is the only model"))
+        return ModelPlace(name, "shared", f"{name} is the only model")
     node: Node = request.app.state.service
     if body.path and node.settings.local_memory_bytes == 0:
-        return JsonResponse(await _place(node, body.path, await _read_needs(node, Path(body.path))))
+        return await _place(node, body.path, await _read_needs(node, Path(body.path)))
     name = await registry.add(Path(body.path)) if body.path else body.model
     try:
         selection = await registry.select(name)
@@ -71,11 +80,11 @@ async def mesh_place(request: Request) -> JsonResponse:
         if error.code != "model_not_found":
             raise
         if (files := (await request.app.state.choices.on_disk(request)).get(name)) is not None:
-            return JsonResponse(await _place(node, name, await _read_needs(node, files.path), is_offered=False))
+            return await _place(node, name, await _read_needs(node, files.path), is_offered=False)
         if (model := recommended_model(name)) is None:
             raise
-        return JsonResponse(await _place(node, name, outline_of(model).needs))
-    return JsonResponse(await _place_selected(node, selection))
+        return await _place(node, name, outline_of(model).needs)
+    return await _place_selected(node, selection)
 
 
 async def _place_selected(node: Node, selection: Selection) -> ModelPlace:

@@ -31,7 +31,7 @@ from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, ca
 from meshmoe.model.hub.names import HubName
 from meshmoe.node.local.download import DownloadProgress, download, pullable_name
 from meshmoe.node.local.registry import ModelRegistry, Selection
-from meshmoe.node.models.matching import NAME_CHARS_MAX, is_among
+from meshmoe.node.models.matching import NAME_CHARS_MAX, is_among, is_default
 from meshmoe.node.models.recommended import full_name, recommended_as, recommended_model
 from meshmoe.node.models.removal import remove_model
 from meshmoe.node.settings import NodeSettings
@@ -180,6 +180,8 @@ async def delete(request: Request) -> Response:
         why = f"is only similar to {name}: give its own name to delete it"
     elif selection.is_mesh_model:
         why = "is the mesh's model: switch to another with `meshmoe model use NAME` first"
+    elif is_default(name) or is_among(name, registry.mesh.model_aliases):
+        why = f"is only what {name!r} means at present: give its own name to delete it"
     elif selection.entry is None:
         why = f"is on node {selection.peers[0]}: delete it there"
     elif selection.entry.is_ollamas:
@@ -189,7 +191,7 @@ async def delete(request: Request) -> Response:
     elif selection.entry.is_cached:
         why = "is in Hugging Face's cache, whose files meshmoe never changes: delete it with `hf cache rm`"
     elif "/" not in selection.name:  # a downloaded model has an owner
-        why = "was given with --local-model, so it is not deleted: remove it yourself"
+        why = "was given by its path or with --local-model, so it is not deleted: remove it yourself"
     elif registry.residency is not None and not await registry.residency.unload(selection.name):
         why = "is answering requests: try again when they have finished"
     else:

@@ -85,7 +85,7 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
     page.route("**/api/pull", pull)
     page.route("**/mesh/model", switch)
     page.get_by_role("link", name="Models").click()
-    page.get_by_label("Any other model").fill(" hf.co/org/big ")
+    page.get_by_label("Any other model").fill(" ollama run hf.co/org/big ")
     page.keyboard.press("Enter")
     chat = card(page, "org/big").get_by_role("button", name="Chat")
     with page.expect_event("dialog") as question:
@@ -98,6 +98,24 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
     expect(page.locator("#prompt")).to_be_visible()
     assert pulled == [{"model": "hf.co/org/big"}]
     assert switches == [{"name": "org/big", "may_sleep": True}]
+
+
+@pytest.mark.slow
+def test_an_embedding_model_is_listed_and_can_be_deleted(url, opened):
+    def delete(route):
+        listed["others"] = [one for one in listed["others"] if one["name"] != route.request.post_data_json["model"]]
+        route.fulfill(body="")
+
+    vectors = {"name": "org/vectors", "kind": "embed", "size_bytes": 1, "short_name": "", "can_be_deleted": True}
+    listed = httpx.get(f"{url}mesh/models").json() | {"may_change": True, "others": [vectors]}
+    page = opened(url)
+    page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
+    page.route("**/api/delete", delete)
+    page.on("dialog", lambda dialog: dialog.accept())
+    page.get_by_role("link", name="Models").click()
+    expect(card(page, "org/vectors")).to_contain_text("For embeddings")
+    card(page, "org/vectors").get_by_role("button").click()
+    expect(card(page, "org/vectors")).to_have_count(0)
 
 
 @pytest.mark.slow
@@ -155,6 +173,9 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         card(page, SMALLEST.name).get_by_role("button", name="Delete").click()
         expect(card(page, SMALLEST.name)).to_contain_text("to download")
         assert SMALLEST.name not in machine.type("meshmoe list")
+        expect(page.locator("#model option")).to_have_text(["no model"])
+        page.get_by_role("link", name="Mesh", exact=True).click()
+        expect(page.locator("#model-line")).to_contain_text("no model is shared")
 
         assert "secret" not in page.url
         for address in (url, link):  # other browsers, without the secret and with the used one

@@ -23,6 +23,7 @@ from meshmoe.model.hub.local import weight_files
 from meshmoe.model.hub.names import USUAL
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.local.catalog import Catalog, CatalogEntry
+from meshmoe.node.local.usage import read_usage
 from meshmoe.node.models.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
 from meshmoe.node.models.matching import NAME_CHARS_MAX, is_among
 from meshmoe.node.models.mesh_fit import running_fit, shared_options
@@ -53,6 +54,16 @@ class ModelChoice(msgspec.Struct, kw_only=True):
     can_be_deleted: bool = False
 
 
+class OtherModel(msgspec.Struct, kw_only=True):
+    """An embedding or reranking model on this machine, in the list ``others``. The fields are as in `ModelChoice`."""
+
+    name: str
+    kind: str
+    size_bytes: int
+    short_name: str
+    can_be_deleted: bool
+
+
 class ModelEstimate(msgspec.Struct, kw_only=True):
     """The response of ``GET /mesh/models/NAME``.
 
@@ -79,6 +90,7 @@ class _Files(msgspec.Struct, frozen=True):
     size_bytes: int
     stamp: str
     is_download: bool = False
+    kind: str = "generate"
 
 
 class ModelChoices:
@@ -92,17 +104,24 @@ class ModelChoices:
 
     async def on_disk(self, request: Request) -> dict[str, _Files]:
         """Return the models that generate text, by name: the node's local models, and the mesh's earlier ones."""
-        host = registry_of(request).host
-        if host is None:
+        return {name: one for name, one in (await self.all_on_disk(request)).items() if one.kind == "generate"}
+
+    async def all_on_disk(self, request: Request) -> dict[str, _Files]:
+        """Like `on_disk`, but with the models of all kinds."""
+        registry = registry_of(request)
+        if registry.host is None:
             return {}
         # The registry's own catalog is empty with --local-memory off, which does not prevent a switch.
-        catalog = self._catalog = self._catalog or Catalog.of_node(host.settings)
+        self._catalog = self._catalog or Catalog.of_node(registry.host.settings)
+        catalog = self._catalog
+        state_dir = registry.host.settings.state_dir
         history = request.app.state.service.switcher.history
 
         def scan() -> dict[str, _Files]:
-            entries = [entry for entry in catalog.scan().values() if entry.kind == "generate"]
+            catalog.added = [Path(path) for path in read_usage(state_dir).paths]
             found = {
-                entry.name: _Files(entry.path, entry.size_bytes, entry.stamp, _is_ours(entry)) for entry in entries
+                entry.name: _Files(entry.path, entry.size_bytes, entry.stamp, _is_ours(entry), entry.kind)
+                for entry in catalog.scan().values()
             }
             for known in reversed(history.models):
                 path = Path(known.path)
@@ -160,7 +179,9 @@ async def list_choices(request: Request) -> JsonResponse:
     if served is not None:
         recommended = next((model for model in RECOMMENDED if is_among(model.hub_name, mesh_names)), None)
         models.append(_choice(served.name, "served", served.trunk_bytes + served.expert_bytes_total, recommended))
-    on_disk = await request.app.state.choices.on_disk(request)
+    everything = await request.app.state.choices.all_on_disk(request)
+    on_disk = {name: files for name, files in everything.items() if files.kind == "generate"}
+    others = [_other(request, name, files) for name, files in sorted(everything.items()) if name not in on_disk]
     # After an update, the mesh serves NAME@COMMIT, and NAME is the new revision.
     updated = {name.partition("@")[0] for name in on_disk if "@" in name and is_among(name, mesh_names)}
     for name, files in sorted(on_disk.items()):
@@ -180,7 +201,18 @@ async def list_choices(request: Request) -> JsonResponse:
             for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}")
         )
     ]
-    return JsonResponse({"models": models, "may_change": may_change_models(request)})
+    return JsonResponse({"models": models, "others": others, "may_change": may_change_models(request)})
+
+
+def _other(request: Request, name: str, files: _Files) -> OtherModel:
+    pulled_as = registry_of(request).listed_name(name)
+    return OtherModel(
+        name=name,
+        kind=files.kind,
+        size_bytes=files.size_bytes,
+        short_name="" if pulled_as == name else pulled_as,
+        can_be_deleted=files.is_download,
+    )
 
 
 def _mesh_names(request: Request) -> list[str]:

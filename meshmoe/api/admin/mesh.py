@@ -85,7 +85,15 @@ def _listed(request: Request, name: str, created_s: int) -> dict[str, Any]:
 
 def _local_model(request: Request, model: LocalModelStatus) -> dict[str, Any]:
     own = {"kind": model.kind, "node": model.node, "loaded": model.memory_bytes > 0}
-    return {**_listed(request, model.name, model.modified_s), "meshmoe": own}
+    has_context = model.kind == "generate" and model.context_tokens > 0  # It depends on the memory at loading.
+    context = _context_fields(request, model.context_tokens) if has_context else {}
+    return {**_listed(request, model.name, model.modified_s), **context, "meshmoe": own}
+
+
+def _context_fields(request: Request, tokens: int) -> dict[str, Any]:
+    """Return the fields from which clients read the context length: vLLM's, llama.cpp's and Anthropic's."""
+    anthropics = {"max_input_tokens": tokens} if _is_anthropics(request) else {}
+    return {**anthropics, "max_model_len": tokens, "meta": {"n_ctx": tokens}}
 
 
 def _model(request: Request, name: str) -> dict[str, Any]:
@@ -99,10 +107,7 @@ def _model(request: Request, name: str) -> dict[str, Any]:
         takes_images = service.vision is not None and not service.vision.unsupported_reason
         sees = {"images": True, "pictures": True} if takes_images else {}  # "pictures" is the older name
         own = {"context_tokens": (tokens := service.context_tokens), **taught_to_chat, **sees, **sampling}
-        # Clients read the context length from vLLM's field or from llama.cpp's.
-        if _is_anthropics(request):
-            model["max_input_tokens"] = tokens
-        return {**model, "max_model_len": tokens, "meta": {"n_ctx": tokens}, "meshmoe": own}
+        return {**model, **_context_fields(request, tokens), "meshmoe": own}
     except MeshmoeError:
         if registry_of(request).delays(Selection(name)):
             return {**model, "meshmoe": {"kind": "generate", "loaded": False, "shared": True}}

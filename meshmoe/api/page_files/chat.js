@@ -125,13 +125,16 @@ export class Chat {
     if (isStale && conversation === this.open && !this.held.has(conversation)) this.show(new Conversation(this, stored));
   }
 
-  /** Offer the mesh's model and the local models that generate text. A chosen model stays, even if its node is down. */
+  /** Offer the mesh's model and the local models that generate text. A chosen model stays while a node is down, which may have it. */
   showModels(status) {
+    const wasListed = this.localModels?.includes(this.model.value);
     this.meshModel = status.model?.name;
     this.localModels = status.local_models.filter(({ kind }) => kind === "generate").map(({ name }) => name);
     this.sharesNone = status.phase === "idle";
     this.emptyHint.hidden = !this.sharesNone || this.localModels.length > 0;
-    this.select(this.model.value);
+    const isWhole = status.serving.ready && status.peers.every(({ state }) => state === "alive");
+    if (wasListed && isWhole && !this.localModels.includes(this.model.value)) this.choose(""); // it was deleted, or is shared now
+    else this.select(this.model.value);
     if (this.sharesNone && this.localModels.length && !this.model.value) this.chooseDefault().catch(() => {}); // the next status tries again
   }
 

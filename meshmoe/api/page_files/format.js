@@ -96,6 +96,9 @@ export function colour(name) {
   return getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 }
 
+/** Why a node that takes requests has no shared model in memory, by its phase. */
+export const RESTING = { idle: "no model is shared, and models are loaded on request", asleep: "asleep until a request needs it" };
+
 export const GONE = new Set(["dead", "left"]);
 
 /** Return the name of the units that are spread over nodes: experts, or slices for a dense model. */

@@ -2,7 +2,7 @@
 // experts. Nodes sit on a circle in the order of the status, so nothing jumps when figures change. The table below the
 // graph has the same information for keyboards and screen readers.
 
-import { GONE, colour, duration, nodeColour, partWord, percent, rate } from "./format.js";
+import { GONE, RESTING, colour, duration, nodeColour, partWord, percent, rate } from "./format.js";
 
 const MANY = 6;
 
@@ -83,7 +83,8 @@ function nodeElement(status, peer, index, picked) {
   const largest = Math.max(1, ...status.peers.map((one) => one.capacity_bytes));
   const total = status.model?.experts ?? 0;
   const share = gone || !total ? 0 : peer.experts_held / total;
-  const words = gone ? peer.state : peer.state === "alive" ? `${percent(share)} of the ${partWord(status)}s` : peer.state;
+  const held = status.phase in RESTING ? status.phase : `${percent(share)} of the ${partWord(status)}s`;
+  const words = peer.state === "alive" ? held : peer.state;
   return {
     group: "nodes",
     data: {

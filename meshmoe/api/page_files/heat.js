@@ -1,7 +1,7 @@
 // The map of experts: one row per layer and one column per expert, in the color of the node that holds it. Replicas share
 // a cell in stripes, and a missing expert is crossed out. It uses a canvas because a large model has ten thousand cells.
 
-import { colour, element, nodeColour, partWord } from "./format.js";
+import { RESTING, colour, element, nodeColour, partWord } from "./format.js";
 
 const HEIGHT_MAX = 320; // exceeded only if rows would become too thin to see
 
@@ -20,7 +20,7 @@ export class HeatMap {
     this.peers = status.peers;
     this.part = partWord(status);
     this.picked = status.peers.findIndex((peer) => peer.node === picked);
-    const now = JSON.stringify([this.layers, this.peers.map((peer) => peer.node), this.picked]);
+    const now = JSON.stringify([this.layers, this.peers.map((peer) => peer.node), this.picked, status.phase]);
     if (now === this.drawn) return;
     this.drawn = now;
     this.showLegend(status);
@@ -37,7 +37,10 @@ export class HeatMap {
       ],
     })]));
     const coverage = status.coverage;
-    if (!coverage) return;
+    if (!coverage) {
+      if (status.phase in RESTING) this.legend.append(element("span", { text: "None is shared now.", className: "muted" }));
+      return;
+    }
     const lacking = coverage.total - coverage.covered;
     const words = lacking ? `${lacking} missing` : `${coverage.replicas_mean.toFixed(2)} copies on average`;
     this.legend.append(element("span", { text: words, className: lacking ? "word-bad" : "muted" }));

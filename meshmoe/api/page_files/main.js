@@ -4,6 +4,7 @@
 
 import { Chat } from "./chat.js";
 import { follow, reason, redeemSecret, setKey } from "./feed.js";
+import { RESTING } from "./format.js";
 import { History } from "./history.js";
 import { showMesh } from "./mesh.js";
 import { Models } from "./models.js";
@@ -74,7 +75,7 @@ function health({ peers, serving, slowdowns, coverage, phase, switch: change }) 
   if (SWITCHING.includes(change?.stage)) return [`switching to ${change.model}`, "warn"];
   if (!serving.ready) return [serving.reason || phase, "bad"];
   if (slowdowns.some(({ cause }) => cause !== "loading" || !isComplete)) return [`serving ${slowly}, ${nodes}`, "warn"];
-  if (phase === "idle" || phase === "asleep") return [`ready, ${nodes}`, "good"];
+  if (phase in RESTING) return [`ready, ${nodes}`, "good"];
   return [`serving, ${nodes}`, "good"];
 }
 

@@ -2,7 +2,7 @@
 
 import { Charts } from "./charts.js";
 import { ask } from "./feed.js";
-import { duration, partWord, percent, three } from "./format.js";
+import { RESTING, duration, partWord, percent, three } from "./format.js";
 import { Graph } from "./graph.js";
 import { HeatMap } from "./heat.js";
 import { showAgreement, showGroups, showIndispensable, showLocalModels, showMoves, showNodes } from "./tables.js";
@@ -34,9 +34,8 @@ export function showMesh(status) {
   latest = status;
   showHistory().catch(() => {}); // the next status reports a node that is gone
   const model = status.model;
-  find("model-line").textContent = model
-    ? `${model.name}, ${model.experts} ${partWord(status)}s in ${model.moe_layers} layers, meshmoe ${status.software}`
-    : `meshmoe ${status.software}`;
+  const about = model && `${model.name}, ${model.experts} ${partWord(status)}s in ${model.moe_layers} layers`;
+  find("model-line").textContent = [about, RESTING[status.phase], `meshmoe ${status.software}`].filter(Boolean).join(", ");
   for (const heading of document.querySelectorAll("[data-of]")) {
     const words = `${partWord(status)}s${heading.dataset.of}`;
     heading.textContent = heading.tagName === "H2" ? words[0].toUpperCase() + words.slice(1) : words;

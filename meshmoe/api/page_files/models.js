@@ -4,6 +4,8 @@ import { ask, errorIn, lines, post, reason } from "./feed.js";
 import { button, copyText, element, size, three } from "./format.js";
 
 const STAGES = { checking: "Checking the files", preparing: "Copying to the other nodes", draining: "Waiting for running requests", loading: "Loading" };
+const PURPOSES = { embed: "For embeddings, through the API", rerank: "For reranking, through the API" };
+const PASTED_COMMAND = /^(ollama|meshmoe)\s+(run|pull)\s+/; // the pages of models offer such a line to copy
 const RETRY_MS = 1000;
 
 export class Models {
@@ -14,7 +16,7 @@ export class Models {
     this.form = find("pull-form");
     this.form.addEventListener("submit", (event) => {
       event.preventDefault();
-      this.getNamed(find("pull-name").value.trim());
+      this.getNamed(find("pull-name").value.trim().replace(PASTED_COMMAND, ""));
       this.form.reset();
     });
     this.note = find("models-note");
@@ -42,12 +44,12 @@ export class Models {
   async refresh() {
     const round = ++this.round;
     try {
-      const { models, may_change: mayChange } = await (await ask("mesh/models")).json();
+      const { models, others, may_change: mayChange } = await (await ask("mesh/models")).json();
       if (round !== this.round) return;
       this.note.textContent = mayChange ? "" : "This page may not download or switch models, so it shows the commands to run on the "
         + "node's machine. A page that you open there with “meshmoe open” may do both.";
       this.form.hidden = !mayChange;
-      this.listed = models;
+      this.listed = [...models, ...others];
       this.arrange(mayChange);
       for (const model of models) { // one at a time, because the node reads each model's headers and plans for it
         await this.cards.get(model.name).estimate();
@@ -126,6 +128,7 @@ class Card {
     this.title.textContent = model.short_name || model.name;
     const amount = model.state === "missing" ? `${model.size_bytes / 1e9} GB to download` : model.size_bytes && size(model.size_bytes);
     this.facts.hidden = model.state === "named";
+    if (model.kind) this.facts.textContent = PURPOSES[model.kind];
     this.about.textContent = [model.description, amount, model.short_name && model.name].filter(Boolean).join(" · ");
     this.item.classList.toggle("served", model.state === "served");
     this.showActions();
@@ -149,11 +152,14 @@ class Card {
   }
 
   showActions() {
-    const { state, name, command } = this.model, fits = this.fit?.fits !== false;
+    const { state, name, command, kind: purpose } = this.model, fits = this.fit?.fits !== false;
     const action = (label, work, kind) => button(label, () => this.act(work), kind);
+    const deletion = this.mayChange && this.model.can_be_deleted ? [action("Delete", () => this.delete())] : [];
     let actions;
     if (this.running) {
       actions = this.isDownloading ? [button("Pause", () => this.running.abort())] : [];
+    } else if (purpose) {
+      actions = deletion;
     } else if (state === "served") {
       actions = [element("span", { text: "In use", className: "badge" })];
     } else if (!this.mayChange) {
@@ -167,7 +173,7 @@ class Card {
       actions = [action("Download", () => this.download()), ...(fits ? [action("Download and use", downloadAndUse, "primary")] : [])];
     } else {
       actions = [
-        ...(this.model.can_be_deleted ? [action("Delete", () => this.delete())] : []),
+        ...deletion,
         ...(fits && this.view.canShare ? [action("Use on the mesh", () => this.switch(false))] : []),
         action("Chat", () => this.use(), "primary"),
       ];

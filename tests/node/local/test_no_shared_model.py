@@ -35,11 +35,14 @@ async def test_a_node_without_a_model_lists_runs_and_remembers_models(tiny, tmp_
         install(tiny(seed=1), models, "Org/Small")
         small = tokens_of(await complete(client, "small"))
         assert tokens_of(await complete(client, "default")) == small
+        assert (await client.request("DELETE", "/api/delete", json={"model": "default"})).status_code == 409
         place = (await client.post("/mesh/place", json={"path": str(by_path)})).json()
         assert (place["model"], place["place"], loaded(node)) == ("mine", "here", ["Org/Small"])
         mine = tokens_of(await complete(client, "mine"))
         assert mine != small
-        assert (await client.post("/mesh/place", json={"path": str(tmp_path / "none")})).status_code >= 400
+        assert (await client.post("/mesh/place", json={"path": str(tmp_path / "none")})).status_code == 400
+        assert (await client.get("/v1/models/mine")).json()["max_model_len"] == node.models.status()[-1].context_tokens
+        assert "mine" in [model["name"] for model in (await client.get("/mesh/models")).json()["models"]]
         await until(lambda: node.models.default_name == "mine")
         await mesh.remove(node)
 
@@ -132,4 +135,5 @@ async def test_a_member_runs_its_own_models_while_it_waits_for_its_mesh(tiny, tm
         await until(lambda: laptop.phase == "joining")
         client = await client_of(laptop, mesh)
         assert tokens_of(await complete(client, "small"))
+        assert [model["name"] for model in (await client.get("/api/ps")).json()["models"]] == ["Org/Small"]
         assert "waits for its mesh" in (await complete(client, "default")).text
