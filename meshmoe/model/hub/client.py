@@ -5,8 +5,8 @@ Here the requests of all threads wait as long as the hub asks, so that a downloa
 
 A hub redirects a file's URL to a signed one that soon expires. That URL is looked up once per file, and again when it
 is rejected. A server without range support would send the whole file, which is detected from the response headers
-before any of the body is read. A response of another size than the requested one, such as a proxy's sign-in page, is
-never written, and counts as a failed attempt.
+before any of the body is read. A cache may send another range than the requested one, which is used if it has the first
+missing byte. Any other response, such as a proxy's sign-in page, is never written, and counts as a failed attempt.
 
 After a 429 or 5xx response, retries go on for up to an hour if the hub names a time, and otherwise for five minutes.
 The timeout for a silent hub, such as a cache that must first get the file itself, is 30 s and doubles with each
@@ -19,6 +19,7 @@ import errno
 import json
 import logging
 import os
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -81,11 +82,16 @@ RANGE_BYTES_MAX = 10 << 30
 _PAGE_BYTES_MAX = 1 << 20
 """So much of a response that does not state its length is held back, in case it turns out to be an error page."""
 
+_EARLY_BYTES_MAX = 16 << 20
+"""How long before the requested range a response may begin. Some caches send only whole blocks."""
+
+_CONTENT_RANGE = re.compile(r"bytes (\d{1,19})-(\d{1,19})/(\d+|\*)", re.ASCII)
+
 _SPACE_ADVICE = (
     ": free some space and run the command again to resume, or delete the download with `meshmoe model rm NAME`"
 )
 
-_PROXY_ADVICE = "check whether your network or proxy needs a sign-in, and run the command again to resume"
+PROXY_ADVICE = "check whether your network or proxy needs a sign-in, and run the command again to resume"
 
 _ACCESS_ADVICE = "set $HF_TOKEN to the access token of an account that may read it"
 
@@ -234,7 +240,7 @@ def translate_errors(name: str) -> Iterator[None]:
             reason = " ".join(str(error).split())[:200]
         raise CheckpointError(f"{name} cannot be fetched now: {reason}: run the command again to resume") from None
     except json.JSONDecodeError:
-        raise CheckpointError(f"{name} cannot be fetched now: the hub's answer is not JSON: {_PROXY_ADVICE}") from None
+        raise CheckpointError(f"{name} cannot be fetched now: the hub's answer is not JSON: {PROXY_ADVICE}") from None
     except OSError as error:
         advice = _SPACE_ADVICE if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
         raise CheckpointError(f"{name} cannot be fetched: {error.strerror or error}{advice}") from None
@@ -244,7 +250,7 @@ class _WrongResponseError(CheckpointError):
     """The server, or a proxy, has answered with something other than the requested bytes."""
 
     def __init__(self, name: str, file: str, what: str) -> None:
-        super().__init__(f"{name}: asked for {file}, the server sent {what}: {_PROXY_ADVICE}")
+        super().__init__(f"{name}: asked for {file}, the server sent {what}: {PROXY_ADVICE}")
 
 
 @dataclass(frozen=True)
@@ -303,16 +309,19 @@ class RangeReader:
 
         def read(source: _Source) -> None:
             nonlocal done
-            with self._open(file, source, offset_bytes + done, offset_bytes + len(out)) as answer:
+            with self._open(file, source, offset_bytes + done, offset_bytes + len(out)) as (answer, sent):
                 if _is_whole(answer):
-                    next(self._content(file, answer, source.size_bytes), None)  # raises if it is only a page
+                    next(self._content(file, answer, len(sent)), None)  # raises if it is only a page
                     raise CheckpointError(
                         f"{self.name}: the server of {file} sends whole files only, no parts: fetch the whole model "
                         "(without --part, --capacity, --profile, --trunk-only)"
                     )
-                for chunk in self._content(file, answer, len(out) - done):
-                    out[done : done + len(chunk)] = chunk
-                    done += len(chunk)
+                for chunk in _after(offset_bytes + done - sent.start, self._content(file, answer, len(sent))):
+                    wanted = chunk[: len(out) - done]
+                    out[done : done + len(wanted)] = wanted
+                    done += len(wanted)
+                    if len(wanted) < len(chunk):
+                        return
 
         self._persist(file, lambda _: len(out) - done, read)
 
@@ -342,13 +351,10 @@ class RangeReader:
             nonlocal last_begin
             begin = last_begin = out.tell()
             stop = min(end(source), begin + RANGE_BYTES_MAX)
-            with self._open(file, source, begin, stop) as answer:
-                known_bytes = begin if _is_whole(answer) else 0
-                for chunk in self._content(file, answer, source.size_bytes if _is_whole(answer) else stop - begin):
-                    if new := chunk[known_bytes:]:
-                        out.write(new)
-                        advance(len(new))
-                    known_bytes = max(0, known_bytes - len(chunk))
+            with self._open(file, source, begin, stop) as (answer, sent):
+                for chunk in _after(begin - sent.start, self._content(file, answer, len(sent))):
+                    out.write(chunk)
+                    advance(len(chunk))
 
         self._persist(file, lambda source: end(source) - out.tell(), read)
         return last_begin
@@ -383,8 +389,8 @@ class RangeReader:
                         self._sources.pop(file, None)
 
     @contextmanager
-    def _open(self, file: str, source: _Source, begin: int, end: int) -> Iterator[httpx2.Response]:
-        """Request the bytes from ``begin`` to ``end``. The server may send the whole file instead."""
+    def _open(self, file: str, source: _Source, begin: int, end: int) -> Iterator[tuple[httpx2.Response, range]]:
+        """Request the bytes from ``begin`` to ``end``. Yields the response and its offsets, which include ``begin``."""
         hosts = {str(httpx2.URL(url).join("/")) for url in (source.url, source.location)}
         is_on_hub = len(hosts) == 1 and file not in self._locations
         headers = build_hf_headers() if is_on_hub else {}  # never send the token to another host
@@ -392,14 +398,15 @@ class RangeReader:
         with get_session().stream("GET", source.location, headers=headers, timeout=_TIMEOUT_S) as answer:
             answer.raise_for_status()
             reported = answer.headers.get("Content-Range", "")
-            if not _is_whole(answer) and reported != f"bytes {begin}-{end - 1}/{source.size_bytes}":
+            sent = range(source.size_bytes) if _is_whole(answer) else _range_of(reported, source.size_bytes)
+            if not _is_whole(answer) and (begin not in sent or begin - sent.start > _EARLY_BYTES_MAX):
                 raise _WrongResponseError(self.name, file, f"the range {reported[:80]!r}")
-            wanted_bytes = str(source.size_bytes if _is_whole(answer) else end - begin)
+            wanted_bytes = str(len(sent))
             if (stated_bytes := answer.headers.get("Content-Length", wanted_bytes)) != wanted_bytes:
                 raise _WrongResponseError(self.name, file, f"{stated_bytes[:20]} bytes instead of {wanted_bytes}")
             if (encoding := answer.headers.get("Content-Encoding", "identity")) != "identity":
                 raise _WrongResponseError(self.name, file, f"data in the encoding {encoding[:20]!r}")
-            yield answer
+            yield answer, sent
 
     def _content(self, file: str, answer: httpx2.Response, size_bytes: int) -> Iterator[bytes]:
         """Yield the chunks of a response that should have ``size_bytes``. It may break off, but not within a page."""
@@ -435,6 +442,22 @@ class RangeReader:
             with self._lock:
                 self._sources[file] = known
         return known
+
+
+def _range_of(content_range: str, size_bytes: int) -> range:
+    """Return the offsets that a ``Content-Range`` names. There are none if it is not about a file of this size."""
+    found = _CONTENT_RANGE.fullmatch(content_range)
+    if found is None or found[3] not in ("*", str(size_bytes)) or int(found[2]) >= size_bytes:
+        return range(0)
+    return range(int(found[1]), int(found[2]) + 1)
+
+
+def _after(skipped_bytes: int, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield a response's chunks without its first bytes."""
+    for chunk in chunks:
+        if rest := chunk[skipped_bytes:]:
+            yield rest
+        skipped_bytes = max(0, skipped_bytes - len(chunk))
 
 
 def _is_whole(answer: httpx2.Response) -> bool:

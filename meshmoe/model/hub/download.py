@@ -23,9 +23,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, Literal
 
-from huggingface_hub import HfApi
+from huggingface_hub import HfApi, ModelInfo
 
 from meshmoe.core.errors import CheckpointError, ConfigError
 from meshmoe.core.system import system
@@ -38,7 +38,7 @@ from meshmoe.model.embedding.directory import MODULES_FILE, check_settings, file
 from meshmoe.model.embedding.files import kind_of, open_embedding_model
 from meshmoe.model.gguf.files import read_header
 from meshmoe.model.hub import local, ownership, remote
-from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_client
+from meshmoe.model.hub.client import PROXY_ADVICE, RangeReader, translate_errors, use_patient_client
 from meshmoe.model.hub.names import (
     INDEX_FILE,
     NO_MODEL,
@@ -78,6 +78,12 @@ _SPARE_BYTES = 256 << 20
 _HEADER_STEP_BYTES = 2 << 20
 """How much of a header is requested at a time, when no weights are needed."""
 
+_SEAM_BYTES = 1 << 20
+"""The end of a broken response that may be a proxy's error page instead of the file."""
+
+_COMPARED_BYTES = 64
+"""Enough to tell two files apart."""
+
 _WITHOUT_MTP = ("deepseek4", "glm5-next", "mimo2", "nemotron_h_moe", "step35")
 """GGUF architectures that are published with an MTP layer that `meshmoe.model.mtp` cannot build."""
 
@@ -104,7 +110,7 @@ def look_up(name: str, revision: str | None, directory: Path, stock: Stock | Non
         if wanted.is_in_library:
             found = look_up_in_registry(replace(wanted, revision=revision or wanted.revision))
             return replace(found, requested=str(wanted), stock=stock or Stock())
-        info = HfApi().model_info(wanted.repository, revision=revision or wanted.revision or None, files_metadata=True)
+        info = _model_info(wanted.repository, revision or wanted.revision or None)
         files = {
             file.rfilename: HubFile(
                 file.rfilename, file.size or 0, str(file.lfs.sha256 if file.lfs is not None else file.blob_id or "")
@@ -120,6 +126,15 @@ def look_up(name: str, revision: str | None, directory: Path, stock: Stock | Non
         else:
             found = _safetensors_model(reader, files, directory, stock)
         return replace(found, requested=str(wanted), stock=stock)
+
+
+def _model_info(repository: str, revision: str | None) -> ModelInfo:
+    try:
+        return HfApi().model_info(repository, revision=revision, files_metadata=True)
+    except (KeyError, TypeError, UnicodeError):  # huggingface_hub does not validate the response
+        raise CheckpointError(
+            f"{repository} cannot be fetched now: the hub's answer does not describe a model: {PROXY_ADVICE}"
+        ) from None
 
 
 def _is_safetensors(files: Collection[str]) -> bool:
@@ -480,32 +495,68 @@ def fetch_one(
 
     ``advance`` receives the newly downloaded bytes, not those that were already on disk.
 
-    If the digest is wrong, the last response is requested again. Only if that has the same bytes must the damage be in
-    the rest, which is then deleted too.
+    Bytes from before the last response are given up only when they are suspect in two calls: see `_repair`.
     """
     part = _part(file, directory, reader.commit)
+    suspicion = _part(replace(file, digest=f"suspect {file.digest}"), directory, reader.commit)
     with _Growing(part) as out:
         last_begin = reader.append_to(out, file.name, advance)
-        digest = out.digest_like(file.digest)
-        if file.digest not in ("", digest) and last_begin:
-            first_digest = digest
-            advance(last_begin - out.tell())
+        if last_begin and not out.is_right(file) and _repair(last_begin, reader, file, out, advance) == "suspect":
+            if suspicion.exists():
+                logger.warning("%s is damaged, so its download starts over", file.name)
+                last_begin = 0
+                _fetch_from(0, reader, file, out, advance)
+            suspicion.touch()
+        if last_begin and not out.is_right(file):
             out.truncate(last_begin)
-            reader.append_to(out, file.name, advance)
-            digest = out.digest_like(file.digest)
-            if digest not in (file.digest, first_digest):
-                out.truncate(last_begin)
-                raise CheckpointError(
-                    f"{reader.name}: the end of {file.name} arrived damaged twice: check your proxy, and run the "
-                    "command again to resume"
-                )
-        if file.digest not in ("", digest):
+            raise CheckpointError(
+                f"{reader.name}: {file.name} arrived damaged: check your proxy and run the command again to resume, "
+                "or delete the download with `meshmoe model rm NAME`"
+            )
+        suspicion.unlink(missing_ok=True)
+        if not out.is_right(file):
             part.unlink()
             raise CheckpointError(
                 f"{reader.name}: {file.name} arrived damaged and was deleted: the same command fetches it again"
             )
+        digest = out.digest_like(file.digest)
         system.sync(out.fileno())  # or a power cut could leave a model of the right size with wrong weights
     ownership.put(part, directory / file.local, digest)
+
+
+def _repair(
+    last_begin: int, reader: RangeReader, file: HubFile, out: _Growing, advance: Callable[[int], None]
+) -> Literal["repaired", "bad server", "suspect"]:
+    """Request the last response of a damaged file again, and then the bytes just before it.
+
+    The server is bad if it contradicts itself, or sends another file. Otherwise, the earlier bytes are suspect.
+    """
+    first_digest = out.sha256.digest()
+    _fetch_from(last_begin, reader, file, out, advance)
+    if out.sha256.digest() != first_digest:
+        return "repaired" if out.is_right(file) else "bad server"
+    begin = max(0, last_begin - _SEAM_BYTES)
+    ours = out.between(begin, last_begin)
+    theirs = bytearray(ours)
+    reader.copies.pop(file.name, None)
+    with suppress(CheckpointError):  # for example, the server sends only whole files
+        reader.read_into(file.name, begin, memoryview(theirs))
+    if theirs == ours:
+        return "suspect"
+    advance(-len(ours))  # Whoever hashes the growing file notices the change by this.
+    out.overwrite(begin, theirs)
+    advance(len(ours))
+    if out.is_right(file):
+        return "repaired"
+    out.overwrite(begin, ours)
+    start = ours[:_COMPARED_BYTES]
+    return "suspect" if theirs.startswith(start) or not any(start) else "bad server"  # A power cut leaves zeros.
+
+
+def _fetch_from(begin: int, reader: RangeReader, file: HubFile, out: _Growing, advance: Callable[[int], None]) -> None:
+    advance(begin - out.tell())
+    out.truncate(begin)
+    reader.append_to(out, file.name, advance)
 
 
 class _Growing(io.FileIO):
@@ -524,6 +575,10 @@ class _Growing(io.FileIO):
         """Return the digest so far: git's SHA-1 if ``other`` is one, and otherwise the SHA-256."""
         return ownership.file_digest(self._path, other) if len(other) == 40 else self.sha256.hexdigest()
 
+    def is_right(self, file: HubFile) -> bool:
+        """Return whether it has a file's digest, if that is known."""
+        return file.digest in ("", self.digest_like(file.digest))
+
     def write(self, data: Any) -> int:
         """Append all of the data. A nearly full disk accepts only a part, and may have space again a moment later."""
         rest = memoryview(data)
@@ -532,6 +587,19 @@ class _Growing(io.FileIO):
             self.sha256.update(rest[:written])
             rest = rest[written:]
         return len(data)
+
+    def between(self, begin: int, end: int) -> bytes:
+        """Read the bytes between two offsets."""
+        with self._path.open("rb") as file:
+            file.seek(begin)
+            return file.read(end - begin)
+
+    def overwrite(self, begin: int, data: bytes | bytearray) -> None:
+        """Replace bytes that the file already has."""
+        with self._path.open("r+b") as file:
+            file.seek(begin)
+            file.write(data)
+        self._hash_all()
 
     def truncate(self, size: int | None = None) -> int:
         """Cut the file, and continue from its new end."""

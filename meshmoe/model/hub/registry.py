@@ -116,11 +116,18 @@ def _get(url: str, shown: str) -> bytes:
 
 def _decode(content: bytes, shown: str) -> _Manifest:
     try:
-        return msgspec.json.decode(content, type=_Manifest)
+        manifest = msgspec.json.decode(content, type=_Manifest)
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-        raise CheckpointError(
-            f"{_registry_url()} sent no valid manifest for {shown} ({error}): check your proxy, or try again later"
-        ) from None
+        raise _no_manifest(shown, error) from None
+    if manifest == _Manifest():  # a proxy's own JSON
+        raise _no_manifest(shown, "it lists nothing")
+    return manifest
+
+
+def _no_manifest(shown: str, why: object) -> CheckpointError:
+    return CheckpointError(
+        f"{_registry_url()} sent no valid manifest for {shown} ({why}): check your proxy, or try again later"
+    )
 
 
 def _require_gguf(manifest: _Manifest, shown: str) -> None:

@@ -123,7 +123,7 @@ def test_bytes_that_were_hashed_and_then_replaced_leave_no_digest(hub: Hub, monk
     model = download.look_up(REPO, None, directory)
     content = published.read_bytes()
     download._part(model.files[0], directory, model.commit).write_bytes(content[:200_000].ljust(len(content) - 1))
-    hub.knows_ranges = False
+    monkeypatch.setattr(download, "_SEAM_BYTES", len(content))
     hub.silent_s = [0.0, 0.0, 2.0]  # the wrong bytes are hashed meanwhile
     run(REPO)
     require_right_model(hub)

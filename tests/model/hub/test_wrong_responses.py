@@ -4,6 +4,7 @@ import gzip
 import hashlib
 import random
 import threading
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
@@ -11,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.hub import client
+from meshmoe.model.hub import client, download
 from meshmoe.model.hub.download import _part, fetch_one
 from meshmoe.model.hub.remote import HubFile, HubModel
 
@@ -20,8 +21,14 @@ FILE = HubFile("a.gguf", len(CONTENT), hashlib.sha256(CONTENT).hexdigest())
 PAGE = b"<html>Your sign-in has expired.</html>"
 COMMIT = "c" * 40
 
-WRONG = ("page", "page without a length", "page as a range", "range without a length", "too long", "empty", "gzip")
+WRONG = (
+    *("page", "page without a length", "page as a range", "range without a length", "too long", "empty", "gzip"),
+    *("redirect", "later range", "other size"),
+)
 """The responses that can be told from the file without its digest."""
+
+USABLE = ("whole", "whole blocks", "short range", "unknown size", "broken")
+"""Responses that differ from the requested one, but have right bytes."""
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -35,14 +42,28 @@ class Handler(BaseHTTPRequestHandler):
         self.answer(200, b"", {"Content-Length": len(PAGE if is_page else CONTENT)})
 
     def do_GET(self):
+        if self.path == "/sign-in":
+            self.answer(200, PAGE, {})
+            return
         first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
-        self.server.firsts.append(first)
+        self.server.ranges.append((first, last))
         part = CONTENT[first : last + 1]
         span = {"Content-Range": f"bytes {first}-{last}/{len(CONTENT)}"}
+        block = first // 1024 * 1024
+        half = part[: len(part) // 2 + 1]
         responses = {
+            "whole blocks": (206, CONTENT[block:], {"Content-Range": f"bytes {block}-4999/5000"}),
+            "short range": (206, half, {"Content-Range": f"bytes {first}-{first + len(half) - 1}/5000"}),
+            "unknown size": (206, part, {"Content-Range": f"bytes {first}-{last}/*"}),
+            "broken": (206, half, span | {"Content-Length": len(part)}),
+            "broken by a page": (206, half + PAGE, span | {"Content-Length": len(part)}),
+            "later range": (206, part[1:], {"Content-Range": f"bytes {first + 1}-{last}/5000"}),
+            "other size": (206, part[::-1], {"Content-Range": f"bytes {first}-{last}/5001"}),
+            "other file": (206, CONTENT[::-1][first : last + 1], span | {"ETag": '"other"'}),
+            "redirect": (302, b"", {"Location": "/sign-in"}),
             "right": (206, part, span | {"Content-Length": len(part)}),
             "whole": (200, CONTENT, {}),
-            "noise": (206, random.Random(len(self.server.firsts)).randbytes(len(part)), span),
+            "noise": (206, random.Random(len(self.server.ranges)).randbytes(len(part)), span),
             "page": (200, PAGE, {"Content-Length": len(PAGE)}),
             "page without a length": (200, PAGE, {}),
             "page as a range": (206, PAGE, span | {"Content-Length": len(PAGE)}),
@@ -76,28 +97,72 @@ def server():
 
 
 @settings(max_examples=25, derandomize=True, deadline=None)
-@given(st.sampled_from([0, 1, 4500]), st.lists(st.sampled_from([*WRONG, "whole", "noise"]), max_size=6))
+@given(st.sampled_from([0, 1, 4500]), st.lists(st.sampled_from([*WRONG, *USABLE, "noise"]), max_size=6))
 @example(4500, ["page"])
 @example(4500, ["page"] * 6)
 @example(4500, list(WRONG))
 @example(4500, ["noise", "noise"])
+@example(4500, ["short range", "unknown size"])
+@example(4500, ["broken", "whole blocks"])
+@example(4500, ["other file"] * 9)
 def test_a_download_resumes_after_any_responses(server, tmp_path_factory, begun_bytes, script):
     directory = tmp_path_factory.mktemp("download")
-    _part(FILE, directory, COMMIT).write_bytes(CONTENT[:begun_bytes])
-    server.script = list(script)
-    server.firsts = []
+    resume = begin(server, directory, CONTENT[:begun_bytes], *script)
     while not (directory / FILE.name).exists():
         wrong_count = len(server.script)
         try:
-            fetch_one(HubModel("a/b", COMMIT, (FILE,), 0).reader(), FILE, directory)
+            resume()
         except CheckpointError:
             assert len(server.script) < wrong_count
     assert (directory / FILE.name).read_bytes() == CONTENT
-    assert set(server.firsts) == {begun_bytes}
+    assert all(first >= begun_bytes or last < len(CONTENT) - 1 for first, last in server.ranges), "it never starts over"
+
+
+def begin(server, directory, content, *script):
+    """Leave a partial download, and return a function that resumes it."""
+    _part(FILE, directory, COMMIT).write_bytes(content)
+    server.script = list(script)
+    server.ranges = []
+    return partial(fetch_one, HubModel("a/b", COMMIT, (FILE,), 0).reader(), FILE, directory)
+
+
+def test_an_error_page_at_the_end_of_a_broken_response_is_replaced(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(download, "_SEAM_BYTES", 100)
+    steps = []
+    begin(server, tmp_path, CONTENT[:4000], "broken by a page")(steps.append)
+    assert [path.read_bytes() for path in tmp_path.glob("*a.gguf*")] == [CONTENT]
+    assert min(server.ranges)[0] == 4000 == len(CONTENT) - sum(steps)
+
+
+def test_earlier_bytes_are_given_up_only_when_a_second_command_fails_alike(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(download, "_SEAM_BYTES", 100)
+    resume = begin(server, tmp_path, bytes(4500))  # as after a power cut
+    with pytest.raises(CheckpointError, match="arrived damaged"):
+        resume()
+    assert _part(FILE, tmp_path, COMMIT).read_bytes() == bytes(4500)
+    resume()
+    assert [path.read_bytes() for path in tmp_path.glob("*a.gguf*")] == [CONTENT]
+
+
+@pytest.mark.parametrize("response", ["whole blocks", "short range"])
+def test_a_part_is_cut_from_another_range(server, response):
+    server.script = [response]
+    server.ranges = []
+    out = bytearray(100)
+    HubModel("a/b", COMMIT, (FILE,), 0).reader().read_into(FILE.name, 1500, memoryview(out))
+    assert out == CONTENT[1500:1600]
+
+
+@pytest.mark.parametrize("name", ["a/b", "llama3.2:1b"])
+@pytest.mark.parametrize("body", [PAGE, b'{"error": "sign in"}', b"[]", b"\xe9"])
+def test_a_page_instead_of_the_list_of_files_is_blamed_on_the_proxy(server, tmp_path, monkeypatch, name, body):
+    monkeypatch.setattr(Handler, "do_GET", lambda handler: handler.answer(200, body, {}))
+    monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", f"http://127.0.0.1:{server.server_port}")
+    monkeypatch.setenv("MESHMOE_OLLAMA_REGISTRY", f"http://127.0.0.1:{server.server_port}")
+    with pytest.raises(CheckpointError, match="proxy"):
+        download.look_up(name if "/" in name else f"ollama.com/{name}", None, tmp_path)
 
 
 def test_a_proxy_that_keeps_sending_its_page_is_named(server, tmp_path):
-    server.script = ["page without a length"] * 5
-    server.firsts = []
     with pytest.raises(CheckpointError, match=r"38 bytes instead of 5000: check whether .* needs a sign-in"):
-        fetch_one(HubModel("a/b", COMMIT, (FILE,), 0).reader(), FILE, tmp_path)
+        begin(server, tmp_path, b"", *["page without a length"] * 5)()
