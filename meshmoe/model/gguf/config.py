@@ -18,6 +18,9 @@ from meshmoe.model.gguf.unsupported import check_supported
 
 _TOKENS = {"bos_token_id": "bos", "eos_token_id": "eos", "pad_token_id": "padding"}
 
+_INSTEAD = {"gemma3n": "gemma4:e4b", **dict.fromkeys(("deepseekocr", "deepseek2-ocr", "glmocr"), "qwen3.5:4b")}
+"""Popular architectures whose safetensors do not work either, and a model for the same purpose."""
+
 
 def config_of(data: Metadata, origin: str) -> dict[str, Any]:
     """Return the config.json for a model's metadata. `origin` names the file in error messages.
@@ -35,6 +38,11 @@ def config_of(data: Metadata, origin: str) -> dict[str, Any]:
     is_dense = not data.get("expert_count")
     families, names = (dense.FAMILIES, dense.NAMES) if is_dense else (FAMILIES, NAMES)
     family = families.get(data.architecture)
+    if data.architecture in _INSTEAD:
+        raise CheckpointError(
+            f"{origin}: the architecture {data.architecture!r} is not supported, in any file format; for a similar "
+            f"model that also reads images, run `meshmoe pull {_INSTEAD[data.architecture]}`"
+        )
     if family is None:
         kind = "without experts " if is_dense else ""
         raise CheckpointError(

@@ -121,3 +121,11 @@ def test_value_heads_in_another_order_are_refused(tmp_path: Path) -> None:
     blob = rewrite_gguf(tmp_path / "sha256-0a", metadata | {"qwen35moe.ssm.v_head_reordered": False}, tensors | BUNDLED)
     with pytest.raises(CheckpointError, match="value heads are not in llama"):
         Checkpoint.open(blob)
+
+
+@pytest.mark.parametrize(("architecture", "other"), [("gemma3n", "gemma4:e4b"), ("glmocr", "qwen3.5:4b")])
+def test_a_family_that_no_file_can_serve_names_another_model(tmp_path: Path, architecture: str, other: str) -> None:
+    metadata, tensors = read_gguf(FIXTURES / "gemma3-Q8_0.gguf")
+    metadata = respelled(metadata, {"gemma3.": f"{architecture}."}) | {"general.architecture": architecture}
+    with pytest.raises(CheckpointError, match=f"in any file format; .* `meshmoe pull {other}`"):
+        Checkpoint.open(rewrite_gguf(tmp_path / "sha256-0a", metadata, tensors | BUNDLED))
