@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,7 +19,7 @@ from meshmoe.cli.options import FILE, MODEL, option, socket_option
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.terminal import is_listening
 from meshmoe.core.errors import CheckpointError, ConfigError
-from meshmoe.core.files import at_home, decode_text
+from meshmoe.core.files import at_home, decode_text, encoding_of
 from meshmoe.core.system import system
 from meshmoe.lab.check.answers import RECALL_TOKENS_MIN
 from meshmoe.lab.check.report import Report
@@ -138,7 +139,9 @@ def _read_text(path: Path) -> str:
             data = file.read(_TEXT_BYTES_MAX + 1)
         if len(data) > _TEXT_BYTES_MAX:
             raise ConfigError(f"--text {path} has more than {_TEXT_BYTES_MAX >> 20} MiB: give a shorter text")
-        return decode_text(data)
+        text = decode_text(data)
+        # llama-perplexity keeps a byte order mark, and another system's line endings.
+        return data.decode().replace(os.linesep, "\n") if encoding_of(data[:4]).startswith("utf-8") else text
     except OSError as error:
         raise ConfigError(f"--text {path}: cannot read it: {error.strerror}") from None
     except ValueError as error:

@@ -97,6 +97,8 @@ class Checker:
                 await self._test(self._subject)
         if self._sample is not None:  # Temporary nodes have ended, and have left their memory to the CPU's.
             await self._step("bits", partial(self._compare, self._sample))
+        if left_out := [name for name in STEPS if name not in self._plan.steps]:
+            self._report.add(Finding("steps", "note", f"not judged, because of --only: {', '.join(left_out)}"))
 
     async def _test(self, subject: Subject) -> None:
         if self._plan.text is not None:

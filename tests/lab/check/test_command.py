@@ -1,6 +1,7 @@
 """``meshmoe check`` with real nodes."""
 
 import json
+import os
 import shutil
 import socket
 import sys
@@ -10,6 +11,7 @@ import trio
 from click.testing import CliRunner
 
 from meshmoe.cli.main import cli
+from meshmoe.lab.check.command import _read_text
 from meshmoe.lab.local_mesh import open_local_mesh
 from tests.lab.check.faults import FAULTS, with_fault
 from tests.mesh.published_models import fetched
@@ -53,6 +55,12 @@ def test_bad_input_gets_one_line_before_any_node_starts(check, tmp_path, monkeyp
     assert message in result.stderr and result.stderr.count("\n") == 1
 
 
+@pytest.mark.parametrize(("encoding", "expected"), [("utf-8-sig", "\ufeffa\r\nb"), ("utf-16", "a\nb")])
+def test_a_text_is_read_as_llama_perplexity_reads_it_where_that_can(tmp_path, encoding, expected):
+    (tmp_path / "text").write_bytes("a\r\nb".encode(encoding))
+    assert _read_text(tmp_path / "text") == expected.replace(os.linesep, "\n")
+
+
 @pytest.mark.mesh
 @pytest.mark.slow
 def test_random_weights_fail_although_two_nodes_agree_and_the_report_names_nobody(check, tiny):
@@ -60,7 +68,7 @@ def test_random_weights_fail_although_two_nodes_agree_and_the_report_names_nobod
     result = check(model, "--nodes", "2", "--only", "facts", "--only", "bits", "--only", "speed", "--json")
     found = states(result)
     assert (found["facts"], found["bits"], found["speed"], found["verdict"]) == ("fail", "ok", "ok", "fail")
-    assert "a mesh of 2 nodes" in result.stdout
+    assert "a mesh of 2 nodes" in result.stdout and "because of --only: perplexity, chat" in result.stdout
     for private in (str(model.parent), socket.gethostname(), "127.0.0.1"):
         assert f" {private}" not in result.stdout
 
