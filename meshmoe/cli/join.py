@@ -28,7 +28,13 @@ from meshmoe.api.http.listeners import (
 )
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
-from meshmoe.cli.starting.own_mesh import leaving_warnings, note_chosen_state, require_no_insecure_mesh, state_to_resume
+from meshmoe.cli.starting.own_mesh import (
+    leaving_warnings,
+    note_chosen_state,
+    require_no_insecure_mesh,
+    state_to_resume,
+    take_over_from_last_node,
+)
 from meshmoe.cli.starting.records import required_http
 from meshmoe.core.blas import import_numpy_single_threaded
 from meshmoe.core.config import parse_capacity, parse_profile
@@ -233,6 +239,8 @@ def join(  # noqa: D103 - the help text stands above
     if invocation is not None and (keys := keys_from_settings(invocation)):
         log.console().print(f"from {settings_path()}: {', '.join(keys)}", markup=False, soft_wrap=True)
     with own_state(state, socket_path), checked_thread_starts(), starting_note(socket_path) as note:
+        if peers:
+            take_over_from_last_node(state, socket_path)
         if invocation is not None and isinstance(invocation.command, JoinCommand):
             warnings += dropped_flags(invocation, state, node)
         if chosen_state is not None:

@@ -54,6 +54,12 @@ def stay_on_own_port(state_dir: Path) -> None:
         _write(state_dir / _API_FILE, "")
 
 
+def take_over_address(state_dir: Path, earlier_dir: Path) -> None:
+    """Give a new node the page's address of the node that it replaces, unless it has one."""
+    if _read(state_dir / _PORT_FILE) is None and (port := _own_port(earlier_dir)) is not None:
+        _write(state_dir / _PORT_FILE, str(port))
+
+
 def former_api_port(state_dir: Path) -> int | None:
     """Return the loopback port that the page has shared with the API, if there is one."""
     found = re.fullmatch(rf"http://{re.escape(LOOPBACK)}:(\d{{1,5}})", _read(state_dir / _API_FILE) or "")

@@ -99,12 +99,14 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
         MeshmoeError: The user has declined the download, that has failed, or the node does not start.
     """
     console = Console(stderr=True, highlight=False, soft_wrap=True)
-    settings, configured = _settings_of(socket_path)
+    with _naming_the_setting():
+        settings, configured = _settings_of(socket_path)
     is_member = bool(settings.peers) or is_returning(settings) or knows_members(settings)
     if not node_runs(socket_path):
         _require_free(settings)
         if isinstance(configured, str) and not is_member:
-            _obtain(configured, settings, console)
+            with _naming_the_setting(ConfigError):  # The user may decline the download.
+                _obtain(configured, settings, console)
         if name is not None and can_ask() and not is_member and not _is_available(name, settings):
             _obtain(name, settings, console)
         offer_autostart(settings, login_variables())
@@ -113,6 +115,19 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
         if node_runs(socket_path) and _wait_until_served(settings, None, console, is_enough) is not None:
             return
         _start(settings, console, is_enough)
+
+
+@contextmanager
+def _naming_the_setting(*errors: type[MeshmoeError]) -> Iterator[None]:
+    """Add to a `CheckpointError`, and to ``errors``, that a setting asks for the model. The user may have forgotten."""
+    try:
+        yield
+    except (CheckpointError, *errors) as error:
+        if not stored_value("model"):
+            raise
+        failure = MeshmoeError(f"{error}. To start without the model of the settings: `meshmoe settings unset model`")
+        failure.exit_code = error.exit_code
+        raise failure from None
 
 
 def _can_ask_for(socket_path: Path, name: str | None, is_member: bool, status: NodeStatus) -> bool:

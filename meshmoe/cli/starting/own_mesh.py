@@ -12,7 +12,8 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.cli.starting.records import last_start_s, recorded_flags
+from meshmoe.api.http.page_address import take_over_address
+from meshmoe.cli.starting.records import ANSWER_FILE, last_start_s, recorded_flags
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import default_socket_path, user_dir, write_whole
 from meshmoe.core.ids import in_words
@@ -46,12 +47,26 @@ def state_to_resume(usual: Path, socket_path: Path) -> Path | None:
 
 
 def _last_mesh_instead_of(other: Path, socket_path: Path) -> Path | None:
-    started = [state for state in (*state_dirs(), *_chosen_state()) if _socket_of(state) == socket_path.absolute()]
-    joined = [state for state in started if was_member(state) or "insecure" in recorded_flags(state)]
-    latest = max(joined, key=last_start_s, default=None)
+    latest = _last_state(socket_path)
     if latest is None or latest.absolute() == other.absolute():
         return None
     return latest if other_members(latest) and not other_members(other) else None
+
+
+def _last_state(socket_path: Path) -> Path | None:
+    started = [state for state in (*state_dirs(), *_chosen_state()) if _socket_of(state) == socket_path.absolute()]
+    joined = [state for state in started if was_member(state) or "insecure" in recorded_flags(state)]
+    return max(joined, key=last_start_s, default=None)
+
+
+def take_over_from_last_node(state: Path, socket_path: Path) -> None:
+    """Keep the page's address and the first start's answer for a node that must join under a new name."""
+    if was_member(state) or (last := _last_state(socket_path)) is None or is_running(last):
+        return
+    take_over_address(state, last)
+    with suppress(OSError, MeshmoeError):
+        if not (state / ANSWER_FILE).exists():
+            write_whole(state / ANSWER_FILE, (last / ANSWER_FILE).read_bytes())
 
 
 def leaving_warnings(state: Path, socket_path: Path) -> list[str]:

@@ -77,6 +77,17 @@ def test_a_setting_that_leaves_the_mesh_is_warned_of(socket, invoke, tmp_path, m
     assert "a new mesh without desk: to stay in the old one, keep name pi2" in warning
 
 
+def test_a_renamed_node_keeps_its_page_and_its_answer_but_a_second_node_does_not(socket, tmp_path):
+    kept = {"page-port": "20001", "first-run": ""}
+    usual = started(state_dir("pi"), 1)
+    for name, text in kept.items():
+        (usual / name).write_text(text)
+    for node, at, expected in (("second", tmp_path / "2.sock", {}), ("pi2", socket, kept)):
+        state_dir(node).mkdir()
+        own_mesh.take_over_from_last_node(state_dir(node), at)
+        assert {file.name: file.read_text() for file in state_dir(node).iterdir()} == expected
+
+
 def insecure_member(state):
     started(state, 1, insecure=["true"])
     records = [MemberRecord("desk", 1, Standing.MEMBER, 1), MemberRecord("old", 1, Standing.FORGOTTEN, 1)]

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshmoe.cli.starting import background
+from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import forget_settings
 from meshmoe.node.local.usage import Usage, write_usage
 from meshmoe.node.paths import state_dir
@@ -49,6 +50,11 @@ def test_a_name_that_only_the_node_knows_is_not_downloaded(start, tmp_path, monk
     write_usage(state_dir("a"), Usage(paths=(str(tmp_path / "tutor"), str(tmp_path / "deleted"))))
     assert start("tutor") == start("gpt-4", 'served-model-name = ["gpt-4"]') == []
     assert start("deleted")[0] == "ask deleted"
+
+
+def test_a_deleted_model_in_the_settings_is_reported_as_that(start, tmp_path):
+    with pytest.raises(MeshmoeError, match=r"gone is not a directory.*`meshmoe settings unset model`"):
+        start(None, f"model = '{tmp_path / 'gone'}'")
 
 
 @pytest.mark.parametrize("phase", ["joining", "serving"])
