@@ -14,7 +14,7 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
-from meshmoe.cli.chat.models import describe
+from meshmoe.cli.chat.models import describe as describe_listed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_admin import Folder as Folder
 from meshmoe.cli.model_admin import remove, show_list, use
@@ -127,7 +127,7 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
         status = _status(socket_path)
     if directory is None and socket_path is not None and status is not None and status.phase == "idle":
         with suppress(RequestError):  # no model has been run yet
-            directory = describe(NodeClient(socket_path), None)["id"]
+            directory = describe_listed(NodeClient(socket_path), None)["id"]
     is_served = status is not None and status.model is not None and is_among(directory or "", [status.model.name])
     if directory is not None and not is_served and needs_download(directory):
         found, needs = _describe_on_hub(str(name_to_pull(directory)), status)
