@@ -118,6 +118,7 @@ def announce(
         response_tokens=response_tokens,
         routed=_routed_work(network, worker),
         gpu_served_percent=None if gpu is None else worker.rates.gpu_misses.served_percent,
+        images=None if worker.images is None else worker.images.offer(),
     )
     network.gossip.publish(load, *_link_news(network))
 

@@ -47,6 +47,7 @@ from meshmoe.node.models.source import ModelSource
 from meshmoe.node.offers import engine_ram_bytes, next_offer
 from meshmoe.node.rates import MeasuredRates
 from meshmoe.node.readiness import Readiness
+from meshmoe.node.serving.image_sharing import ImageSharing
 from meshmoe.node.serving.kv_sharing import KvSharing
 from meshmoe.node.serving.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving.requests import Coverage, Serving
@@ -95,6 +96,7 @@ class Worker:
         gpu_room: The memory that its working GPUs had before it used any.
         context: Decides which prompts only have to wait for the mesh.
         expert_scores: Remembers for the next start which experts its GPUs need.
+        images: Sends images to faster peers, and encodes theirs; None if it shares no layers with them either.
         rates: How fast this machine computes.
         readiness: Decides whether the mesh has the weights for a request.
     """
@@ -126,6 +128,7 @@ class Worker:
     gpu_room: GpuRoom | None = None
     context: ContextDriver | None = None
     expert_scores: ExpertScoresFile | None = None
+    images: ImageSharing | None = None
     rates: MeasuredRates = field(init=False)
     readiness: Readiness = field(init=False)
 
@@ -140,7 +143,7 @@ class Worker:
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
             upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.serving.vision
-            for part in (*parts, *upkeep, self.expert_scores):
+            for part in (*parts, *upkeep, self.expert_scores, self.images):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self.serving.keep_history)
@@ -346,6 +349,8 @@ async def open_worker(
             context=context,
             expert_scores=expert_scores,
         )
+        if shares_layers:
+            worker.images = ImageSharing(network, vision, worker.rates, source.source.layout, sends=passes_on)
         network.pacer.should_yield = worker.should_delay
         network.pacer.is_needed = lambda unit: unit.kind == "expert" and unit.expert_id in custody.needs
         yield worker

@@ -33,6 +33,7 @@ from meshmoe.gossip.messages import GOSSIP_MESSAGES
 from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
 from meshmoe.placement.messages import PLAN_MESSAGES
 from meshmoe.transport.group_messages import GROUP_MESSAGES
+from meshmoe.transport.image_messages import IMAGE_MESSAGES
 from meshmoe.transport.kv_messages import KV_MESSAGES
 from meshmoe.transport.messages import CALL_ROWS_MAX, PROTOCOL_VERSION, RUNTIME_MESSAGES
 from meshmoe.transport.tunnel_messages import TUNNEL_MESSAGES
@@ -257,6 +258,7 @@ CODEC = Codec(
     (
         *RUNTIME_MESSAGES,
         *KV_MESSAGES,
+        *IMAGE_MESSAGES,
         *GROUP_MESSAGES,
         *TUNNEL_MESSAGES,
         *ADMISSION_MESSAGES,

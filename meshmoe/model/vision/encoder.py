@@ -21,6 +21,7 @@ import torch
 from PIL.Image import Image, Resampling
 from torch import Tensor, nn
 from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
+from xxhash import xxh3_128_digest
 
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.core.system import system
@@ -93,6 +94,9 @@ class PreparedImage:
         inputs: The image processor's output, about 50 MB for a screenshot. It may be emptied at any time to save
             memory, because `VisionEncoder.read` can compute it again from ``file``.
         file: The image file, until ``rows`` are computed.
+        identity: SHA-256 of ``digest`` and the preprocessed pixels. Nodes that find the same one compute the same rows.
+        work: The multiply-adds of the encoder's layers.
+        row_floats: The width of ``rows``. These three are empty or 0 if transformers encodes the image.
     """
 
     def __init__(
@@ -105,7 +109,16 @@ class PreparedImage:
         self.inputs = inputs
         self.grid = inputs.get("image_grid_thw")
         self.rows: Tensor | None = None
+        self.identity = b""
+        self.work = 0
+        self.row_floats = 0
         self._rows_digest = b""
+
+    def complete(self, rows: Tensor) -> None:
+        """Keep the encoder's output, and free what it was computed from."""
+        self.rows = rows
+        self.inputs = {}
+        self.file = b""
 
     @property
     def rows_digest(self) -> bytes:
@@ -132,6 +145,7 @@ class VisionEncoder:
         digest: Identifies its weights.
         weight_bytes: The memory that they take; 0 after `release`.
         backend: What has encoded the latest image, such as ``native on the CPU``.
+        is_on_gpu: Whether that was a GPU.
     """
 
     def __init__(
@@ -178,7 +192,9 @@ class VisionEncoder:
         self.weight_bytes: int = sum({one.data_ptr(): one.nbytes() for one in storages}.values())
         if self._native is not None:
             self.weight_bytes = self._native.weight_bytes
+        self._sizes = None if self._native is None else self._native.sizes
         self.backend = backend_name(self._native is not None, "")
+        self.is_on_gpu = False
         self.whole = getattr(config.get_text_config(), "use_bidirectional_attention", None) == "vision"
         self._by_patches = config.model_type in _BY_PATCHES
         self._tokens_max = tokens_max or _TOKENS_DEFAULT
@@ -239,6 +255,11 @@ class VisionEncoder:
             except Exception as error:  # processors raise all kinds of errors, for example for extreme aspect ratios
                 size = f"{image.width} x {image.height}"
                 raise RequestError(f"this model cannot take an image of {size} pixels: {brief(error)}") from error
+        if (sizes := self._sizes) is not None:
+            pixels = xxh3_128_digest(prepared.inputs["pixel_values"].contiguous().view(torch.uint8).numpy().data)
+            prepared.identity = sha256(prepared.digest + pixels).digest()
+            prepared.work = sizes.work.of([prepared.row_count * sizes.row_patches])
+            prepared.row_floats = sizes.row_floats
         return prepared
 
     def _process(self, image: Image, data: bytes) -> PreparedImage:
@@ -285,18 +306,20 @@ class VisionEncoder:
 
         ``check`` is called between the encoder's layers, and stops the work by raising an exception.
         """
-        if look.rows is None:
-            assert self.weight_bytes, "without weights, torch would return undefined rows"
-            processed = look.inputs or self.look(look.file).inputs
-            if self._native is None:
-                look.rows = self._encode_in_transformers(processed, check)
-            else:
-                with ThreadPool(self._threads) as threads:
-                    look.rows = self._native.encode(processed, threads, check)
-                self.backend = backend_name(True, self._native.stack.gpu_name)
-            look.inputs = {}
-            look.file = b""
-        return look.rows
+        file = look.file  # first, because a peer's rows may complete the image meanwhile
+        if look.rows is not None:
+            return look.rows
+        assert self.weight_bytes, "without weights, torch would return undefined rows"
+        processed = look.inputs or self.look(file).inputs
+        if self._native is None:
+            rows = self._encode_in_transformers(processed, check)
+        else:
+            with ThreadPool(self._threads) as threads:
+                rows = self._native.encode(processed, threads, check)
+            self.is_on_gpu = bool(self._native.stack.gpu_name)
+            self.backend = backend_name(True, self._native.stack.gpu_name)
+        look.complete(rows)
+        return rows
 
     def _encode_in_transformers(self, processed: Mapping[str, Tensor], check: Callable[[], None]) -> Tensor:
         inputs = {name: value.to(self._device) for name, value in processed.items()}

@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from math import isqrt, sqrt
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -30,7 +30,7 @@ from meshmoe.native.encoder.description import (
 )
 from meshmoe.native.encoder.gpu import GpuSource
 from meshmoe.native.encoder.operations import activated, normalized, ordered_sum
-from meshmoe.native.encoder.stack import EncoderStack
+from meshmoe.native.encoder.stack import EncoderStack, EncoderWork
 from meshmoe.native.library import Norm, ThreadPool
 from meshmoe.native.matrix import FLOATS, Matrix, pack, plain_matrix
 
@@ -69,17 +69,30 @@ class _Weights:
         return packed
 
 
+class VisionSizes(NamedTuple):
+    """The work of an encoder's layers, the patches that make up one row of its output, and the floats of that row."""
+
+    work: EncoderWork
+    row_patches: int
+    row_floats: int
+
+
 class NativeVision(ABC):
     """A loaded vision encoder with its projector.
 
     Attributes:
         stack: Its layers.
         weight_bytes: The RAM that its weights take.
+        sizes: What an image costs.
     """
 
-    def __init__(self, description: EncoderDescription, weights: _Weights, gpus: GpuSource | None) -> None:
+    def __init__(
+        self, description: EncoderDescription, weights: _Weights, gpus: GpuSource | None, side: int, row_floats: int
+    ) -> None:
+        """A square of patches with this ``side`` becomes one row of ``row_floats`` values."""
         self.stack = EncoderStack(description, gpus)
         self.weight_bytes = weights.size_bytes
+        self.sizes = VisionSizes(self.stack.work, side * side, row_floats)
 
     @abstractmethod
     def encode(self, inputs: Mapping[str, Tensor], threads: ThreadPool, check: Callable[[], None]) -> Tensor:
@@ -152,7 +165,8 @@ class _QwenVision(NativeVision):
             norm=Norm.LAYER,
             eps=_QWEN_EPS,
         )
-        super().__init__(description, weights, gpus)
+        row_floats = config.out_hidden_size * (1 + len(self._deepstack))
+        super().__init__(description, weights, gpus, config.spatial_merge_size, row_floats)
 
     def _layer(self, weights: _Weights, name: str) -> EncoderLayer:
         n = self._config.hidden_size
@@ -215,7 +229,7 @@ class _GemmaVision(NativeVision):
             eps=config.rms_norm_eps,
             values_normed=True,
         )
-        super().__init__(description, weights, gpus)
+        super().__init__(description, weights, gpus, config.pooling_kernel_size, self._projection.outputs)
 
     def _layer(self, weights: _Weights, name: str) -> EncoderLayer:
         config = self._config

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from ctypes import byref
+from typing import NamedTuple
 
 from meshmoe.native.encoder.description import EncoderBatch, EncoderDescription, EncoderTables
 from meshmoe.native.encoder.gpu import EncoderGpu, GpuSource
@@ -31,12 +32,24 @@ def backend_name(is_native: bool, gpu_name: str) -> str:
     return f"native on {gpu_name or 'the CPU'}"
 
 
+class EncoderWork(NamedTuple):
+    """The multiply-adds of some layers: for each row, and for each pair of a sequence's rows."""
+
+    per_row: int
+    per_pair: int
+
+    def of(self, lengths: Sequence[int]) -> int:
+        """Return the multiply-adds for sequences of these lengths."""
+        return sum(length * (self.per_row + length * self.per_pair) for length in lengths)
+
+
 class EncoderStack:
     """A stack of encoder layers. Any thread may use it, and batches take turns.
 
     Attributes:
         layer_count: The number of layers.
         weight_bytes: The RAM that their matrices take.
+        work: The work of all layers.
     """
 
     def __init__(self, description: EncoderDescription, gpus: GpuSource | None = None) -> None:
@@ -44,6 +57,10 @@ class EncoderStack:
         self._tables = EncoderTables(description)
         self.layer_count = len(description.layers)
         self.weight_bytes = sum(matrix.size_bytes for matrix in self._tables.matrices)
+        self.work = EncoderWork(
+            per_row=sum(matrix.inputs * matrix.outputs for matrix in self._tables.matrices),
+            per_pair=sum(2 * layer.q.matrix.outputs for layer in description.layers),
+        )
         self._unopened = gpus
         self._gpu: EncoderGpu | None = None
         self._gpu_name = ""
@@ -106,7 +123,7 @@ class EncoderStack:
                 self._gpu = EncoderGpu.open(source, self._tables)
             if self._gpu is None or not self._gpu.make_ready(batch, self._workspace):
                 return begin
-            at_once = max(1, int(_GPU_CALL_WORK / self._layer_work(batch)))
+            at_once = max(1, int(_GPU_CALL_WORK * self.layer_count / self.work.of(batch.lengths)))
             while begin < layers.stop:
                 check()
                 end = min(begin + at_once, layers.stop)
@@ -120,12 +137,6 @@ class EncoderStack:
                 _log.warning("%s: this encoder computes on the CPU instead", error)
                 self._close_gpu()
         return begin
-
-    def _layer_work(self, batch: EncoderBatch) -> float:
-        """Return the multiply-adds of one layer."""
-        weights = sum(matrix.inputs * matrix.outputs for matrix in self._tables.matrices) / self.layer_count
-        pairs = sum(length * length for length in batch.lengths)
-        return weights * len(batch.x) + 2 * pairs * int(self._tables.layers[0].q.outputs)
 
     def _start_timer(self) -> None:
         has_borrowed = self._gpu is not None and self._gpu.has_borrowed

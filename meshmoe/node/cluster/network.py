@@ -37,6 +37,7 @@ from meshmoe.remote.calls import CallTable
 from meshmoe.transport.base import EmulatedTransport, MultipathTransport, Parcel, Transport, next_beat
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GROUP_MESSAGES
+from meshmoe.transport.image_messages import IMAGE_MESSAGES
 from meshmoe.transport.keyring import Keyring
 from meshmoe.transport.kv_messages import KV_MESSAGES
 from meshmoe.transport.messages import (
@@ -59,7 +60,7 @@ from meshmoe.transport.zmq.transport import open_zmq_transport
 logger = logging.getLogger(__name__)
 
 _LATER_MESSAGES = (
-    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, *KV_MESSAGES, *GROUP_MESSAGES, UnitRequest, PipelineProgress),
+    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, *KV_MESSAGES, *GROUP_MESSAGES, *IMAGE_MESSAGES, UnitRequest, PipelineProgress),
     *(ExpertCall, ExpertReply, ExpertMoved, CallFailed, CallCancel, PipelineCall, PipelineReply, PipelineFailed),
 )
 """Messages that a node can answer only once it has a model."""

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
+from time import perf_counter
+from typing import Literal
 
 import torch
 import trio
@@ -19,6 +21,7 @@ from safetensors.torch import load, save
 from meshmoe.core.checksums import checked, with_checksum
 from meshmoe.core.errors import CheckpointError, MeshmoeError, NotReadyError, PeerError, RequestError, WireError
 from meshmoe.core.files import write_whole
+from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
 from meshmoe.engine.generation import GenerationRequest, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
@@ -57,6 +60,11 @@ drop them and read them from a file again.
 
 _CHECK_S = 10.0
 
+_TIMED_IMAGES = 4
+"""The speed is that of so many recent images."""
+
+_EncodeElsewhere = Callable[[PreparedImage, int], Awaitable[tuple[NodeId, torch.Tensor] | None]]
+
 
 class VisionService:
     """Preprocesses and encodes images in threads, one at a time. Call its methods from the trio thread.
@@ -64,6 +72,9 @@ class VisionService:
     Attributes:
         unsupported_reason: Why this node cannot take images. Empty if it can.
         places: The URL prefixes below which requests may refer to images.
+        encode_elsewhere: Gets an image and the bytes of the encoder's weights. It returns a peer and the rows from it,
+            or None if this node should compute them.
+        queued_work: The multiply-adds of the images that this node is encoding or has yet to encode.
     """
 
     def __init__(
@@ -98,9 +109,18 @@ class VisionService:
             self.unsupported_reason = str(error)
         if not self.unsupported_reason and model.native is None:
             self.unsupported_reason = "images are not supported when the model runs on the transformers backend"
+        self._was_stored = isinstance(source, Checkpoint) or (source.directory / ENCODER / SINGLE_FILE).exists()
         self._encoder: VisionEncoder | None = None
         self._used_s = 0.0
-        self._readers = 0
+        self._loaded_bytes = 0
+        self.encode_elsewhere: _EncodeElsewhere | None = None
+        self.queued_work = 0
+        self._queued = Counter[bytes]()
+        """The number of requests that wait for this node to encode each image."""
+        self._sent = dict[bytes, trio.Event]()
+        self._latest_peer: NodeId | None = None
+        self._recent = deque[tuple[int, float]](maxlen=_TIMED_IMAGES)
+        """The work and the seconds of each."""
         self._looks: OrderedDict[bytes, PreparedImage] = OrderedDict()
         """The cached images, least recently used first."""
         self._latest: PreparedImage | None = None
@@ -114,8 +134,23 @@ class VisionService:
 
     @property
     def backend(self) -> str:
-        """See `VisionEncoder.backend`. Empty before the first image."""
+        """See `VisionEncoder.backend`. It names the peer that has encoded the latest image, and is empty at first."""
+        if self._latest_peer is not None:
+            return f"native on the node {self._latest_peer}"
         return "" if self._encoder is None else self._encoder.backend
+
+    @property
+    def work_per_s(self) -> float:
+        """The multiply-adds per second of the recent images; 0 before the first."""
+        recent = list(self._recent)
+        return sum(work for work, _ in recent) / (sum(took_s for _, took_s in recent) or 1.0)
+
+    @property
+    def encoder_state(self) -> Literal["loaded", "stored", "absent"]:
+        """Whether the encoder's weights are in memory, on the disk, or have to come from a peer."""
+        if self.weight_bytes:
+            return "loaded"
+        return "stored" if self._encoder is not None or self._was_stored else "absent"
 
     async def run(self) -> None:
         """Free the encoder's weights whenever they are unused, until cancelled."""
@@ -123,7 +158,7 @@ class VisionService:
             await trio.sleep(_CHECK_S)
             async with self._looking:
                 # The thread of a cancelled request keeps its token until it has stopped.
-                if self._readers or self._reading.borrowed_tokens:
+                if self._queued or self._reading.borrowed_tokens:
                     continue
                 if self._encoder is not None and self.weight_bytes and trio.current_time() >= self._used_s + _IDLE_S:
                     logger.info("unloading the vision encoder (%s) until it is needed", format_size(self.weight_bytes))
@@ -184,25 +219,54 @@ class VisionService:
         """
         for look in (image.look for image in images):
             if look.rows is None and self._kept is not None:
-                await trio.to_thread.run_sync(_restore_rows, self._kept, look, limiter=self._reading)
-            if look.rows is not None:
-                continue
-            self._readers += 1
-            try:
-                vision_encoder = await self._open(needs_weights=True)
-                await trio.to_thread.run_sync(
-                    self._read, vision_encoder, look, limiter=self._reading, abandon_on_cancel=True
-                )
-            finally:
-                self._readers -= 1
-                self._used_s = trio.current_time()
+                await trio.to_thread.run_sync(_restore_rows, self._kept, look)
+            while (sent := self._sent.get(look.digest)) is not None:
+                await sent.wait()
+            if look.rows is None and look.digest not in self._queued and self.encode_elsewhere is not None:
+                await self._send(look, self.encode_elsewhere)
+            await self.encode_here(look)
 
-    def _read(self, vision_encoder: VisionEncoder, look: PreparedImage) -> None:
+    async def encode_here(self, look: PreparedImage) -> torch.Tensor:
+        """Return an image's rows, and encode it on this node unless that has been done. Raises as `read`."""
+        if look.rows is not None:
+            return look.rows
+        self._queued[look.digest] += 1
+        self.queued_work += look.work
+        try:
+            vision_encoder = await self._open(needs_weights=True)
+            return await trio.to_thread.run_sync(
+                self._read, vision_encoder, look, limiter=self._reading, abandon_on_cancel=True
+            )
+        finally:
+            self._queued -= Counter([look.digest])
+            self.queued_work -= look.work
+            self._used_s = trio.current_time()
+
+    async def _send(self, look: PreparedImage, encode: _EncodeElsewhere) -> None:
+        sent = self._sent[look.digest] = trio.Event()
+        try:
+            if (found := await encode(look, self._loaded_bytes)) is not None:
+                self._latest_peer, rows = found
+                look.complete(rows)
+                if self._kept is not None:
+                    await trio.to_thread.run_sync(_save_rows, _rows_file(self._kept, look), rows)
+        finally:
+            del self._sent[look.digest]
+            sent.set()
+
+    def _read(self, vision_encoder: VisionEncoder, look: PreparedImage) -> torch.Tensor:
         """Encode an image, unless another request has done so meanwhile. Runs in a thread."""
-        if look.rows is None:
-            rows = vision_encoder.read(look, trio.from_thread.check_cancelled)
-            if self._kept is not None:
-                _save_rows(_rows_file(self._kept, look), rows)
+        if look.rows is not None:
+            return look.rows
+        was_on_gpu = vision_encoder.is_on_gpu
+        began_s = perf_counter()
+        rows = vision_encoder.read(look, trio.from_thread.check_cancelled)
+        self._latest_peer = None
+        if was_on_gpu or not vision_encoder.is_on_gpu:  # a GPU's first image includes compiling and uploading
+            self._recent.append((look.work, perf_counter() - began_s))
+        if self._kept is not None:
+            _save_rows(_rows_file(self._kept, look), rows)
+        return rows
 
     async def _open(self, *, needs_weights: bool = False) -> VisionEncoder:
         async with self._looking:
@@ -216,6 +280,7 @@ class VisionService:
             if before is not None and loaded.digest != before.digest:  # the caches are keyed by the first one
                 raise CheckpointError("the vision encoder's files have changed since it was loaded: restart this node")
             self._encoder = loaded
+            self._loaded_bytes = loaded.weight_bytes
             self._used_s = trio.current_time()
             return loaded
 
@@ -266,9 +331,7 @@ def _restore_rows(kept: KvDisk, look: PreparedImage) -> None:
         if (content := checked(file.read_bytes())) is None:
             logger.warning("%s is damaged: encoding the image again", file)
         elif len(rows := load(content)["rows"]) == look.row_count:
-            look.rows = rows
-            look.inputs = {}
-            look.file = b""
+            look.complete(rows)
             file.touch()
 
 
