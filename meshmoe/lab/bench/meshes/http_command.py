@@ -101,7 +101,7 @@ def http(
     if program is None and program_options:
         raise click.UsageError("--program-options needs --program")
     if "embed" in rows and (set(rows) != {"embed"} or nodes > 1):
-        raise click.UsageError("--row embed is for an embedding model on one node, so it goes without other rows")
+        raise ConfigError("--row embed is for an embedding model on one node, so it goes without other rows")
     try:
         workload = Workload(rows or _ROWS, msgspec.json.decode(fields, type=dict[str, Any]), **options)
     except msgspec.MsgspecError as error:
