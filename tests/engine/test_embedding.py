@@ -3,7 +3,7 @@
 import json
 import shutil
 import threading
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 
 import gguf
@@ -11,6 +11,8 @@ import pytest
 import torch
 import trio
 import trio.testing
+from hypothesis import example, given
+from hypothesis import strategies as st
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -274,6 +276,29 @@ def test_waiting_requests_share_a_pass_and_survive_its_cancellation():
 
     assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) == {0: 0, 2: 2, 3: 3, 4: 4}
     assert passes == [[0], [1, 2, 4], [4, 2], [3]]
+
+
+@given(st.lists(st.booleans(), min_size=1, max_size=6))
+@example([False, False, True])
+def test_an_input_that_gives_nan_fails_only_its_own_request(are_bad):
+    async def forward(batch):
+        await trio.sleep(1)
+        if any(are_bad[one.ids[0]] for one in batch):
+            raise CheckpointError("NaN")
+        return torch.tensor([one.ids for one in batch])
+
+    async def request(batcher, number):
+        await trio.sleep(number / 100)
+        with pytest.raises(CheckpointError) if are_bad[number] else nullcontext():
+            assert (await batcher.compute([Tokens([number], 0)], (number,))).item() == number
+
+    async def main():
+        batcher = Batcher(forward, lambda *_: True)
+        async with trio.open_nursery() as nursery:
+            for number in range(len(are_bad)):
+                nursery.start_soon(request, batcher, number)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def with_setting(name, path, **settings):

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import trio
 from torch import Tensor
 
+from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.embedding.inputs import Tokens
 from meshmoe.engine.embedding.turns import Line, Turns
 
@@ -56,6 +57,7 @@ class Batcher:
         """Return the vectors of one group of `divide`.
 
         If the request that has taken them into its pass fails or is cancelled, they go on waiting for their own turn.
+        If their own shared pass fails, another request's input may be the cause, so they are computed again alone.
         """
         own = _Part(inputs)
         self._parts.append(own)
@@ -63,11 +65,20 @@ class Batcher:
             with own.waiting:
                 async with self._turn.take(line):
                     if own.vectors is None:
-                        await self._compute_together(self._with_others(own))
+                        await self._take_turn(own)
         finally:
             self._parts.remove(own)
         assert own.vectors is not None
         return own.vectors
+
+    async def _take_turn(self, own: _Part) -> None:
+        parts = self._with_others(own)
+        try:
+            await self._compute_together(parts)
+        except MeshmoeError:
+            if len(parts) == 1:
+                raise
+            await self._compute_together([own])
 
     def _with_others(self, own: _Part) -> list[_Part]:
         chosen = [own]
