@@ -1,5 +1,6 @@
 """Small encoders with random weights, which between them use every option of the layers."""
 
+from contextlib import closing
 from functools import partial
 
 import torch
@@ -139,3 +140,14 @@ class GivenGpu:
 
     def borrow(self, _device, _size_bytes):
         return self.loan
+
+
+def check_gpu(description, gpu, batches):
+    """Assert that a GPU computes these batches of lengths, with the CPU's bits."""
+    with (
+        closing(EncoderStack(description)) as on_cpu,
+        closing(EncoderStack(description, GivenGpu(gpu))) as on_gpu,
+    ):
+        for lengths in batches:
+            assert torch.equal(encode(on_gpu, description, lengths), encode(on_cpu, description, lengths, threads=2))
+            assert on_gpu.gpu_name == gpu.name

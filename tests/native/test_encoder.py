@@ -48,6 +48,18 @@ def test_many_rows_of_floats_have_the_bits_of_few(rows, outputs, inputs, dtype):
         assert torch.equal(matrix(x, threads.address), torch.cat([matrix(few) for few in x.split(9)]))
 
 
+@pytest.mark.parametrize("name", ["BERT in float32", "Qwen's vision"])
+def test_the_working_memory_grows_linearly_with_the_length(name):
+    description = ENCODERS[name]()
+
+    def working_bytes(length):
+        with closing(EncoderStack(description)) as stack:
+            encode(stack, description, [length])
+            return sum(stack._workspace.sizes)
+
+    assert 7 < working_bytes(2048) / working_bytes(256) <= 8.1
+
+
 def test_gelu_follows_its_definition():
     x = torch.cat([torch.linspace(-12, 12, 4801), torch.tensor([-1e30, 1e30])])
     wanted = torch.tensor([0.5 * one * math.erfc(-one / math.sqrt(2)) for one in x.tolist()])

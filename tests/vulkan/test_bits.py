@@ -11,6 +11,7 @@ from meshmoe.lab.bench.gpu.measure import differences
 from meshmoe.native import gpu_probe
 from meshmoe.native.vulkan.device import open_gpus
 from tests.engine.backends.gpu.gpu_outputs import different, small_model
+from tests.native.encoders import ENCODERS, check_gpu
 from tests.native.gpu.gpu_products import check_products
 
 pytestmark = pytest.mark.vulkan
@@ -60,6 +61,12 @@ def test_a_weight_format(scheme, gpu):
 
 def test_a_row_that_does_not_fit_in_shared_memory_beside_its_norm(gpu):
     check_products("F32", 16, gpu, (1,))
+
+
+@pytest.mark.parametrize("name", ["Qwen's vision", "BERT in float32"])
+def test_an_encoder(name, gpu):
+    gpu.driver.large_tiles_rows = 128
+    check_gpu(ENCODERS[name](), gpu, ([3, 9], [2, 33], [130]))
 
 
 def test_q4_k_m_with_batches_graphs_and_prefill(gpu, tmp_path):

@@ -131,7 +131,9 @@ class ImageSharing:
         self._peers = network.peers
         self._vision = vision
         self._rates = rates
-        self._expert_weights = fmean(sum(map(math.prod, layer.parameters.values())) for layer in layout.layers)
+        self._expert_weights = fmean(
+            sum(math.prod(shape) for shape in layer.parameters.values()) for layer in layout.layers
+        )
         self._nursery: trio.Nursery | None = None
         self._accepted = dict[tuple[NodeId, int], _PeersImage]()
         self._awaited = dict[tuple[NodeId, int], _Arrival]()

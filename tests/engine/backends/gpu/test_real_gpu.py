@@ -19,7 +19,6 @@ from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, differences, equal_share
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, byte_vocabulary, make_random_gguf, write_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu
-from meshmoe.native.encoder.stack import EncoderStack
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.gpu_probe import has_exact_half_sums
 from meshmoe.native.library import Kind
@@ -39,7 +38,7 @@ from tests.engine.backends.gpu.gpu_offload import (
 )
 from tests.engine.backends.gpu.gpu_outputs import DECODE, different, outputs, small_model
 from tests.engine.backends.native.windows import compare
-from tests.native.encoders import ENCODERS, PUBLISHED_ENCODERS, GivenGpu, encode
+from tests.native.encoders import ENCODERS, PUBLISHED_ENCODERS, check_gpu
 from tests.native.gpu.gpu_attention import GPU_SHAPES, has_the_librarys_bits
 from tests.native.schemes import SCHEMES
 from tests.node.support import SEEDED, open_test_mesh, written, written_alone
@@ -65,25 +64,15 @@ def published_layers(tmp_path, name, weights, layers):
     return make_random_gguf(tmp_path / "model.gguf", replace(GGUF_SHAPES[name], vocabulary=1024), weights, layers)
 
 
-def check_encoder(description, gpu, batches):
-    with (
-        closing(EncoderStack(description)) as on_cpu,
-        closing(EncoderStack(description, GivenGpu(gpu))) as on_gpu,
-    ):
-        for lengths in batches:
-            assert torch.equal(encode(on_gpu, description, lengths), encode(on_cpu, description, lengths, threads=2))
-            assert on_gpu.gpu_name == gpu.name
-
-
 @pytest.mark.parametrize("name", ENCODERS)
 def test_bits_of_an_encoder(name, gpu):
-    check_encoder(ENCODERS[name](), gpu, ([1], [3, 17], [2, 33, 290, 128], [700]))
+    check_gpu(ENCODERS[name](), gpu, ([1], [3, 17], [2, 33, 290, 128], [700]))
 
 
 @pytest.mark.parametrize("name", PUBLISHED_ENCODERS)
 def test_bits_of_a_published_encoder(name, gpu):
     """The batches are queries, a collection, and a screenshot or a long text."""
-    check_encoder(PUBLISHED_ENCODERS[name](), gpu, ([9], [12, 30], range(40, 100), [3076]))
+    check_gpu(PUBLISHED_ENCODERS[name](), gpu, ([9], [12, 30], range(40, 100), [3076]))
 
 
 @pytest.mark.parametrize("family", GPU_FAMILIES)
