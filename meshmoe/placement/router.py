@@ -139,6 +139,7 @@ class Router:
         compute_bound: The routes whose chunks wait only for CPUs.
         remote_head_rows: For each spare route, the most rows for which its last node should compute the output head.
         gpu_shares: For each MoE layer, the share of this node's experts that the routes expect on its GPU.
+        roomy: Routes for sequences that are too long for the usual one, from the fastest to the one with the most room.
     """
 
     def __init__(self, node: NodeId, moe_layers: Sequence[int], tied: Collection[int] = ()) -> None:
@@ -159,6 +160,7 @@ class Router:
         self.chunks: dict[tuple[NodeId, ...], ChunkChoice] = {}
         self.remote_head_rows: dict[tuple[NodeId, ...], int] = {}
         self.gpu_shares: tuple[float, ...] = ()
+        self.roomy: list[tuple[NodeId, ...]] = []
 
     def update(self, mesh: MeshCosts, held: Mask, published: Sequence[Grouping]) -> Routes:
         """Choose the routes among the nodes of ``mesh``, given their resident experts and the groups at work."""
@@ -188,6 +190,7 @@ class Router:
             for_prompts = decode if prefill is None else prefill.nodes
             self._describe(mesh, usual, ungrouped, route, for_prompts, tokens)
             long_chunks = self.chunks[for_prompts].rows(tokens) > CHUNK_ROWS
+        self.roomy = self._roomy_routes(mesh, costs, layer_s, route)
         at = route[self._is_moe]
         layers = np.arange(len(at))
         calls = costs.calls[at, layers].swapaxes(1, 2) @ costs.weights[:, home]  # [layer, holder]
@@ -301,6 +304,24 @@ class Router:
             elif not is_present:
                 break
         return spares
+
+    def _roomy_routes(
+        self, mesh: MeshCosts, costs: LayerCosts, layer_s: Floats, route: Ints
+    ) -> list[tuple[NodeId, ...]]:
+        """Return a series of routes, each the fastest on the nodes with more room than the previous one's smallest."""
+        if mesh.kv_tokens is None:
+            return []
+        present = iter(self.roomy)
+        routes = list[tuple[NodeId, ...]]()
+        while True:
+            is_larger = mesh.kv_tokens > mesh.kv_tokens[route].min()
+            larger_s = np.where(is_larger[:, None], layer_s, np.inf)
+            if not np.isfinite(larger_s).any(axis=0).all():
+                return routes
+            route = self._choose(mesh, costs, mesh.hop_s, larger_s, next(present, ()))
+            if not is_larger[route].all():  # Tied layers or missing links leave no route on those nodes.
+                return routes
+            routes.append(tuple(mesh.nodes[node] for node in route))
 
     def _speed(self, mesh: MeshCosts, prices: _Prices, nodes: tuple[NodeId, ...], tokens: int) -> RouteSpeed:
         route = self._places(mesh, nodes)

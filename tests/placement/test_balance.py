@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -37,6 +38,21 @@ def test_two_pipelines_are_two_routes():
 
 def test_a_node_that_would_call_remote_experts_is_no_route():
     assert routes_of([machine(1.0), machine(0.52)], holding(WHOLE, FRONT)) == ["a" * 8]
+
+
+@pytest.mark.parametrize(
+    ("last", "held", "kv_tokens", "roomy"),
+    [
+        (machine(1.0), (WHOLE, WHOLE, WHOLE), (1000, 1000, 1000), []),
+        (machine(1.0, 1e9), (WHOLE, WHOLE, WHOLE), (1000, 2000, 4000), [{"b"}, {"c"}]),
+        (machine(1.0), (WHOLE, FRONT, BACK), (1000, 2000, 2000), [{"b", "c"}]),
+    ],
+)
+def test_each_roomy_route_is_the_fastest_with_larger_kv_caches(last, held, kv_tokens, roomy):
+    mesh = replace(mesh_with(machine(1.0), machine(1.0), last), kv_tokens=np.array(kv_tokens))
+    router = Router("a", WHOLE)
+    router.update(mesh, holding(*held), [])
+    assert list(map(set, router.roomy)) == roomy
 
 
 def test_a_far_slower_node_is_no_route():

@@ -14,7 +14,7 @@ def slow(*families):
 def run_pipelines(node, pipelines):
     """From now on the test says which layers peers compute for a node, and not the plan."""
     prefill = vars(node.worker.engine.backend).get("fixed_routes", {}).get("prefill")  # from `run_prefill_route`
-    fix_routes(node, usual=tuple(pipelines), offers={}, ungrouped={}, prefill=prefill)
+    fix_routes(node, usual=tuple(pipelines), offers={}, ungrouped={}, roomy=(), prefill=prefill)
 
 
 def run_prefill_route(node, route):

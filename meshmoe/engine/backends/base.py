@@ -610,11 +610,13 @@ class Backend(ABC):
 
     @property
     def tokens_max(self) -> int:
-        """The longest sequence that fits in the KV caches of the usual route, or in this node's alone."""
-        route = self.pipelines
+        """The longest sequence that fits in the KV caches of the usual route or a roomy one, or in this node's."""
+        table = self.routes
+        return int(max(map(self._tokens_max_on, {(), table.usual, *table.roomy})))
+
+    def _tokens_max_on(self, route: Sequence[Pipeline]) -> float:
         stages = [layers for pipeline in route for layers in pipeline]
-        on_route = min(self.blocks.tokens_max(local_layers(route)), self.tokens_max_on_peers(stages))
-        return int(max(on_route, self.blocks.tokens_max()))
+        return min(self.blocks.tokens_max(local_layers(route)), self.tokens_max_on_peers(stages))
 
     @property
     def kv_cache_bytes(self) -> int:

@@ -6,7 +6,8 @@
    have not failed and which the request can use whole, it takes the one on which it would end first
    (`meshmoe.placement.balance`). It leaves a sound route only for one on which it would end clearly sooner.
 2. **The decode route.** That is the queue's route. If no candidate is sound, it is what remains of the least impaired
-   one. This node computes the other layers, with remote calls for missing experts.
+   one. This node computes the other layers, with remote calls for missing experts. If that lacks the KV cache for the
+   request, it is the fastest roomy route that has it.
 3. **The route for now.** That is the decode route, except for a long prompt, and after a failure.
 
 `splits_group` decides for all requests together whether this node's followers serve as separate copies.
@@ -163,13 +164,14 @@ def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoi
         queue, cached_tokens = _soonest(usable, table, needs, history, loads)
     is_spare = queue != table.usual
     bypasses_group = loads.is_split or loads.lends_followers
-    pipelines = candidates[queue].pipelines
-    reason = _reason(candidates[queue], candidates[table.usual])
+    chosen = candidates[queue] if sound else _with_room(candidates[queue], table, needs, history, avoided)
+    pipelines = chosen.pipelines
+    reason = _reason(chosen, candidates[table.usual])
     if loads.is_split and reason in (Reason.USUAL, Reason.SPARE):
         reason = Reason.SPLIT
     decode = Stages(pipelines, needs.followers_on(pipelines, bypasses_group=bypasses_group))
     now = decode
-    saved_s = _prefill_saved_s(table, candidates[queue], needs, history, loads, avoided)
+    saved_s = _prefill_saved_s(table, chosen, needs, history, loads, avoided)
     running_on = history.running_on
     if history.has_standby and needs.has_room(()):
         reason = Reason.STANDBY
@@ -199,6 +201,18 @@ def _least_impaired(candidates: Iterable[_Candidate], usual: Route, needs: Needs
         return not needs.has_room(one.pipelines), not is_intact, one.queue != usual
 
     return min(candidates, key=impairment).queue
+
+
+def _with_room(chosen: _Candidate, table: RouteTable, needs: Needs, history: History, avoided: Avoided) -> _Candidate:
+    """Give a request that outgrows what remains of its queue's route the pipelines of a roomy route, if one works."""
+    if needs.can_take(chosen.pipelines):
+        return chosen
+    roomy = (_candidate(route, needs, history, avoided) for route in table.roomy)
+    intact = [one for one in roomy if not one.has_failed and one.pipelines == one.queue]
+    routes = [one.queue for one in intact if one.is_sound]
+    if not routes and not needs.has_room(chosen.pipelines):
+        routes = [one.queue for one in intact if needs.has_room(one.queue)]
+    return chosen._replace(pipelines=routes[0]) if routes else chosen
 
 
 def _soonest(

@@ -3,6 +3,7 @@
 - The *usual* route decodes a single request fastest.
 - *Spare* routes share no node with it or with each other, and take the further requests of a burst.
 - The *prefill* route is the fastest for a long prompt, as a rule a pipeline through all nodes that have its layers.
+- *Roomy* routes have larger KV caches than the usual one, however slow they are. They take what no other has room for.
 
 If this node leads a group, the usual route computes with it. The followers are then candidates only while this node
 *bypasses* its group: as spare routes in ``ungrouped``, or as stages of the prefill route.
@@ -42,6 +43,7 @@ class RouteTable:
         peer_tokens_max: The longest sequence with all layers that fits on each peer that has published it.
         peer_kv_bytes: The budget for KV blocks of those peers that spend it only on the layers that they compute.
         gpu_shares: For each MoE layer, the share of its experts that the routes expect on this node's GPUs.
+        roomy: The roomy routes, the fastest first.
     """
 
     usual: Route = ()
@@ -60,6 +62,7 @@ class RouteTable:
     peer_tokens_max: Mapping[NodeId, int] = field(default_factory=dict)
     peer_kv_bytes: Mapping[NodeId, int] = field(default_factory=dict)
     gpu_shares: tuple[float, ...] = ()
+    roomy: tuple[Route, ...] = ()
 
     @property
     def width(self) -> int:
@@ -78,4 +81,4 @@ class RouteTable:
 
     def __contains__(self, route: Route) -> bool:
         is_for_prompts = self.prefill is not None and route == self.prefill.pipelines
-        return route == self.usual or route in self.offers or route in self.ungrouped or is_for_prompts
+        return is_for_prompts or route in (self.usual, *self.offers, *self.ungrouped, *self.roomy)

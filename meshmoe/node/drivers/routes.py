@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -16,7 +17,7 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.gossip.messages import MISS_PERCENT_MAX, RoutedWork
+from meshmoe.gossip.messages import MISS_PERCENT_MAX, NodeInfo, RoutedWork
 from meshmoe.node.drivers.pass_budget import PassBudget
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.placement.balance import RouteLoad, RouteOffer, RouteSpeed
@@ -120,11 +121,26 @@ class PipelineRoutes:
             peer_tokens_max={name: info.kv_tokens_max for name, info in infos.items() if info.kv_tokens_max},
             peer_kv_bytes={name: info.kv_blocks_bytes for name, info in infos.items() if info.kv_blocks_bytes},
             gpu_shares=router.gpu_shares,
+            roomy=self._roomy(mesh, infos),
         )
         if mesh.prefill is None:
             return table
         token_s = router.speeds[router.routes.decode].prefill_s if is_measured else table.prefill_token_s
         return replace(table, response_tokens=mesh.prefill.response_tokens, prefill_token_s=token_s)
+
+    def _roomy(self, mesh: MeshCosts, infos: Mapping[NodeId, NodeInfo]) -> tuple[Route, ...]:
+        """Return the router's roomy routes, and then the peer that holds the longest sequence by itself.
+
+        The router knows only what each node holds for its own share of the layers.
+        """
+        # A peer without a KV cache publishes no limit, which would count as the whole context.
+        serving = {name: info for name, info in infos.items() if name in mesh.nodes and info.state == "serving"}
+        routes = [nodes for nodes in self.router.roomy if set(nodes) <= {self._peers.node, *serving}]
+        tokens = {name: info.kv_tokens_max or math.inf for name, info in serving.items()}
+        if tokens:
+            largest = max(sorted(tokens), key=tokens.__getitem__)
+            routes.append((largest,) * len(self.router.routes.decode))
+        return tuple(dict.fromkeys(map(self._pipelines, routes)))
 
     def _with_offers(self, table: RouteTable) -> RouteTable:
         """Return a table with the router's speeds, and with the work that other nodes have published."""

@@ -29,8 +29,8 @@ class Caches:
     peers: dict = field(default_factory=dict)
     group: tuple = ()
 
-    def tokens_max_here(self, _layers, _rows):
-        return self.here
+    def tokens_max_here(self, layers, _rows):
+        return self.here if layers & 0b1111 else 100_000
 
     def tokens_max_on_peers(self, ranges):
         return min((self.peers.get(one.node, math.inf) for one in ranges), default=math.inf)
@@ -139,6 +139,11 @@ CASES = {
     ),
     "only a spare route has the room": (
         case(REMOTE, replace(LONG, caches=Caches(peers={"b": 1000}))),
+        Reason.UNFIT,
+        C,
+    ),
+    "only a roomy route has the room": (
+        case(RouteTable(roomy=(B, C)), replace(LONG, caches=Caches(here=1000, peers={"b": 2000}))),
         Reason.UNFIT,
         C,
     ),
@@ -274,3 +279,14 @@ def test_a_request_that_has_its_route_keeps_it_while_nothing_changes(situation):
     joined = queues.get(choice.queue, RouteLoad())
     queues[choice.queue] = joined._replace(requests=joined.requests + 1)
     assert choose(table, needs, replace(history, before=choice), Loads(queues), avoided).queue == choice.queue
+
+
+@settings(max_examples=100, derandomize=True, deadline=None)
+@given(situations(), st.lists(st.sampled_from(ROUTES[1:]), unique=True), st.sampled_from([100, 3000, 4010]))
+def test_a_request_has_room_if_any_working_route_has(situation, roomy, tokens_here):
+    table, needs, history, loads, avoided = situation
+    needs = replace(needs, caches=Caches(tokens_here, needs.caches.peers))
+    everything = replace(table, offers=dict.fromkeys([*table.offers, *roomy], EQUAL))
+    could_run = any(route or needs.tokens <= tokens_here for route in healthy_routes(everything, needs, avoided))
+    choice = choose(replace(table, roomy=tuple(roomy)), needs, history, loads, avoided)
+    assert needs.has_room(choice.decode.pipelines) or not could_run

@@ -17,7 +17,7 @@ from meshmoe.engine.scheduler.layer_server import LayerServer
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.model.checkpoint import Checkpoint
-from tests.node.support import SEEDED, written_alone
+from tests.node.support import SEEDED, open_test_mesh, written_alone
 from tests.remote.kv.prefixes import at
 from tests.remote.kv.support import ENDLESS, LONG, ask, expected, is_protected, long_model, run_mesh, until
 from tests.remote.pipelines import run_pipelines
@@ -82,6 +82,24 @@ def test_two_nodes_hold_twice_the_context_and_one_says_that_it_cannot(tmp_path, 
             await ask(a, LONG)
 
     run_mesh(tmp_path, four_layers, case, kv_cache_bytes=kv_bytes_for(four_layers, 640), kv_sharing="off")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("share", [1.0, 0.6], ids=["two copies", "two parts"])
+def test_a_node_with_a_small_cache_answers_what_its_peer_would(tmp_path, four_layers, share):
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            a = await mesh.add("a", four_layers, share, kv_cache_bytes=kv_bytes_for(four_layers, 480))
+            b = await mesh.add("b", four_layers, share, kv_cache_bytes=kv_bytes_for(four_layers, 1600))
+            await mesh.settle()
+            here, there = (node.worker.engine.backend for node in (a, b))
+            with trio.fail_after(200):
+                await until(lambda: here.tokens_max >= there.blocks.tokens_max())
+            # The second prompt fits here, but its response does not.
+            for prompt in (LONG, LONG[: here.blocks.tokens_max() - 20]):
+                assert (await ask(a, prompt, ENDLESS)).tokens == await expected(four_layers, prompt, ENDLESS)
+
+    trio.run(main)
 
 
 @pytest.mark.slow
