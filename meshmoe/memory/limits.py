@@ -87,6 +87,8 @@ def _kv_cache_limit(machine: Machine, node: NodeMemory) -> Limit:
     offer = machine.offer
     if offer.kv_cache_bytes is not None:
         return Limit.KV_CACHE_OPTION
+    if node.kv_bytes >= machine.offered_kv_bytes:
+        return Limit.VRAM if machine.vram_bytes else Limit.MEMORY
     machine = machine.pooled(node.pooled_share, 0)
     if offer.context_tokens is not None:
         is_full = machine.vram_bytes and machine.kv_bytes_most(node.pooled_share) <= node.kv_bytes

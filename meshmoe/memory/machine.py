@@ -137,6 +137,12 @@ class Machine:
         return _cache_bytes_min(self.needs.context, self.cpu_tokens, 1.0)
 
     @cached_property
+    def offered_kv_bytes(self) -> float:
+        """`MemoryOffer.kv_bytes_max`, but enough for the context that it would have without GPUs."""
+        offered_bytes = self.offer.kv_bytes_max
+        return math.inf if offered_bytes is None else max(offered_bytes, self._cpu_context_bytes)
+
+    @cached_property
     def default_vram_bytes(self) -> float:
         """The VRAM that the KV cache takes of its own accord. Only the default context takes it from experts that fit.
 
@@ -157,10 +163,18 @@ class Machine:
 
     @cached_property
     def fallback_bytes(self) -> float:
-        """The limit for a KV cache that the user has not asked for, because it moves to RAM if the GPU fails."""
+        """The limit for a KV cache that the user has not asked for, because it moves to RAM if the GPU fails.
+
+        GPUs that hold all weights beside the default context get that, if it fits in RAM at all. Otherwise a further
+        machine would take layers from them for the sake of the context.
+        """
         if not self.vram_bytes:
             return math.inf
-        return max(_REQUESTED_KV_SHARE * self.offer.free_bytes, self._cpu_context_bytes)
+        limit_bytes = max(_REQUESTED_KV_SHARE * self.offer.free_bytes, self._cpu_context_bytes)
+        default_bytes = _cache_bytes_min(self.needs.context, CONTEXT_TOKENS_WANTED, 1.0)
+        if default_bytes > self._spare_vram_bytes(1.0):
+            return limit_bytes
+        return max(limit_bytes, min(default_bytes, self.offer.usable_bytes))
 
     @cached_property
     def kv_bytes_reserved(self) -> int:
@@ -183,7 +197,7 @@ class Machine:
         if self.offer.context_tokens is not None:
             return 0
         memory_bytes = min(self.memory_bytes, self.vram_bytes or math.inf)
-        return int(min(_KV_SHARE * memory_bytes, self.kv_bytes_useful, self.fallback_bytes))
+        return int(min(_KV_SHARE * memory_bytes, self.kv_bytes_useful, self.fallback_bytes, self.offered_kv_bytes))
 
     def kv_bytes_most(self, share: float) -> int:
         """Return the most that its KV cache takes from weights for a context that the mesh has promised."""
@@ -192,14 +206,14 @@ class Machine:
             return offer.kv_cache_bytes
         beside_trunk_bytes = max(self.default_vram_bytes, self.vram_bytes - self.needs.trunk_bytes_for(share))
         fallback_bytes = self.fallback_bytes if offer.context_tokens is None else math.inf
-        return int(min(self.kv_bytes_reserved, beside_trunk_bytes, fallback_bytes))
+        return int(min(self.kv_bytes_reserved, beside_trunk_bytes, fallback_bytes, self.offered_kv_bytes))
 
     def _kv_bytes_usual(self, tokens: int) -> int:
         """Return the most that its KV cache takes from weights of its own accord."""
         if self.offer.context_tokens is not None or self.offer.kv_cache_bytes is not None:
             return self.kv_bytes_most(self.pooled_share)
         memory_bytes = _KV_SHARE * self.memory_bytes if tokens <= CONTEXT_TOKENS_MIN else self.kv_bytes_reserved
-        return int(min(memory_bytes, self.default_vram_bytes, self.fallback_bytes))
+        return int(min(memory_bytes, self.default_vram_bytes, self.fallback_bytes, self.offered_kv_bytes))
 
     # How many layers it can compute
 
@@ -323,7 +337,8 @@ class Machine:
             return node
         context = self.needs.context
         least_bytes = _KV_BYTES_MIN + int(context.share_of(share) * STATES_MIN * context.state_bytes)
-        return node._replace(kv_bytes=max(node.kv_bytes, min(least_bytes, self.kv_bytes_useful)))
+        least_bytes = int(min(least_bytes, self.kv_bytes_useful, self.offered_kv_bytes))
+        return node._replace(kv_bytes=max(node.kv_bytes, least_bytes))
 
     def within_context(self, node: NodeMemory, tokens: int) -> NodeMemory:
         """Make it hold a context for its layers: with memory from its experts, and then by taking layers away.

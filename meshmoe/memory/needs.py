@@ -109,6 +109,8 @@ class MemoryOffer(msgspec.Struct, frozen=True):
         maps_trunk: Whether it can leave the trunk of other nodes' layers on its disk.
         vram_bytes: All that its GPUs can hold, in unified memory too; 0 if that is ``gpu_bytes``.
         largest_gpu_share: The largest GPU's share of that.
+        kv_bytes_max: The most that an automatic KV cache can get of this memory, for example because one of several
+            GPUs has more than its share of the layers with full attention. None for no such limit.
     """
 
     free_bytes: ByteCount
@@ -123,6 +125,7 @@ class MemoryOffer(msgspec.Struct, frozen=True):
     maps_trunk: bool = False
     vram_bytes: ByteCount = 0
     largest_gpu_share: Annotated[float, Meta(gt=0, le=1)] = 1.0
+    kv_bytes_max: ByteCount | None = None
 
     @property
     def usable_bytes(self) -> int:

@@ -27,7 +27,7 @@ from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.drivers.expert_scores import ExpertScoresFile
 from meshmoe.node.models.needs import needs_of_loaded
 from meshmoe.node.models.source import ModelSource
-from meshmoe.node.offers import GpuRooms, first_offer, started_offer
+from meshmoe.node.offers import GpuRooms, first_offer, started_offer, with_kv_limit
 from meshmoe.node.paths import KV_FILES, PACKED, weight_dirs
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.node.settings import NodeSettings
@@ -91,7 +91,8 @@ class EnginePlan:
         # --capacity may exceed the RAM.
         in_ram = msgspec.structs.replace(self.offer.without_gpus(), capacity_bytes=None, capacity_share=None)
         self.pool.ram_bytes = expert_memory_bytes(in_ram, self.needs)
-        self.offer = started_offer(self.offer, self.rooms.planned, self.rooms.in_use(engine.backend), maps=self.maps)
+        offer = started_offer(self.offer, self.rooms.planned, self.rooms.in_use(engine.backend), maps=self.maps)
+        self.offer = with_kv_limit(offer, self.needs.trunk_bytes, engine.backend)
 
         def conditions() -> Conditions:
             return conditions_of(

@@ -112,6 +112,18 @@ def started_offer(offer: MemoryOffer, planned: GpuRoom | None, in_use: GpuRoom |
     return offer if in_use == planned else _with_room(offer.without_gpus(), in_use, maps_experts=maps)
 
 
+def with_kv_limit(offer: MemoryOffer, trunk_bytes: int, backend: Backend) -> MemoryOffer:
+    """Return a `started_offer` whose KV cache leaves each of several GPUs the memory for its trunk."""
+    if not isinstance(backend, NativeBackend):
+        return offer
+    present_bytes = backend.kv_cache_bytes
+    even_bytes = max(present_bytes, offer.vram_bytes - trunk_bytes)
+    fitting_bytes = backend.residents.fitting_kv_bytes(even_bytes, present_bytes)
+    if fitting_bytes >= even_bytes:
+        return offer
+    return msgspec.structs.replace(offer, kv_bytes_max=max(fitting_bytes, present_bytes))
+
+
 def next_offer(settings: NodeSettings, model: LoadedModel, free_bytes: int, room: GpuRoom | None) -> MemoryOffer:
     """Return the offer for a model that would replace this one. ``free_bytes`` includes what this one has."""
     return _future_offer(settings, free_bytes, model, room, model.gpus)

@@ -232,6 +232,22 @@ def test_lifting_the_named_limit_lengthens_the_context(name, machine):
         assert divide_memory(needs, lifted).context_tokens > tokens or memory_limits(needs, lifted).context is not limit
 
 
+@settings(derandomize=True, deadline=None, max_examples=25)
+@given(MODELS, PLAIN, st.floats(0.5, 1.0), st.lists(PLAIN, max_size=1))
+@example("gemma4:26b", Machine(65, 48, 131_072), 0.6, [])
+def test_the_context_is_one_that_the_offered_kv_cache_holds(name, machine, share, others):
+    needs = NEEDS[name]
+    offer = machine.started(needs)
+    most_bytes = int(share * divide_memory(needs, [offer]).nodes[0].kv_bytes)
+    limited = msgspec.structs.replace(offer, kv_bytes_max=most_bytes)
+    # On a GPU, the default context comes first.
+    default_bytes = needs.context.size_bytes(CONTEXT_TOKENS_WANTED) if offer.vram_bytes else 0
+    for peers in ([], [one.started(needs) for one in others]):
+        assert divide_memory(needs, [limited, *peers]).nodes[0].kv_bytes <= max(most_bytes, default_bytes)
+    alone = divide_memory(needs, [limited])
+    assert not alone.context_tokens or holds(alone.nodes[0], alone.context_tokens, 1.0, needs.context)
+
+
 def test_each_number_has_its_limit():
     needs = NEEDS["qwen3.8:27b"]
 

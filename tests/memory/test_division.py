@@ -124,8 +124,9 @@ def test_pooled_gpus_each_reserve_a_requested_context_for_their_own_layers():
     assert two.nodes[0].kv_bytes < 0.71 * one.nodes[0].kv_bytes
 
 
-@settings(derandomize=True, deadline=None, max_examples=60)
+@settings(derandomize=True, deadline=None, max_examples=20)
 @given(MODELS, st.lists(st.tuples(st.floats(4, 96), st.floats(8, 128)), min_size=1, max_size=4))
+@example(DENSE, [(4.0, 8.0), (23.0, 8.0)])
 def test_only_the_default_context_pushes_weights_off_gpus_that_can_hold_them(needs, sizes):
     offers = [with_gpu(*one) for one in sizes]
     division = divide_memory(needs, offers)

@@ -152,10 +152,14 @@ class MemoryDriver:
         return offers, sum(info.capacity_bytes for info in infos if info.memory is None)
 
     def _own_part(self) -> NodeMemory:
+        """Return the memory function's answer for this node. The routes are one of its inputs."""
         mesh = self._mesh()
-        own = divide_memory(self._needs, *mesh).nodes[0]
-        if own.pooled_share == 1:
-            return own
+        return memory_on_routes(self._needs, *mesh, self._steady_share(mesh))
+
+    def _steady_share(self, mesh: tuple[list[MemoryOffer], int]) -> float:
+        """Return the largest `_routed_share` since this node's GPUs joined a pool in this mesh; 1 outside of one."""
+        if divide_memory(self._needs, *mesh).nodes[0].pooled_share == 1:
+            return 1.0
         share = self._routed_share()
         if share == 1 or mesh != self._routed_for:
             self._routed_for = mesh
@@ -164,7 +168,7 @@ class MemoryDriver:
             # A larger cache makes the routes give this node fewer layers, so following them down would oscillate.
             self._routed_share_max = max(share, self._routed_share_max)
             share = self._routed_share_max
-        return memory_on_routes(self._needs, *mesh, share)
+        return share
 
     def status(self) -> MemoryStatus:
         """Describe this node's part of the memory, and what limits each number."""
@@ -174,7 +178,7 @@ class MemoryDriver:
         limits = memory_limits(self._needs, *mesh)._asdict()
         return MemoryStatus(
             context_tokens=division.context_tokens,
-            kv_cache_bytes=own.kv_bytes,
+            kv_cache_bytes=(self._applied or own).kv_bytes,
             expert_bytes=min(own.expert_bytes, self._needs.expert_bytes),
             layers_share=own.layers_share,
             gpu_expert_bytes=min(own.gpu_expert_bytes, self._needs.expert_bytes),

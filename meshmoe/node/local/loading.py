@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+import msgspec
 import trio
 
 from meshmoe.core.errors import CheckpointError
@@ -242,11 +243,11 @@ async def _size_kv_cache(plan: EnginePlan, engine: Engine, *, is_limited: bool) 
     is_on_gpu = engine.backend.gpu is not None
     expert_bytes = min(own.expert_bytes, needs.expert_bytes) if plan.maps and not is_limited else needs.expert_bytes
     weight_bytes = needs.trunk_bytes + expert_bytes
-    kv_bytes = own.kv_bytes
-    if not is_on_gpu:
-        kv_bytes = min(kv_bytes, max(small_cache_bytes(needs), plan.offer.free_bytes - weight_bytes))
+    left_bytes = max(small_cache_bytes(needs), plan.offer.free_bytes - weight_bytes)
+    if not is_on_gpu and left_bytes < own.kv_bytes:
+        (own,) = divide_memory(needs, [msgspec.structs.replace(plan.offer, kv_bytes_max=left_bytes)]).nodes
     if plan.offer.kv_cache_bytes is None:
-        await engine.resize_kv_cache(kv_bytes, own.blocks_bytes if kv_bytes == own.kv_bytes else 0)
+        await engine.resize_kv_cache(own.kv_bytes, own.blocks_bytes)
     return OVERHEAD_BYTES + weight_bytes + (0 if is_on_gpu else engine.backend.kv_cache_bytes)
 
 

@@ -172,9 +172,7 @@ class NativeBackend(Backend):
 
     def resize_kv_cache(self, kv_bytes: int, blocks_bytes: int = 0) -> None:
         """See `Backend.resize_kv_cache`."""
-        fitting_bytes = self.residents.fitting_kv_bytes(kv_bytes, self.kv_cache_bytes)
-        blocks_bytes = blocks_bytes * fitting_bytes // max(1, kv_bytes)
-        sizes = _divided(self.model, fitting_bytes, self._mtp_block_bytes, blocks_bytes)
+        sizes = _divided(self.model, kv_bytes, self._mtp_block_bytes, blocks_bytes)
         pools = self.blocks, self.blocks.states
         budgets = [(pool, size) for pool, size in zip(pools, sizes, strict=True) if pool is not None]
         try:

@@ -41,8 +41,11 @@ _KV_SHARE_MIN = 0.5
 _KvShare = Callable[[range], Fraction]
 """Returns the share of the KV cache's size that a GPU with these layers needs; see `NativeModel.kv_share`."""
 
-KvSizing = Callable[[Sequence[Device]], NodeMemory]
-"""Returns how a node would divide its memory if it used these GPUs. Raises `GpuError` if it should not."""
+KvSizing = Callable[..., NodeMemory]
+"""Returns how a node would divide its memory if it used some GPUs. Raises `GpuError` if it should not.
+
+If the GPUs cannot hold that KV cache in equal shares, it is called again with the keyword ``kv_bytes_max``.
+"""
 
 
 class LayerBytes(NamedTuple):
@@ -114,6 +117,7 @@ def lone_memory(
     devices: Sequence[Device],
     *,
     insists: bool = False,
+    kv_bytes_max: int | None = None,
 ) -> NodeMemory:
     """Return how a node without peers divides this machine's memory. With the first three, this is a `KvSizing`.
 
@@ -122,7 +126,8 @@ def lone_memory(
     """
     expert_bytes = max(1, sum(sizes.experts))
     model = needs.ModelNeeds(sum(sizes.trunk) + sizes.head, expert_bytes, 1, expert_bytes, sizes.head, context)
-    offer = needs.MemoryOffer(memory().available_bytes, context_tokens=context_tokens, maps_trunk=True)
+    ram_bytes = memory().available_bytes
+    offer = needs.MemoryOffer(ram_bytes, context_tokens=context_tokens, maps_trunk=True, kv_bytes_max=kv_bytes_max)
     offer = offer.with_gpus(*gpu_room(devices))
     if not insists and (loss := context_loss(offer, model)):
         raise GpuError(f"{names_of(devices)} has {format_size(offer.vram_bytes)} for this model, so {loss}")
@@ -148,7 +153,6 @@ def divide(
         context = needs.ContextNeeds(CONTEXT_TOKENS_WANTED, -(-kv_most_bytes // CONTEXT_TOKENS_WANTED))
         kv_bytes = partial(lone_memory, sizes, context, None, insists=True)
     kv_share = kv_share or partial(_even_share, sizes.kept)
-    may_shrink = callable(kv_bytes)
     rooms = [free_bytes(device) for device in devices]
     largest = sorted(range(len(devices)), key=lambda at: -rooms[at])
     usable = [devices[at] for at in largest if rooms[at] > 0] or [devices[largest[0]]]
@@ -158,20 +162,22 @@ def divide(
     for count in range(1, min(len(usable), len(sizes.trunk)) + 1):
         chosen = sorted(largest[:count])
         some = [devices[at] for at in chosen]
+        own_rooms = [rooms[at] for at in chosen]
+        ask_again = None
         try:
             if callable(kv_bytes):
+                ask_again = partial(kv_bytes, some)
                 own = kv_bytes(some)
                 room_bytes = min(kv_most_bytes, own.kv_bytes)
                 has_context = own.blocks_bytes >= kv_bytes(usable).blocks_bytes
             else:
                 room_bytes = kv_bytes
                 has_context = True
-            own_rooms = [rooms[at] for at in chosen]
-            found.append(_shares_of(some, own_rooms, sizes, room_bytes, kv_share, may_shrink=may_shrink))
+            found.append(_shares_of(some, own_rooms, sizes, room_bytes, kv_share, ask_again))
         except GpuError as error:
             errors.append(error)
             continue
-        if has_context and sum(rooms[at] for at in chosen) >= weights_bytes + room_bytes:
+        if has_context and sum(own_rooms) >= weights_bytes + room_bytes:
             break
     if not found:
         raise errors[-1]
@@ -186,12 +192,11 @@ def _shares_of(
     sizes: LayerBytes,
     kv_bytes: int,
     kv_share: _KvShare,
-    *,
-    may_shrink: bool,
+    ask_again: Callable[..., NodeMemory] | None,
 ) -> GpuShares:
     """Divide a model and its KV cache among GPUs that have so much memory. Raises `GpuError` if one has too little.
 
-    With ``may_shrink``, the KV cache can become smaller than ``kv_bytes``; see `fitting_kv_bytes`.
+    ``ask_again`` is the `KvSizing` of an automatic KV cache for these GPUs. It gets `fitting_kv_bytes` as a limit.
     """
     last = devices[-1]
     if sizes.head > (allocation_bytes := allocation_bytes_max(last)):  # no other matrix comes close
@@ -205,8 +210,8 @@ def _shares_of(
     parts = _cut([sum(layer) for layer in zip(fixed, kept, sizes.experts, strict=True)], rooms)
     spare = {part: room - sum(fixed[part.start : part.stop]) for room, part in zip(rooms, parts, strict=True)}
     fitting_bytes = fitting_kv_bytes(kv_bytes, spare, sizes.kept, kv_share)
-    if may_shrink and fitting_bytes >= _KV_SHARE_MIN * kv_bytes:
-        kv_bytes = fitting_bytes
+    if ask_again is not None and _KV_SHARE_MIN * kv_bytes <= fitting_bytes < kv_bytes:
+        kv_bytes = ask_again(kv_bytes_max=fitting_bytes).kv_bytes
     left = [spare[part] - int(kv_share(part) * kv_bytes) for part in parts]
     optional = [int((1 - TRUNK_SHARE_MIN) * sum(sizes.trunk[part.start : part.stop])) for part in parts]
     if min(map(add, left, optional)) < 0:

@@ -107,7 +107,7 @@ class ResidentExperts:
         return Loan.SPARE
 
     def fitting_kv_bytes(self, wanted_bytes: int, present_bytes: int) -> int:
-        """Return a new size for the KV cache. It is less than wanted if one of several GPUs would lose its trunk."""
+        """Return how much of a KV cache fits. It is less than wanted if one of several GPUs would lose its trunk."""
         return wanted_bytes
 
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:

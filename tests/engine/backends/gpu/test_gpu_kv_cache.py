@@ -14,8 +14,10 @@ from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares, fill
 from meshmoe.lab.emulation.gpu import EmulatedGpu
+from meshmoe.memory.needs import MemoryOffer
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool
+from meshmoe.node.offers import with_kv_limit
 from tests.engine.batches import NoJob
 from tests.engine.support import pool_of
 
@@ -120,8 +122,7 @@ def test_a_growing_cache_leaves_its_trunk_to_the_gpu_with_the_full_attention(fam
     shares = [share_of(range(1)), share_of(range(1, len(kept)))]
     residents = GpuResidentExperts(native, pool_of(checkpoint, model, []), shares)
     backend = NativeBackend(residents, None, MIB, threads, kv_bytes_max=GIB)
-    backend.resize_kv_cache(4 * MIB)
-    assert backend.kv_cache_bytes == 4 * MIB
-    backend.resize_kv_cache(16 * MIB)
+    offer = with_kv_limit(MemoryOffer(GIB).with_gpus(16 * MIB, 16 * MIB), 0, backend)
+    backend.resize_kv_cache(offer.kv_bytes_max)
     assert 4 * MIB < backend.kv_cache_bytes < 16 * MIB
     assert min(one.beside_trunk_bytes for one in residents.gpus) == pytest.approx(0, abs=8)
