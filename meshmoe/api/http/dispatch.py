@@ -121,7 +121,8 @@ class _ModelRoute:
             stack.enter_context(originating(state.origin))
             if selection.entry is None and not registry.delays(selection):
                 # It is held at once, so that the mesh cannot switch to a model of another name.
-                using = registry.use(selection, _lenient_keep_alive_s(fields.keep_alive))
+                keep_alive_s = _lenient_keep_alive_s(fields.keep_alive)
+                using = registry.use(selection, keep_alive_s, only_describes=request.scope["path"] == "/api/show")
                 state.model = await stack.enter_async_context(using)
             elif selection.entry is not None and (spreading := registry.spreading) is not None:
                 if state.origin is not None:

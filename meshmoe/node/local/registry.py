@@ -94,7 +94,7 @@ class ModelRegistry:
     Without a ``host`` node, there are no local models.
 
     Attributes:
-        residency: The loaded local models; None without a host.
+        residency: The loaded local models. Without ``sleep``, it is None until `run` has started.
         memory: Lets the shared model give way to them, and them to it; None without ``sleep``.
         spreading: Shares bursts with the peers that have the same model; None until `run` has started.
         references: What the names have meant so far.
@@ -119,12 +119,8 @@ class ModelRegistry:
         self._saving = trio.Lock()
         self.residency: Residency | None = None
         self.memory: ModelMemory | None = None
-        if host is not None:
-            limits = host.settings.local_memory_bytes, host.settings.keep_alive_s
-            self.residency = Residency(self._open, *limits, lambda: promised_bytes(host.worker))
-            self.residency.on_change = self.announce
-            self.residency.queue = self._queue
-        if sleep is not None and self.residency is not None and isinstance(mesh, MeshModel):
+        if sleep is not None and isinstance(mesh, MeshModel):
+            self.residency = self._new_residency()
             self.memory = ModelMemory(mesh, sleep, self.residency)
             sleep.is_forwarding = self._is_forwarding
         self.spreading: Spreading | None = None
@@ -141,6 +137,14 @@ class ModelRegistry:
         self._resolved = "", Path()
         """The path of the mesh's model, as given and with links resolved."""
 
+    def _new_residency(self) -> Residency:
+        host = self._node
+        limits = host.settings.local_memory_bytes, host.settings.keep_alive_s
+        residency = Residency(self._open, *limits, lambda: promised_bytes(host.worker))
+        residency.on_change = self.announce
+        residency.queue = self._queue
+        return residency
+
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
         settings = self._node.settings
@@ -149,7 +153,7 @@ class ModelRegistry:
         self.references = await trio.to_thread.run_sync(References, settings.state_dir / REFERENCES_FILE)
         self._usage = await trio.to_thread.run_sync(read_usage, settings.state_dir)
         self._catalog.added = self._added_paths()
-        assert self.residency is not None
+        self.residency = self.residency or self._new_residency()
         async with trio.open_nursery() as nursery:
             await nursery.start(self.residency.run)
             self.spreading = Spreading(self, self._node, nursery)
@@ -482,12 +486,18 @@ class ModelRegistry:
 
     @asynccontextmanager
     async def use(
-        self, selection: Selection, keep_alive_s: float | None = None, attempt: Attempt | None = None
+        self,
+        selection: Selection,
+        keep_alive_s: float | None = None,
+        attempt: Attempt | None = None,
+        *,
+        only_describes: bool = False,
     ) -> AsyncIterator[Any]:
         """Hold a model of this node for the duration of the block, loading it if necessary.
 
         It then stays loaded for ``keep_alive_s`` at least. None keeps the previous time. An ``attempt`` sets the
-        terms, without which the request waits for memory.
+        terms, without which the request waits for memory. A request that ``only_describes`` the shared model does not
+        keep it loaded for longer.
 
         Yields:
             A `ServedModel` if its kind is ``generate``, and otherwise an `Embedder`.
@@ -496,7 +506,8 @@ class ModelRegistry:
             MeshmoeError: It does not fit or cannot be loaded, does not meet the terms, or the node is starting.
         """
         if selection.is_mesh_model:
-            async with nullcontext() if self._sleep is None else self._sleep.hold(self._queue, keep_alive_s):
+            sleep = self._sleep
+            async with sleep.hold(self._queue, keep_alive_s, is_use=not only_describes) if sleep else nullcontext():
                 if selection.name != self.mesh.model_name:  # the mesh has switched while the request waited
                     raise switching_error()
                 with nullcontext(self.mesh) if self.host is None else self.host.pinned() as pinned:

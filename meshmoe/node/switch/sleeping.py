@@ -264,8 +264,12 @@ class SleepDriver:
                 await trio.sleep(POLL_S)
 
     @asynccontextmanager
-    async def hold(self, queue: WaitQueue, keep_alive_s: float | None = None) -> AsyncIterator[None]:
+    async def hold(
+        self, queue: WaitQueue, keep_alive_s: float | None = None, *, is_use: bool = True
+    ) -> AsyncIterator[None]:
         """Wake the model if it sleeps, and keep it awake for the duration of the block.
+
+        Its keep-alive time restarts afterwards only if that ``is_use``.
 
         Raises:
             MeshmoeError: It cannot be loaded, the mesh lacks some of its weights, or the wait has taken too long.
@@ -279,7 +283,8 @@ class SleepDriver:
             yield
         finally:
             self._running -= 1
-            self.machine.note_use(trio.current_time(), keep_alive_s)
+            if is_use:
+                self.machine.note_use(trio.current_time(), keep_alive_s)
 
     async def wake(self) -> None:
         """Wait until the model takes requests. Raises `MeshmoeError` if it cannot."""

@@ -37,6 +37,11 @@ async def test_a_mesh_sleeps_and_any_node_wakes_it_without_moving_weights(tiny, 
         here = await client_of(a, mesh)
         there = await client_of(b, mesh)
         expected = tokens_of(await complete(here, "default"))
+        await until(lambda: not a.sleep.is_in_use)
+        expires_s = a.sleep.machine.expires_s
+        assert (await here.post("/api/show", json={"model": "default"})).status_code == 200
+        await until(lambda: not a.sleep.is_in_use)
+        assert a.sleep.machine.expires_s == expires_s, "a client that polls must not keep the model awake"
         trunks = [weakref.ref(node.worker.model.trunk) for node in (a, b)]
 
         for client in (there, here):
