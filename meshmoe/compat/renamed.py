@@ -342,6 +342,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "meshmoe.compat.retired.model_sizes",
         "meshmoe.compat.retired.expert_tasks",
         "meshmoe.compat.retired.node.expert_pool",
+        "meshmoe.node.engine_plan",
     ),
     "meshmoe.node.serving.vision": ("meshmoe.compat.retired.cpu_images",),
     "meshmoe.lab.plan.forecast": ("meshmoe.compat.retired.model_sizes",),
