@@ -29,11 +29,12 @@ def run_script(tmp_path, *options):
 
 
 def test_a_trained_gemma_has_llama_cpps_perplexity_on_one_node_and_on_two(tmp_path):
-    done = run_script(tmp_path, "--model", GEMMA, "--show", "llama3.2", "--only", "bits")
+    # The model reads no images, so this selection leaves only the perplexity of the script's text.
+    done = run_script(tmp_path, "--model", GEMMA, "--show", "llama3.2", "--only", "image")
     assert done.returncode == 0, done.stdout + done.stderr[-6000:]
     alone, together = re.findall(r"^- ok: perplexity (\S+) \([-+]0\.\d\d%\)$", done.stdout, re.MULTILINE)
     assert alone == together
-    assert "- ok: two nodes have the bits of one" in done.stdout
+    assert "- ok: two nodes have exactly the perplexity of one" in done.stdout
 
 
 def test_the_script_goes_on_after_a_failure_and_reports_each(tmp_path):
