@@ -540,6 +540,7 @@ def test_files_and_piped_documents_go_with_the_prompt(served: Served, invoke: In
     assert "standard input has no text, and may be a scan" in invoke("run", "-", input=scan()).stderr
 
 
+@pytest.mark.slow
 def test_a_chat_sends_attached_files_with_the_next_message(served: Served, invoke: Invoke, tmp_path: Path) -> None:
     file = tmp_path / "last year.txt"
     file.write_text("Sales")

@@ -26,6 +26,9 @@ UNKNOWN = "\ufffd"
 
 _UNKNOWN_NOTE = f"Characters that cannot be identified have been replaced by {UNKNOWN}."
 
+_TAGS = re.compile("[\U000e0000-\U000e007f]")
+"""Unicode's invisible copy of ASCII, which a model can read."""
+
 TICKED = "☒"
 UNTICKED = "☐"
 
@@ -51,6 +54,7 @@ class Document:
 
 def with_notes(text: str, notes: Sequence[str], images: Sequence[str] = ()) -> Document:
     """Return the document with this text, to which the notes are appended."""
+    text = _TAGS.sub("", text)
     if UNKNOWN in text:
         notes = [*notes, _UNKNOWN_NOTE]
     return Document("\n\n".join(filter(None, [text, *(f"[{note}]" for note in notes)])), list(notes), list(images))

@@ -39,6 +39,21 @@ SHOWN = {
     + text_at(50, 700, "Rent")
     + text_at(200, 700, "900")
     + text_at(300, 700, "12"),
+    "2 1/2 cups": text_at(72, 700, "2")
+    + text_at(80, 706, "1", 8)
+    + "80 704 m 85 704 l S "
+    + text_at(80, 696, "2", 8)
+    + text_at(90, 700, "cups"),
+    "x = (a+b)/25": text_at(72, 700, "x =") + text_at(98, 708, "a+b") + "97 703 22 0.5 re f " + text_at(101, 692, "25"),
+    "Net 120\nSum 120": text_at(72, 700, "Net 120") + "94 697 m 115 697 l S " + text_at(66, 686, "Sum 120"),
+    "Sum:\t125000": text_at(20, 700, "Sum:")
+    + "".join(f"{72 + 16 * at} 696 16 16 re S " + text_at(76 + 16 * at, 700, one) for at, one in enumerate(" 125000")),
+    "dated 29.01.2016\t1074935": f"q 0 0 148 800 re W n {text_at(72, 700, 'dated 29.01.2016')} Q "
+    + text_at(164, 700, "1074935"),
+    "| Fee | 979400 | 253600 |\n| Tax | 0 | 723600 |": text_at(50, 700, "Fee")
+    + "BT /F 12 Tf 100 700 Td [(979400)-1000(253600)] TJ ET "
+    + text_at(50, 686, "Tax")
+    + "BT /F 12 Tf 133.4 686 Td [(0)-1000(723600)] TJ ET",
     "white on black": "0 0 600 800 re f 1 g " + text_at(72, 700, "white on black"),
     "| Net | 10 |\n| Tax | |\n| Tip | 3 |": text_at(50, 700, "Net")
     + text_at(50, 680, "Tax")
@@ -111,6 +126,20 @@ def test_a_marking_counts_even_if_the_file_leaves_it_to_the_viewer_to_draw(kind,
     assert text_of(text_at(72, 700, "900 700"), annotation, page="/Annots[7 0 R]") == shown
 
 
+@pytest.mark.parametrize("kind", ["Circle", "Ink/InkList[[72 698 90 712]]"])
+def test_a_mark_by_hand_gets_a_note_and_alone_is_an_image(kind):
+    annotation = f"<</Type/Annot/Subtype/{kind}/C[0 0 0]/Rect[70 696 92 714]>>"
+    form = parse_document(pdf_of(text_at(72, 700, "yes no"), annotation, page="/Annots[7 0 R]"))
+    assert "yes no" in form.text
+    assert form.notes == ["An image or drawing has been left out."]
+    assert len(parse_document(pdf_of("", annotation, page="/Annots[7 0 R]"), 1).images) == 1
+
+
+def test_a_space_within_a_ligature_cuts_no_word():
+    content = "BT /F 12 Tf 72 700 Td [(de\x01)250( )28(ne it)] TJ ET"
+    assert text_of(content, font="/Subtype/Type1/BaseFont/Helvetica/Encoding<</Differences[1/fi]>>") == "define it"
+
+
 def test_a_character_beyond_the_basic_plane_cuts_no_number():
     letters = "begincmap 1 begincodespacerange <00> <FF> endcodespacerange 1 beginbfchar <78> <D835DC65> endbfchar"
     content = text_at(72, 700, "x and x") + text_at(72, 686, "125000")
@@ -126,16 +155,20 @@ def test_a_character_beyond_the_basic_plane_cuts_no_number():
         ("/Subtype/Widget/FT/Btn/T(a)/V/Off/AS/Off", "Income:\t☐"),
         ("/Subtype/Widget/FT/Ch/Ff 131072/T(a)/V(2)/Opt[[(1)(Low)][(2)(High)]]", "Income:\tHigh"),
         ("/Subtype/FreeText/Contents(Room 12)", "Income:\tRoom 12"),
+        ("/Subtype/Widget/FT/Tx/T(a)/Ff 4096/V(12\\r500)", "Income:\t12\n500"),
+        ("/Subtype/Widget/FT/Tx/T(a)/V(5000)/Rect[0 0 0 0]", "Income:"),
+        ("/Subtype/Widget/FT/Tx/T(a)/V(5000)/Rect[900 696 990 714]", "Income:"),
+        ("/Subtype/Stamp/Name/Approved", "Income:\t[Stamp: Approved]"),
         ("/Subtype/Stamp/AP<</N 8 0 R>>", "Income:\tPAID"),
         ("/Subtype/Text/T(Ann)/Contents(Too low)", "Income:\n\n[Comment by Ann: Too low]\n"),
     ],
 )
-def test_what_is_filled_in_or_added_stays_with_its_label(entries, shown):
+@pytest.mark.parametrize("catalog", ["/AcroForm<</Fields[7 0 R]>>", ""])
+def test_what_is_filled_in_or_added_stays_with_its_label(entries, shown, catalog):
     annotation = f"<</Type/Annot/Rect[200 696 400 714]/DA(/F 12 Tf){entries}>>"
     resources = f"/Resources<</Font<</F<</Type/Font{HELVETICA}>>>>>>"
     stamp = stream(text_at(2, 4, "PAID"), f"/Subtype/Form/BBox[0 0 200 18]{resources}")
     content = text_at(72, 700, "Income:") + text_at(72, 680, "Costs:")
-    catalog = "/AcroForm<</Fields[7 0 R]>>" if "Widget" in entries else ""
     assert text_of(content, annotation, stamp, page="/Annots[7 0 R]", catalog=catalog) == f"{shown}\nCosts:"
 
 

@@ -30,6 +30,8 @@ def field(instruction, result=None, data=""):
 
 STYLES = (
     '<w:style w:styleId="Secret"><w:rPr><w:vanish/></w:rPr></w:style>'
+    '<w:style w:styleId="Greek"><w:rPr><w:rFonts w:ascii="Symbol"/></w:rPr></w:style>'
+    '<w:style w:styleId="Grid"/><w:style w:styleId="Bands"><w:tcPr><w:shd w:fill="000080"/></w:tcPr></w:style>'
     '<w:style w:styleId="Hint"><w:basedOn w:val="Secret"/></w:style>'
     '<w:style w:styleId="H"><w:name w:val="heading 2"/><w:pPr><w:numPr><w:numId w:val="1"/></w:numPr></w:pPr></w:style>'
 )
@@ -45,6 +47,12 @@ SHOWN = {
     "1\n2\t3\n4": '<w:r><w:t>1</w:t><w:cr/><w:t>2</w:t><w:ptab/><w:t>3</w:t><w:br w:type="page"/><w:t>4</w:t></w:r>',
     "5 μg": run("5 ") + run("m", '<w:rFonts w:ascii="Symbol"/>') + run("g"),
     "≥☑": '<w:r><w:sym w:font="Symbol" w:char="F0B3"/><w:sym w:font="Wingdings" w:char="F0FE"/></w:r>',
+    "5 mg": run("5 mg", '<w:rStyle w:val="Greek"/><w:rFonts w:asciiTheme="minorHAnsi"/>'),
+    "≥5 mg": run("\uf0b35 mg", '<w:rFonts w:ascii="Arial" w:hAnsi="Symbol"/>'),
+    "6 μg": run("6 ") + """<w:fldSimple w:instr='SYMBOL 109 \\f "Symbol"'/>""" + run("g"),
+    "7 MW, 8 µS": run("7 mw, 8 µs", "<w:caps/>"),
+    "here (word/styles.xml)": "".join(f'<w:hyperlink r:id="styles">{run(part)}</w:hyperlink>' for part in ("he", "re")),
+    "no end": '<w:r><w:fldChar w:fldCharType="begin"/><w:instrText>PAGE</w:instrText></w:r>' + run("no end"),
     "10^6": run("10") + run("6", '<w:vertAlign w:val="superscript"/>'),
     "10^3": run("10") + run("3", '<w:position w:val="8"/>'),
     "~~900~~700": run("900", "<w:dstrike/>") + run("700"),
@@ -66,6 +74,56 @@ SHOWN = {
 @pytest.mark.parametrize("text", SHOWN)
 def test_a_paragraph_reads_as_word_shows_it(text):
     assert text_of(paragraph(SHOWN[text]), styles=STYLES).strip() == text
+
+
+WHITE = run("secret", '<w:color w:val="FFFFFF"/>')
+
+
+def in_table(content, style):
+    return f'<w:tbl><w:tblPr><w:tblStyle w:val="{style}"/></w:tblPr><w:tr><w:tc>{content}</w:tc></w:tr></w:tbl>'
+
+
+HIDDEN = {
+    "white": paragraph(WHITE),
+    "nearly white": paragraph(run("secret", '<w:color w:val="FEFEFE"/>')),
+    "white in a table": in_table(paragraph(WHITE), "Grid"),
+    "in the shading's color": paragraph(run("secret", '<w:color w:val="FF0000"/>'), '<w:shd w:fill="ff0000"/>'),
+    "blacked out": paragraph(run("secret", '<w:highlight w:val="black"/>')),
+    "tiny": paragraph(run("secret", '<w:sz w:val="2"/>')),
+    "in an equation": paragraph(f"<w:oMath>{run('secret', '<w:vanish/>')}</w:oMath>"),
+    "a check box": paragraph(f"<w:sdt><w:sdtPr><w:checkbox/></w:sdtPr>{run('☐', '<w:vanish/>')}</w:sdt>"),
+    "in Unicode's tags": paragraph("\U000e0041\U000e0042"),
+}
+
+
+@pytest.mark.parametrize("way", HIDDEN)
+def test_hidden_text_does_not_arrive(way):
+    document = parse_document(word_of(paragraph("700") + HIDDEN[way], styles=STYLES))
+    assert document.text.split() == ["700", *" ".join(f"[{note}]" for note in document.notes).split()]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        paragraph(WHITE, '<w:shd w:fill="000080"/>'),
+        paragraph(WHITE, '<w:shd w:val="solid" w:color="000000" w:fill="FFFFFF"/>'),
+        in_table(paragraph(WHITE), "Bands"),
+        paragraph(WHITE) + '<w:sectPr><w:headerReference r:id="header"/></w:sectPr>',
+    ],
+)
+def test_white_text_arrives_if_a_color_may_be_behind_it(body):
+    banner = paragraph('<w:r><w:drawing><anchor behindDoc="1"/></w:drawing></w:r>')
+    assert "secret" in text_of(body, styles=STYLES, header=banner)
+
+
+def test_a_large_initial_stays_with_its_word():
+    assert text_of(paragraph("T", '<w:framePr w:dropCap="drop"/>') + paragraph("he rent")) == "The rent"
+
+
+def test_a_number_that_the_file_does_not_store_gets_a_note():
+    document = parse_document(word_of(paragraph(field("<w:instrText>LISTNUM</w:instrText>") + run(" Rent"))))
+    assert document.text.startswith("[Number left out] Rent")
+    assert "LISTNUM" in document.notes[0]
 
 
 def test_clauses_have_the_labels_that_word_computes():

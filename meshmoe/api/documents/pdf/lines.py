@@ -108,6 +108,11 @@ def line_text(line: Line, *, in_right_to_left: bool = False) -> str:
     return _LOOKALIKES.sub(lambda found: unicodedata.normalize("NFKC", found[0]), marked(runs))
 
 
+def joined_lines(lines: Iterable[str]) -> str:
+    """Join the lines of a cell or a field, which have usually been wrapped, but not if that would join two numbers."""
+    return re.sub(r"(?<!\d)\n|\n(?![-−+]?\d)", " ", "\n".join(lines))
+
+
 def _has_space(before: Word, word: Word) -> bool:
     if word.follows_space and abs(word.baseline - before.baseline) < 0.08 * word.size:
         return True

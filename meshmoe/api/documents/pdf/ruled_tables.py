@@ -10,9 +10,9 @@ from itertools import pairwise
 
 import numpy as np
 
-from meshmoe.api.documents.document import table_text
+from meshmoe.api.documents.document import UNTICKED, table_text
 from meshmoe.api.documents.pdf.geometry import Box, Word, block
-from meshmoe.api.documents.pdf.lines import Line, is_right_to_left, line_text, lines_of, pieces_of
+from meshmoe.api.documents.pdf.lines import Line, is_right_to_left, joined_lines, line_text, lines_of, pieces_of
 
 _TOLERANCE = 3.0
 """Rules that are this close touch each other, or are one, in points."""
@@ -22,6 +22,9 @@ _RULES_MAX = 1500
 
 _CELL_LINES_MAX = 24
 """A cell with more lines is the frame of a page or a column."""
+
+_COMB_WIDTH_MAX = 2.1
+"""The width of a box for one character, in font sizes."""
 
 _FIGURE = re.compile(r"\W*(?:[A-Z]{3} ?)?\d[\d\W]*(?:[^\W\d]{1,4}\W*)?")
 """A number, perhaps with its currency or unit."""
@@ -42,10 +45,13 @@ def with_tables(words: list[Word], rules: Sequence[Box]) -> list[Word]:
         for word, cell in zip(words, cells, strict=True):
             if cell is not None:
                 contents[cell].append(word)
-        if text := grid.text_of(contents):
+        whole = grid.comb_of(contents)
+        if whole is None and (text := grid.text_of(contents)):
+            whole = block(text, grid.box)
+        if whole is not None:
             first = next(at for at, cell in enumerate(cells) if cell is not None)
             words = [word for word, cell in zip(words, cells, strict=True) if cell is None]
-            words.insert(first, block(text, grid.box))
+            words.insert(first, whole)
     return words
 
 
@@ -124,6 +130,20 @@ class _Grid:
         borders = [rule.top for rule in self._horizontal if rule.left <= x <= rule.right]
         return _last_border(self.ys, borders, row), column
 
+    def comb_of(self, contents: dict[_Cell, list[Word]]) -> Word | None:
+        """Return the value of a form's field that has a box for each character, if the grid is one."""
+        if len(self.ys) > 2:
+            return None
+        boxes = ["".join(word.text for word in contents.get((0, at), ())) for at in range(len(self.xs) - 1)]
+        value = "".join(box.replace(UNTICKED, "") or " " for box in boxes)
+        # The position of a cross among boxes has a meaning, so they remain a table.
+        if len(value) > len(boxes) or not value.isascii() or len(re.findall(r"[^\WxX]", value)) < 2:
+            return None
+        first = next(word for words in contents.values() for word in words if word.text != UNTICKED)
+        if max(right - left for left, right in pairwise(self.xs)) > _COMB_WIDTH_MAX * first.size:
+            return None
+        return Word(value.strip(), self.box.left, self.box.right, first.baseline, first.size)
+
     def text_of(self, contents: dict[_Cell, list[Word]]) -> str:
         """Return the table's text, or nothing if the rules do not explain the arrangement of these words."""
         cells = {cell: lines_of(words) for cell, words in contents.items()}
@@ -155,9 +175,7 @@ def _last_border(positions: Sequence[float], borders: Iterable[float], at: int) 
 
 
 def _cell_text(lines: Sequence[Line], is_reversed: bool) -> str:
-    """Join a cell's lines, which have usually been wrapped, but not if that would join two numbers."""
-    text = "\n".join(line_text(line, in_right_to_left=is_reversed) for line in lines)
-    return re.sub(r"(?<!\d)\n|\n(?![-−+]?\d)", " ", text)
+    return joined_lines(line_text(line, in_right_to_left=is_reversed) for line in lines)
 
 
 def _is_figure(line: Line) -> bool:

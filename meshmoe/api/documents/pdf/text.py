@@ -25,7 +25,8 @@ from meshmoe.api.documents.document import (
     with_notes,
 )
 from meshmoe.api.documents.pdf.annotations import Annotation, take_annotations
-from meshmoe.api.documents.pdf.geometry import Box, Word, block
+from meshmoe.api.documents.pdf.fractions import with_fractions
+from meshmoe.api.documents.pdf.geometry import Box, Word, block, box_around
 from meshmoe.api.documents.pdf.glyphs import read_glyphs
 from meshmoe.api.documents.pdf.graphics import Graphics
 from meshmoe.api.documents.pdf.layout import page_text
@@ -107,7 +108,10 @@ def _opened(data: bytes) -> Any:
         raise UnreadableFileError(ENCRYPTED if is_locked else DAMAGED) from None
     if len(document) > _PAGES_MAX:
         raise UnreadableFileError(f"has more than {_PAGES_MAX:,} pages: attach a part of it")
-    document.init_forms()
+    if not document.init_forms():
+        # Programs that merge or split PDFs often keep a page's fields, but drop the form that lists them.
+        settings = raw.FPDF_FORMFILLINFO(version=2)
+        document.formenv = pypdfium2.PdfFormEnv(raw.FPDFDOC_InitFormFillEnvironment(document, settings), settings)
     return document
 
 
@@ -179,14 +183,20 @@ def _page_of(page: Any, annotations: Sequence[Annotation]) -> _Page:
 
     sheet = Box(*page.get_bbox()).upright(turns)
     areas = [box.upright(turns) for box in (*graphics.images, *filter(None, [graphics.drawing]))]
-    is_unreadable = is_garbled or _is_scan(words, areas, sheet)
+    corners = [corner for one in annotations if not one.text for corner in (one.box[:2], one.box[2:])]
+    handwriting = [box_around(corners).upright(turns)] if corners else []
+    is_unreadable = is_garbled or _is_scan(words, areas or handwriting, sheet)
     pictures = [box for box in areas if min(box.width, box.height) >= _PICTURE_SIDE_MIN]
     if is_unreadable or is_transcript:
         pictures = []
+    if not is_unreadable and graphics.drawing is None:
+        pictures += handwriting
     rules = [rule.upright(turns) for rule in graphics.rules]
     words, watermarks = split_watermarks(words)
+    words, rules = with_fractions(words, rules)
     mark_struck(words, rules)
-    for annotation in [*annotations, *_printed_boxes(graphics, annotations, words, turns)]:
+    written = [annotation for annotation in annotations if annotation.text]
+    for annotation in [*written, *_printed_boxes(graphics, written, words, turns)]:
         _insert(words, _word_of(annotation, turns, words))
     for box in pictures:
         _insert(words, block("[Image]", box._replace(bottom=box.top + 1)))

@@ -22,6 +22,9 @@ _SKEW_MAX = 0.02
 _TILTS = (0.001, 0.12)
 """A page whose text deviates by an angle in this range has been scanned askew, in right angles."""
 
+_FIGURE_GAP_MIN = 0.7
+"""Digits that are more font sizes apart are in different cells. A space of a typewriter font has 0.6."""
+
 _ACCENTS = dict(
     zip("`´ˆ˜¯˘˙¨˚˝ˇ¸", "\u0300\u0301\u0302\u0303\u0304\u0306\u0307\u0308\u030a\u030b\u030c\u0327", strict=True)
 )
@@ -59,7 +62,7 @@ def words_of(glyphs: Glyphs, shows: NDArray[np.bool_], turns: int) -> list[Word]
     """Return the visible words in the file's order. A line in another direction than ``turns`` is one block."""
     if glyphs.is_space.all():
         return []
-    is_single = ~_is_overprint(glyphs, shows)
+    is_single = ~_is_overprint(glyphs, shows) & ~_is_space_in_ligature(glyphs)
     glyphs = glyphs.selected(is_single)
     order = _visual_order(glyphs, turns)
     glyphs = glyphs.selected(order)
@@ -86,7 +89,8 @@ def words_of(glyphs: Glyphs, shows: NDArray[np.bool_], turns: int) -> list[Word]
     begins |= gap < np.where(is_new_object, -0.3, -2)
     begins |= np.abs(baseline - np.roll(baseline, 1)) > 0.08 * size
     begins |= np.abs(size - np.roll(size, 1)) > 0.08 * size
-    begins |= is_new_object & shows & ~np.roll(shows, 1) & ~np.roll(shows, 2)  # after the clipped end of a cell
+    follows_clipped = is_new_object & shows & ~np.roll(shows, 1) & ~np.roll(shows, 2)  # as in a cell that overflows
+    begins |= follows_clipped
     begins &= ~((glyphs.codes >= 0xDC00) & (glyphs.codes <= 0xDFFF))
     distance = np.hypot(left - np.roll(left, 1), top - np.roll(top, 1)) / size
     begins = np.where(is_aside, (distance > 2) | _leaves_line(glyphs), begins) | (is_aside != np.roll(is_aside, 1))
@@ -109,12 +113,16 @@ def words_of(glyphs: Glyphs, shows: NDArray[np.bool_], turns: int) -> list[Word]
     ends = np.append(starts[1:], len(begins))
     texts = ["".join(characters[start:end]) for start, end in zip(starts.tolist(), ends.tolist(), strict=True)]
     shown = np.add.reduceat(shows.astype(int), starts)
+    is_clipped = ~shows & np.repeat(np.roll(follows_clipped[starts], -1), ends - starts)
+    is_digit = (glyphs.codes >= ord("0")) & (glyphs.codes <= ord("9"))
+    # Spreadsheets draw neighboring cells as one object.
+    is_next_figure = is_digit & np.roll(is_digit, 1) & (gap > _FIGURE_GAP_MIN)
     columns = (
         np.minimum.reduceat(left, starts),
-        np.maximum.reduceat(right, starts),
+        np.maximum.reduceat(np.where(is_clipped, -np.inf, right), starts),
         baseline[ends - 1],
         size[starts],
-        (follows_typed_space | ~is_new_object)[starts],
+        (follows_typed_space | ~(is_new_object | is_next_figure))[starts],
         follows_blank[starts],
     )
     words = list(map(Word, map(_with_whole_characters, texts), *(column.tolist() for column in columns)))
@@ -140,6 +148,15 @@ def _is_overprint(glyphs: Glyphs, shows: NDArray[np.bool_]) -> NDArray[np.bool_]
         is_copy = (glyphs.codes[first] == glyphs.codes[second]) & (glyphs.objects[first] != glyphs.objects[second])
         is_repeated[np.maximum(first, second)[is_near & is_copy]] = True
     return is_repeated
+
+
+def _is_space_in_ligature(glyphs: Glyphs) -> NDArray[np.bool_]:
+    """Return which spaces lie within the ligature before them. InDesign fills up ``fi`` and ``fl`` that way."""
+    middles = (glyphs.boxes[:, :2] + glyphs.boxes[:, 2:]) / 2
+    before = np.roll(glyphs.boxes, 1, axis=0)
+    is_within = ((before[:, :2] < middles) & (middles < before[:, 2:])).all(axis=1)
+    follows_ligature = np.isin(np.roll(glyphs.codes, 1), list(map(ord, "il\ufb01\ufb02")))
+    return np.asarray(glyphs.is_space & ~glyphs.is_generated & is_within & follows_ligature)
 
 
 def _is_legible(text: str, shown: int) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from xml.etree.ElementTree import Element
 
+from meshmoe.api.documents.word.looks import symbol_text
 from meshmoe.api.documents.word.package import is_on, setting
 
 _TEMPLATES = {
@@ -25,7 +26,9 @@ def equation_text(element: Element) -> str:
     tag = element.tag
     if tag == "t":
         return element.text or ""
-    if tag in ("del", "moveFrom") or tag.endswith("Pr"):
+    if tag == "sym":
+        return symbol_text(element)
+    if tag in ("del", "moveFrom") or tag.endswith("Pr") or is_on([element], "rPr/vanish"):
         return ""
     children = [(child.tag, equation_text(child)) for child in element if not child.tag.endswith("Pr")]
     parts = dict.fromkeys(("e", "sub", "sup", "lim", "fName", "num", "den", "deg"), "") | dict(children)

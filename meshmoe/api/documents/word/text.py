@@ -8,7 +8,8 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager
+from itertools import zip_longest
 from xml.etree.ElementTree import Element
 
 from meshmoe.api.documents.document import (
@@ -24,8 +25,9 @@ from meshmoe.api.documents.document import (
     table_text,
     with_notes,
 )
-from meshmoe.api.documents.symbol_fonts import shown_text
 from meshmoe.api.documents.word.equations import equation_text
+from meshmoe.api.documents.word.fields import UNKNOWN_NUMBER, Fields, instruction_text
+from meshmoe.api.documents.word.looks import Color, drawn_text, is_illegible, page_color, script_of, shaded, symbol_text
 from meshmoe.api.documents.word.numbering import Numbering, formatted
 from meshmoe.api.documents.word.package import Package, Styles, is_on, number, setting
 
@@ -34,12 +36,13 @@ _COLUMNS_MAX = 64
 
 _CHARACTERS = {"tab": "\t", "ptab": "\t", "br": "\n", "cr": "\n", "noBreakHyphen": "-"}
 _UNSHOWN = {"del", "moveFrom", "rt", "pPr", "rPr", "sdtPr", "sdtEndPr", "tcPr", "trPr", "tblPr", "sectPr"}
-_WHITE = (None, "auto", "FFFFFF", "ffffff", "white", "none")
 _IMAGE_TYPES = {"png": "png", "jpg": "jpeg", "jpeg": "jpeg", "gif": "gif", "webp": "webp"}
 _DECORATIONS = ("line", "straightConnector1", "rect", "roundRect")
 """The shapes that only divide or frame the text."""
 
 _EMBEDDED_NOTE = "An embedded document has been left out. To include it, save the file again with Word."
+_ILLEGIBLE_NOTE = "Text that is tiny, or has the color of its background, has been left out."
+_NUMBERS_NOTE = "Numbers from AUTONUM or LISTNUM fields have been left out. To include them, save the file as a PDF."
 
 
 def read_word(data: bytes, images_max: int) -> Document:
@@ -49,15 +52,6 @@ def read_word(data: bytes, images_max: int) -> Document:
         UnreadableFileError: It is another kind of archive, is too long, or has no text.
     """
     return _Reader(Package(data)).document(images_max)
-
-
-@dataclass
-class _Field:
-    """A field whose end is yet to come. Word shows its result, but not the instruction before that."""
-
-    instruction: str = ""
-    is_result: bool = False
-    is_replaced: bool = False
 
 
 def _shown(parent: Element, *tags: str) -> Iterator[Element]:
@@ -79,6 +73,12 @@ def _with_choices(run: Element) -> Iterator[Element]:
             yield child
 
 
+def _joins_next(paragraph: Element) -> bool:
+    """Return whether a paragraph's end has been deleted, or it is only the large initial of the next one."""
+    is_initial = setting([paragraph], "pPr/framePr", "dropCap") in ("drop", "margin")
+    return is_initial or any(paragraph.find(f"pPr/rPr/{change}") is not None for change in ("del", "moveFrom"))
+
+
 class _Reader:
     """Reads one file."""
 
@@ -89,15 +89,15 @@ class _Reader:
         self._settings = package.parse(package.part_named("settings"))
         self._root = package.parse(package.main)
         self._targets = package.targets(package.main)
-        self._fields: list[_Field] = []
+        self._fields = Fields(_shown(self._root, "fldChar"))
         self._references: dict[str, dict[str | None, str]] = {"footnote": {}, "endnote": {}, "comment": {}}
         """The labels of the notes that the text refers to, by their kinds and ids."""
         self._pictures: list[str] = []
         """The parts of the pictures that have been left out. A drawing has none."""
         self._notes: list[str] = []
         self._has_words = False
-        self._backgrounds = int(self._root.find("background") is not None)
-        """How many of the enclosing elements may have a color, on which white text would show."""
+        margins = {one.get("id", "") for one in self._root.iterfind(".//sectPr/*") if one.tag.endswith("Reference")}
+        self._background = page_color([self._root, *(package.parse(self._targets.get(one, "")) for one in margins)])
 
     def document(self, images_max: int) -> Document:
         blocks = self._blocks(self._root)
@@ -110,6 +110,8 @@ class _Reader:
             raise UnreadableFileError(TOO_LONG)
         if not self._has_words and _EMBEDDED_NOTE in self._notes:
             raise UnreadableFileError("has its text in an embedded document: open it in Word, and save it again")
+        if UNKNOWN_NUMBER in text:
+            self._notes.append(_NUMBERS_NOTE)
         images = [] if self._has_words else self._images(images_max)
         if not self._has_words and not images:
             raise UnreadableFileError("has no text: if it holds scanned pages, attach them as images")
@@ -126,8 +128,16 @@ class _Reader:
 
     def _open(self, part: str) -> Element:
         self._targets = self._package.targets(part)
-        self._fields = []
-        return self._package.parse(part)
+        root = self._package.parse(part)
+        self._fields = Fields(_shown(root, "fldChar"))
+        return root
+
+    @contextmanager
+    def _on(self, background: Color) -> Iterator[None]:
+        outer = self._background
+        self._background = background
+        yield
+        self._background = outer
 
     def _margins(self, kind: str) -> list[str]:
         """Return the different headers or footers that the sections show."""
@@ -151,7 +161,7 @@ class _Reader:
         for key, label in list(self._references[kind].items()):
             if key in notes:
                 author = f" {notes[key].get('author')}:" if notes[key].get("author") else ""
-                texts.append(f"[{label}]{author} {' '.join(self._blocks(notes[key])).strip()}")
+                texts.append(f"[{label}]{author} " + "\n".join(self._blocks(notes[key])).strip())
         return texts
 
     def _blocks(self, parent: Element) -> list[str]:
@@ -167,8 +177,8 @@ class _Reader:
                 self._notes.append(_EMBEDDED_NOTE)
             elif block.tag == "oMathPara":
                 blocks.append(equation_text(block))
-            elif block.find("pPr/rPr/del") is not None or block.find("pPr/rPr/moveFrom") is not None:
-                carried += self._line(block, self._layers(block))  # Its end is deleted, so it joins the next one.
+            elif _joins_next(block):
+                carried += self._line(block, self._layers(block))
             else:
                 blocks.append(self._paragraph(block, carried))
                 carried = ""
@@ -178,11 +188,9 @@ class _Reader:
         return [paragraph, *self._styles.chain(setting([paragraph], "pPr/pStyle") or self._styles.default)]
 
     def _line(self, paragraph: Element, layers: Sequence[Element]) -> str:
-        is_shaded = setting(layers, "pPr/shd", "fill") not in _WHITE or paragraph.find("pPr/framePr") is not None
-        self._backgrounds += is_shaded
-        text = marked(self._runs(paragraph, layers[1:]))
-        self._backgrounds -= is_shaded
-        return text
+        is_floating = paragraph.find("pPr/framePr") is not None
+        with self._on(shaded(None if is_floating else self._background, layers, "pPr/shd")):
+            return marked(self._runs(paragraph, layers[1:]))
 
     def _paragraph(self, paragraph: Element, carried: str) -> str:
         layers = self._layers(paragraph)
@@ -198,17 +206,17 @@ class _Reader:
         return f"{'#' * int(heading[1])} {text.lstrip()}" if heading and text else "  " * depth + text
 
     def _table(self, table: Element) -> str:
-        is_colored = table.find("tblPr/tblStyle") is not None or setting([table], "tblPr/shd", "fill") not in _WHITE
+        styles = self._styles.chain(setting([table], "tblPr/tblStyle"))
+        has_bands = any(style.find(".//shd") is not None for style in styles)
+        background = None if has_bands else shaded(self._background, [table], "tblPr/shd")
         rows = []
         for row in _shown(table, "tr"):
             if row.find("trPr/del") is not None:
                 continue
             cells = [""] * min(number(setting([row], "trPr/gridBefore")), _COLUMNS_MAX)
             for cell in _shown(row, "tc"):
-                is_shaded = is_colored or setting([cell], "tcPr/shd", "fill") not in _WHITE
-                self._backgrounds += is_shaded
-                text = "\n".join(self._blocks(cell))
-                self._backgrounds -= is_shaded
+                with self._on(shaded(shaded(background, [row], "tblPrEx/shd"), [cell], "tcPr/shd")):
+                    text = "\n".join(self._blocks(cell))
                 is_covered = setting([cell], "tcPr/vMerge") not in (None, "restart")
                 cells.append("" if is_covered else text)
                 cells += [""] * min(number(setting([cell], "tcPr/gridSpan"), 1) - 1, _COLUMNS_MAX)
@@ -218,7 +226,9 @@ class _Reader:
 
     def _runs(self, parent: Element, styles: Sequence[Element]) -> Iterator[Run]:
         """Yield the text within a paragraph, which has these styles."""
-        for child in _shown(parent, "r", "hyperlink", "sdt", "oMath", "oMathPara", "p"):
+        children = list(_shown(parent, "r", "hyperlink", "fldSimple", "sdt", "oMath", "oMathPara", "p"))
+        urls = [self._targets.get(child.get("id", "")) for child in children]
+        for child, url, next_url in zip_longest(children, urls, urls[1:]):
             if child.tag == "r":
                 yield from self._run(child, styles)
             elif child.tag == "p":  # as in the cells that WPS Office divides diagonally
@@ -227,33 +237,38 @@ class _Reader:
                 self._has_words = True
                 yield Run(equation_text(child))
             elif child.tag == "sdt" and child.find("sdtPr/checkbox") is not None:
-                self._has_words = True
-                yield Run(TICKED if is_on([child], "sdtPr/checkbox/checked") else UNTICKED)
+                if child.find(".//t") is None or marked(self._runs(child, styles)):
+                    self._has_words = True
+                    yield Run(TICKED if is_on([child], "sdtPr/checkbox/checked") else UNTICKED)
+            elif child.tag == "fldSimple":
+                yield from self._runs(child, styles)
+                if not self._fields.hide_text:
+                    yield Run(instruction_text(child.get("instr", ""), has_result=child.find(".//t") is not None))
             else:
                 runs = list(self._runs(child, styles))
                 yield from runs
-                url = self._targets.get(child.get("id", ""))
-                if url and marked(runs).strip() not in ("", url, url.removeprefix("mailto:")):
+                if url and url != next_url and marked(runs).strip() not in ("", url, url.removeprefix("mailto:")):
                     yield Run(f" ({url})")
 
     def _run(self, run: Element, styles: Sequence[Element]) -> Iterator[Run]:
         owners = [run, *self._styles.chain(setting([run], "rPr/rStyle")), *styles]
         layers = [layer for owner in owners if (layer := owner.find("rPr")) is not None]
-        is_hidden = is_on(layers, "vanish") or self._is_white_on_white(layers)
+        is_hidden = is_on(layers, "vanish")
         is_struck = is_on(layers, "strike") or is_on(layers, "dstrike")
-        font = setting(layers, "rFonts", "ascii") or setting(layers, "rFonts", "hAnsi") or ""
         for child in _with_choices(run):
             if child.tag in ("fldChar", "instrText"):
-                shown = self._follow_field(child)
+                shown = self._fields.follow(child)
                 self._has_words |= bool(shown) and not is_hidden
                 yield Run("" if is_hidden else shown)
-            elif is_hidden or not all(field.is_result and not field.is_replaced for field in self._fields):
+            elif is_hidden or self._fields.hide_text:
                 continue
             elif child.tag in ("t", "sym", "symEx"):
-                text = child.text or "" if child.tag == "t" else chr(int(child.get("char", "20"), 16))
-                text = shown_text(text, child.get("font", font))
+                text = drawn_text(child.text or "", layers) if child.tag == "t" else symbol_text(child)
+                if text.strip() and is_illegible(layers, self._background):
+                    self._notes.append(_ILLEGIBLE_NOTE)
+                    text = " "
                 self._has_words |= bool(text.strip())
-                yield Run(text, _script_of(layers, text), is_struck)
+                yield Run(text, script_of(text, layers), is_struck)
             elif child.tag in _CHARACTERS:
                 yield Run(_CHARACTERS[child.tag])
             elif child.tag == "ruby":
@@ -262,34 +277,6 @@ class _Reader:
                 yield self._reference(child)
             elif child.tag in ("drawing", "pict", "object", "contentPart"):
                 yield Run(self._drawing(child))
-
-    def _is_white_on_white(self, layers: Sequence[Element]) -> bool:
-        if self._backgrounds or (setting(layers, "color") or "").upper() != "FFFFFF":
-            return False
-        if setting(layers, "shd", "fill") not in _WHITE or setting(layers, "highlight") not in _WHITE:
-            return False
-        # A floating shape or a header's picture may lie behind it, which only a layout of the page would tell.
-        if self._root.find(".//anchor") is not None or self._root.find(".//pict") is not None:
-            return False
-        self._notes.append("White text on the white page has been left out.")
-        return True
-
-    def _follow_field(self, mark: Element) -> str:
-        """Track a field's marks. Returns the state of a form's check box or list, which the field's result lacks."""
-        kind = mark.get("fldCharType")
-        if kind == "begin":
-            state = _form_state(mark) if all(field.is_result for field in self._fields) else ""
-            self._fields.append(_Field(is_replaced=bool(state)))
-            return state
-        if not self._fields:
-            return ""
-        field = self._fields[-1]
-        field.instruction += mark.text or ""
-        field.is_result |= kind == "separate"
-        if kind != "end":
-            return ""
-        self._fields.pop()
-        return _instruction_text(field) if all(outer.is_result for outer in self._fields) else ""
 
     def _reference(self, reference: Element) -> Run:
         kind = reference.tag.removesuffix("Reference")
@@ -330,10 +317,9 @@ class _Reader:
 
     def _text_box(self, content: Element) -> str:
         outer_fields = self._fields
-        self._fields = []
-        self._backgrounds += 1
-        text = "\n".join(self._blocks(content))
-        self._backgrounds -= 1
+        self._fields = Fields(_shown(content, "fldChar"))
+        with self._on(None):
+            text = "\n".join(self._blocks(content))
         self._fields = outer_fields
         return f"\n{text}\n" if text else ""
 
@@ -342,35 +328,6 @@ def _is_meaningful_shape(drawing: Element) -> bool:
     """Return whether a drawing has handwriting, or a shape such as an arrow or a circle around an answer."""
     has_ink = any(part.tag in ("contentPart", "custGeom") for part in drawing.iter())
     return has_ink or any(shape.get("prst") not in _DECORATIONS for shape in drawing.iter("prstGeom"))
-
-
-def _script_of(layers: Sequence[Element], text: str) -> str:
-    """Return whether a run is raised or lowered. Word's own converters shift whole lines, which means nothing."""
-    shift = number(setting(layers, "position")) if len(text) <= 4 else 0
-    alignment = setting(layers, "vertAlign")
-    if alignment == "superscript" or shift >= 4:
-        return "^"
-    return "_" if alignment == "subscript" or shift <= -4 else ""
-
-
-def _form_state(mark: Element) -> str:
-    if (box := mark.find("ffData/checkBox")) is not None:
-        return TICKED if is_on([box], "default" if box.find("checked") is None else "checked") else UNTICKED
-    entries = mark.findall("ffData/ddList/listEntry")
-    chosen = number(setting([mark], "ffData/ddList/result") or setting([mark], "ffData/ddList/default"))
-    return entries[chosen].get("val", "") if 0 <= chosen < len(entries) else ""
-
-
-def _instruction_text(field: _Field) -> str:
-    """Return what Word shows for a field's instruction, beside its result."""
-    if link := re.match(r'\s*HYPERLINK\s+"([^"]+)"', field.instruction):
-        return f" ({link[1]})"
-    if field.is_result:
-        return ""
-    if symbol := re.match(r'\s*SYMBOL\s+(\d{1,5})\b(?:.*\\f\s*"([^"]+)")?', field.instruction):
-        return shown_text(chr(int(symbol[1])), symbol[2] or "")
-    shown = re.match(r"\s*(?:MACROBUTTON\s+\S+|EQ)\s+(.*)", field.instruction)
-    return shown[1].strip() if shown else ""
 
 
 def _graphic_text(root: Element) -> str:
