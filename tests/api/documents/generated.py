@@ -174,7 +174,7 @@ class Generated:
         source = f"{self._random.randint(1900, 2030)} {self._label()}"
         note = f'<text:note text:note-class="footnote"><text:note-body><text:p>{source}</text:p></text:note-body>'
         self._paragraph(f"{text}<sup>1</sup></p><p><sup>1</sup> {source}", f"{text}{note}</text:note>")
-        self.patterns += [re.escape(text) + r"\^\[?1\b", rf"\b1[\])]? ?(?<!\d){source}"]
+        self.patterns += [re.escape(text) + r"\^\[?1\b", rf"\b1[\])]?[ |]*(?<!\d){source}"]
 
     def _scripts(self):
         for tag, sign in (("sup", "^"), ("sub", "_"), ("struck", "")):

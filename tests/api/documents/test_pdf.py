@@ -135,6 +135,19 @@ def test_a_mark_by_hand_gets_a_note_and_alone_is_an_image(kind):
     assert len(parse_document(pdf_of("", annotation, page="/Annots[7 0 R]"), 1).images) == 1
 
 
+def test_a_table_whose_columns_are_only_a_space_apart_keeps_its_empty_ones():
+    rows = [["0001", "0002", "0003", "0004", "0005"], ["0011", "", "13", "", ""], ["0021", "", "23", "24", "25"]]
+    cells = [(50 + 30 * x, 700 - 14 * y, text) for y, row in enumerate(rows) for x, text in enumerate(row) if text]
+    lines = text_of("".join(text_at(*cell) for cell in cells)).splitlines()
+    assert [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines] == rows
+
+
+def test_a_justified_line_is_no_row_of_a_table():
+    rows = {700: [0, 32, 64, 96, 128], 686: [0, 16, 32, 48, 64, 80, 96, 112, 128]}
+    text = text_of("".join(text_at(50 + x, y, "on") for y, row in rows.items() for x in row))
+    assert text.split() == ["on"] * 14
+
+
 def test_a_space_within_a_ligature_cuts_no_word():
     content = "BT /F 12 Tf 72 700 Td [(de\x01)250( )28(ne it)] TJ ET"
     assert text_of(content, font="/Subtype/Type1/BaseFont/Helvetica/Encoding<</Differences[1/fi]>>") == "define it"

@@ -152,18 +152,33 @@ def _plain_text(line: Line, is_reversed: bool) -> str:
 
 def _groups(lines: Sequence[Line]) -> Iterator[Sequence[Line]]:
     """Yield the runs of lines that may be tables, and the other lines singly."""
-    is_gapped = [len(pieces_of(line)) > 1 for line in lines]
+    is_gapped = [len(pieces_of(line)) > 1 and not _is_justified(lines, at) for at, line in enumerate(lines)]
     done = 0
     for at in range(len(lines)):
         if at < done or not is_gapped[at] or _is_line_of_columns(lines[at]):
             continue
         start = at
-        while start > done and _is_row(lines[start - 1], lines[at]) and _is_near(lines[start - 1], lines[start]):
+        end = _table_end(lines, is_gapped, at)
+        while start > done and _is_near(lines[start - 1], lines[start]):
+            if not _is_row(lines[start - 1], lines[at]) and not _has_cells_of(lines[start - 1], lines[at:end]):
+                break
             start -= 1
         yield from ([line] for line in lines[done:start])
-        done = _table_end(lines, is_gapped, at)
-        yield lines[start:done]
+        yield lines[start:end]
+        done = end
     yield from ([line] for line in lines[done:])
+
+
+def _is_justified(lines: Sequence[Line], at: int) -> bool:
+    """Return whether a line's spaces have been stretched evenly, to make it as long as the prose above or below."""
+    line = lines[at]
+    gaps = [word.left - before.right for before, word in pairwise(line)]
+    is_wordy = 2 * sum(word.text.isalpha() for word in line) > len(line) > 4
+    if not is_wordy or max(gaps) - min(gaps) > 2 * _ALIGNED_MAX:
+        return False
+    prose = (other for other in lines[max(at - 2, 0) : at + 3] if len(pieces_of(other)) == 1)
+    offsets = ((other[0].left - line[0].left, other[-1].right - line[-1].right) for other in prose)
+    return any(max(abs(left), abs(right)) < _ALIGNED_MAX for left, right in offsets)
 
 
 def _is_line_of_columns(line: Line) -> bool:
@@ -215,6 +230,13 @@ def _is_row(line: Line, row: Line) -> bool:
     return aligned > 1 and 2 * aligned >= len(pieces)
 
 
+def _has_cells_of(line: Line, rows: Sequence[Line]) -> bool:
+    """Return whether a line has several pieces, and nearly all are aligned with cells of the first rows."""
+    pieces = pieces_of(line, at_unexplained_gaps=True)
+    cells = [cell for row in rows[:_NEARBY_ROWS] for cell in pieces_of(row, at_unexplained_gaps=True)]
+    return len(pieces) > 1 and sum(_is_aligned(piece, cells) for piece in pieces) >= 0.8 * len(pieces)
+
+
 def _is_aligned(piece: Line, cells: Iterable[Line]) -> bool:
     """Return whether a piece has the left edge, the right edge or the middle of one of the cells."""
     offsets = ((piece[0].left - cell[0].left, piece[-1].right - cell[-1].right) for cell in cells)
@@ -238,7 +260,10 @@ def _cells_of(lines: Sequence[Line]) -> list[list[Line]]:
                     cells.append(part)
                 else:
                     cells[-1] += part
-        rows.append(cells)
+        # A heading over an empty column has nothing to confirm it but the other borders of its line.
+        confirmed = len(cells) - len(pieces_of(line))
+        is_heading = at == 0 and confirmed > max(1, len(finest[at]) - len(cells))
+        rows.append(finest[at] if is_heading else cells)
     return rows
 
 
@@ -272,9 +297,10 @@ def _table_text(lines: Sequence[Line]) -> str:
 
 def _borders(lines: Sequence[Line], rows: Sequence[Sequence[Line]]) -> list[float]:
     """Return the x of the borders between columns: where no row has text, or where few span a gap of the others."""
-    pieces = [(piece[0].left, max(word.right for word in piece)) for row in rows for piece in row]
-    lefts = sorted(left for left, _ in pieces)
-    rights = sorted(right for _, right in pieces)
+    pieces = [piece for row in rows for piece in row]
+    lefts = sorted(piece[0].left for piece in pieces)
+    # A cell that only touches the next column does not span it.
+    rights = sorted(max(piece[0].left, *(word.right - _ALIGNED_MAX for word in piece)) for piece in pieces)
 
     def rows_over(x: float) -> int:
         return bisect(lefts, x) - bisect(rights, x)
