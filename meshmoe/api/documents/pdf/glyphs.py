@@ -31,7 +31,9 @@ _NEVER_FLAT = re.compile(r"[\s\u200b0-9A-Za-z!#$%&()+/:;<>?@\[\]{}¡-«°-¶À-�
 def _with_addresses(function: Any, result: Any, *arguments: Any) -> Any:
     """Declare a function of a text page and an index again, with integers for pointers, which is faster to call."""
     prototype = ctypes.PYFUNCTYPE(result, ctypes.c_void_p, ctypes.c_int, *arguments)
-    return prototype(ctypes.cast(function, ctypes.c_void_p).value)
+    address = ctypes.cast(function, ctypes.c_void_p).value
+    assert address is not None
+    return prototype(address)
 
 
 _code_of = _with_addresses(raw.FPDFText_GetUnicode, ctypes.c_uint)

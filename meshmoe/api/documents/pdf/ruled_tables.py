@@ -92,8 +92,8 @@ def _grids(horizontal: Sequence[Box], vertical: Sequence[Box]) -> list[_Grid]:
         while (grown := touches[:, touches[rows].any(axis=0)].any(axis=1)).sum() > rows.sum():
             rows = grown
         is_left &= ~rows
-        columns = np.flatnonzero(touches[rows].any(axis=0))
-        grid = _Grid([horizontal[at] for at in np.flatnonzero(rows)], [vertical[at] for at in columns])
+        columns = np.flatnonzero(touches[rows].any(axis=0)).tolist()
+        grid = _Grid([horizontal[at] for at in np.flatnonzero(rows).tolist()], [vertical[at] for at in columns])
         if len(grid.xs) > 2 and rows.sum() > 1:
             grids.append(grid)
     return grids

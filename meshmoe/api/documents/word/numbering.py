@@ -60,7 +60,7 @@ def formatted(value: int, kind: str | None) -> str:
     if value <= len(_SHORT_SERIES.get(kind, "")):
         return _SHORT_SERIES[kind][value - 1]
     if kind in _CHINESE and value < 100:
-        digits = ["", *"一二三四五六七八九"]
+        digits: list[str] = ["", *"一二三四五六七八九"]
         tens, ones = divmod(value, 10)
         return (digits[tens] if tens > 1 else "") + ("十" if tens else "") + digits[ones]
     return f"{value:02}" if kind == "decimalZero" else str(value)
