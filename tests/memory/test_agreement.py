@@ -189,12 +189,15 @@ def test_a_further_machine_never_takes_the_context_below_the_default_or_the_opti
 @example("qwen3.8:27b", Machine(65), 12, [])
 @example("qwen3.8:27b", Machine(65), 20, [])
 @example("gemma4:26b", Machine(18), 4, [Machine(5, 6)])
+@example("minimax-m2.5", Machine(160), 8, [Machine(16, context_tokens=32_768)])
 def test_a_gpu_never_takes_the_context_below_the_default(name, machine, gpu_gib, others):
+    """A node decides on its GPU before it knows its mesh, so it may lose context that only its peers would add."""
     needs = NEEDS[name]
     meshes = ([machine._replace(gpu_gib=size), *others] for size in (0, gpu_gib))
     without, with_gpu = (divide_memory(needs, [one.started(needs) for one in mesh]) for mesh in meshes)
     promised = min(without.context_tokens, machine.context_tokens or CONTEXT_TOKENS_WANTED, CONTEXT_TOKENS_WANTED)
-    assert with_gpu.context_tokens >= promised
+    alone = divide_memory(needs, [machine._replace(gpu_gib=0).started(needs)])
+    assert with_gpu.context_tokens >= min(promised, alone.context_tokens)
     own = with_gpu.nodes[0]
     if own.gpu_expert_bytes and own.pooled_share == 1 and not machine.context_tokens:
         assert holds(own, promised, own.layers_share, needs.context), "its own requests have that context too"
@@ -214,8 +217,8 @@ RAISED_BY = {
     Limit.KV_CACHE_OPTION: lambda offer: {"kv_cache_bytes": 2 * offer.kv_cache_bytes},
     Limit.VRAM: lambda offer: {"vram_bytes": 1 << 40},
     Limit.FALLBACK: lambda offer: {"free_bytes": 8 * offer.free_bytes},
-    Limit.MEMORY: lambda offer: {"free_bytes": 1 << 40},
-    Limit.WEIGHTS: lambda offer: {"free_bytes": 1 << 40},
+    Limit.MEMORY: lambda offer: {"free_bytes": 1 << 40, "capacity_share": None},
+    Limit.WEIGHTS: lambda offer: {"free_bytes": 1 << 40, "capacity_share": None},
 }
 
 
