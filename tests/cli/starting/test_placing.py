@@ -3,11 +3,16 @@
 from pathlib import Path
 
 import pytest
+import trio
 
 from meshmoe.cli.chat import models, placing
 from meshmoe.cli.chat.models import is_model_name
 from meshmoe.cli.client import NodeClient
 from meshmoe.core.errors import ConfigError
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from tests.node.local.serving_support import until
+from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
+from tests.node.support import open_test_mesh
 
 
 @pytest.mark.parametrize("place", ["shared", "here", "peer", "mesh", "nowhere"])
@@ -38,6 +43,30 @@ def test_every_way_to_name_a_model_at_a_terminal_chooses_its_place(served, invok
         assert invoke("run", *words, "--max-tokens", "1").exit_code == 0
     assert models.chosen_model(NodeClient(served.path), name) == name  # as for /load
     assert asked == [name] * 3
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_model_that_fits_only_the_mesh_is_shared_by_run_but_not_by_a_request(tmp_path, monkeypatch):
+    questions = []
+    monkeypatch.setattr(placing, "can_ask", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda question, **_: questions.append(question) or True)
+    install(make_tiny_checkpoint("qwen3_moe", tmp_path / "source"), tmp_path / "models", "Org/Big")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", None, 0.7, no_model=True, models_dir=tmp_path / "models", local_memory_bytes=1 << 20)
+        b = await mesh.add("b", None, 0.7)
+        client = await client_of(a, mesh)
+        await until(lambda: [bool(peer.memory_offer) for peer in a.status().peers] == [True, True])
+        assert (await complete(client, "big")).status_code >= 400
+        assert (a.phase, b.phase) == ("idle", "idle")
+
+        name = await trio.to_thread.run_sync(placing.place_model, a.settings.socket_path, "big")
+        (question,) = questions
+        assert "of memory on this machine; shared, it fits" in question
+        assert tokens_of(await complete(client, name)) == tokens_of(await complete(client, "big"))
+        await until(lambda: b.model_name == name)
+        assert (await client.post("/mesh/place", json={"model": "big"})).json()["place"] == "shared"
+        await until(lambda: a.models.shared_expires_s is not None)  # It may sleep.
 
 
 def test_only_the_path_of_weights_is_taken_for_a_model(tmp_path):
