@@ -472,6 +472,7 @@ def test_the_chat_asks_the_chosen_model(url: str, opened: Opened, service: Three
     expect(page.locator("#model option")).to_have_text(["edge-12m", "Org/Small"])
     card = {"template": "{{ messages }}", "capabilities": ["completion"], "parameters": ""}
     page.route("**/api/show", lambda route: route.fulfill(json=card))
+    page.route("**/mesh/place", lambda route: route.fulfill(json={"model": "Org/Small", "place": "peer", "text": ""}))
     page.route("**/v1/chat/completions", lambda route: route.fulfill(body="data: [DONE]\n\n"))
     expect(page.locator("#mode")).to_have_value("continue")
     page.locator("#model").select_option("Org/Small")
