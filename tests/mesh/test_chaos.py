@@ -19,7 +19,7 @@ def test_every_promise_is_kept(tmp_path):
     assert image.read_text().startswith("<svg")
 
 
-def test_every_promise_is_kept_while_the_model_sleeps_and_wakes(tmp_path):
+def test_every_promise_is_kept_while_the_model_sleeps_wakes_and_is_switched(tmp_path):
     model = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
     flags = [
         "--seed",
@@ -33,5 +33,5 @@ def test_every_promise_is_kept_while_the_model_sleeps_and_wakes(tmp_path):
         "--only",
         "kill,partition,leave",
     ]
-    result = CliRunner().invoke(cli, ["chaos", *flags, "--sleep"])
+    result = CliRunner().invoke(cli, ["chaos", *flags, "--sleep", "--switch"])
     assert result.exit_code == 0, result.output + result.stderr

@@ -12,7 +12,9 @@ The seed fixes the following, but not the timing. ``--model`` and ``--join`` ove
 - The requests: long prompts, shared prefixes, continued conversations, sampling, penalties, schemas, stop strings and
   disconnects. They come in waves with quiet periods between them, because a new request would hide a lost wake-up.
 
-With ``--sleep``, random nodes also put the model to sleep, amid the faults, and the next requests wake it.
+With ``--sleep``, random nodes also put the model to sleep, amid the faults, and the next requests wake it. With
+``--switch``, they switch between the model and a copy that has another digest. With ``--older``, the last node runs an
+earlier release. If that cannot sleep, the others do so only while a fault has taken it away.
 
 The command prints a ``PROBLEM`` line and exits with 1 if one of these guarantees is broken:
 

@@ -8,10 +8,11 @@ import logging
 import shlex
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -24,6 +25,7 @@ from rich.console import Console
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
+from meshmoe.core.system import system
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.chaos.faults import START_S_MAX, Faults, Namespaces, open_namespaces
 from meshmoe.lab.chaos.fork_server import open_fork_server
@@ -31,9 +33,10 @@ from meshmoe.lab.chaos.plan import KINDS, make_plan
 from meshmoe.lab.chaos.report import ChaosLoad, Findings, show, timeline
 from meshmoe.lab.chaos.scenario import Scenario, draw_scenario, flag_value
 from meshmoe.lab.chaos.sleeps import KEEP_ALIVE, Sleeps
+from meshmoe.lab.chaos.switches import Switches, write_twin
 from meshmoe.lab.chaos.watch import STEPS_AHEAD, MeshWatch, describe_leak, held_bytes
 from meshmoe.lab.chaos.waves import ComparedRequest, WaveLoad
-from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, open_local_mesh
+from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, Running, open_local_mesh
 from meshmoe.lab.topology import parse_duration
 from meshmoe.lab.workload import Workload
 from meshmoe.model.checkpoint import Checkpoint
@@ -85,6 +88,8 @@ def run_chaos(
     image: Path | None,
     run_ahead: bool = False,
     sleeps: bool = False,
+    switches: bool = False,
+    older: Path | None = None,
 ) -> None:
     """Run ``meshmoe chaos``; its ``--help`` describes the arguments."""
     kinds: tuple[str, ...] = ()
@@ -103,7 +108,7 @@ def run_chaos(
     scenario = draw_scenario(seed, names, run_ahead=run_ahead)
     console = Console(highlight=False)
     with open_namespaces(names) if netns else nullcontext() as spaces, _run_directory(console, findings) as directory:
-        options = _Options(clients, tokens, model, flags, kinds, run_ahead, image, sleeps)
+        options = _Options(clients, tokens, model, flags, kinds, run_ahead, image, sleeps, switches, older)
         trio.run(_run, console, directory, findings, scenario, options, spaces)
     if findings.problems:
         raise PromisesBrokenError(f"seed {seed} broke {len(findings.problems)} promises: {findings.problems[0]}")
@@ -121,6 +126,8 @@ class _Options:
     run_ahead: bool
     image: Path | None
     sleeps: bool
+    switches: bool
+    older: Path | None
 
 
 async def _run(
@@ -135,7 +142,7 @@ async def _run(
         async with open_local_mesh(directory) as mesh:
             run = _Run(console, mesh, findings, scenario, options, spaces)
             for node in mesh.nodes.values():
-                node.launch = forks.launch
+                node.launch = node.launch or forks.launch
             load = await run.start()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(load.compare, run.plain)
@@ -178,7 +185,6 @@ class _Run:
         )
         console.print(f"{model_dir.name}, {scenario.layout} layout, links of {scenario.rtt_ms} ms", markup=False)
         common = ["--threads", "1", "--no-discovery"]
-        shared = ["--shared-keep-alive", KEEP_ALIVE] if options.sleeps else []
         groups = flag_value("--groups", options.flags)
         self._forms_groups = scenario.layout == "groups" if groups is None else groups == "always"
         self._nodes: dict[str, LocalNode] = {}
@@ -187,7 +193,11 @@ class _Run:
             console.print(f"  {name}: {shlex.join(flags)}", markup=False, soft_wrap=True)
             if not self._nodes:  # The first node reads the model from disk, also after a restart.
                 flags = ["--model", str(model_dir), *flags]
+            older = options.older if len(self._nodes) == len(scenario.nodes) - 1 else None
+            shared = ["--shared-keep-alive", KEEP_ALIVE] if options.sleeps and older is None else []
             node = mesh.add(name, *common, *shared, "--links", str(mesh.directory / "links.toml"), *flags)
+            if older is not None:
+                node.launch = partial(_start_program, older)
             if spaces is not None:
                 node.prefix = spaces.command(name)
                 node.listen(f"{spaces.host(name)}:0")
@@ -200,6 +210,8 @@ class _Run:
         self.plain = mesh.add(_ALONE, *common, *plain)
         self._watch = MeshWatch(self._nodes)
         self._sleeps = Sleeps(self._nodes, Random(findings.seed))
+        twin_dir = write_twin(model_dir, mesh.directory / "twin") if options.switches else model_dir
+        self._switches = Switches(self._nodes, (model_dir, twin_dir), Random(f"switches {findings.seed}"))
         faults_rng = Random(self._rng.random())
         self.faults = Faults(
             self._nodes, mesh.directory, self._watch.join_token, self._now_s, faults_rng, spaces, scenario.rtt_ms
@@ -246,6 +258,8 @@ class _Run:
             nursery.start_soon(_tell_every_minute, self._console, self._nodes, load)
             if options.sleeps:
                 nursery.start_soon(self._sleeps.run)
+            if options.switches:
+                nursery.start_soon(self._switches.run)
             async with trio.open_nursery() as asking:
                 asking.start_soon(load.run, options.clients, not options.kinds)
                 await self.faults.run(plan, load.wait_for_tokens)
@@ -268,6 +282,8 @@ class _Run:
         if ended:
             return False
         try:
+            for node in self._nodes.values():
+                await node.wait_status(_has_no_switch, "done with its switch", START_S_MAX)
             if self._options.sleeps:
                 await self._sleeps.wake(START_S_MAX)
             await self._mesh.wait_serving(*self._nodes, timeout_s=START_S_MAX)
@@ -330,7 +346,12 @@ class _Run:
         findings.steps_ahead = findings.reached.get(STEPS_AHEAD, 0)
         if self._options.sleeps:
             findings.reached["sleeps"] = self._sleeps.count
-            problems += [] if self._sleeps.count else ["the model has never slept, in spite of --sleep"]
+            if not findings.reached["sleeps"] and self._options.older is None:
+                problems.append("the model has never slept, in spite of --sleep")
+        if self._options.switches:
+            findings.reached["switches"] = self._switches.count
+            if not self._switches.count:
+                problems.append("no switch has succeeded, in spite of --switch")
         problems[:0] = _bad_requests(load)
         if flag_value("--groups", self._options.flags) == "always" and not any(findings.groups.waited_s.values()):
             problems.append("no group has computed anything, in spite of --groups always")
@@ -353,6 +374,19 @@ class _Run:
             events.append((request.began_s, text))
         began = datetime.now() - timedelta(seconds=self._now_s())
         return "".join(f"{began + timedelta(seconds=at_s):%H:%M:%S.%f} {text}\n" for at_s, text in sorted(events))
+
+
+def _start_program(
+    program: Path,
+    prefix: Sequence[str],
+    arguments: Sequence[str],
+    environment: Mapping[str, str],
+    log: Path,
+    stdin: int,
+) -> Running:
+    """Do what `meshmoe.lab.local_mesh.start_process` does, with another installation's ``meshmoe``."""
+    with log.open("ab") as output:
+        return system.start_child([*prefix, str(program), *arguments], output, environment, stdin)
 
 
 @contextmanager
@@ -403,6 +437,10 @@ async def _tell_every_minute(console: Console, nodes: dict[str, LocalNode], load
                     f"{process.num_threads()} threads, {times.user + times.system:.0f} s"
                 )
         console.print("; ".join(parts), soft_wrap=True)
+
+
+def _has_no_switch(status: dict[str, Any]) -> bool:
+    return status["switch"] is None or status["switch"]["stage"] in ("held", "refused", "reverted")
 
 
 def _measure(nodes: dict[str, LocalNode]) -> dict[str, tuple[int, int, int]]:

@@ -16,19 +16,20 @@ KEEP_ALIVE = "24h"
 
 _PAUSE_S = (8.0, 20.0)
 _ATTEMPT_S = 20.0
+_FELL_ASLEEP = " falls asleep\n"
 
 
 class Sleeps:
-    """Asks random nodes to unload the model, as a node does that needs its memory.
-
-    Attributes:
-        count: How often the node that was asked has ended its run.
-    """
+    """Asks random nodes to unload the model, as a node does that needs its memory."""
 
     def __init__(self, nodes: Mapping[str, LocalNode], rng: Random) -> None:
         self._nodes = nodes
         self._rng = rng
-        self.count = 0
+
+    @property
+    def count(self) -> int:
+        """How often a node has fallen asleep. A switch or a restart also ends a run, so the logs tell."""
+        return sum(node.log_path.read_text("utf-8", "replace").count(_FELL_ASLEEP) for node in self._nodes.values())
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -40,7 +41,6 @@ class Sleeps:
                 while (await node.status())["generation"] == generation:
                     await _set_keep_alive(node, "0")
                     await trio.sleep(0.1)
-                self.count += 1
 
     async def wake(self, timeout_s: float) -> None:
         """Wake the model, and have every node keep it. Raises `NodeFailedError` if one does not serve in time."""

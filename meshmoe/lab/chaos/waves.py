@@ -122,6 +122,8 @@ def _add_chunk(node: str, chunk: Mapping[str, Any], response: Response) -> None:
     if "error" in chunk:
         raise ApiError(node, chunk["error"])
     for choice in chunk["choices"]:
+        if "meshmoe" not in choice and not choice["text"] and choice["finish_reason"] is None:
+            continue  # It only keeps the stream open while the model loads.
         response.token_ids += choice["meshmoe"]["token_ids"]
         response.logprobs += (choice["logprobs"] or {}).get("token_logprobs", [])
         response.text += choice["text"]
