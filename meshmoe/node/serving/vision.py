@@ -19,7 +19,15 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 
 from meshmoe.core.checksums import checked, with_checksum
-from meshmoe.core.errors import CheckpointError, MeshmoeError, NotReadyError, PeerError, RequestError, WireError
+from meshmoe.core.errors import (
+    CapacityError,
+    CheckpointError,
+    MeshmoeError,
+    NotReadyError,
+    PeerError,
+    RequestError,
+    WireError,
+)
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
@@ -215,7 +223,7 @@ class VisionService:
         """Encode the images that are not encoded yet. Cancellation stops the encoder at its next layer.
 
         Raises:
-            MeshmoeError: The encoder's weights cannot be loaded again, or are no longer the same.
+            MeshmoeError: The encoder's weights cannot be loaded again, or are no longer the same, or memory ran out.
         """
         for look in (image.look for image in images):
             if look.rows is None and self._kept is not None:
@@ -260,7 +268,10 @@ class VisionService:
             return look.rows
         was_on_gpu = vision_encoder.is_on_gpu
         began_s = perf_counter()
-        rows = vision_encoder.read(look, trio.from_thread.check_cancelled)
+        try:
+            rows = vision_encoder.read(look, trio.from_thread.check_cancelled)
+        except MemoryError:
+            raise CapacityError("there is no memory to encode this image: send a smaller one, or retry") from None
         self._latest_peer = None
         if was_on_gpu or not vision_encoder.is_on_gpu:  # a GPU's first image includes compiling and uploading
             self._recent.append((look.work, perf_counter() - began_s))

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -24,7 +25,7 @@ from hypothesis import strategies as st
 from PIL import Image
 from safetensors.torch import load_file, save_file
 
-from meshmoe.core.errors import CheckpointError, NotReadyError, RequestError, WireError
+from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError, RequestError, WireError
 from meshmoe.engine.generation import GenerationRequest, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
@@ -265,6 +266,14 @@ def test_a_cancelled_request_stops_its_encoder(whole: Checkpoint) -> None:
         assert torch.equal(look.rows, (await _read(VisionService(whole, model, _unasked))).rows)
 
     trio.run(main)
+
+
+def test_an_image_without_memory_gets_a_clear_error(whole: Checkpoint, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(VisionEncoder, "read", Mock(side_effect=MemoryError))
+    vision = VisionService(whole, load_model(whole, torch.float32), _unasked)
+    with pytest.raises(CapacityError, match="no memory to encode this image"):
+        trio.run(_read, vision)
+    assert not vision._queued
 
 
 def _store(whole: Checkpoint, directory: Path) -> PartialStore:
