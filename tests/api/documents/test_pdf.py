@@ -7,6 +7,8 @@ import io
 
 import pypdfium2
 import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
 from PIL import Image
 
 from meshmoe.api.documents.document import UnreadableFileError
@@ -99,6 +101,18 @@ def test_hidden_text_does_not_arrive_even_from_below_other_text(way, x):
         x = 300
     layers = "/OCProperties<</OCGs[6 0 R]/D<</OFF[6 0 R]>>>>"
     assert text_of(f"q {HIDDEN[way]} Q " + text_at(x, 700, "WWW 700"), catalog=layers) == "WWW 700"
+
+
+FIGURES = st.text("057", min_size=3, max_size=3)
+
+
+@settings(max_examples=30)
+@given(FIGURES, FIGURES, st.booleans())
+@example("500", "700", True)
+@example("700", "700", False)
+def test_a_figure_that_replaces_a_covered_one_arrives_whole(old, new, is_in_sentence):
+    line = text_at(48, 700, "Pay " + old) if is_in_sentence else text_at(48, 700, "Pay") + text_at(72, 700, old)
+    assert text_of(line + "1 g 71 695 30 18 re f 0 g " + text_at(72, 700, new)).split() == ["Pay", new]
 
 
 @pytest.mark.parametrize("borders", ["", "40 655 200 60 re S 140 655 m 140 715 l S 40 675 200 20 re S "])

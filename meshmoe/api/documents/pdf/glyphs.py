@@ -95,6 +95,11 @@ class Glyphs:
         """Return the characters that a mask or an array of indexes selects."""
         return Glyphs(*(getattr(self, field.name)[which] for field in fields(self)))
 
+    def followed_by(self, others: Glyphs) -> Glyphs:
+        """Return these characters and then the others."""
+        pairs = ((getattr(self, field.name), getattr(others, field.name)) for field in fields(self))
+        return Glyphs(*map(np.concatenate, pairs))
+
 
 def read_glyphs(text_page: Any) -> Glyphs:
     """Return the characters of PDFium's text page. Those that the file does not identify are `UNKNOWN`."""

@@ -33,7 +33,7 @@ from meshmoe.api.documents.pdf.layout import page_text
 from meshmoe.api.documents.pdf.lines import in_visual_order
 from meshmoe.api.documents.pdf.overlays import split_watermarks, with_level_headings
 from meshmoe.api.documents.pdf.ruled_tables import with_tables
-from meshmoe.api.documents.pdf.visibility import is_recognized_scan, visible
+from meshmoe.api.documents.pdf.visibility import is_recognized_scan, with_visibility
 from meshmoe.api.documents.pdf.words import main_turns, mark_struck, straightened, words_of
 
 _PAGES_MAX = 5000
@@ -175,7 +175,7 @@ def _page_of(page: Any, annotations: Sequence[Annotation]) -> _Page:
     is_transcript = bool(graphics.images) and is_recognized_scan(glyphs, graphics)
     shows = np.ones(len(glyphs.codes), bool)
     if not is_transcript and not glyphs.is_space.all():
-        shows = visible(page, glyphs, graphics)
+        glyphs, shows = with_visibility(page, glyphs, graphics)
     words = words_of(straightened(glyphs, turns), shows, turns)
     letters = "".join(word.text for word in words)
     is_garbled = letters.count(UNKNOWN) > _UNKNOWN_SHARE_MAX * len(letters)

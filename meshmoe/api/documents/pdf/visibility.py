@@ -7,6 +7,9 @@ painted at all. Whatever the way, it leaves no trace in the pixels.
 from __future__ import annotations
 
 import ctypes
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -14,7 +17,7 @@ from numpy.typing import NDArray
 from pypdfium2 import raw
 
 from meshmoe.api.documents.pdf.geometry import Box
-from meshmoe.api.documents.pdf.glyphs import Glyphs
+from meshmoe.api.documents.pdf.glyphs import Glyphs, read_glyphs
 from meshmoe.api.documents.pdf.graphics import Graphics
 
 _PIXELS_MAX = 2000
@@ -28,6 +31,9 @@ _SIZE_MIN = 1.5
 
 _ROWS = sorted(np.arange(24) / 24, key=lambda share: abs(share - 0.6))
 """The rows of pixels that are searched for a character's ink, as shares of its height, the likeliest first."""
+
+_FAR = 100_000
+"""A distance beyond any page, in points."""
 
 _COVERS_MAX = 2000
 _LATIN_END = 0x180
@@ -44,15 +50,74 @@ def is_recognized_scan(glyphs: Glyphs, graphics: Graphics) -> bool:
     return bool(2 * is_transcript[~glyphs.is_space].sum() > (~glyphs.is_space).sum())
 
 
-def visible(page: Any, glyphs: Glyphs, graphics: Graphics) -> NDArray[np.bool_]:
-    """Return for each character whether it shows. The page must not be rotated."""
+def with_visibility(page: Any, glyphs: Glyphs, graphics: Graphics) -> tuple[Glyphs, NDArray[np.bool_]]:
+    """Return the characters, and for each whether it shows. The page must not be rotated.
+
+    PDFium drops a character that repeats an earlier one in its place, even if that one has been painted over, as when
+    an editor corrects 500 to 700. The result has such characters again.
+    """
+    is_doubtful = _may_be_hidden(glyphs, graphics)
+    shows = _visible(page, glyphs, is_doubtful)
+    if shows[is_doubtful].all():
+        return glyphs, shows
+    hidden = glyphs.objects[is_doubtful & ~shows]
+    with _without(hidden), _moved_away(hidden):
+        uncovered = read_glyphs(page.get_textpage())
+    incomplete = list(_lengths(uncovered) - _lengths(glyphs))
+    if not incomplete:
+        return glyphs, shows
+    kept = glyphs.selected(~np.isin(glyphs.objects, incomplete))
+    glyphs = kept.followed_by(uncovered.selected(np.isin(uncovered.objects, incomplete)))
+    return glyphs, _visible(page, glyphs, _may_be_hidden(glyphs, graphics))
+
+
+def _lengths(glyphs: Glyphs) -> Counter[int]:
+    """Count the characters of each text object, without spaces."""
+    return Counter(glyphs.objects[~glyphs.is_space].tolist())
+
+
+def _objects_at(addresses: NDArray[np.int64]) -> list[Any]:
+    return [ctypes.cast(address, raw.FPDF_PAGEOBJECT) for address in np.unique(addresses).tolist()]
+
+
+@contextmanager
+def _moved_away(addresses: NDArray[np.int64]) -> Iterator[None]:
+    """Move text objects for the duration of the block. PDFium drops even the copy of one that is not drawn."""
+    places = [(one, raw.FS_MATRIX()) for one in _objects_at(addresses)]
+    for one, matrix in places:
+        raw.FPDFPageObj_GetMatrix(one, matrix)
+        raw.FPDFPageObj_Transform(one, 1, 0, 0, 1, _FAR, _FAR)
+    try:
+        yield
+    finally:
+        for one, matrix in places:
+            raw.FPDFPageObj_SetMatrix(one, matrix)
+
+
+@contextmanager
+def _without(addresses: NDArray[np.int64]) -> Iterator[None]:
+    """Keep text objects from being drawn or read for the duration of the block."""
+    objects = _objects_at(addresses)
+    for one in objects:
+        raw.FPDFPageObj_SetIsActive(one, False)
+    try:
+        yield
+    finally:
+        for one in objects:
+            raw.FPDFPageObj_SetIsActive(one, True)
+
+
+def _may_be_hidden(glyphs: Glyphs, graphics: Graphics) -> NDArray[np.bool_]:
     order = _drawing_order(glyphs, graphics)
-    # Other ink in a character's place proves nothing for these, so the page is rendered again without them.
     is_doubtful = glyphs.style("may_be_hidden") > 0
     for position, box in graphics.covers[:_COVERS_MAX]:
         if position:
             is_doubtful |= _within(glyphs, box) & (order < position)
-    is_doubtful &= ~glyphs.is_space
+    return is_doubtful & ~glyphs.is_space
+
+
+def _visible(page: Any, glyphs: Glyphs, is_doubtful: NDArray[np.bool_]) -> NDArray[np.bool_]:
+    """Other ink in the place of a doubtful character proves nothing, so the page is rendered again without those."""
     scale = min(1.0, _PIXELS_MAX / max(page.get_size()))
     left, _, _, top = page.get_bbox()
     areas = _ink_boxes(glyphs) - (left, top, left, top)
@@ -60,13 +125,8 @@ def visible(page: Any, glyphs: Glyphs, graphics: Graphics) -> NDArray[np.bool_]:
     pixels = _rendered(page, scale)
     shows = _has_any(np.abs(np.diff(pixels, axis=1)) >= _CONTRAST_MIN, areas)
     if is_doubtful.any():
-        addresses = np.unique(glyphs.objects[is_doubtful]).tolist()
-        objects = [ctypes.cast(address, raw.FPDF_PAGEOBJECT) for address in addresses]
-        for one in objects:
-            raw.FPDFPageObj_SetIsActive(one, False)
-        shows &= ~is_doubtful | _has_any(np.abs(pixels - _rendered(page, scale)) >= _CONTRAST_MIN, areas)
-        for one in objects:
-            raw.FPDFPageObj_SetIsActive(one, True)
+        with _without(glyphs.objects[is_doubtful]):
+            shows &= ~is_doubtful | _has_any(np.abs(pixels - _rendered(page, scale)) >= _CONTRAST_MIN, areas)
     # The file may leave a font to the reader's machine, and this one may lack it.
     may_lack_font = (glyphs.style("is_embedded") == 0) & (glyphs.codes >= _LATIN_END)
     shows |= may_lack_font & _within(glyphs, Box(*page.get_bbox()))
