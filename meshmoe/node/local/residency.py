@@ -322,8 +322,9 @@ class Residency:
             busy_bytes = busy_shared_bytes + sum(other.memory_bytes for other in in_use)
             idle_bytes = shared.ram_bytes - busy_shared_bytes + sum(other.memory_bytes for other in idle)
             missing_bytes = -spare_bytes - idle_bytes
-            is_too_large = missing_bytes > busy_bytes
-            if is_too_large and slot.may_wait:  # A request that may not wait has another copy to try.
+            # A request that may not wait has another copy to try, which beats paging. Nothing is paged with a budget.
+            takes_less = missing_bytes > busy_bytes and (slot.may_wait or self._budget_bytes is not None)
+            if takes_less:
                 missing_bytes -= total_bytes - least_bytes
             slot.waits_for = ()
             if missing_bytes > 0 and missing_bytes <= busy_bytes and slot.may_wait and slot.users:
@@ -333,7 +334,7 @@ class Residency:
                     self.want_shared_memory()
                 await trio.sleep(POLL_S)
             elif missing_bytes > 0:
-                needed_bytes = least_bytes if is_too_large and slot.may_wait else total_bytes
+                needed_bytes = least_bytes if takes_less else total_bytes
                 could_run = missing_bytes - busy_bytes <= needed_bytes - least_bytes
                 busy = [other.entry.name for other in in_use] + [shared.name] * bool(busy_shared_bytes)
                 raise (MemoryInUseError if could_run else CapacityError)(

@@ -204,3 +204,19 @@ def test_a_model_that_was_frozen_with_the_nodes_objects_is_still_freed(monkeypat
     residency.free_memory(weakref.ref(marker))
     residency.free_memory(lambda: None)
     assert calls == ["collect", "unfreeze", "collect", "freeze", "collect"]
+
+
+def test_a_model_that_fits_its_budget_with_a_small_context_loads_for_a_request_that_may_not_wait(machine):
+    @asynccontextmanager
+    async def open_model(entry, reserve, _meters):
+        yield await reserve(2 * entry.size_bytes, least_bytes=entry.size_bytes)
+
+    async def main():
+        models = Residency(open_model, 150, 300.0, lambda: 0)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(models.run)
+            async with models.use(A, may_wait=False) as spare_bytes:
+                assert (spare_bytes, models.slots[A].memory_bytes) == (-50, 150)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
