@@ -82,8 +82,8 @@ def test_the_join_command_has_all_that_a_second_node_needs(host, tmp_path):
 @pytest.mark.slow
 def test_what_is_to_be_tried_first_writes_good_text(invoke, tmp_path, monkeypatch):
     monkeypatch.setenv("MESHMOE_SOCKET", str(tmp_path / "m.sock"))
-    _, *arguments = shlex.split(first_request("edge-12m", chats=False))
     with Served(None, tmp_path / "m.sock", opened=engine_service):
+        _, *arguments = shlex.split(first_request("edge-12m", chats=False))
         result = invoke(*arguments)
     assert result.stdout == " instrument for measuring the amount of light\n"
 

@@ -237,8 +237,10 @@ def _soonest(
     best = min((route for route in offers if route != before.queue), key=moved_s, default=before.queue)
     if best != before.queue and before.queue in offers:
         # Other nodes' work is no reason to leave: they would all leave together, and then all return. Nor are the
-        # prompts of its own queue, which may be behind it.
-        beside = loads.queues.get(before.queue, RouteLoad(1)).requests - 1 if history.is_decoding else 0
+        # prompts of its own queue, which may be behind it or end at once. Until they are prefilled, nobody knows how
+        # many responses it will share its steps with.
+        own = loads.queues.get(before.queue, RouteLoad(1))
+        beside = own.requests - 1 if history.is_decoding and not own.prompt_tokens else 0
         staying_s = RouteOffer(offers[before.queue].speed).end_s(RouteLoad(beside), prompt_tokens, response_tokens)
         if moved_s(best) + SETTINGS.route_change_s >= _MOVED_SHARE_MAX * staying_s:
             best = before.queue
