@@ -433,6 +433,7 @@ def test_held_experts_transfers_and_a_full_context(url: str, opened: Opened, ser
     page.select_option("#mode", "chat")
     send(page, "hello")
     expect(page.locator(".after")).to_contain_text("the context is full")
+    expect(page.locator("#send")).to_be_visible()
     send(page, "two " * 100)
     expect(page.locator(".after").last).to_contain_text("or choose New chat")
     opened.problems.clear()  # type: ignore[attr-defined]  # Chromium reports answers with status 400

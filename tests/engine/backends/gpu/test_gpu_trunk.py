@@ -227,7 +227,10 @@ def test_a_gpu_needs_room_for_half_of_the_layers():
 
 @pytest.mark.slow
 def test_two_gpus_of_12_gb_keep_qwen_27b_and_16000_tokens(tmp_path, monkeypatch):
-    """The published sizes, on GPUs that only count. Each has 11.5 GiB free, and one expert stands in for all."""
+    """The published sizes, on GPUs that only count. Each has 11.5 GiB free, and one expert stands in for all.
+
+    The context is requested, because the default one comes before the last 3% of the experts.
+    """
     monkeypatch.setenv(SELF_TEST_VARIABLE, "off")
     replica = replace(REPLICAS["qwen3.8"], vocabulary=partial(byte_vocabulary, 248_320), encoder=None)
     checkpoint = Checkpoint.open(replica.write(tmp_path, replica.published, sparse=True))
@@ -244,7 +247,7 @@ def test_two_gpus_of_12_gb_keep_qwen_27b_and_16000_tokens(tmp_path, monkeypatch)
             if expert.layer in layers:
                 pool.add(expert, weights)
         needs = needs_of_loaded(model)
-        offer = MemoryOffer(28 * GIB, maps_trunk=True).with_gpus(*gpu_room([gpu]))
+        offer = MemoryOffer(28 * GIB, context_tokens=16_000, maps_trunk=True).with_gpus(*gpu_room([gpu]))
         own, _ = divide_memory(needs, [offer, offer]).nodes
         limits = EngineLimits(kv_cache_bytes_max=kv_bytes_reserved(offer, needs))
         async with open_engine(replace(model, gpus=(gpu,)), pool, limits=limits) as engine:
