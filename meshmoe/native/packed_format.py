@@ -189,10 +189,10 @@ def write_matrices(
 
 
 class _OpenFile(NamedTuple):
-    """A file whose index is intact, with its status and the checksum that it should have."""
+    """A file whose index is intact, with that index, its status and the checksum that it should have."""
 
     descriptor: int
-    index: _Index
+    contents: _Index
     status: os.stat_result
     checksum: bytes
 
@@ -245,13 +245,13 @@ def _read(descriptor: int, offset_bytes: int, length_bytes: int) -> bytes:
 def variant_of(path: Path) -> str:
     """Return a file's `Original.variant`. Raises as `map_matrices`."""
     with _opened(path) as file:
-        return file.index.variant
+        return file.contents.variant
 
 
 def origin_of(path: Path) -> bytes:
     """Return the origin that a file was written with, which is empty in store format 2. Raises as `map_matrices`."""
     with _opened(path) as file:
-        return file.index.origin
+        return file.contents.origin
 
 
 def verify_file(path: Path) -> None:
@@ -359,7 +359,7 @@ def map_matrices(path: Path, origin: bytes | None = None, *, is_new: bool = Fals
         OSError: It is missing, the disk cannot read it, or this process lacks a resource.
     """
     with _opened(path) as file:
-        if origin not in (None, file.index.origin):
+        if origin not in (None, file.contents.origin):
             raise ForeignFileError(f"{path} has other weights than its name says")
         if not is_new:
             _verify_checksum(file, path)
@@ -379,5 +379,5 @@ def map_matrices(path: Path, origin: bytes | None = None, *, is_new: bool = Fals
             mapping,
             mapped,
         )
-        for name, entry in file.index.matrices.items()
+        for name, entry in file.contents.matrices.items()
     }

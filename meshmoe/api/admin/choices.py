@@ -224,8 +224,10 @@ def _choice(
     name: str, state: Literal["served", "downloaded", "missing"], size_bytes: int, model: RecommendedModel | None
 ) -> ModelChoice:
     command = f"meshmoe model use {system.shell_word(name if model is None else model.name)}"
-    about = {} if model is None else {"short_name": model.name, "description": model.description}
-    return ModelChoice(name=name, state=state, size_bytes=size_bytes, command=command, **about)
+    choice = ModelChoice(name=name, state=state, size_bytes=size_bytes, command=command)
+    if model is None:
+        return choice
+    return msgspec.structs.replace(choice, short_name=model.name, description=model.description)
 
 
 async def one_choice(request: Request) -> JsonResponse:

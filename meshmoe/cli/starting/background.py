@@ -120,9 +120,10 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
 @contextmanager
 def _naming_the_setting(*errors: type[MeshmoeError]) -> Iterator[None]:
     """Add to a `CheckpointError`, and to ``errors``, that a setting asks for the model. The user may have forgotten."""
+    caught: tuple[type[MeshmoeError], ...] = (CheckpointError, *errors)
     try:
         yield
-    except (CheckpointError, *errors) as error:
+    except caught as error:
         if not stored_value("model"):
             raise
         failure = MeshmoeError(f"{error}. To start without the model of the settings: `meshmoe settings unset model`")

@@ -46,6 +46,7 @@ class Rechecks(FileChecks):
         unit_client: UnitClient,
         peers: Callable[[], Sequence[NodeId]],
     ) -> None:
+        self._reload_expert = intake.reload
         files = open_expert_store(source, None)
         super().__init__(files, pool, intake, engine, self._reload, partial(unit_client.fetch, peers=peers))
 
@@ -55,7 +56,7 @@ class Rechecks(FileChecks):
             await super().run()
 
     def _reload(self, expert: ExpertId) -> None:
-        self._nursery.start_soon(partial(self._intake.reload, expert, is_usable=False))
+        self._nursery.start_soon(partial(self._reload_expert, expert, is_usable=False))
 
 
 def maps_experts(model: LoadedModel, packed: Path, digest: str) -> bool:

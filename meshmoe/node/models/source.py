@@ -100,6 +100,10 @@ class ModelSource:
         return digest in (None, self.encoder_digest)
 
 
+async def _read_headers(directory: Path, cache_dir: Path) -> Checkpoint:
+    return await trio.to_thread.run_sync(partial(Checkpoint.open, directory, cache_dir=cache_dir))
+
+
 async def open_checkpoint(
     directory: Path,
     cache_dir: Path,
@@ -118,8 +122,8 @@ async def open_checkpoint(
         CheckpointError: It is not usable. The message gives the reason.
     """
     with start_phase("headers"):
-        opening = partial(Checkpoint.open, directory, cache_dir=cache_dir)
-        checkpoint = checkpoint or await trio.to_thread.run_sync(opening)
+        if checkpoint is None:
+            checkpoint = await _read_headers(directory, cache_dir)
     if settings is not None:
         await trio.to_thread.run_sync(_check_memory, settings, checkpoint)
     await trio.to_thread.run_sync(mark_in_use, directory, checkpoint)
