@@ -19,6 +19,9 @@ SCREENSHOT = (1024, 768)
 TEXTS = 96
 
 _TEXT_WORDS = 60
+_WORD_CHARS_MAX = 16
+"""The borders of tables are longer, and take a token per character, so that a text would exceed BERT's context."""
+
 _RESPONSE_S_MAX = 900.0
 
 
@@ -28,7 +31,7 @@ class EncoderClient:
     def __init__(self, server: Server) -> None:
         self._server = server
         self._random = random.Random(0)
-        self._words = " ".join(topics.values()).split()
+        self._words = [word for word in " ".join(topics.values()).split() if len(word) <= _WORD_CHARS_MAX]
 
     async def time_image(self, size: tuple[int, int] = SCREENSHOT) -> tuple[int, float]:
         """Return the tokens of a prompt with an image, and the seconds until its first token."""
