@@ -93,10 +93,12 @@ class Server(ABC):
         name: The program's name.
         address: Where its API listens while it runs.
         embeds: Whether the model is an embedding model. Set it before the start.
+        completion_path: The route that continues a prompt of token ids.
     """
 
     name: str
     embeds = False
+    completion_path = "/v1/completions"
 
     def __init__(self, model: Path, cores: Sequence[Sequence[int]], directory: Path, flags: Sequence[str]) -> None:
         """``cores`` has an item for each process, and ``directory`` gets a log for each."""
@@ -272,6 +274,8 @@ class MeshServer(Server):
 
 class LlamaServer(Server):
     """llama.cpp's server, and an RPC server for each further share of the cores."""
+
+    completion_path = "/completion"  # With a vision encoder, its OpenAI route takes only text.
 
     def __init__(
         self, model: Path, cores: Sequence[Sequence[int]], directory: Path, flags: Sequence[str], build: LlamaPrograms

@@ -95,12 +95,17 @@ class _Client:
     async def _complete(self, http: httpx.AsyncClient, prompt: list[int], tokens: int, failures: list[str]) -> None:
         body = {"prompt": prompt, "max_tokens": tokens, "ignore_eos": True, **self._fields}
         try:
-            response = await http.post("/v1/completions", json=body)
+            response = await http.post(self._server.completion_path, json=body)
         except httpx.TransportError as error:
             failures.append(str(error) or type(error).__name__)
             return
-        if response.is_error or response.json()["usage"]["completion_tokens"] != tokens:
+        if response.is_error or _generated_tokens(response.json()) != tokens:
             failures.append(response.text[:300])
+
+
+def _generated_tokens(response: dict[str, Any]) -> int:
+    """Return the length of a completion in OpenAI's format, or in llama.cpp's own."""
+    return int(response["usage"]["completion_tokens"] if "usage" in response else response["tokens_predicted"])
 
 
 async def measure(server: Server, workload: Workload) -> list[HttpFigure]:
