@@ -72,6 +72,8 @@ class SleepDriver:
         self._memory_wanted_until_s = -math.inf
         self._expected: set[NodeId] = set()
         self._regroup_until_s = -math.inf
+        self._pressing: set[NodeId] = set()
+        """The peers that have last reported that they need the model's memory."""
         self._failure = ""
         self._retry_s = -math.inf
         self._network: Network | None = None
@@ -99,7 +101,9 @@ class SleepDriver:
     @property
     def is_regrouping(self) -> bool:
         """Whether the nodes are about to part or have not met again, so that their other models seem to be absent."""
-        return self.machine.stage == "drained" or bool(self._expected and trio.current_time() < self._regroup_until_s)
+        if self.machine.stage == "drained" or self._gone_to_sleep():
+            return True
+        return bool(self._expected) and trio.current_time() < self._regroup_until_s
 
     @property
     def expires_s(self) -> int | None:
@@ -190,6 +194,13 @@ class SleepDriver:
         views = {} if self._network is None else self._network.gossip.view.nodes
         return [view for node, view in views.items() if node != self._settings.node and view.info is not None]
 
+    def _gone_to_sleep(self) -> set[NodeId]:
+        """Return the peers that needed the model's memory, and have ended their runs since the last update.
+
+        One that has acted on an outdated report of this node does so while this node is not drained.
+        """
+        return set() if self._network is None else self._pressing - {view.node for view in self._peers()}
+
     def _peer_stages(self) -> set[str]:
         return {view.sleep.stage for view in self._peers() if view.sleep is not None}
 
@@ -201,6 +212,10 @@ class SleepDriver:
         peers = self._peers()
         if now_s >= self._regroup_until_s and self.machine.stage != "drained":
             self._expected.clear()
+        if gone := self._gone_to_sleep():
+            self._expected |= gone
+            self._regroup_until_s = now_s + _REGROUP_S_MAX
+        self._pressing = {view.node for view in peers if view.sleep is not None and view.sleep.wants_memory}
         if self._has_slept and self._host.worker is not None and self._problem() is None:
             self._has_slept = False
         is_between_runs = self.is_asleep and self._host.phase != "asleep"

@@ -105,7 +105,7 @@ def _load_without_trunk(checkpoint):
         table.bias = None if bias is None else ANYWHERE
         return Matrix(table, panels)
 
-    def pack_trunk(_files, matrices, bias, rounded):
+    def pack_trunk(_files, matrices, bias, rounded, _name=None):
         return [blank(stored, bias, rounded) for stored in matrices]
 
     with (

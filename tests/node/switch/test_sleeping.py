@@ -24,7 +24,8 @@ async def all_asleep(*nodes):
 async def put_to_sleep(client, *nodes):
     await client.post("/api/generate", json={"model": "default", "keep_alive": 0})
     for node in nodes:
-        node.sleep.machine.note_use(trio.current_time(), 0.0)
+        if not node.sleep.is_asleep:  # Otherwise this keep-alive time would hold after it has woken.
+            node.sleep.machine.note_use(trio.current_time(), 0.0)
     await all_asleep(*nodes)
 
 
