@@ -35,8 +35,8 @@ def main(directory, options):
 
     finish = emitter.TokenEmitter._finish
 
-    def finish_and_record(self, reason):
-        event = finish(self, reason)
+    def finish_and_record(self, *arguments):
+        event = finish(self, *arguments)
         request = {"step": self.sampler.step, "prompt": self.sampler.prompt}
         request |= {"tokens": event.stats.prompt_tokens, "cached": event.stats.shared_tokens}
         with (directory / "requests.jsonl").open("a") as log:
