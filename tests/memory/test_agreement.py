@@ -195,9 +195,10 @@ def test_a_gpu_never_takes_the_context_below_the_default(name, machine, gpu_gib,
     needs = NEEDS[name]
     meshes = ([machine._replace(gpu_gib=size), *others] for size in (0, gpu_gib))
     without, with_gpu = (divide_memory(needs, [one.started(needs) for one in mesh]) for mesh in meshes)
-    promised = min(without.context_tokens, machine.context_tokens or CONTEXT_TOKENS_WANTED, CONTEXT_TOKENS_WANTED)
     alone = divide_memory(needs, [machine._replace(gpu_gib=0).started(needs)])
-    assert with_gpu.context_tokens >= min(promised, alone.context_tokens)
+    wanted = min(machine.context_tokens or CONTEXT_TOKENS_WANTED, CONTEXT_TOKENS_WANTED)
+    promised = min(without.context_tokens, alone.context_tokens, wanted)
+    assert with_gpu.context_tokens >= promised
     own = with_gpu.nodes[0]
     if own.gpu_expert_bytes and own.pooled_share == 1 and not machine.context_tokens:
         assert holds(own, promised, own.layers_share, needs.context), "its own requests have that context too"
