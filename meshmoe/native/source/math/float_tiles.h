@@ -44,6 +44,19 @@ static void convert_stretch(const Matrix *m, const uint8_t *from, int n, TileOut
     }
 }
 
+/* Copy n inputs of a row, and prefetch the next stretch. gcc turns a memcpy() of this length into a slow `rep movs`. */
+INLINE_FN void copy_stretch(const float *from, int n, float *to) {
+    if (n < FLOAT_STRETCH) {
+        memcpy(to, from, 4 * (size_t)n);
+        return;
+    }
+    UNROLL
+    for (int i = 0; i < FLOAT_STRETCH; i += LANES) {
+        __builtin_prefetch(from + FLOAT_STRETCH + i, 0, 2);
+        f_store(to + i, f_load(from + i));
+    }
+}
+
 INLINE_FN void prefetch_floats(NextFloats *next) {
     if (next->at < next->end) {
         UNROLL
@@ -131,7 +144,7 @@ static __attribute__((noinline)) void multiply_float_band(const Product *p, int 
     for (int first = 0; first < m->inputs; first += FLOAT_STRETCH) {
         const int n = m->inputs - first < FLOAT_STRETCH ? m->inputs - first : FLOAT_STRETCH;
         for (int r = 0; r < rows; r++) {
-            memcpy(inputs[r], p->floats + (p->from ? p->from[r] : r) * p->stride + first, 4 * (size_t)n);
+            copy_stretch(p->floats + (p->from ? p->from[r] : r) * p->stride + first, n, inputs[r]);
         }
         const uint8_t *stretch = panel + first * input_bytes;
         const uint8_t *after = first + n < m->inputs ? stretch + n * input_bytes : panel + tiles * tile_bytes;
