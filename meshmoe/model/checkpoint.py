@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+import threading
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -14,9 +15,8 @@ from typing import Any
 
 import torch
 
-from meshmoe.core.checksums import checked, with_checksum
-from meshmoe.core.errors import CheckpointError, MeshmoeError
-from meshmoe.core.files import require_intact_blob, write_whole
+from meshmoe.core.errors import CheckpointError
+from meshmoe.core.files import require_intact_blob
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.config_file import load_config
@@ -46,6 +46,7 @@ from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store.checks import UnitChecks
 from meshmoe.model.store.manifest import (
     Manifest,
+    cached_digest,
     compute_manifest,
     fingerprint,
     make_manifest,
@@ -54,7 +55,7 @@ from meshmoe.model.store.manifest import (
     small_files,
 )
 from meshmoe.model.store.source import Progress, WeightSource
-from meshmoe.model.store.unit_names import UnitName, digest_of
+from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.vision.encoder_unit import ENCODER_KEY, EncoderUnit, processor_files
 
 _ASSISTANTS = ("gemma4_assistant", "gemma4_unified_assistant")
@@ -81,6 +82,7 @@ class Checkpoint(WeightSource):
         self._manifest: Manifest | None = None
         """Once it is known, all reads of weights are checked against it, because the files may change."""
         self._are_small_files_verified = False
+        self._verifying = threading.Lock()
         self._encoder_digest: bytes | None = None
         self._own: tempfile.TemporaryDirectory[str] | None = None
         sizes = ((key, files.tensors[key].size_bytes) for key in self._layout.trunk)
@@ -273,10 +275,11 @@ class Checkpoint(WeightSource):
 
     def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:
         """Read or memory-map a trunk tensor. See `WeightSource.read_trunk_tensor`."""
-        if self._manifest is not None and not self._are_small_files_verified:
-            for file in self._manifest.files:
-                self.read_verified(UnitName("file", file.name), 0, file.size_bytes + 1)
-            self._are_small_files_verified = True
+        with self._verifying:  # transformers reads on several threads
+            if self._manifest is not None and not self._are_small_files_verified:
+                for file in self._manifest.files:
+                    self.read_verified(UnitName("file", file.name), 0, file.size_bytes + 1)
+                self._are_small_files_verified = True
         path, _, begin, spec = self._files.places[key]
         tensor = mapped_tensor(path, begin, spec) if mapped else self._files.read(key)
         if key in self._trunk_offsets:
@@ -307,17 +310,9 @@ class Checkpoint(WeightSource):
         Raises:
             CheckpointError: A file cannot be read.
         """
-        if self._encoder_digest is None and self.vision_encoder is not None:
+        if self._encoder_digest is None and (encoder := self.vision_encoder) is not None:
             prints = str(self.directory.resolve()), fingerprint([*processor_files(self.directory), *self._files.paths])
-            file = cache_dir and cache_dir / "encoders" / digest_of(ascii(prints).encode()).hex()
-            with suppress(OSError):
-                if file is not None and (cached := checked(file.read_bytes())):
-                    self._encoder_digest = cached
-                    return cached
-            self._encoder_digest = self.vision_encoder.digest
-            if file is not None:
-                with suppress(MeshmoeError):  # an unwritable cache only costs time
-                    write_whole(file, with_checksum(self._encoder_digest))
+            self._encoder_digest = cached_digest(cache_dir and cache_dir / "encoders", prints, lambda: encoder.digest)
         return self._encoder_digest or b""
 
     def verify_encoder(self) -> None:

@@ -21,27 +21,30 @@ from meshmoe.model.tokenizer import per_tokenizer
 _BEGIN, _END = mark_control_tokens("-", re.compile("-")).split("-")
 _MARKED = re.compile(f"{_BEGIN}[^{_BEGIN}{_END}]+{_END}")
 
+_ROLES = ("user", "system", "assistant")
+"""Each has a pattern of its own, which takes 0.2 s to compile for Gemma. Other roles have the user's."""
+
 
 @per_tokenizer
-def _patterns(tokenizer: Any, template: str) -> dict[str, re.Pattern[str]]:
-    """Return, for each role, a pattern for the strings that must not become control tokens.
+def _pattern(tokenizer: Any, template: str, role: str) -> re.Pattern[str]:
+    """Return a pattern for the strings that must not become control tokens in a message of one of `_ROLES`.
 
     Some markers, mostly ``<think>`` and ``<tool_call>``, are in the vocabulary without being special. In a system
     message or an assistant prefill they are meant as markers. In a user message they are quotations.
     """
     added = tokenizer.added_tokens_decoder.values()
     special = {token.content for token in added if token.special}
+    if role == "system":
+        return _any_of(special)
     try:
         marks = set(tokenizer._get_control_tokens(template))
     except Exception:  # a broken template is reported when it is applied
         marks = special
+    if role == "user":
+        return _any_of(marks | special)
     form = tool_format_of(tokenizer)
     thoughts = {mark.strip() for mark in form.thoughts} if form else set()
-    return {
-        "user": _any_of(marks | special),
-        "system": _any_of(special),
-        "assistant": _any_of(special - (thoughts if thoughts <= marks else set())),
-    }
+    return _any_of(special - (thoughts if thoughts <= marks else set()))
 
 
 def _any_of(texts: set[str]) -> re.Pattern[str]:
@@ -56,8 +59,7 @@ def said(tokenizer: Any, value: Any, role: str = "user") -> Any:
         value: A string, or nested lists and dicts of strings. Dict keys are escaped too.
         role: The role of the message that contains the input. It selects which control tokens are escaped.
     """
-    patterns = _patterns(tokenizer, template_of(tokenizer))
-    return _marked(value, patterns.get(role, patterns["user"]))
+    return _marked(value, _pattern(tokenizer, template_of(tokenizer), role if role in _ROLES else "user"))
 
 
 def _marked(value: Any, pattern: re.Pattern[str]) -> Any:

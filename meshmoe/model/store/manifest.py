@@ -16,7 +16,7 @@ import contextlib
 import logging
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
 from itertools import pairwise
@@ -26,7 +26,8 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from meshmoe.core.errors import CheckpointError, WireError
+from meshmoe.core.checksums import checked, with_checksum
+from meshmoe.core.errors import CheckpointError, MeshmoeError, WireError
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import cores
@@ -368,6 +369,23 @@ def fingerprint(paths: list[Path]) -> tuple[tuple[str, int, int], ...]:
         return tuple((path.name, path.stat().st_size, system.changed_ns(path)) for path in paths)
     except OSError as error:
         raise CheckpointError(f"{error.filename} cannot be read: {error.strerror}") from error
+
+
+def cached_digest(directory: Path | None, prints: object, compute: Callable[[], bytes]) -> bytes:
+    """Return the result of ``compute``, which is kept in a directory unless that is None.
+
+    ``prints`` identifies the files that it reads, by their place and their `fingerprint`.
+    """
+    if directory is None:
+        return compute()
+    file = directory / digest_of(ascii(prints).encode()).hex()
+    with contextlib.suppress(OSError):
+        if cached := checked(file.read_bytes()):
+            return cached
+    digest = compute()
+    with contextlib.suppress(MeshmoeError):  # an unwritable cache only costs time
+        write_whole(file, with_checksum(digest))
+    return digest
 
 
 def recall(

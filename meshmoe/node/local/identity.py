@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from hashlib import blake2b
 from importlib.metadata import version
+from pathlib import Path
 
 from meshmoe.core.checksums import checksum_of
 from meshmoe.core.system import system
 from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.hub.ollama import read_modelfile
+from meshmoe.model.store.manifest import cached_digest, fingerprint
 from meshmoe.node.local.catalog import CatalogEntry, model_files
 from meshmoe.node.settings import NodeSettings
+
+_CACHED_BYTES_MIN = 32 << 20
+"""The checksum of a larger file, which holds an encoder, is cached. Reading it would slow the first request."""
 
 
 def revision_of(entry: CatalogEntry, settings: NodeSettings) -> str:
@@ -29,12 +34,20 @@ def revision_of(entry: CatalogEntry, settings: NodeSettings) -> str:
         facts.append(checkpoint.manifest(cache_dir=settings.cache_dir).model_digest)
     else:
         others = [*weights, *others]
-    for path in others:
-        with path.open("rb") as file:
-            facts.append((path.name, checksum_of(file, path.stat().st_size)))
+    facts += [(path.name, _checksum(path, settings.cache_dir)) for path in others]
     if entry.is_ollamas:
         facts.append(read_modelfile(entry.name, entry.path))
     return _digest(facts)
+
+
+def _checksum(path: Path, cache_dir: Path) -> bytes:
+    def compute() -> bytes:
+        with path.open("rb") as file:
+            return checksum_of(file, path.stat().st_size)
+
+    if path.stat().st_size < _CACHED_BYTES_MIN:
+        return compute()
+    return cached_digest(cache_dir / "encoders", (str(path.resolve()), fingerprint([path]), "checksum"), compute)
 
 
 def identity_of(entry: CatalogEntry, settings: NodeSettings, *, is_native: bool, revision: str | None = None) -> str:

@@ -6,11 +6,14 @@ import shutil
 
 import pytest
 
-from meshmoe.node.local.catalog import Catalog
+from meshmoe.node.local import identity
+from meshmoe.node.local.catalog import Catalog, CatalogEntry
 from meshmoe.node.models.places import find_model
+from tests.model.gguf.gguf_variants import FIXTURES
 from tests.node.local.serving_support import expected_tokens
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh
+from tests.node.support import settings as node_settings
 
 
 def cached(source, hub, name, branch="main", **config):
@@ -87,3 +90,22 @@ async def test_the_page_lists_and_switches_to_every_model_that_a_request_may_nam
         assert json.loads(switch.text.splitlines()[-1]).get("switched"), switch.text
         assert tokens_of(await complete(client, "default")) == expected
         assert await downloaded() == {"Org/Small", first}
+
+
+def test_a_models_revision_reads_a_large_file_once_until_it_changes(tmp_path, monkeypatch):
+    path = shutil.copy(FIXTURES / "qwen3moe-Q4_K_M.gguf", tmp_path / "model.gguf")
+    encoder = tmp_path / "mmproj.gguf"
+    encoder.write_bytes(b"first")
+    entry = CatalogEntry("model", path, "generate", 0, 0, "0" * 16)
+    settings = node_settings(tmp_path, "a", None, 1.0)
+    uncached = identity.revision_of(entry, settings)
+    reads = []
+    checksum_of = identity.checksum_of
+    monkeypatch.setattr(identity, "checksum_of", lambda *arguments: reads.append(1) or checksum_of(*arguments))
+    monkeypatch.setattr(identity, "_CACHED_BYTES_MIN", 0)
+
+    assert [identity.revision_of(entry, settings) for _ in range(2)] == [uncached, uncached]
+    assert len(reads) == 1
+
+    encoder.write_bytes(b"another")
+    assert identity.revision_of(entry, settings) != uncached
