@@ -11,8 +11,9 @@ depends on its machine and its own options, but not on the model. `divide_memory
 A node pays for the trunk and the KV cache only of the layers that it computes. If the memory suffices, every node pays
 for all layers, because then any plan is possible. Otherwise each has a share of the layers, and they form a pipeline.
 
-A GPU's memory adds to the RAM. The KV cache is always on the GPU, where the default context comes before experts. A GPU
-that is too small for as much of that as its node would have without it is not used (`usable_offer`).
+A GPU's memory adds to the RAM. The KV cache is always on the GPU, where the default context comes before experts. A
+node decides on its GPU before it knows its mesh. So it uses one only if that holds as much of the default context as
+the node would without it, both alone and as a stage of any pipeline (`usable_offer`).
 
 A further machine never takes the context below the default or ``--context``. The context is chosen first, as the best
 that any of the nodes give together, and a node that cannot hold it for its layers then gets fewer layers.
@@ -31,7 +32,7 @@ from typing import NamedTuple
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.units import format_size
 from meshmoe.memory.limits import MemoryLimits, limits_of
-from meshmoe.memory.machine import CONTEXT_TOKENS_MIN, Machine, default_tokens, holds, largest, tokens_in
+from meshmoe.memory.machine import CONTEXT_TOKENS_MIN, Machine, Stage, default_tokens, holds, largest, tokens_in
 from meshmoe.memory.machine import CONTEXT_TOKENS_WANTED as CONTEXT_TOKENS_WANTED
 from meshmoe.memory.machine import NodeMemory as NodeMemory
 from meshmoe.memory.needs import MemoryOffer, ModelNeeds
@@ -115,9 +116,9 @@ def _machine_of(offer: MemoryOffer, needs: ModelNeeds) -> Machine:
     # The engine decides on its GPUs before the node's other options are known, and must come to the same result.
     plain = MemoryOffer(offer.free_bytes, context_tokens=offer.context_tokens, maps_trunk=True)
     alone = _Mesh(needs, (Machine(plain, needs),), 0)
-    return Machine(
-        offer, needs, cpu_tokens=min(alone.division.context_tokens, alone.promised_tokens, CONTEXT_TOKENS_WANTED)
-    )
+    tokens = min(alone.promised_tokens, CONTEXT_TOKENS_WANTED)
+    whole = Stage(min(tokens, alone.division.context_tokens), 1.0)
+    return Machine(offer, needs, cpu_stages=(whole, alone.machines[0].stage(tokens)))
 
 
 @dataclass(frozen=True)
@@ -327,10 +328,10 @@ def usable_offer(offer: MemoryOffer, needs: ModelNeeds) -> MemoryOffer:
 def context_loss(offer: MemoryOffer, needs: ModelNeeds) -> str:
     """Describe how a node's GPUs would take its context below the default, and the remedy. Empty if they would not."""
     machine = _machine_of(offer, needs)
-    if machine.keeps_context:
+    if not machine.lost_tokens:
         return ""
-    tokens = machine.gpu_tokens_max
-    loss = f"it is too small for a context of {machine.cpu_tokens:,} tokens beside the model's trunk"
+    tokens = machine.gpu_tokens_max(1.0)
+    loss = f"it is too small for a context of {machine.lost_tokens:,} tokens beside the model's trunk"
     advised_tokens = tokens - tokens % _ADVISED_STEP_TOKENS
     return f"{loss} (it is used with --context {advised_tokens} or less)" if advised_tokens else loss
 

@@ -61,6 +61,13 @@ class NodeMemory(NamedTuple):
     gpu_expert_bytes: int = 0
 
 
+class Stage(NamedTuple):
+    """A context, and the share of the layers for which a node holds it."""
+
+    tokens: int
+    share: float
+
+
 @dataclass(frozen=True)
 class Machine:
     """What one node can do with its memory, whatever the others have.
@@ -68,14 +75,14 @@ class Machine:
     Attributes:
         offer: Its memory and options.
         needs: The model.
-        cpu_tokens: If it has GPUs, the context that it would have alone without them, at most the default.
+        cpu_stages: If it has GPUs, what it would hold without them: alone, and with peers that lack no memory.
         pooled_share: See `NodeMemory`.
         pooled_tokens: The context that its GPUs must hold in a pool, even if that displaces weights.
     """
 
     offer: MemoryOffer
     needs: ModelNeeds
-    cpu_tokens: int = 0
+    cpu_stages: tuple[Stage, ...] = ()
     pooled_share: float = 1.0
     pooled_tokens: int = 0
 
@@ -112,35 +119,38 @@ class Machine:
         """Return the VRAM beside all weights of a share of the layers. It is negative if they do not fit."""
         return self.vram_bytes - self.needs.trunk_bytes_for(share) - int(share * self.needs.expert_bytes)
 
-    @cached_property
-    def _kv_vram_bytes_max(self) -> float:
-        """The most VRAM that the KV cache of all layers can take without making its GPUs slower than its CPU."""
-        return max(self.vram_bytes - self.needs.trunk_bytes_for(_TRUNK_SHARE_KEPT), _VRAM_SHARE_MIN * self.vram_bytes)
+    def _kv_vram_bytes_max(self, share: float) -> float:
+        """Return the most VRAM that the KV cache of some layers can take without making its GPUs slower than a CPU."""
+        trunk_bytes = self.needs.trunk_bytes_for(_TRUNK_SHARE_KEPT * share)
+        return max(self.vram_bytes - trunk_bytes, _VRAM_SHARE_MIN * self.vram_bytes)
 
-    @cached_property
-    def gpu_tokens_max(self) -> int:
-        """The longest context that fits in `_kv_vram_bytes_max`."""
+    def gpu_tokens_max(self, share: float) -> int:
+        """Return the longest context that fits in `_kv_vram_bytes_max`."""
         context = self.needs.context
-        most_bytes = self._kv_vram_bytes_max
-        return largest(context.tokens_max, lambda tokens: _cache_bytes_min(context, tokens, 1.0) <= most_bytes)
-
-    @property
-    def keeps_context(self) -> bool:
-        """Whether its GPUs can hold `cpu_tokens`."""
-        return self.cpu_tokens <= self.gpu_tokens_max
+        most_bytes = self._kv_vram_bytes_max(share)
+        return largest(context.tokens_max, lambda tokens: _cache_bytes_min(context, tokens, share) <= most_bytes)
 
     @cached_property
-    def _cpu_context_bytes(self) -> int:
-        """The KV cache for `cpu_tokens`, which no limit of its GPUs may undercut. 0 if they cannot hold it anyway."""
-        if not self.cpu_tokens or not self.keeps_context:
+    def lost_tokens(self) -> int:
+        """The longest context among `cpu_stages` that its GPUs cannot hold; 0 if they hold all."""
+        return max((tokens for tokens, share in self.cpu_stages if tokens > self.gpu_tokens_max(share)), default=0)
+
+    @cached_property
+    def _cpu_cache_bytes(self) -> int:
+        """The KV cache for `cpu_stages`. 0 if its GPUs cannot hold it anyway."""
+        if self.lost_tokens:
             return 0
-        return _cache_bytes_min(self.needs.context, self.cpu_tokens, 1.0)
+        return max((_cache_bytes_min(self.needs.context, *stage) for stage in self.cpu_stages), default=0)
+
+    def _kv_bytes_owed(self, share: float) -> float:
+        """Return the KV cache that no limit of its GPUs may undercut, because it would have that without them."""
+        return min(self._cpu_cache_bytes, self._kv_vram_bytes_max(share))
 
     @cached_property
     def offered_kv_bytes(self) -> float:
         """`MemoryOffer.kv_bytes_max`, but enough for the context that it would have without GPUs."""
         offered_bytes = self.offer.kv_bytes_max
-        return math.inf if offered_bytes is None else max(offered_bytes, self._cpu_context_bytes)
+        return math.inf if offered_bytes is None else max(offered_bytes, self._cpu_cache_bytes)
 
     @cached_property
     def default_vram_bytes(self) -> float:
@@ -156,7 +166,7 @@ class Machine:
             return max(spare_bytes, _cache_bytes_min(context, self.pooled_tokens, self.pooled_share))
         beside_trunk_bytes = self.vram_bytes - self.needs.trunk_bytes
         default_bytes = min(_cache_bytes_min(context, CONTEXT_TOKENS_WANTED, 1.0), beside_trunk_bytes)
-        promised_bytes = max(default_bytes, self._cpu_context_bytes)
+        promised_bytes = max(default_bytes, self._kv_bytes_owed(1.0))
         if spare_bytes >= context.size_bytes(CONTEXT_TOKENS_MIN):
             return max(promised_bytes, spare_bytes)
         return max(promised_bytes, _REQUESTED_KV_SHARE * beside_trunk_bytes, _VRAM_SHARE_MIN * self.vram_bytes)
@@ -165,12 +175,13 @@ class Machine:
     def fallback_bytes(self) -> float:
         """The limit for a KV cache that the user has not asked for, because it moves to RAM if the GPU fails.
 
-        GPUs that hold all weights beside the default context get that, if it fits in RAM at all. Otherwise a further
-        machine would take layers from them for the sake of the context.
+        The least context may take all of the RAM, and so may the default one on GPUs that hold all weights beside it.
+        Otherwise a further machine would take layers from them for the sake of the context.
         """
         if not self.vram_bytes:
             return math.inf
-        limit_bytes = max(_REQUESTED_KV_SHARE * self.offer.free_bytes, self._cpu_context_bytes)
+        least_bytes = min(_cache_bytes_min(self.needs.context, CONTEXT_TOKENS_MIN, 1.0), self.offer.free_bytes)
+        limit_bytes = max(_REQUESTED_KV_SHARE * self.offer.free_bytes, least_bytes, self._cpu_cache_bytes)
         default_bytes = _cache_bytes_min(self.needs.context, CONTEXT_TOKENS_WANTED, 1.0)
         if default_bytes > self._spare_vram_bytes(1.0):
             return limit_bytes
@@ -204,9 +215,10 @@ class Machine:
         offer = self.offer
         if offer.kv_cache_bytes is not None:
             return offer.kv_cache_bytes
-        beside_trunk_bytes = max(self.default_vram_bytes, self.vram_bytes - self.needs.trunk_bytes_for(share))
+        beside_trunk_bytes = self.vram_bytes - self.needs.trunk_bytes_for(share)
+        vram_bytes = max(self.default_vram_bytes, beside_trunk_bytes, self._kv_bytes_owed(share))
         fallback_bytes = self.fallback_bytes if offer.context_tokens is None else math.inf
-        return int(min(self.kv_bytes_reserved, beside_trunk_bytes, fallback_bytes, self.offered_kv_bytes))
+        return int(min(self.kv_bytes_reserved, vram_bytes, fallback_bytes, self.offered_kv_bytes))
 
     def _kv_bytes_usual(self, tokens: int) -> int:
         """Return the most that its KV cache takes from weights of its own accord."""
@@ -242,6 +254,12 @@ class Machine:
             return 0.0
         kv_bytes_max = self._kv_bytes_usual(own_tokens)
         return _largest_share(lambda share: self._can_hold(tokens, share, kv_bytes_max))
+
+    def stage(self, tokens: int) -> Stage:
+        """Return its part of a pipeline that aims at a context, if peers have memory for all other layers."""
+        node = self.memory(tokens)
+        steps = min(_SHARE_STEPS, math.ceil(_SHARE_STEPS * node.expert_bytes / self.needs.expert_bytes))
+        return Stage(min(tokens, tokens_in(node, node.layers_share, self.needs.context)), steps / _SHARE_STEPS)
 
     def share_in_pool(self, tokens: int) -> float:
         """Return the largest share of the layers that its GPUs hold with all their weights and a context."""

@@ -190,18 +190,31 @@ def test_a_further_machine_never_takes_the_context_below_the_default_or_the_opti
 @example("qwen3.8:27b", Machine(65), 20, [])
 @example("gemma4:26b", Machine(18), 4, [Machine(5, 6)])
 @example("minimax-m2.5", Machine(160), 8, [Machine(16, context_tokens=32_768)])
+@example("gpt-oss:120b", Machine(73), 4, [Machine(4, 2)])
+@example("qwen3.8:27b", Machine(4), 20, [Machine(4), Machine(4)])
 def test_a_gpu_never_takes_the_context_below_the_default(name, machine, gpu_gib, others):
-    """A node decides on its GPU before it knows its mesh, so it may lose context that only its peers would add."""
     needs = NEEDS[name]
     meshes = ([machine._replace(gpu_gib=size), *others] for size in (0, gpu_gib))
     without, with_gpu = (divide_memory(needs, [one.started(needs) for one in mesh]) for mesh in meshes)
-    alone = divide_memory(needs, [machine._replace(gpu_gib=0).started(needs)])
-    wanted = min(machine.context_tokens or CONTEXT_TOKENS_WANTED, CONTEXT_TOKENS_WANTED)
-    promised = min(without.context_tokens, alone.context_tokens, wanted)
+    promised = min(without.context_tokens, machine.context_tokens or CONTEXT_TOKENS_WANTED, CONTEXT_TOKENS_WANTED)
     assert with_gpu.context_tokens >= promised
     own = with_gpu.nodes[0]
     if own.gpu_expert_bytes and own.pooled_share == 1 and not machine.context_tokens:
         assert holds(own, promised, own.layers_share, needs.context), "its own requests have that context too"
+
+
+@settings(derandomize=True, deadline=None, max_examples=8)
+@given(MODELS, machines_with(context_tokens=CONTEXTS, gpu_gib=st.sampled_from([2, 4, 6, 8, 10, 12, 16])))
+@example("minimax-m2.5", Machine(128, 8))
+def test_a_gpu_keeps_the_context_whatever_part_of_the_experts_its_peers_hold(name, machine):
+    needs = NEEDS[name]
+    without = machine._replace(gpu_gib=0).started(needs)
+    with_gpu = machine.started(needs)
+    wanted = min(machine.context_tokens or CONTEXT_TOKENS_WANTED, CONTEXT_TOKENS_WANTED)
+    for sixteenths in range(17):
+        peers_bytes = needs.expert_bytes * sixteenths // 16
+        promised = min(wanted, divide_memory(needs, [without], peers_bytes).context_tokens)
+        assert divide_memory(needs, [with_gpu], peers_bytes).context_tokens >= promised
 
 
 def test_a_gpu_that_is_refused_is_used_with_the_advised_context():

@@ -1,7 +1,7 @@
 """More RAM, more GPU memory, a faster link or disk, or another machine never makes requests slower."""
 
 from dataclasses import replace
-from itertools import pairwise
+from functools import cache
 
 import networkx as nx
 import numpy as np
@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.lab.plan.agreed import agreed
-from meshmoe.lab.plan.forecast import forecast, setting_of
+from meshmoe.lab.plan.forecast import OURS, judged, placements, setting_of
 from meshmoe.lab.plan.gpu_speeds import with_gpu
 from meshmoe.lab.plan.recorded import even_use
 from meshmoe.lab.topology import parse_topology
@@ -97,8 +97,9 @@ def test_an_upgrade_never_slows_requests_in_many_meshes(upgrade):
     assert max(slowdown(seed, upgrade) for seed in range(12)) <= 1.05
 
 
-def planned(name, machines):
-    """What ``meshmoe plan`` predicts for pairs of RAM and VRAM in GB: the first's ms/token, and the context."""
+@cache
+def planned(name, machines, context_tokens=None):
+    """What ``meshmoe plan`` predicts for pairs of RAM and VRAM in GB: each one's time per token, and the context."""
     needs = outline_of(recommended_model(name)).needs
     layer_bytes = (needs.trunk_bytes - needs.head_bytes) // 16
     top_k = 8 if name == DENSE else 1
@@ -108,23 +109,32 @@ def planned(name, machines):
         gpu = f"{vram_gb}GB" if vram_gb else "none"
         lines.append(f'nodes.pc{at} = {{ram = "{ram_gb}GB", gpu = "{gpu}"}}')
     topology = parse_topology("\n".join(lines), "home.toml")
-    found, _ = forecast(setting_of(topology, {}, replace(model, needs=needs), even_use(model), needs), ())[-1]
-    return found.nodes[0].token_ms, found.context_tokens
+    setting = setting_of(topology, {}, replace(model, needs=needs), even_use(model), needs, context_tokens)
+    return judged(setting, placements(setting, ())[OURS]).token_s, setting.mesh().context_tokens
 
 
-RAM_GB = st.sampled_from([16, 24, 32, 64])
-VRAM_GB = st.sampled_from([4, 6, 8, 12, 16, 20, 24])
+RAM_GB = st.sampled_from([16, 32, 64])
+VRAM_GB = st.sampled_from([4, 8, 12, 24])
 
 
 @pytest.mark.slow
-@settings(max_examples=5, deadline=None, derandomize=True)
+@settings(max_examples=8, deadline=None, derandomize=True)
 @given(st.sampled_from([DENSE, "gemma4:26b"]), RAM_GB, VRAM_GB, st.tuples(RAM_GB, st.just(0) | VRAM_GB))
 @example(DENSE, 64, 8, (16, 12))
+@example(DENSE, 16, 8, (16, 0))
 def test_a_gpu_or_a_machine_costs_neither_decode_speed_nor_the_default_context(name, ram_gb, vram_gb, other):
-    steps = [(ram_gb, 0)], [(ram_gb, vram_gb)], [(ram_gb, vram_gb), other]
-    for (before_ms, before_tokens), (after_ms, after_tokens) in pairwise(planned(name, step) for step in steps):
-        assert after_ms <= 1.05 * before_ms
+    """A context that was below the default grows first, so speeds are then compared at the shorter one."""
+    cpu = ram_gb, 0
+    gpu = ram_gb, vram_gb
+    gpu_added = [((cpu,), (gpu,)), ((cpu, other), (gpu, other))]
+    machine_added = [((cpu,), (cpu, other)), ((gpu,), (gpu, other))]
+    for before, after in gpu_added + machine_added:
+        before_s, before_tokens = planned(name, before)
+        after_s, after_tokens = planned(name, after)
         assert after_tokens >= min(before_tokens, CONTEXT_TOKENS_WANTED)
+        if before_tokens < min(after_tokens, CONTEXT_TOKENS_WANTED):
+            after_s, _ = planned(name, after, before_tokens)
+        assert (after_s[: len(before)] <= 1.05 * before_s).all()
 
 
 def test_a_cpu_keeps_no_layer_that_slows_its_prompts_if_a_gpu_decodes_it_as_fast():
