@@ -28,6 +28,7 @@ from meshmoe.api.http.listeners import (
 )
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
+from meshmoe.cli.starting.crashes import recording_crashes
 from meshmoe.cli.starting.own_mesh import (
     leaving_warnings,
     note_chosen_state,
@@ -42,7 +43,7 @@ from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, Sock
 from meshmoe.core.files import SOCKET_NAME, at_home, is_usable, private_dir, settings_path
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit
-from meshmoe.core.starting import background_note, crash_log, describe_crash, starting_note
+from meshmoe.core.starting import remove_background_note, starting_note
 from meshmoe.core.system import system
 from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
@@ -238,7 +239,12 @@ def join(  # noqa: D103 - the help text stands above
     invocation = click.get_current_context(silent=True)
     if invocation is not None and (keys := keys_from_settings(invocation)):
         log.console().print(f"from {settings_path()}: {', '.join(keys)}", markup=False, soft_wrap=True)
-    with own_state(state, socket_path), checked_thread_starts(), starting_note(socket_path) as note:
+    with (
+        own_state(state, socket_path),
+        recording_crashes(socket_path, state),
+        checked_thread_starts(),
+        starting_note(socket_path) as note,
+    ):
         if peers:
             take_over_from_last_node(state, socket_path)
         if invocation is not None and isinstance(invocation.command, JoinCommand):
@@ -247,8 +253,6 @@ def join(  # noqa: D103 - the help text stands above
             note_chosen_state(chosen_state, socket_path)
         if resumed is not None:
             logging.getLogger("meshmoe").info("returning to the mesh of the last start, as %s in %s", node, state)
-        if (crashed := crash_log(socket_path)) is not None:
-            warnings.append(describe_crash(crashed))
         for warning in warnings:
             logging.getLogger("meshmoe").warning("%s", warning)
         if not settings.insecure:
@@ -266,13 +270,13 @@ def join(  # noqa: D103 - the help text stands above
         seeks_mesh = model is None and not new_mesh and not settings.no_model
         serve = partial(live, settings, discovery, log, seeks_mesh, note)
         try:
-            with background_note(socket_path):
-                trio.run(serve, restrict_keyboard_interrupt_to_checkpoints=True)
+            trio.run(serve, restrict_keyboard_interrupt_to_checkpoints=True)
         except Exception as error:
             if not isinstance(cause(error), StartAgainError):
                 raise
             logging.getLogger("meshmoe").warning("%s", cause(error))
             sys.orig_argv = [word for word in sys.orig_argv if word != "--new-mesh"]
+            remove_background_note(socket_path)
             system.restart()
     return None
 

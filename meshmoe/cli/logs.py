@@ -13,6 +13,7 @@ import logging
 import re
 import sys
 import time
+from contextlib import suppress
 from typing import IO, Any, cast
 
 from rich.console import Console
@@ -25,6 +26,10 @@ _ABOUT_ONE_UNIT = re.compile(r"\b(expert|slice) \d+/\d+|\bdamaged\b")
 
 _QUIET_S = 60.0
 """How long similar messages about single experts are left out after the first two."""
+
+_LEFT_OUT = " (further messages like this one are left out for a minute; -v shows all)"
+
+_PLAIN_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 log = logging.getLogger("meshmoe.join")
 
@@ -68,8 +73,27 @@ class Log:
             handler.setFormatter(logging.Formatter("%(message)s"))
         else:
             handler = logging.StreamHandler()
-            handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+            handler.setFormatter(logging.Formatter(_PLAIN_FORMAT))
         return handler
+
+
+class LogCopy(logging.Handler):
+    """Writes readable lines to a further file, and drops them if its disk is full."""
+
+    def __init__(self, file: IO[str]) -> None:
+        super().__init__()
+        self._file = file
+        self.setFormatter(logging.Formatter(_PLAIN_FORMAT))
+        self.addFilter(RepeatFilter())
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write one record."""
+        self.write(self.format(record))
+
+    def write(self, line: str) -> None:
+        """Write one line."""
+        with suppress(OSError):
+            print(line, file=self._file, flush=True)
 
 
 class RepeatFilter(logging.Filter):
@@ -91,8 +115,8 @@ class RepeatFilter(logging.Filter):
             since_s = record.created
             count = 0
         self._seen[call] = since_s, count + 1
-        if count == 1:
-            record.msg = f"{message} (further messages like this one are left out for a minute; -v shows all)"
+        if count == 1 and not message.endswith(_LEFT_OUT):  # another handler may have added it
+            record.msg = message + _LEFT_OUT
             record.args = None
         return count < 2
 

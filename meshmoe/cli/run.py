@@ -30,6 +30,7 @@ from meshmoe.cli.chat.models import (
     has_default,
     hint_at_base_model,
     introduce,
+    is_listed,
     is_model_name,
     is_model_path,
     may_be_model,
@@ -41,7 +42,7 @@ from meshmoe.cli.chat.output import Output, hint, warn
 from meshmoe.cli.client import FailoverClient
 from meshmoe.cli.options import FILE, REASONING, sampling_options, socket_option
 from meshmoe.cli.starting.terminal import can_ask, is_watched, lacks_node
-from meshmoe.cli.starting.upgrades import warn_if_outdated
+from meshmoe.cli.starting.upgrades import check_running_node
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import decode_text
 from meshmoe.core.system import system
@@ -156,7 +157,7 @@ def run(
         with advising(_AS_ONE_PROMPT if words else AS_PROMPT):
             start_node(own_socket, None if is_default(name) else name)
     elif own_socket is not None and is_watched():  # a script's prompts must not wait for a status
-        warn_if_outdated(own_socket)
+        check_running_node(own_socket)
     if words:
         model = _leading_model(client, str(prompt), model, own_socket)
         prompt = " ".join(words)
@@ -260,6 +261,8 @@ def _leading_model(client: Client, first: str, flag: str | None, socket_path: Pa
         return require_model(client, first, socket_path, _AS_ONE_PROMPT)
     if flag is None and (model := chosen_model(client, first)) is not None:
         return model
+    if flag is None and is_listed(client, first):
+        return placed(client, first)
     problem = f"No model is named {first[:80]!r}" if flag is None else "--model names the model already"
     raise click.UsageError(f"{problem}. {_IN_QUOTES}; `meshmoe list` shows the models")
 

@@ -37,7 +37,7 @@ from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import CheckpointError, ConfigError, JoinError, NotReadyError
 from meshmoe.core.messages import Endpoints
 from meshmoe.core.process.start_phases import describe_start, start_phase
-from meshmoe.core.starting import remove_note
+from meshmoe.core.starting import remove_background_note, remove_note
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.core.units import format_size
@@ -343,6 +343,7 @@ async def _handle_signals(node: Node, console: Console, nursery: trio.Nursery) -
             if node.is_stopping and not leaving:
                 leaving = True  # the node is already stopping, and will report why
                 continue
+            remove_background_note(node.settings.socket_path)  # A logout may kill it before it has left.
             if leaving or not (node.ready.is_set() or node.sleep.delays):
                 node.stop()
                 raise KeyboardInterrupt

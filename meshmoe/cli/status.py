@@ -10,7 +10,7 @@ import msgspec
 
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import FILE, socket_option
-from meshmoe.cli.starting.upgrades import warn_of_version
+from meshmoe.cli.starting.upgrades import warn_about_node
 from meshmoe.core.errors import ConfigError
 from meshmoe.node.status.schema import NodeStatus, without_join_token
 
@@ -50,7 +50,7 @@ def status(verbose: bool, watch: bool, experts: bool, graph: Path | None, as_jso
         return
     body = client.get("/mesh/status")
     decoded = without_join_token(msgspec.json.decode(body, type=NodeStatus))
-    warn_of_version(decoded.software)
+    warn_about_node(socket_path, decoded.software)
     if as_json:
         # Start from the node's own object, which may have fields that this version does not know.
         fields = msgspec.json.decode(body)

@@ -14,11 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.core.errors import NoNodeError, StartAgainError, cause
+from meshmoe.core.errors import NoNodeError, cause
 from meshmoe.core.system import system
-
-LOG_VARIABLE = "MESHMOE_BACKGROUND_LOG"
-"""Tells a node that it runs in the background, and which file takes its output."""
 
 _TAIL_BYTES = 4096
 
@@ -81,26 +78,24 @@ def no_node_error(socket_path: Path) -> NoNodeError:
 
 
 @contextmanager
-def background_note(socket_path: Path) -> Iterator[None]:
-    """In a background node, keep a note that only an error or the death of the process leaves behind. Never fails."""
+def background_note(socket_path: Path, log: Path) -> Iterator[None]:
+    """Keep a note with a node's log, which only an error or the death of the process leaves behind. Never fails."""
     import psutil
 
-    remove_background_note(socket_path)
-    if log := os.environ.get(LOG_VARIABLE):
-        note = _Note(os.getpid(), psutil.Process().create_time(), "", log)
-        with suppress(OSError, UnicodeError):
-            _background_path_of(socket_path).write_bytes(msgspec.json.encode(note))
+    note = _Note(os.getpid(), psutil.Process().create_time(), "", str(log))
+    with suppress(OSError, UnicodeError):
+        _background_path_of(socket_path).write_bytes(msgspec.json.encode(note))
     try:
         yield
     except BaseException as error:
-        if isinstance(cause(error), KeyboardInterrupt | StartAgainError):
+        if isinstance(cause(error), KeyboardInterrupt):
             remove_background_note(socket_path)
         raise
     remove_background_note(socket_path)
 
 
 def remove_background_note(socket_path: Path) -> None:
-    """Forget a background node, whose end has been orderly or has been reported."""
+    """Forget a background node, whose end is intended or has been noticed."""
     with suppress(OSError):
         system.remove(_background_path_of(socket_path))
 
@@ -116,11 +111,11 @@ def crash_log(socket_path: Path) -> Path | None:
     return None
 
 
-def describe_crash(log: Path) -> str:
+def describe_crash(log: Path, *, has_restarted: bool = False) -> str:
     """Say that the node has crashed, with the error at the end of its log if there is one."""
     error = last_error(log)
     how = f"has failed ({error})" if error else "has crashed or was killed, perhaps for lack of memory"
-    return f"this machine's node {how}; its log is {log}"
+    return f"this machine's {'previous ' * has_restarted}node {how}; its log is {log}"
 
 
 def last_error(log: Path) -> str:

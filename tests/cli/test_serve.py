@@ -72,7 +72,7 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_leaves_in_good_order_as_does_a_terminal_that_closes(number):
+def test_a_signal_leaves_in_good_order_as_does_a_terminal_that_closes(number, tmp_path):
     async def main():
         gone = trio.Event()
 
@@ -87,7 +87,7 @@ def test_a_signal_leaves_in_good_order_as_does_a_terminal_that_closes(number):
         async with trio.open_nursery() as nursery:
             ready = trio.Event()
             ready.set()
-            settings = SimpleNamespace(links_file=None)
+            settings = SimpleNamespace(links_file=None, socket_path=tmp_path / "m.sock")
             node = SimpleNamespace(ready=ready, settings=settings, is_stopping=False, leave=leave)
             nursery.start_soon(serve._handle_signals, node, Console(stderr=True), nursery)
             while signal.getsignal(number) is signal.SIG_DFL:

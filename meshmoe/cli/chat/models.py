@@ -106,13 +106,31 @@ def available_name(client: Client, text: str) -> str | None:
     try:
         describe(client, text)
     except RequestError:
-        from meshmoe.node.models.places import find_named
-
-        found = find_named(text)
-        return available_name(client, found.name) if found is not None and found.name != text else None
-    except NotReadyError:  # the request itself waits for the node, or reports why it cannot
         pass
-    return text
+    except NotReadyError:
+        if is_default(text) or not (can_ask() and waits_for_mesh(client)):
+            return text  # the request itself waits for the node, or reports why it cannot
+    else:
+        return text
+    from meshmoe.node.models.places import find_named
+
+    found = find_named(text)
+    return available_name(client, found.name) if found is not None and found.name != text else None
+
+
+def waits_for_mesh(client: Client) -> bool:
+    """Return whether the node is away from its mesh without the shared model. Only then does a joining node list."""
+    with suppress(MeshmoeError):
+        client.get("/v1/models")
+        return bool(msgspec.json.decode(client.get("/mesh/status"))["phase"] == "joining")
+    return False
+
+
+def is_listed(client: Client, text: str) -> bool:
+    """Return whether a text names an available model, even if it has spaces, as the name of a file may."""
+    with suppress(MeshmoeError):
+        return len(text) <= NAME_CHARS_MAX and bool(describe(client, text))
+    return False
 
 
 def may_be_name(prompt: str) -> bool:

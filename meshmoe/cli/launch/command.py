@@ -24,7 +24,7 @@ from meshmoe.cli.launch.shells import command_line, posix_commands, powershell_c
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.page import new_link
 from meshmoe.cli.starting.terminal import can_ask, lacks_node
-from meshmoe.cli.starting.upgrades import RESTART_ADVICE, TOO_OLD, warn_if_outdated
+from meshmoe.cli.starting.upgrades import RESTART_ADVICE, TOO_OLD, check_running_node
 from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
 from meshmoe.core.system import system
 from meshmoe.node.models.matching import is_default
@@ -72,7 +72,7 @@ def launch(
 
         start_node(socket_path, None if is_default(model) else model)
     else:
-        warn_if_outdated(socket_path)
+        check_running_node(socket_path)
     if model is None and can_ask() and not has_default(NodeClient(socket_path)):
         from meshmoe.cli.starting.model_offers import choose_model
 

@@ -17,7 +17,7 @@ from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.models import available_name, describe
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
-from meshmoe.cli.starting.upgrades import warn_of_version
+from meshmoe.cli.starting.upgrades import warn_about_node
 from meshmoe.cli.views.status_summary import Row, cell, table
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import require_intact_blob
@@ -235,6 +235,8 @@ def rm(context: click.Context, names: tuple[str, ...], socket_path: Path) -> Non
         with suppress(MeshmoeError):  # no node runs, or deleting will say why the model is in use
             _unload(NodeClient(socket_path), name)
         context.invoke(remove, name=name)
+        with suppress(MeshmoeError):  # A listing makes the node search its disk, and so tell its peers at once.
+            NodeClient(socket_path).get("/v1/models")
 
 
 def _unload(client: NodeClient, name: str) -> tuple[str, bool]:
@@ -247,7 +249,7 @@ def _unload(client: NodeClient, name: str) -> tuple[str, bool]:
 
 def _status(socket_path: Path) -> NodeStatus:
     status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
-    warn_of_version(status.software)
+    warn_about_node(socket_path, status.software)
     return status
 
 

@@ -21,7 +21,7 @@ import msgspec
 from rich.console import Console
 
 from meshmoe.cli.advice import addressed, command
-from meshmoe.cli.chat.models import is_model_path
+from meshmoe.cli.chat.models import is_model_path, waits_for_mesh
 from meshmoe.cli.chat.placing import ask_place
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join import check_ports, join
@@ -31,37 +31,24 @@ from meshmoe.cli.options import MODEL_OR_NAME, socket_option
 from meshmoe.cli.progress import Step, print_join_command, showing, steps
 from meshmoe.cli.settings.command import stored_value
 from meshmoe.cli.settings.schema import checked_settings
+from meshmoe.cli.starting.crashes import LOG_FILE, open_new_log, warn_of_crash
 from meshmoe.cli.starting.first_run import offer_autostart
 from meshmoe.cli.starting.model_offers import confirm_download
 from meshmoe.cli.starting.records import required_http
 from meshmoe.cli.starting.terminal import can_ask, is_listening, node_runs
-from meshmoe.cli.starting.upgrades import warn_if_outdated
+from meshmoe.cli.starting.upgrades import check_running_node
 from meshmoe.cli.starting.variables import login_variables, path_variables
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import SOCKET_VARIABLE, at_home, prepare_directory
-from meshmoe.core.starting import (
-    LOG_VARIABLE,
-    crash_log,
-    describe_crash,
-    last_error,
-    remove_background_note,
-    starting_activity,
-)
+from meshmoe.core.starting import last_error, remove_background_note, starting_activity
 from meshmoe.core.system import system
+from meshmoe.core.system.base import BACKGROUND_VARIABLE
 from meshmoe.node.cluster.returning import is_returning, knows_members
 from meshmoe.node.local.usage import read_usage
 from meshmoe.node.models.matching import best_match
 from meshmoe.node.paths import is_running, model_name, own_state
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status.schema import NodeStatus
-
-LOG_FILE = "node.log"
-"""In the state directory: the output of the node that was last started in the background."""
-
-_EARLIER_LOG_FILE = "node.log.1"
-
-_CRASH_LOG_FILE = "crash.log"
-"""The log of the last node that has crashed, which later starts leave alone."""
 
 _POLL_S = 0.1
 
@@ -79,7 +66,7 @@ def start(socket_path: Path) -> None:
     """
     if is_listening(socket_path):
         click.echo("this machine's node runs already", err=True)
-        warn_if_outdated(socket_path)
+        check_running_node(socket_path)
     else:
         start_node(socket_path, needs_model=False)
 
@@ -110,7 +97,7 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
         if name is not None and can_ask() and not is_member and not _is_available(name, settings):
             _obtain(name, settings, console)
         offer_autostart(settings, login_variables())
-    is_enough = partial(_can_ask_for, socket_path, name, is_member) if needs_model else _waits_for_peers
+    is_enough = partial(_can_ask_for, socket_path, name, is_member) if needs_model else partial(_is_up, socket_path)
     with _only_starter(socket_path, console):
         if node_runs(socket_path) and _wait_until_served(settings, None, console, is_enough) is not None:
             return
@@ -141,6 +128,11 @@ def _can_ask_for(socket_path: Path, name: str | None, is_member: bool, status: N
         found = ask_place(socket_path, at_home(name).absolute() if is_model_path(name) else name)
         return found is not None and found.place in ("here", "peer")
     return False
+
+
+def _is_up(socket_path: Path, status: NodeStatus) -> bool:
+    """Return whether the node has done all that it can without other machines."""
+    return _waits_for_peers(status) or (status.phase == "joining" and waits_for_mesh(NodeClient(socket_path)))
 
 
 def _waits_for_peers(status: NodeStatus) -> bool:
@@ -204,17 +196,15 @@ def _only_starter(socket_path: Path, console: Console) -> Iterator[None]:
 
 def _start(settings: NodeSettings, console: Console, is_enough: Callable[[NodeStatus], bool]) -> None:
     log_path = settings.state_dir / LOG_FILE
-    _keep_last_log(settings.socket_path, log_path, console)
     # -P keeps modules in the working directory from being imported.
     words = [sys.executable, "-P", "-m", "meshmoe", "join", "--log-format", "human"]
     words += [] if stored_value("model") else ["--no-model"]
     environment = os.environ | path_variables()
-    environment |= {SOCKET_VARIABLE: str(settings.socket_path.absolute()), LOG_VARIABLE: str(log_path.absolute())}
+    environment |= {SOCKET_VARIABLE: str(settings.socket_path.absolute()), BACKGROUND_VARIABLE: "1"}
     try:
-        system.make_private_directory(settings.state_dir)
-        with os.fdopen(system.open_to_write(log_path, 0o600), "wb") as log:  # it will have a join token
-            log.truncate(0)
-            node = system.start_daemon(words, log, environment)
+        with open_new_log(settings.socket_path, settings.state_dir) as log:
+            warn_of_crash(settings.socket_path)
+            node = system.start_daemon(words, log.buffer, environment)
     except OSError as error:
         raise ConfigError(f"cannot start a node with the log {log_path}: {error.strerror}") from None
     try:
@@ -238,19 +228,6 @@ def _start(settings: NodeSettings, console: Console, is_enough: Callable[[NodeSt
         console.print(f"  the mesh's model is not served yet: {addressed(status.serving.reason)}", markup=False)
     if status.join_command:
         print_join_command(console, status, settings)
-
-
-def _keep_last_log(socket_path: Path, log_path: Path, console: Console) -> None:
-    """Move the last node's log out of the way, and report it if that node has crashed."""
-    crashed = crash_log(socket_path)
-    if crashed is not None:
-        with suppress(OSError):
-            system.replace(crashed, crashed.with_name(_CRASH_LOG_FILE))
-            crashed = crashed.with_name(_CRASH_LOG_FILE)
-        console.print(f"warning: {describe_crash(crashed)}", style="yellow", markup=False)
-        remove_background_note(socket_path)
-    with suppress(OSError):  # there is none
-        system.replace(log_path, log_path.with_name(_EARLIER_LOG_FILE))
 
 
 def _wait_until_served(

@@ -16,7 +16,7 @@ from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.terminal import lacks_node
-from meshmoe.cli.starting.upgrades import TOO_OLD, warn_if_outdated
+from meshmoe.cli.starting.upgrades import TOO_OLD, check_running_node
 from meshmoe.core.errors import ConfigError, MeshmoeError, RequestError
 from meshmoe.core.files import is_private, private_dir, write_whole
 from meshmoe.core.system import system
@@ -44,7 +44,7 @@ def open_page(only_print: bool, socket_path: Path, revoke: bool = False) -> None
 
         start_node(socket_path, needs_model=False)
     else:
-        warn_if_outdated(socket_path)
+        check_running_node(socket_path)
     if revoke:
         NodeClient(socket_path).get("/mesh/page", "DELETE")
         click.echo(addressed("no browser has access now: `meshmoe open` gives it again"))

@@ -19,6 +19,9 @@ from typing import IO, Literal, NamedTuple, NoReturn
 UserDir = Literal["state", "cache", "data", "config"]
 Advice = Literal["random", "willneed", "dontneed"]
 
+BACKGROUND_VARIABLE = "MESHMOE_BACKGROUND"
+"""Tells a node that nobody watches its output. The login items and the systemd unit set it."""
+
 _PREFETCH_BYTES = 4 << 20
 
 TRANSFER_BYTES_MAX = 1 << 30

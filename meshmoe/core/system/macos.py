@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
 
-from meshmoe.core.system.base import LoginItem, Memory
+from meshmoe.core.system.base import BACKGROUND_VARIABLE, LoginItem, Memory
 from meshmoe.core.system.posix import TIME_ERROR, Posix
 
 _F_FULLFSYNC = 51  # bsd/sys/fcntl.h
@@ -184,6 +184,7 @@ class MacOS(Posix):
         agent = {  # launchd.plist(5)
             "Label": "meshmoe",
             "ProgramArguments": ["/bin/sh", "-c", script, "meshmoe", *command],
+            "EnvironmentVariables": {BACKGROUND_VARIABLE: "1"},
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
             "ThrottleInterval": 30,

@@ -35,7 +35,15 @@ from pathlib import Path
 from typing import IO, NoReturn
 
 from meshmoe.core.system import win32
-from meshmoe.core.system.base import TRANSFER_BYTES_MAX, Advice, InterfaceKind, LoginItem, System, UserDir
+from meshmoe.core.system.base import (
+    BACKGROUND_VARIABLE,
+    TRANSFER_BYTES_MAX,
+    Advice,
+    InterfaceKind,
+    LoginItem,
+    System,
+    UserDir,
+)
 
 _BUSY_S_MAX = 2.0
 """How long to wait for a file that a virus scanner or the search indexer has opened."""
@@ -427,7 +435,8 @@ class Windows(System):
         roaming = Path(os.environ.get("APPDATA") or Path.home() / "AppData/Roaming")
         path = roaming / "Microsoft/Windows/Start Menu/Programs/Startup/meshmoe.cmd"
         words = " ".join(map(self.shell_word, command)).replace("%", "%%")
-        lines = ["@echo off", "chcp 65001 >nul", f'start "meshmoe" /min {words} %MESHMOE_FLAGS%', ""]
+        lines = ["@echo off", "chcp 65001 >nul", "setlocal", f"set {BACKGROUND_VARIABLE}=1"]
+        lines += [f'start "meshmoe" /min {words} %MESHMOE_FLAGS%', ""]
         advice = "run that file to start it now. Set options with `meshmoe settings set KEY VALUE`"
         return LoginItem(path, "\r\n".join(lines).encode(), advice)
 

@@ -57,9 +57,15 @@ def processes_of(home):
     found = []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if process.pid != os.getpid() and process.environ().get("HOME") == str(home):
+            if process.environ().get("HOME") == str(home) and not outlasts_the_test(process):
                 found.append(process)
     return found
+
+
+def outlasts_the_test(process):
+    """The fork server has the environment of the test that needed it first, and later tests use it too."""
+    is_fork_server = process.ppid() == os.getpid() and "tests.forked" in " ".join(process.cmdline())
+    return is_fork_server or process.pid == os.getpid()
 
 
 def nodes_of(home):
