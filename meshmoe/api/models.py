@@ -5,8 +5,8 @@
 
 ``GET /v1/models`` gives each model's ``meshmoe.kind``, ``node`` and ``loaded``, and ``"images": true`` for a vision
 model. Once the mesh's model is known, ``meshmoe.sampling`` holds its recommended sampling settings. A starting node
-answers 503 until it has a model, there and on ``/api/tags``. That route omits ``capabilities`` for other nodes' chat
-models; ``/api/show`` has them.
+answers 503 until it has a model or has found that its mesh is away, there and on ``/api/tags``. That route omits
+``capabilities`` for other nodes' chat models; ``/api/show`` has them.
 """
 
 from __future__ import annotations
@@ -38,13 +38,16 @@ def registry_of(request: Request) -> ModelRegistry:
 
 
 async def local_models(request: Request) -> list[LocalModelStatus]:
-    """List the local models of the whole mesh. Each appears once, on the node that would answer for it."""
+    """List the local models of the whole mesh. Each appears once, on the node that would answer for it.
+
+    The bundled test model cannot chat, so it is listed only if it has been asked for or if there is no other.
+    """
     registry = registry_of(request)
     await registry.refresh()
     first: dict[str, LocalModelStatus] = {}
     for model in registry.status():
         first.setdefault(model.name, model)
-    return list(first.values())
+    return list(first.values()) or await registry.bundled_status()
 
 
 def selection_of(request: Request) -> Selection:

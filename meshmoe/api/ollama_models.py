@@ -50,7 +50,7 @@ async def tags(request: Request) -> JsonResponse:
     """Answer ``GET /api/tags``."""
     service: Node = request.app.state.service
     local = await local_models(request)
-    models = [] if registry_of(request).shares_none else await _mesh_tags(request, service)
+    models = [] if registry_of(request).has_only_unshared else await _mesh_tags(request, service)
     deadline_s = trio.current_time() + _CARDS_S_MAX
     models += [_local_model(request, model) | await _known_capabilities(request, model, deadline_s) for model in local]
     return JsonResponse({"models": models})

@@ -60,7 +60,7 @@ async def pull(request: Request) -> ASGIApp:
             raise
         selection = None
     except NotReadyError:
-        if name is None or not (registry.mesh.model_name or registry.shares_none):
+        if name is None or not (registry.mesh.model_name or registry.has_only_unshared):
             raise
         selection = None  # the node that has the model is unavailable, so this one needs its own copy
     if name is None or (selection is not None and _needs_no_download(body.named, name, selection, registry)):

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import trio
@@ -28,7 +30,7 @@ from meshmoe.node.models.finding import DIGEST_CHARS, find, paths_of
 from meshmoe.node.models.history import Choice, log_following, log_using_peers
 from meshmoe.node.models.places import list_copies
 from meshmoe.node.models.source import ModelSource, Progress, model_of_mesh, open_last_model, open_model
-from meshmoe.node.paths import store_for
+from meshmoe.node.paths import download_dirs, store_for
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.switching.machine import ModelChosen
@@ -211,7 +213,9 @@ class Arrival:
         return await open_last_model(self._settings, self._last_digest)
 
     async def _open_replacement(self, named: ModelSource | None, progress: Progress) -> ModelSource | None:
-        """Open the update of a lone node's model, or else its ``--model``. With ``--no-model``, it needs neither.
+        """Open the update of a lone node's model, or else its ``--model``.
+
+        It needs neither with ``--no-model``, or if the user has deleted the download.
 
         Raises:
             CheckpointError: It has neither.
@@ -236,6 +240,8 @@ class Arrival:
                 logger.warning("%s: serving %s, which --model names", problem, named.name)
             elif self._settings.no_model:
                 logger.info("%s: starting without a shared model", problem)
+            elif last is not None and last.path and await trio.to_thread.run_sync(_is_deleted_download, last.path):
+                logger.warning("%s has been deleted: starting without a shared model", name)
             else:
                 raise CheckpointError(f"{problem}: mount their drive or restore them, or choose a model with --model")
             source = named
@@ -412,6 +418,14 @@ class Arrival:
             return None
         self._has_reappeared = True
         return await self._switcher.open_known(known.ref)
+
+
+def _is_deleted_download(path: str) -> bool:
+    """Return whether a model is gone from a directory of downloads that is still there. Blocks."""
+    with suppress(MeshmoeError, OSError):
+        roots = [root.resolve() for root in download_dirs() if root.is_dir()]
+        return not os.path.lexists(path) and any(root in Path(path).resolve().parents for root in roots)
+    return False
 
 
 def _tracked(network: Network) -> list[Contact]:

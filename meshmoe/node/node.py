@@ -589,6 +589,11 @@ class Node(MeshModel):
         )
 
     @property
+    def waits_for_mesh(self) -> bool:
+        """Whether it has no files of the mesh's model, and no member has answered it."""
+        return self.phase == Phase.JOINING and bool(self._run.arrival.waits_for)
+
+    @property
     def stall(self) -> str:
         """Why a request has recently been failed for lack of progress; empty as a rule."""
         return "" if self.worker is None else self.worker.engine.stall

@@ -249,6 +249,11 @@ class MeshModel(ServedModel):
         """The fingerprint, with this node's rounding options."""
         return fingerprint_of(self.settings)
 
+    @property
+    def waits_for_mesh(self) -> bool:
+        """Whether it has no files of the mesh's model, and no member has answered it."""
+        return False
+
     def pinned(self) -> AbstractContextManager[ServedModel]:
         """Hold the mesh's current model for one request."""
         return nullcontext(self)

@@ -50,7 +50,7 @@ async def list_models(request: Request) -> JsonResponse:
     service: Node = request.app.state.service
     registry = registry_of(request)
     local = sorted(await local_models(request), key=lambda model: model.name != registry.default_name)
-    if not registry.shares_none:
+    if not registry.has_only_unshared:
         require_model(service, None)
     shared = (service.model_name, *service.model_aliases) if service.model_name else ()
     models = [_model(request, name) for name in shared] + [_local_model(request, model) for model in local]
@@ -257,7 +257,12 @@ async def mesh_model(request: Request) -> ASGIApp:
         _require_socket(request, "a path can be given")
     if bool(body.path) == bool(body.name) or (body.path and not Path(body.path).is_absolute()):
         raise RequestError("give either an absolute path or a name")
-    switcher = request.app.state.service.switcher
+    service: Node = request.app.state.service
+    if service.waits_for_mesh:  # An unknown name would make the client download the model in vain.
+        raise NotReadyError(
+            f"node {service.settings.node} is away from its mesh: start another member to switch models"
+        )
+    switcher = service.switcher
     wanted: Path | ModelRef = Path(body.path)
     if body.name:
         if (entry := await registry_of(request).own_entry(body.name)) is not None:

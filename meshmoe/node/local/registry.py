@@ -19,6 +19,7 @@ from meshmoe.core.units import format_age
 from meshmoe.gossip.messages import LocalModelInfo, LocalModels
 from meshmoe.gossip.store import NodeView
 from meshmoe.gossip.whereabouts import MemberRecord
+from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.description import ModelKind
 from meshmoe.model.embedding.files import kind_of
@@ -116,6 +117,8 @@ class ModelRegistry:
         self._accepted = 0
         self._sleep = sleep
         self._usage = Usage()
+        self._lists_bundled = False
+        """Whether a request has named the bundled model."""
         self._saving = trio.Lock()
         self.residency: Residency | None = None
         self.memory: ModelMemory | None = None
@@ -220,7 +223,20 @@ class ModelRegistry:
         return next((name for name, entry in self._own().items() if _is_same_model(entry.path, path)), None)
 
     def _added_paths(self) -> list[Path]:
-        return [Path(path) for path in self._usage.paths]
+        paths = [Path(path) for path in self._usage.paths]
+        return [*paths, bundled_model_dir()] if self._lists_bundled else paths
+
+    @property
+    def _offers_bundled(self) -> bool:
+        """Whether a request may name the bundled model, as it may on a node that was started without arguments."""
+        return self.shares_none and self._node.settings.local_memory_bytes != 0
+
+    async def bundled_status(self) -> list[LocalModelStatus]:
+        """Describe the bundled model if a request may name it, for a list that would be empty without it."""
+        if not self._offers_bundled:
+            return []
+        found = await trio.to_thread.run_sync(Catalog(None, [bundled_model_dir()]).scan)
+        return [_status_of(self._node.settings.node, _info_of(entry)) for entry in found.values()]
 
     async def note_run(self, name: str) -> None:
         """Make a model the one that ``default`` means while there is no shared one."""
@@ -371,12 +387,15 @@ class ModelRegistry:
         name = name or DEFAULT_NAME
         if self.shares_none and (is_default(name) or is_among(name, self.mesh.model_aliases)):
             return await self._select_last()
+        if self._offers_bundled and is_among(name, [bundled_model_dir().name]):
+            self._lists_bundled = True
+            self._catalog.added = self._added_paths()
         loaded = self.residency.slots if self.residency is not None else ()
         is_known = is_default(name) or is_among(name, [*self.mesh_names(), *(entry.name for entry in loaded)])
         if not is_known:
             await self.refresh()
         if is_default(name):
-            self._require_known_mesh()
+            self._require_known_mesh(name)
             return Selection(self.mesh.model_name)
         own = self._own()
         theirs = self._of_peers()
@@ -387,7 +406,7 @@ class ModelRegistry:
             groups[2] = {before}.intersection(groups[2])
         match = best_match(name, groups) or self._match_former(name, groups)
         if match is None or match[0] == 2:
-            self._require_known_mesh()
+            self._require_known_mesh(name)
         if match is None:
             raise not_found(name, self.mesh.model_name, {*own, *theirs, *away})
         group, found = match
@@ -406,10 +425,21 @@ class ModelRegistry:
         """Whether the node has started, and its mesh shares no model."""
         return self._node.phase == "idle"
 
-    def _require_known_mesh(self) -> None:
+    @property
+    def has_only_unshared(self) -> bool:
+        """Whether no shared model is about to appear: there is none, or the node is away from its mesh without it."""
+        return self.shares_none or (isinstance(self.mesh, MeshModel) and self.mesh.waits_for_mesh)
+
+    def _require_known_mesh(self, name: str) -> None:
         """Raise `MeshmoeError` while a name may yet turn out to be that of the shared model."""
-        if not self.mesh.model_name and not self.shares_none:
+        if self.mesh.model_name or self.shares_none:
+            return
+        try:
             self.mesh.require_ready()
+        except NotReadyError as error:
+            if is_default(name) or not self.has_only_unshared:
+                raise
+            raise NotReadyError(f"{error}, or download the model to this machine with `meshmoe pull NAME`") from None
 
     @property
     def default_name(self) -> str:
@@ -620,8 +650,8 @@ class ModelRegistry:
 
     def _describe_own(self) -> list[LocalModelInfo]:
         described = []
-        for name, entry in sorted(self._own().items()):
-            info = LocalModelInfo(name, entry.kind, entry.size_bytes, entry.modified_s, entry.stamp)
+        for _, entry in sorted(self._own().items()):
+            info = _info_of(entry)
             slot = self.residency.slots.get(entry) if self.residency is not None else None
             if slot is not None and slot.state == "loaded":
                 context_tokens = slot.model.context_tokens if entry.kind == "generate" else slot.model.tokens_max
@@ -660,6 +690,10 @@ def _checked_name(path: Path, cache_dir: Path) -> str:
     if not path.exists() or kind_of(path) == "generate":
         Checkpoint.open(path, cache_dir=cache_dir)
     return model_name(path)
+
+
+def _info_of(entry: CatalogEntry) -> LocalModelInfo:
+    return LocalModelInfo(entry.name, entry.kind, entry.size_bytes, entry.modified_s, entry.stamp)
 
 
 def _status_of(node: NodeId, model: LocalModelInfo) -> LocalModelStatus:

@@ -1,14 +1,18 @@
 """``meshmoe run`` switches a mesh only if nothing else can hold the model, and only after a question."""
 
+import shutil
 from pathlib import Path
 
+import msgspec
 import pytest
 import trio
 
 from meshmoe.cli.chat import models, placing
 from meshmoe.cli.chat.models import is_model_name
 from meshmoe.cli.client import NodeClient
-from meshmoe.core.errors import ConfigError
+from meshmoe.cli.model_admin import use
+from meshmoe.cli.starting import background
+from meshmoe.core.errors import ConfigError, NotReadyError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
@@ -67,6 +71,39 @@ async def test_a_model_that_fits_only_the_mesh_is_shared_by_run_but_not_by_a_req
         await until(lambda: b.model_name == name)
         assert (await client.post("/mesh/place", json={"model": "big"})).json()["place"] == "shared"
         await until(lambda: a.models.shared_expires_s is not None)  # It may sleep.
+
+
+def test_a_listed_name_may_have_spaces(served, invoke):
+    served.service.model_name = "my model (1)"
+    assert invoke("run", "my model (1)", "Hi", "--max-tokens", "1").exit_code == 0
+    assert "in quotes" in invoke("run", "my model (2)", "Hi").stderr
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_node_that_waits_for_its_mesh_offers_downloads_but_no_switch(tmp_path, monkeypatch):
+    async with open_test_mesh(tmp_path) as mesh:
+        desk = await mesh.add("desk", make_tiny_checkpoint("qwen3_moe", tmp_path / "source"), 1.0)
+        laptop = await mesh.add("laptop", None, 0.4)
+        for node in (laptop, desk):
+            await mesh.remove(node)
+        shutil.rmtree(tmp_path / "laptop" / "models")
+        laptop = mesh.start("laptop", None, 0.4, no_model=True)
+        await until(lambda: laptop.waits_for_mesh)
+        await client_of(laptop, mesh)
+        offered = []
+        monkeypatch.setattr(models, "can_ask", lambda: True)
+        monkeypatch.setattr("meshmoe.cli.starting.model_offers.offer_download", lambda name, *_: offered.append(name))
+        socket_path = laptop.settings.socket_path
+        await trio.to_thread.run_sync(models.require_model, NodeClient(socket_path), "org/new", socket_path)
+        assert offered == ["org/new"]
+
+        monkeypatch.setattr("meshmoe.cli.model_admin.fetched", lambda *_, **__: pytest.fail("it was downloaded"))
+        with pytest.raises(NotReadyError, match="away from its mesh"):
+            await trio.to_thread.run_sync(use.callback, "org/new", socket_path, False)
+
+        just_started = msgspec.structs.replace(laptop.status(), uptime_s=0.0)
+        assert await trio.to_thread.run_sync(background._is_up, socket_path, just_started)
 
 
 def test_only_the_path_of_weights_is_taken_for_a_model(tmp_path):

@@ -7,6 +7,7 @@ import pytest
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.node import node as node_module
 from meshmoe.node.handshake import RefusedError
+from meshmoe.node.paths import download_dirs
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh
@@ -28,7 +29,7 @@ async def test_a_node_without_a_model_lists_runs_and_remembers_models(tiny, tmp_
         assert (node.phase, node.status().model, node.status().serving.ready) == ("idle", None, True)
         for path in ("/", "/health", "/metrics", "/mesh/models", "/api/tags", "/api/ps"):
             assert (await client.get(path)).status_code == 200, path
-        assert await listed(client) == []
+        assert await listed(client) == ["edge-12m"]
         refused = await complete(client, "default")
         assert (refused.status_code, "meshmoe pull" in refused.text) == (404, True)
 
@@ -64,6 +65,18 @@ async def test_a_node_without_a_model_lists_runs_and_remembers_models(tiny, tmp_
 
 
 @in_trio
+async def test_a_node_without_a_model_answers_for_the_bundled_one(tiny, tmp_path):
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", None, 1.0, no_model=True, models_dir=tmp_path / "models")
+        client = await client_of(node, mesh)
+        assert [model["name"] for model in (await client.get("/api/tags")).json()["models"]] == ["edge-12m"]
+        install(tiny(seed=1), tmp_path / "models", "Org/Small")
+        assert await listed(client) == ["Org/Small"]
+        assert tokens_of(await complete(client, "edge-12m:latest"))
+        assert (loaded(node), node.phase) == (["edge-12m"], "idle")
+
+
+@in_trio
 async def test_the_last_shared_model_of_a_lone_node_becomes_its_default_or_may_be_deleted(tiny, tmp_path):
     path = shutil.copytree(tiny(), tmp_path / "before")
     async with open_test_mesh(tmp_path) as mesh:
@@ -82,6 +95,19 @@ async def test_the_last_shared_model_of_a_lone_node_becomes_its_default_or_may_b
         shutil.rmtree(path)
         node = await mesh.add("a", None, 1.0, no_model=True)
         assert node.phase == "idle"
+
+
+@in_trio
+async def test_a_plain_start_does_without_a_download_that_has_been_deleted(tiny, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
+    path = shutil.copytree(tiny(), download_dirs()[0] / "tried")
+    async with open_test_mesh(tmp_path) as mesh:
+        await mesh.remove(await mesh.add("a", path, 1.0))
+        shutil.rmtree(path)
+        for _ in range(2):
+            node = await mesh.add("a", None, 1.0)
+            assert node.phase == "idle"
+            await mesh.remove(node)
 
 
 @in_trio
@@ -136,4 +162,9 @@ async def test_a_member_runs_its_own_models_while_it_waits_for_its_mesh(tiny, tm
         client = await client_of(laptop, mesh)
         assert tokens_of(await complete(client, "small"))
         assert [model["name"] for model in (await client.get("/api/ps")).json()["models"]] == ["Org/Small"]
-        assert "waits for its mesh" in (await complete(client, "default")).text
+        await until(lambda: laptop.waits_for_mesh)
+        for name in ("default", tiny().name):
+            assert "waits for its mesh" in (await complete(client, name)).text
+        assert await listed(client) == ["Org/Small"]
+        assert [model["name"] for model in (await client.get("/api/tags")).json()["models"]] == ["Org/Small"]
+        assert "meshmoe pull" in (await complete(client, "org/new")).text
