@@ -368,7 +368,7 @@ class ResponseHead(msgspec.Struct, array_like=True, frozen=True):
     failure: ShortText = ""
     """The `meshmoe.node.local.ranking.Failure`, if another node might not have this error. Older nodes send none."""
     copy: ExpectedModel | None = None
-    """The copy that has answered, unless it has stood in for another. Older nodes send none."""
+    """The copy that has answered as the reference, or is too small for the request. Older nodes send none."""
 
 
 ExchangeId = Annotated[int, Meta(ge=0, lt=1 << 62)]

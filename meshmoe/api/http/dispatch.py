@@ -36,7 +36,7 @@ from meshmoe.api.request_state import STATE_KEY, Lease, RequestState, state_of
 from meshmoe.api.streaming import while_wanted
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.node.local.forwarding import Output, Write
-from meshmoe.node.local.ranking import Attempt, Failure
+from meshmoe.node.local.ranking import FOR_LENGTH, Attempt, Failure
 from meshmoe.node.local.registry import ModelRegistry, Selection
 from meshmoe.node.models.matching import DEFAULT_NAME
 from meshmoe.node.settings import RequestDefaults
@@ -180,10 +180,12 @@ def _terms_of(head: RequestHead, registry: ModelRegistry) -> Attempt | None:
 
 
 async def _used_copy(state: RequestState, registry: ModelRegistry, failure: Failure | None) -> ExpectedModel | None:
-    """Describe the copy that answers a forwarded request or is too small for it, unless it stands in for another."""
+    """Describe the copy that is too small for a forwarded request, or that answers it as the reference."""
     lease = state.lease
-    is_used = state.model is not None or failure is Failure.TOO_LONG
-    if lease is None or lease.attempt is not None or not is_used or registry.spreading is None:
+    if lease is None or registry.spreading is None:
+        return None
+    is_reference = state.model is not None and lease.attempt is None
+    if not is_reference and failure not in FOR_LENGTH:
         return None
     assert lease.selection.entry is not None
     return await registry.spreading.describe(lease.selection.entry)

@@ -25,11 +25,11 @@ from meshmoe.api.streaming import client_of, watching, while_wanted
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, PeerError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.local.assignments import Prompt
-from meshmoe.node.local.ranking import LASTING, Attempt, Failure, Holder, Reference
+from meshmoe.node.local.ranking import FOR_LENGTH, LASTING, Attempt, Failure, Holder, Reference
 from meshmoe.node.local.registry import Selection
 from meshmoe.node.local.residency import MemoryInUseError
 from meshmoe.node.local.spreading import CannotStandInError, Spreading
-from meshmoe.transport.messages import ForwardedDefaults, Patience, RequestHead, ResponseHead
+from meshmoe.transport.messages import ExpectedModel, ForwardedDefaults, Patience, RequestHead, ResponseHead
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ def _weight_of(attempt: Attempt, failure: Failure) -> int:
     is_reference = attempt.expected is None
     if failure is Failure.UNAVAILABLE and (is_reference or attempt.patience is Patience.WAIT):
         return 4 if is_reference else 3
-    if failure in (Failure.SHORT_CONTEXT, Failure.TOO_LONG) and attempt.patience is Patience.WAIT:
+    if failure in FOR_LENGTH and (is_reference or attempt.patience is Patience.WAIT):
         return 2
     return int(is_reference and failure is not Failure.BUSY)
 
@@ -113,6 +113,8 @@ class Failover:
         self._failures: dict[Attempt, Failure] = {}
         self._failure: Failure | None = None
         """That of the current attempt. None once its node has sent a response that the client is to get."""
+        self._copy: ExpectedModel | None = None
+        """The copy that the current attempt's node has described, if any."""
 
     async def run(self) -> None:
         """Answer the request.
@@ -177,6 +179,7 @@ class Failover:
         """Have one node answer. Returns whether the response is complete, and otherwise records why not."""
         name, _, entry, _ = self._selection
         advances = self._bridge.advances
+        self._copy = None
         with self._spreading.running(name, self._prompt, holder):
             is_complete = await (self._try_here(attempt) if holder.is_own else self._try_peer(attempt))
         if is_complete:
@@ -185,11 +188,12 @@ class Failover:
         if self._bridge.advances != advances:
             self._failures.clear()
         self._failures[attempt] = failure
-        self._bridge.weigh_failure(_weight_of(attempt, failure))
         if not holder.is_own and failure in (Failure.UNAVAILABLE, *LASTING):
             self._spreading.distrust(name, attempt.node)
         if holder.is_own and entry is not None and failure is not Failure.DAMAGED:
-            await while_wanted(self._request, partial(self._spreading.describe, entry))
+            self._copy = await while_wanted(self._request, partial(self._spreading.describe, entry))
+        tokens = self._copy.context_tokens if self._copy is not None and failure in FOR_LENGTH else 0
+        self._bridge.weigh_failure(_weight_of(attempt, failure), tokens)
         return False
 
     async def _try_here(self, attempt: Attempt) -> bool:
@@ -250,6 +254,7 @@ class Failover:
             if output.head is None:
                 raise PeerError(f"{attempt.node} sent an invalid reply")
             self._failure = _failure_in(output.head, attempt)
+            self._copy = output.head.copy
             if attempt.expected is None and output.head.copy is not None:
                 self._adopt(Reference(attempt.node, output.head.copy))
             headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in output.head.headers]

@@ -61,7 +61,7 @@ class ResponseBridge:
         self._events_sent = 0
         self._failure: MeshmoeError | _Answer | bytes | None = None
         """What the client gets if no further node answers: an error, a refusal, or a stream's last event."""
-        self._kept: tuple[int, MeshmoeError | _Answer | bytes | None] = -1, None
+        self._kept: tuple[tuple[int, int], MeshmoeError | _Answer | bytes | None] = (-1, 0), None
         """Until the response has begun, the failure that is reported instead, with its weight."""
 
     @property
@@ -119,10 +119,13 @@ class ResponseBridge:
         if self._stream is None or self._failure is None:
             self._failure = failure
 
-    def weigh_failure(self, weight: int) -> None:
-        """Say how well the latest failure explains a refusal. The client gets the first of those that weigh most."""
-        if weight > self._kept[0]:
-            self._kept = weight, self._failure
+    def weigh_failure(self, weight: int, context_tokens: int = 0) -> None:
+        """Say how well the latest failure explains a refusal. The client gets the first of those that weigh most.
+
+        Among those, the one that names the longest context comes first, because clients cut their prompts to it.
+        """
+        if (weight, context_tokens) > self._kept[0]:
+            self._kept = (weight, context_tokens), self._failure
 
     async def give_up(self, error: MeshmoeError | None = None) -> None:
         """End the response with an error, by default with that of the failed attempts.

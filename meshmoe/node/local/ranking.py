@@ -48,6 +48,9 @@ class Failure(StrEnum):
 LASTING = frozenset({Failure.NO_MEMORY, Failure.DAMAGED})
 """The failures that a client's retry would meet again."""
 
+FOR_LENGTH = frozenset({Failure.SHORT_CONTEXT, Failure.TOO_LONG})
+"""The failures that a copy with a longer context may not have."""
+
 
 class Holder(NamedTuple):
     """A node that has a model of the requested name.

@@ -103,6 +103,8 @@ COPIES = st.tuples(st.sampled_from([FINDER, FINDER, OTHER_FINDER]), st.sampled_f
 @example([(FINDER, 300), (FINDER, 9000), (FINDER, WHOLE_CONTEXT)], 9500, True, False, False)
 @example([(FINDER, 300), (OTHER_FINDER, WHOLE_CONTEXT)], 500, False, False, False)
 @example([(FINDER, 300), (FINDER, 9000)], 500, False, False, True)
+@example([(FINDER, 9000), (FINDER, 300)], 9500, True, False, False)
+@example([(FINDER, 300), (FINDER, 9000), (FINDER, 600)], 9500, False, False, False)
 def test_no_copy_with_the_same_weights_would_have_answered_a_refused_prompt(
     copies, prompt_tokens, is_own, are_loaded, reference_is_off
 ):
@@ -122,6 +124,8 @@ def test_no_copy_with_the_same_weights_would_have_answered_a_refused_prompt(
             assert (status, tuple(body[:2])) == (200, weights)
         elif not is_off:
             assert (status, body["error"]["code"]) == (400, "context_length_exceeded")
+            longest = max(tokens for model, tokens in copies if model == weights)
+            assert f"is {longest} tokens" in body["error"]["message"]
 
     with tempfile.TemporaryDirectory() as directory:
         play(Path(directory), scenario)
