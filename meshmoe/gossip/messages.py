@@ -167,6 +167,18 @@ class RoutedWork(msgspec.Struct, frozen=True, array_like=True):
     """The tokens that they have yet to prefill, rounded down to a power of two."""
 
 
+ROUTE_STAGES_MAX = 32
+
+
+class LongestRoute(msgspec.Struct, frozen=True, array_like=True):
+    """The route on which the entry's owner serves its longest requests."""
+
+    tokens: Annotated[int, Meta(ge=0, lt=1 << 32)]
+    """The longest sequence that its KV caches hold, up to the model's context."""
+    stages: Annotated[tuple[tuple[NodeName, LayerIndex], ...], Meta(max_length=ROUTE_STAGES_MAX)]
+    """Each stage's node and its number of layers, in their order."""
+
+
 class ImageOffer(msgspec.Struct, frozen=True, array_like=True):
     """How soon a node can encode an image for a peer. Work is counted in multiply-adds."""
 
@@ -209,6 +221,8 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     """The share of its recent expert calls that its GPUs computed from their memory. Only for display."""
     images: ImageOffer | None = None
     """None if it does not encode images for peers."""
+    longest_route: LongestRoute | None = None
+    """A peer uses it for the requests that its own routes cannot hold. None if the owner is its only node."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):

@@ -119,6 +119,7 @@ def announce(
         routed=_routed_work(network, worker),
         gpu_served_percent=None if gpu is None else worker.rates.gpu_misses.served_percent,
         images=None if worker.images is None else worker.images.offer(),
+        longest_route=None if worker.routes is None else worker.routes.longest_route(),
     )
     network.gossip.publish(load, *_link_news(network))
 

@@ -612,9 +612,10 @@ class Backend(ABC):
     def tokens_max(self) -> int:
         """The longest sequence that fits in the KV caches of the usual route or a roomy one, or in this node's."""
         table = self.routes
-        return int(max(map(self._tokens_max_on, {(), table.usual, *table.roomy})))
+        return int(max(map(self.tokens_max_on, {(), table.usual, *table.roomy})))
 
-    def _tokens_max_on(self, route: Sequence[Pipeline]) -> float:
+    def tokens_max_on(self, route: Sequence[Pipeline]) -> float:
+        """Return the longest sequence that fits in the KV caches of a route. Safe on any thread."""
         stages = [layers for pipeline in route for layers in pipeline]
         return min(self.blocks.tokens_max(local_layers(route)), self.tokens_max_on_peers(stages))
 

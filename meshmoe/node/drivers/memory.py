@@ -176,8 +176,9 @@ class MemoryDriver:
         division = divide_memory(self._needs, *mesh)
         own = division.nodes[0]
         limits = memory_limits(self._needs, *mesh)._asdict()
+        present_tokens = min(self._engine.backend.tokens_max, self._needs.context.tokens_max)
         return MemoryStatus(
-            context_tokens=division.context_tokens,
+            context_tokens=max(division.context_tokens, present_tokens),
             kv_cache_bytes=(self._applied or own).kv_bytes,
             expert_bytes=min(own.expert_bytes, self._needs.expert_bytes),
             layers_share=own.layers_share,

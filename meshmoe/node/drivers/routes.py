@@ -17,7 +17,7 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.gossip.messages import MISS_PERCENT_MAX, NodeInfo, RoutedWork
+from meshmoe.gossip.messages import MISS_PERCENT_MAX, ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
 from meshmoe.node.drivers.pass_budget import PassBudget
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.placement.balance import RouteLoad, RouteOffer, RouteSpeed
@@ -58,11 +58,13 @@ class PipelineRoutes:
         self._placement = placement
         self._peers = placement.peers
         self._backend = engine.backend
+        self._model = engine.model
         tied = engine.model.native.tied if engine.model.native else ()
         self.router = Router(self._peers.node, engine.backend.sizes.moe, tied)
         self.budget = PassBudget(engine.is_computing)
         self._overhead_s = _BESIDES_S
         self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
+        self._own_roomy = list[tuple[NodeId, ...]]()
         self.expected_s = 0.0
         self.is_disk_in_doubt = False
         self.miss_percent = 100
@@ -107,6 +109,8 @@ class PipelineRoutes:
         router = self.router
         prefill = router.routes.prefill
         infos = {name: view.info for name, view in self._peers.serving().items() if view.info is not None}
+        self._own_roomy = self._roomy(mesh, infos)
+        roomy = [*self._own_roomy, *self._longer_route_of_peers(mesh, infos)]
         table = replace(
             self._with_offers(self._backend.routes),
             usual=self._pipelines(router.routes.decode),
@@ -121,26 +125,73 @@ class PipelineRoutes:
             peer_tokens_max={name: info.kv_tokens_max for name, info in infos.items() if info.kv_tokens_max},
             peer_kv_bytes={name: info.kv_blocks_bytes for name, info in infos.items() if info.kv_blocks_bytes},
             gpu_shares=router.gpu_shares,
-            roomy=self._roomy(mesh, infos),
+            roomy=tuple(dict.fromkeys(map(self._pipelines, roomy))),
         )
         if mesh.prefill is None:
             return table
         token_s = router.speeds[router.routes.decode].prefill_s if is_measured else table.prefill_token_s
         return replace(table, response_tokens=mesh.prefill.response_tokens, prefill_token_s=token_s)
 
-    def _roomy(self, mesh: MeshCosts, infos: Mapping[NodeId, NodeInfo]) -> tuple[Route, ...]:
+    def _roomy(self, mesh: MeshCosts, infos: Mapping[NodeId, NodeInfo]) -> list[tuple[NodeId, ...]]:
         """Return the router's roomy routes, and then the peer that holds the longest sequence by itself.
 
         The router knows only what each node holds for its own share of the layers.
         """
-        # A peer without a KV cache publishes no limit, which would count as the whole context.
-        serving = {name: info for name, info in infos.items() if name in mesh.nodes and info.state == "serving"}
+        serving = self._stage_peers(mesh, infos)
         routes = [nodes for nodes in self.router.roomy if set(nodes) <= {self._peers.node, *serving}]
         tokens = {name: info.kv_tokens_max or math.inf for name, info in serving.items()}
         if tokens:
             largest = max(sorted(tokens), key=tokens.__getitem__)
             routes.append((largest,) * len(self.router.routes.decode))
-        return tuple(dict.fromkeys(map(self._pipelines, routes)))
+        return routes
+
+    def _stage_peers(self, mesh: MeshCosts, infos: Mapping[NodeId, NodeInfo]) -> dict[NodeId, NodeInfo]:
+        """Return the peers that compute layers for this node. One that is starting has no KV cache yet."""
+        hop_s = dict(zip(mesh.nodes, mesh.hop_s[mesh.nodes.index(self._peers.node)], strict=True))
+        serving = {name: info for name, info in infos.items() if info.state == "serving"}
+        return {name: info for name, info in serving.items() if math.isfinite(hop_s.get(name, math.inf))}
+
+    def longest_route(self) -> LongestRoute | None:
+        """Describe the route that holds the longest sequence, for peers. Returns None if it has only one node.
+
+        A route that this node has from a peer does not count, so that it ends when that peer gives it up.
+        """
+        if not self.router.routes.decode:
+            return None
+        tokens, nodes = self._longest()
+        stages = tuple((node, len(list(layers))) for node, layers in groupby(nodes))
+        return LongestRoute(tokens, stages) if 1 < len(stages) <= ROUTE_STAGES_MAX else None
+
+    def _longest(self) -> tuple[int, tuple[NodeId, ...]]:
+        """Return the longest sequence that this node's own routes hold, and the first route that holds it."""
+
+        def tokens_on(nodes: Sequence[NodeId]) -> int:
+            return int(min(self._model.context_length, self._backend.tokens_max_on(self._pipelines(nodes))))
+
+        decode = self.router.routes.decode
+        longest = max([(self._peers.node,) * len(decode), decode, *self._own_roomy], key=tokens_on)
+        return tokens_on(longest), longest
+
+    def _longer_route_of_peers(self, mesh: MeshCosts, infos: Mapping[NodeId, NodeInfo]) -> list[tuple[NodeId, ...]]:
+        """Return the peers' longest route if it is longer than this node's, so that all nodes have the same context.
+
+        Each node divides the layers for its own speed, and some divisions hold more tokens than others.
+        """
+        home = self._peers.node
+        serving = self._stage_peers(mesh, infos)
+        loads = (view.load for name, view in self._peers.serving().items() if name in serving)
+        usable = list[tuple[int, tuple[NodeId, ...]]]()
+        for route in (load.longest_route for load in loads if load is not None):
+            if route is None or sum(count for _, count in route.stages) != len(self.router.routes.decode):
+                continue
+            nodes = tuple(NodeId(node) for node, count in route.stages for _ in range(count))
+            if set(nodes) <= {home, *serving}:
+                usable.append((route.tokens, nodes))
+        if not usable:
+            return []
+        tokens, nodes = max(usable)
+        own_tokens, _ = self._longest()
+        return [nodes] if tokens > own_tokens else []
 
     def _with_offers(self, table: RouteTable) -> RouteTable:
         """Return a table with the router's speeds, and with the work that other nodes have published."""

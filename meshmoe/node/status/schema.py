@@ -212,7 +212,7 @@ class MemoryStatus(msgspec.Struct, kw_only=True):
     """How this node's memory is divided for the model, given the nodes that are running.
 
     Attributes:
-        context_tokens: The least context that the nodes give together once weights and routes have settled.
+        context_tokens: The context now, or the one that the nodes give once weights and routes have settled.
         kv_cache_bytes: Its memory for the KV cache.
         expert_bytes: Its memory for experts.
         layers_share: The share of the layers for whose trunk and KV cache it has memory.

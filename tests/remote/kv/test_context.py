@@ -103,6 +103,24 @@ def test_a_node_with_a_small_cache_answers_what_its_peer_would(tmp_path, four_la
 
 
 @pytest.mark.slow
+def test_a_node_answers_a_prompt_that_only_its_peers_route_holds(tmp_path, four_layers, monkeypatch):
+    size_bytes = kv_bytes_for(four_layers, 640)
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            a = await mesh.add("a", four_layers, 1.0, kv_cache_bytes=size_bytes)
+            b = await mesh.add("b", four_layers, 1.0, kv_cache_bytes=size_bytes)
+            await mesh.settle()
+            monkeypatch.setattr(b.worker.routes, "_roomy", lambda *_: [("b", "b", "a", "a")])
+            here, there = (node.worker.engine.backend for node in (a, b))
+            with trio.fail_after(200):
+                await until(lambda: here.tokens_max == there.tokens_max > len(LONG) > here.blocks.tokens_max())
+            assert (await ask(a, LONG)).tokens == await expected(four_layers, LONG)
+
+    trio.run(main)
+
+
+@pytest.mark.slow
 def test_requests_take_turns_in_a_peers_smaller_cache(tmp_path, four_layers, monkeypatch):
     """The peer evicts no running request. One that its home node preempts may still find its cached prefix gone."""
     sampling = msgspec.structs.replace(SEEDED, max_tokens=40)
