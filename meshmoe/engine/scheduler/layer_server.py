@@ -222,7 +222,7 @@ class LayerServer:
             try:
                 for key, rows in zip(_keys(step), step.rows.sequences, strict=True):
                     sequences.append(self.sequences.enter(key, rows, step.call))
-            except PipelineError as error:
+            except Exception as error:  # The step has left the queue, so nothing else would answer it.
                 self._leave(step, sequences)
                 step.answer(error)
             else:
@@ -252,6 +252,10 @@ class LayerServer:
         try:
             hidden = [step.hidden for step, _ in entered if step.hidden is not None]
             done = batch.compute_layers(rows, first.begin, first.end, hidden)
+            # Once it has the answer, the home node may ask for these blocks, and recomputes those that it misses.
+            for _, sequences in entered:
+                for sequence in sequences:
+                    sequence.publish_new()
         except JobCancelled:
             raise
         except Exception as error:

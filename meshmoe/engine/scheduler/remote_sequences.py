@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +23,8 @@ _SEQUENCES_MAX = 1024
 
 IDLE_S_MAX = 900.0
 """A sequence without a step for this long is closed, in case its release was lost. It exceeds a call's deadline."""
+
+_log = logging.getLogger(__name__)
 
 
 class SequenceKey(NamedTuple):
@@ -64,40 +67,35 @@ class RemoteSequences:
         return len(self._idle)
 
     def enter(self, key: SequenceKey, rows: SequenceRows, call: int = 0) -> KvSequence:
-        """Check a sequence out for the step of ``call``, until `leave`.
+        """Check a sequence out for the step of ``call``, until `leave`. One that cannot be prepared is closed.
 
         Raises:
             PipelineError: Its prefix is not cached, or a later step has overtaken this one.
         """
-        if key in self._idle:
-            if call < self._idle[key].call:  # It would overwrite the correction of its wrong drafts.
-                raise PipelineError("a later step of this sequence has been computed")
-            sequence = self._check_out(key)
-        else:
+        is_new = key not in self._idle
+        if is_new:
             sequence = KvSequence(self._pool, rows.long, layer_mask(key.begin, key.end))
             sequence.origin = key.home, key.name
-            if rows.length and not rows.first:
+        elif call < self._idle[key].call:  # It would overwrite the correction of its wrong drafts.
+            raise PipelineError("a later step of this sequence has been computed")
+        else:
+            sequence = self._check_out(key)
+        try:
+            if is_new and rows.length and not rows.first:
                 sequence.share(rows.digests[: rows.length // BLOCK_TOKENS])
-        if sequence.length >= rows.length:
-            sequence.truncate(rows.length)
-        if sequence.length != rows.length:
+            _prepare(sequence, rows)
+        except BaseException:
             sequence.close()
-            raise PipelineError("this node no longer has the sequence's KV cache", forgotten=True)
+            raise
         sequence.call = call
-        sequence.set_positions(rows.length, np.array(rows.turned, np.int32).reshape(3, -1))
-        if rows.first <= len(sequence.digests):  # After a gap, the digests would name the wrong blocks.
-            sequence.digests[rows.first :] = rows.digests
-        sequence.publish_new()
         self.busy.add(key)
         return sequence
 
     def leave(self, key: SequenceKey, sequence: KvSequence, call: int = 0, *, relays: bool = True) -> None:
         """Return a sequence after the step of ``call``, keeping its KV cache. If it ``relays``, the relay gets it."""
-        sequence.publish_new()
         self.busy.discard(key)
         if (key.home, key.name) in self._released:
-            sequence.archive()
-            sequence.close()
+            _archive_and_close(sequence)
             return
         self._idle[key] = sequence
         self._idle_since_s[key] = perf_counter()
@@ -120,6 +118,7 @@ class RemoteSequences:
         sequence = self.enter(key, rows)
         try:
             yield sequence
+            sequence.publish_new()
         except BaseException:
             self.busy.discard(key)
             sequence.close()
@@ -160,6 +159,25 @@ class RemoteSequences:
         return sequence
 
     def _close(self, key: SequenceKey) -> None:
-        sequence = self._check_out(key)
+        _archive_and_close(self._check_out(key))
+
+
+def _prepare(sequence: KvSequence, rows: SequenceRows) -> None:
+    """Take a sequence back to where a step begins. Raises `PipelineError` if its KV cache does not reach there."""
+    if sequence.length >= rows.length:
+        sequence.truncate(rows.length)
+    if sequence.length != rows.length:
+        raise PipelineError("this node no longer has the sequence's KV cache", forgotten=True)
+    sequence.set_positions(rows.length, np.array(rows.turned, np.int32).reshape(3, -1))
+    if rows.first <= len(sequence.digests):  # After a gap, the digests would name the wrong blocks.
+        sequence.digests[rows.first :] = rows.digests
+    sequence.publish_new()
+
+
+def _archive_and_close(sequence: KvSequence) -> None:
+    """Close a sequence. No step needs its blocks in the prefix cache, so a failure to put them there is only logged."""
+    try:
         sequence.archive()
-        sequence.close()
+    except Exception:
+        _log.exception("cannot keep a peer's KV blocks in the prefix cache")
+    sequence.close()

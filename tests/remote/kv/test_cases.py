@@ -5,14 +5,17 @@ import shutil
 from collections import Counter
 from functools import partial
 
+import msgspec
 import pytest
 import torch
 import trio
 
 from meshmoe.engine.backends.native.backend import NativeBatch
 from meshmoe.engine.generation import GenerationRequest
-from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, Prefix, layer_mask
 from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
+from meshmoe.engine.scheduler.layer_server import LayerServer
+from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from tests.node.support import SEEDED
@@ -193,17 +196,18 @@ def test_a_prefix_with_an_image_is_shared_only_with_the_same_image(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_next"])
 def test_without_a_copy_only_the_lost_layers_are_recomputed(tmp_path, family, monkeypatch):
-    model, rows = long_model(family, tmp_path / "model"), Counter()
+    model = long_model(family, tmp_path / "model")
+    computed = []  # A layer's number for each of its rows. Another thread could not clear a Counter safely.
     compute = NativeBatch._compute
 
     async def case(mesh, a, b, c):
         def count(batch, begin, end):
             if batch._backend is a.worker.engine.backend:
-                rows.update(dict.fromkeys(range(begin, end), len(batch._rows)))
+                computed.extend(list(range(begin, end)) * len(batch._rows))
             compute(batch, begin, end)
 
         async def crash(node, successor):
-            rows.clear()  # first, because recomputing begins while the node is still stopping
+            computed.clear()  # first, because recomputing begins while the node is still stopping
             run_pipelines(a, successor)
             await mesh.remove(node)
 
@@ -214,10 +218,35 @@ def test_without_a_copy_only_the_lost_layers_are_recomputed(tmp_path, family, mo
             answer = await ask(a, prompt, ENDLESS, partial(crash, node, successor))
             assert answer.tokens == await expected(model, prompt, ENDLESS)
             assert answer.stats.recomputed_tokens > 1024
+            rows = Counter(computed)
             assert max(rows[0], rows[2]) <= ENDLESS.max_tokens + tail_tokens(a) + BLOCK_TOKENS
         assert rows[1] > 1024
 
     run_mesh(tmp_path, model, case, "abc", kv_sharing="off")
+
+
+@pytest.mark.slow
+def test_a_peer_has_cached_a_steps_blocks_by_the_time_that_it_answers(tmp_path, any_model, monkeypatch):
+    """The home node may ask for them at once, as after a repair, and recomputes what it does not find."""
+    prompt = SHORT[:SNAPSHOT_TOKENS]
+    prefix = Prefix(False, block_digests(prompt, []))
+    submit = LayerServer.submit
+    cached = []
+
+    async def case(mesh, a, b):
+        def watch(server, step):
+            def answer(result):
+                cached.append(b.worker.kv.exchange.cached_here(prefix, layer_mask(step.begin, step.end)))
+                step.answer(result)
+
+            submit(server, step._replace(answer=answer))
+
+        monkeypatch.setattr(LayerServer, "submit", watch)
+        run_pipelines(a, at(b))
+        await ask(a, prompt, msgspec.structs.replace(SEEDED, max_tokens=1))
+        assert cached[-1] * BLOCK_TOKENS == len(prompt)
+
+    run_mesh(tmp_path, any_model, case, kv_sharing="off")
 
 
 @pytest.mark.slow
