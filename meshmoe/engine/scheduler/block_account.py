@@ -27,11 +27,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, BlockPool
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
-from meshmoe.engine.kvcache.remote import RoutedPrefix
+from meshmoe.engine.kvcache.remote import Route, RoutedPrefix
+from meshmoe.engine.routing.choice import Stages
 from meshmoe.engine.scheduler.request import Request
 
 _WINDOWS_SHARE = 0.25
@@ -39,6 +41,15 @@ _WINDOWS_SHARE = 0.25
 
 _WINDOWS_SHARE_OFFLOADING = 0.5
 """The same where every chunk copies the offloaded experts to a GPU, so that half as many chunks take half as long."""
+
+
+class _Grounds(NamedTuple):
+    """What an admission depends on, apart from the contents of this node's KV cache."""
+
+    older: dict[Request, Route]
+    stages: Stages
+    fetched: RoutedPrefix | None
+    peer_budgets: Mapping[NodeId, int]
 
 
 class BlockAccount:
@@ -66,8 +77,8 @@ class BlockAccount:
         self._is_wanted = False
         """Whether a request waits for blocks."""
         self._is_probing = False
-        self._refused: dict[Request, tuple[list[Request], RoutedPrefix | None]] = {}
-        """Requests that did not fit, with the older running requests and the fetched prefix at that time.
+        self._refused: dict[Request, _Grounds] = {}
+        """Requests that did not fit, with the grounds at that time.
 
         Finding that out again looks up a whole prefix, so a refusal stands until those change, or until `reconsider`.
         """
@@ -85,7 +96,8 @@ class BlockAccount:
     def admit(self, request: Request) -> bool:
         """Start a request from its cached prefix if rule 1 allows it, and return whether it is running."""
         older, younger = self._running_beside(request)
-        grounds = (older, request.transfer.fetched)
+        routes = {one: one.pipelines for one in older}
+        grounds = _Grounds(routes, request.route.now, request.transfer.fetched, self._peer_budgets())
         if self._refused.get(request) == grounds:
             return False
         self._refused.pop(request, None)

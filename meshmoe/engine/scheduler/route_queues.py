@@ -177,10 +177,13 @@ class RouteQueues:
             if (before.queue, before.reason) != (request.route.queue, request.route.reason):
                 loads = None
 
+    def has_new_routes(self) -> bool:
+        """Return whether `review` would find other routes, or other ones to avoid. Safe on any thread."""
+        return self._backend.routes is not self._table or self._avoided_now() != self._avoided
+
     def has_news(self) -> bool:
-        """Return whether the mesh has changed in a way that only `take_all_news` notices. Safe on any thread."""
-        is_same = self._backend.routes is self._table and self._describe_caches() == self._caches
-        return not is_same or self._avoided_now() != self._avoided
+        """Return whether the mesh has changed in a way that `take_all_news` notices. Safe on any thread."""
+        return self.has_new_routes() or self._describe_caches() != self._caches
 
     def take_all_news(self) -> None:
         """Like `review`, but also follow changes of the KV caches and the groups."""

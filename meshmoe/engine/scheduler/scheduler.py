@@ -56,8 +56,8 @@ MULTI_STEP_S = 0.03
 _MULTI_STEP_TOKENS_MAX = 15
 """Limits of a multi-step: how long it may hold tokens back, and tokens per request (an event queue fits two)."""
 
-_HELD_CHECK_S = 0.2
-"""The interval at which held responses are checked for their next step."""
+_POLL_S = 0.2
+"""The interval at which the scheduler looks for work that no event announces: held responses and new routes."""
 
 _log = logging.getLogger(__name__)
 
@@ -459,17 +459,19 @@ class Scheduler:
 
     async def _watch(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._check_held_responses)
+            nursery.start_soon(self._poll)
             try:
                 await self.stalls.run(self._compute, lambda: self._serving > 0)
             finally:
                 self._is_watched = False
             nursery.cancel_scope.cancel()
 
-    async def _check_held_responses(self) -> None:
+    async def _poll(self) -> None:
         while True:
-            await next_beat(_HELD_CHECK_S)
+            await next_beat(_POLL_S)
             self._steps.check_held_responses()
+            if self._steps.queues.has_new_routes():
+                self.wake_workers()
 
     async def _drive(self, worker: Worker) -> None:
         """Keep a worker running as long as there are requests. An error outside a step fails all of them."""

@@ -148,13 +148,17 @@ def wake_needlessly(engine: Engine) -> Callable[[], str]:
 
     Returns:
         A function to call before anything else happens. It describes the work that they have found, which shows that a
-        wake-up was missing, or returns an empty string. Steps ahead are optional, and do not count.
+        wake-up was missing, or returns an empty string. Steps ahead are optional, and do not count. Nor does work on
+        new routes, for which the scheduler polls.
     """
     scheduler = engine._scheduler
     layers = engine._layer_server
     if layers is None:
         return lambda: ""
     before = {request: (request.turn, request.stats.steps_ahead) for request in scheduler._requests}
+    queues = scheduler._steps.queues
+    table = queues._table  # Asking `has_new_routes` would read the clock, and so let other threads run.
+    avoided = queues._avoided
     arrivals = len(scheduler._arrivals)
     busy = set(layers._busy)
     scheduler._account._refused.clear()
@@ -166,6 +170,8 @@ def wake_needlessly(engine: Engine) -> Callable[[], str]:
             return "a peer's step to run"
         if len(scheduler._arrivals) < arrivals:
             return "a request to admit"
+        if queues._table is not table or queues._avoided != avoided:
+            return ""
         for request, (turn, steps_ahead) in before.items():
             if request not in scheduler._requests:
                 return "a request to release"
