@@ -343,6 +343,16 @@ def test_accessible(url: str, opened: Opened, service: ThreeNodes, scheme: str, 
 
 
 @pytest.mark.slow
+def test_the_charts_have_names_before_their_samples_arrive(url, opened):
+    page = opened(url)
+    page.route("**/mesh/history", lambda route: None)
+    page.locator("#state").click()
+    expect(page.locator("#nodes tbody tr")).to_have_count(3)
+    expect(page.get_by_role("img", name="Round trips per token")).to_be_visible()
+    assert_accessible(page)
+
+
+@pytest.mark.slow
 def test_the_node_goes_and_comes_back(service: ThreeNodes, opened: Opened, tmp_path: Path) -> None:
     with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0)) as served:
         assert served.addresses is not None

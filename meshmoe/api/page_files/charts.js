@@ -21,6 +21,7 @@ export class Charts {
       drawing.setAttribute("viewBox", `0 0 ${WIDTH} ${HEIGHT}`);
       drawing.setAttribute("preserveAspectRatio", "none");
       drawing.setAttribute("role", "img");
+      drawing.setAttribute("aria-label", curve.name);
       const begin = element("span"), most = element("span");
       container.append(element("div", { className: "chart", children: [
         element("div", { className: "caption", children: [element("span", { text: curve.name }), value] }),
