@@ -128,7 +128,9 @@ _UNSUPPORTED = re.compile(
 """Apple's GPUs, and well-known ones from before NVIDIA's Turing and AMD's RDNA 2."""
 
 # A bare M or a large number before G belongs to a name, as in Radeon 780M and Ryzen 8700G.
-_SIZE = re.compile(r"(?<![\w.])(?:\d{1,3}(?:[.,]\d+)?\s*g(?:i?b)?|\d+\s*mi?b|\A\d{4,}\s*m\Z)(?!\w|/s)", re.I)
+_SIZE = re.compile(
+    r"(?:(?<![\w.])|(?<=\b\dx))(?:\d{1,3}(?:[.,]\d+)?\s*g(?:i?b)?|\d+\s*mi?b|\A\d{4,}\s*m\Z)(?!\w|/s)", re.I
+)
 _COUNT = re.compile(r"\A(\d{1,2})\s*[x×*]|\A(\d)\s+(?=\S)|(?<![a-z])[x×*]\s*(\d{1,2})\Z|\s(\d)\s*[x×]\Z", re.I)
 _COUNT_WORDS = {"dual": "2x", "two": "2x", "three": "3x", "four": "4x", "quad": "4x"}
 _FILLER = re.compile(r"\((?:r|tm)\)|\b(?:v?ram|gddr\w*|hbm\w*|graphics|gpu|with|of)\b|[(),]", re.I)

@@ -36,6 +36,7 @@ def described(needs=NEEDS, **keys):
         ("rtx3060", (1, 12 * GIB, 360e9)),
         ("4060 Ti (16 GB)", (1, 16 * GIB, 288e9)),
         ("2x RTX 3090", (2, 24 * GIB, 936e9)),
+        ("2x24GB", (2, 24 * GIB, 0)),
         ("2 × 12GB", (2, 12 * GIB, 0)),
         ("12288 MiB", (1, 12 * GIB, 0)),
         ("Strix Halo", (1, 0, 256e9)),
