@@ -138,7 +138,7 @@ async def open_test_mesh(directory: Path) -> AsyncIterator[TestMesh]:
         with trio.move_on_after(60) as scope:
             while nursery.child_tasks:
                 await trio.sleep(0.02)
-        assert not scope.cancelled_caught, "a node did not stop"
+        assert not scope.cancelled_caught, f"did not stop: {[task.name for task in nursery.child_tasks]}"
 
 
 def random_shares(count: int, seed: int) -> list[float]:

@@ -85,11 +85,13 @@ def test_a_copy_that_was_started_alone_yields_when_it_meets_the_original(tmp_pat
             copy = make_node(
                 settings(tmp_path, "second", model, 1.0, state_dir=tmp_path / "copy"), heard=lambda: heard["copy"]
             )
-            if not company:  # discovery is all that they have
-                for node, other in ((original, "copy"), (copy, "original")):
-                    mesh.nursery.start_soon(tell, node, heard[other])
-            with trio.fail_after(READY_TIMEOUT_S):
-                told = await reason_of_end(copy)
+            async with trio.open_nursery() as discovery:
+                if not company:  # discovery is all that they have
+                    for node, other in ((original, "copy"), (copy, "original")):
+                        discovery.start_soon(tell, node, heard[other])
+                with trio.fail_after(READY_TIMEOUT_S):
+                    told = await reason_of_end(copy)
+                discovery.cancel_scope.cancel()  # The copy may be refused before it is ready.
             assert "second is already running with this node's key" in told
             assert "join with a token and another --name" in told
             await trio.sleep(3)
