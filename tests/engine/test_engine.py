@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import time
 
 import pytest
@@ -150,13 +151,17 @@ def test_the_loop_goes_on_while_memory_is_taken_and_kernels_are_compiled(monkeyp
 
 
 def test_a_node_that_measures_its_threads_generates_the_same_tokens(monkeypatch):
-    used = set()
+    used = []
     use = ThreadPool.use
-    monkeypatch.setattr(ThreadPool, "use", lambda pool, *counts: used.add(counts) or use(pool, *counts))
+    monkeypatch.setattr(ThreadPool, "use", lambda pool, *counts: used.append(counts) or use(pool, *counts))
+    # A pass takes a second for each of its threads, so that the machine's speed decides no trial.
+    seconds = itertools.accumulate(iter(lambda: used[-1][0], None))
+    monkeypatch.setattr("meshmoe.native.library.perf_counter", lambda: next(seconds))
 
     async def tokens(**threads):
         async with open_engine(edge()[1], edge_pool(), limits=EngineLimits(drafts=OFF, **threads)) as engine:
-            return (await complete(engine, tuple(range(3, 40)), max_tokens=12, ignore_eos=True)).ids
+            return (await complete(engine, tuple(range(3, 40)), max_tokens=24, ignore_eos=True)).ids
 
     assert trio.run(lambda: tokens(threads=2, threads_max=3)) == trio.run(tokens)
-    assert used == {(2, 3), (3, 3)}
+    assert set(used) == {(1, 3), (2, 3), (3, 3)}
+    assert used[-2:] == [(1, 3), (1, 3)]
