@@ -12,6 +12,7 @@ import inspect
 import math
 import os
 import signal
+import sys
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from contextlib import nullcontext
@@ -205,6 +206,15 @@ def _restore_directories() -> None:
 def pytest_runtest_setup() -> None:
     """Have every test draw the same, whichever ran before it."""
     seed_draws()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _vram_is_filled_at_once() -> Iterator[None]:
+    """Otherwise the machine's speed would decide which experts a GPU has after a refresh."""
+    with pytest.MonkeyPatch.context() as patch:
+        if gpu := sys.modules.get("meshmoe.engine.backends.native.gpu"):  # importing it would import torch
+            patch.setattr(gpu, "_FILL_S", math.inf)
+        yield
 
 
 @pytest.fixture(scope="session", autouse=True)
