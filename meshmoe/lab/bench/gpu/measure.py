@@ -349,7 +349,10 @@ def fill(residents: ResidentExperts) -> bool:
     """Upload experts to the GPU. Returns whether more uploads may follow."""
     before = len(residents.placed)
     residents.refresh()
-    return len(residents.placed) > before
+    if len(residents.placed) > before:
+        return True
+    # On a busy machine, the time for filling can end before the first upload.
+    return isinstance(residents, GpuResidentExperts) and any(one.filling for one in residents.gpus)
 
 
 # -- speed -----------------------------------------------------------------------------------------------------------

@@ -246,6 +246,23 @@ def test_experts_stay_pinned_only_while_that_is_safe(qwen, monkeypatch):
         assert gpu.count("registered") >= pinned.size_bytes == pool.used_bytes
 
 
+def test_filling_stops_at_its_time_limit_and_continues_at_the_next_refresh(qwen, monkeypatch):
+    model, pool = qwen
+    seconds = count()
+    monkeypatch.setattr(vram, "perf_counter", lambda: next(seconds))
+    monkeypatch.setattr("meshmoe.engine.backends.native.gpu.perf_counter", lambda: next(seconds))
+    monkeypatch.setattr("meshmoe.engine.backends.native.gpu._FILL_S", 0.5)
+    with closing(offloading(model, pool, EmulatedGpu(1 << 30), 2)) as residents:
+        assert fill(residents)
+        assert not residents.placed
+        monkeypatch.setattr("meshmoe.engine.backends.native.gpu._FILL_S", 3.5)
+        assert fill(residents)
+        assert len(residents.placed) == 3
+        while fill(residents):
+            pass
+        assert len(residents.placed) == len(model.experts)
+
+
 def test_a_gpu_with_all_experts_pins_none(qwen):
     model, pool = qwen
     gpu = EmulatedGpu(1 << 30)
