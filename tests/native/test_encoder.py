@@ -140,7 +140,8 @@ def test_borrowed_vram_is_freed_when_the_encoder_is_idle():
             assert stack.gpu_name
             if timer := stack._idle_timer:
                 timer.join(30)
-            assert device.count("bytes") == 0
+            with stack._lock:  # A timer that has already fired may still be freeing the memory.
+                assert device.count("bytes") == 0
 
 
 @pytest.mark.slow
