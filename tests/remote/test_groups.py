@@ -247,7 +247,10 @@ def test_a_request_continues_when_a_follower(tmp_path, how, family):
 
 
 @slow
-def test_a_request_continues_from_a_follower_when_the_leader_stops(tmp_path, either_model):
+def test_a_request_continues_from_a_follower_when_the_leader_stops(tmp_path, either_model, monkeypatch):
+    # The fixed route keeps the stopped leader, so the request would return to it after a stall of a second.
+    monkeypatch.setattr("meshmoe.engine.routing.health._NODE_S_MIN", 600.0)
+
     async def case(mesh, a, b, c):
         await formed(a, b)
         await until(lambda: c.worker.engine.backend.peer_groups)
