@@ -73,6 +73,13 @@ class FixedSpeeds(SpeedSource):
         return _FixedPeers(self.links, node, view, changes, membership)
 
 
+class FixedLinks(SpeedSource):
+    """A machine that measures itself, but whose links are all gigabit Ethernet."""
+
+    def peers(self, node, view, changes, membership):
+        return _FixedPeers({}, node, view, changes, membership)
+
+
 class _FixedPeers(Peers):
     def __init__(self, links, *arguments):
         super().__init__(*arguments)

@@ -10,9 +10,9 @@ import trio
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.emulation.gpu import EmulatedGpu
-from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.placement import view
 from meshmoe.transport.messages import LayerRange
+from tests.node.speeds import FixedLinks
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.remote.kv.support import long_model, until
 from tests.remote.pipelines import run_pipelines
@@ -67,10 +67,10 @@ def test_two_gpus_prefill_in_large_chunks_and_survive_a_kill(tmp_path, model):
     async def main():
         async with open_test_mesh(tmp_path) as mesh, trio.open_nursery() as of_peer:
             settings = {"kv_cache_bytes": 16 << 20, "drafts": parse_draft_mode("off")}
-            home = await mesh.add("a", model, 1.0, SpeedSource(), device=EmulatedGpu(), **settings)
+            home = await mesh.add("a", model, 1.0, FixedLinks(), device=EmulatedGpu(), **settings)
             others = mesh.nursery
             mesh.nursery = of_peer
-            peer = await mesh.add("b", model, 1.0, SpeedSource(), device=EmulatedGpu(number=1), **settings)
+            peer = await mesh.add("b", model, 1.0, FixedLinks(), device=EmulatedGpu(number=1), **settings)
             mesh.nursery = others
             await mesh.settle()
             backend = home.worker.engine.backend
