@@ -181,6 +181,7 @@ def test_a_request_survives_a_message_lost_on_any_hop(tmp_path, model, monkeypat
     """Every node stays alive and connected to the home node, so only the silence can reveal the loss."""
     monkeypatch.setattr("meshmoe.remote.progress.REPORT_INTERVAL_S", 0.02)
     monkeypatch.setattr("meshmoe.remote.client.TRANSIT_FACTOR", 0)
+    monkeypatch.setattr("meshmoe.engine.routing.health._NODE_S_MIN", 600.0)  # or a stall allows a second attempt
     prompt, lost = PROMPT[:9], []
 
     def lose(_, decoded):
