@@ -8,6 +8,7 @@ import logging
 import random
 import shutil
 import threading
+import time
 import weakref
 from functools import partial
 from pathlib import Path
@@ -108,6 +109,14 @@ async def _idle_for(seconds: float, vision: VisionService) -> None:
         nursery.cancel_scope.cancel()  # which waits for a thread that frees the weights
 
 
+def _wait_until_freed(references: set[weakref.ref[Any]]) -> None:
+    """A worker thread keeps its last job for a moment after it has delivered the result."""
+    deadline_s = time.monotonic() + 30
+    while any(one() is not None for one in references):
+        assert time.monotonic() < deadline_s, "the weights are still in memory"
+        time.sleep(0.01)
+
+
 @pytest.mark.parametrize("family", slow_except(["qwen3_vl", "glm4v_moe", "gemma4"], "qwen3_vl"))
 def test_the_weights_take_memory_only_while_images_are_encoded(family: str, tmp_path: Path) -> None:
     (tmp_path / "model").mkdir()
@@ -135,7 +144,8 @@ def test_the_weights_take_memory_only_while_images_are_encoded(family: str, tmp_
         await _idle_for(40, vision)
         assert vision.weight_bytes >= sum(one().nbytes() for one in storages) > 0
         await _idle_for(40, vision)
-        assert all(one() is None for one in storages)
+        assert vision.weight_bytes == 0
+        _wait_until_freed(storages)
 
         vision._looks.clear()
         assert positions(await _read(vision)) == placed
