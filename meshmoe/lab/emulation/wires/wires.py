@@ -199,11 +199,13 @@ def round_trip_s(wires: Wires, a: NodeId, b: NodeId, times: int = _TIMES) -> flo
         there = answering.getsockname()
         echo = threading.Thread(target=_echo, args=(answering,), daemon=True)
         echo.start()
-        for _ in range(times):
+        for number in range(times):
+            probe = number.to_bytes(_BYTES)
             began_s = time.perf_counter()
-            asking.sendto(bytes(_BYTES), there)
+            asking.sendto(probe, there)
             try:
-                asking.recv(_BYTES)
+                while asking.recv(_BYTES) != probe:
+                    pass  # The late echo of an earlier probe would make this trip seem too short.
             except TimeoutError:
                 continue
             took_s.append(time.perf_counter() - began_s)

@@ -59,6 +59,19 @@ def transfer_s(wires, size_bytes):
         return time.perf_counter() - began_s
 
 
+@pytest.mark.slow
+def test_a_late_echo_shortens_no_later_round_trip(able, monkeypatch):
+    echo = wires_module._echo
+
+    def late_echo(answering):
+        time.sleep(1.5 * wires_module._LOST_S)
+        echo(answering)
+
+    monkeypatch.setattr(wires_module, "_echo", late_echo)
+    with open_wires(parse_topology(TOPOLOGY, "pair.toml")) as wires:
+        assert round_trip_s(wires, "left", "right", times=5) > 0.010
+
+
 def test_delay_rate_who_is_linked_and_that_all_is_gone_afterwards(able):
     topology = parse_topology(TOPOLOGY, "pair.toml")
     with open_wires(topology) as wires:
