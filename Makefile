@@ -8,7 +8,7 @@ ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 # A test that hangs prints its threads' stacks and fails.
 DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
-.PHONY: demo test test-late ablation test-replicas test-agents test-windows test-vulkan test-soak slow lint lint-page types check release-check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize sanitize-cpu gpu card chaos wheels clean help
+.PHONY: demo test test-late ablation test-replicas test-agents test-windows test-vulkan test-soak slow lint lint-page types check release-check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize sanitize-cpu gpu chaos wheels clean help
 
 help:           ## Show this list
 	@grep -E '^[a-z-]+: .*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | sort
@@ -120,8 +120,6 @@ sanitize: .venv/dev  ## Run the GPU kernels on the emulated GPU, under AddressSa
 
 ON_GPU := $(BIN)/python -m pytest -m gpu $(DEADLINE) tests/engine/backends/gpu/test_real_gpu.py
 SANITIZER := compute-sanitizer --error-exitcode 1 --tool
-
-card: gpu
 
 gpu: .venv/dev  ## On an otherwise idle NVIDIA GPU, test failures and full memory during a request, and run compute-sanitizer
 	@$(ON_GPU) -k "not bits"

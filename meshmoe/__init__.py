@@ -16,16 +16,13 @@ All other packages implement the node and the ``meshmoe`` command. Each imports 
 - `api`, `client` and `cli`: the HTTP server, its client and the commands.
 - `lab`: benchmarks, simulators and other tools.
 
-A name that a release made public keeps working, and a name with a leading underscore may change at any time. `compat`
-has what only older programs need. docs/contributing.md has a map of the code.
+What the user's manual shows keeps working, and every other name may change. docs/contributing.md has a map of the code.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-
-from meshmoe.compat import forwarding
 
 if TYPE_CHECKING:
     from meshmoe.client import connect, connect_async
@@ -39,10 +36,6 @@ except FileNotFoundError:  # a source tree that has not been installed
     __version__ = "0.2.0"
 
 __all__ = ["__version__", "connect", "connect_async"]
-
-# This import hook resolves the module paths and names of earlier releases. It gives meshmoe's modules, and no others,
-# a subclass of the module type.
-forwarding.install()
 
 
 def __getattr__(name: str) -> Any:

@@ -9,7 +9,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from meshmoe.cli.options import PATH, REASONING, SAMPLING_OPTIONS, Command, RenamedOption, option, socket_option
+from meshmoe.cli.options import PATH, REASONING, SAMPLING_OPTIONS, Command, option, socket_option
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import NO_SETTINGS_VARIABLE, settings_path
@@ -193,8 +193,6 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
         ),
         click.option(
             "--images-from",
-            "--pictures-from",
-            cls=RenamedOption,
             multiple=True,
             metavar="PLACE",
             help="Allow requests to refer to images under this URL (https://HOST/) or directory. Can be repeated.",
@@ -421,9 +419,6 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             help="Emulate this node's links as a topology file describes them. Needs no root.",
         ),
         click.option("--seed", type=int, metavar="N", help="Random seed for probe order and emulated jitter."),
-        click.option("--express/--no-express", hidden=True, expose_value=False),
-        click.option("--spin", is_flag=True, hidden=True, expose_value=False),
-        click.option("--hedge", is_flag=True, hidden=True, expose_value=False),
     ),
 }
 """The flags under their headings in ``--help``, the most used first."""

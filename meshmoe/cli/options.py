@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -12,24 +11,6 @@ import click
 from meshmoe.cli.advice import note_socket
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import SOCKET_VARIABLE, at_home, default_socket_path, gguf_files, is_gguf, require_whole
-
-
-class RenamedOption(click.Option):
-    """An option whose first flag is shown in help. Its other flags are released spellings that still work."""
-
-    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        """Return the option's line in help, with the first flag only."""
-        shown = copy.copy(self)
-        shown.opts = self.opts[:1]
-        return click.Option.get_help_record(shown, ctx)
-
-
-def hidden_alias(command: click.Command, name: str) -> click.Command:
-    """Return a command under a released name, which help does not list."""
-    alias = copy.copy(command)
-    alias.name = name
-    alias.hidden = True
-    return alias
 
 
 class _Model(click.ParamType[Path]):

@@ -246,6 +246,10 @@ def setting_key(text: str) -> str:
     return text.strip().lower().replace("_", "-").lstrip("-")
 
 
+_RENAMED_KEYS = {"pictures-from": "images-from"}
+"""The keys that stored settings may still have, with their present names."""
+
+
 def parse_settings(text: str) -> list[Setting]:
     """Split a TOML file without tables into its statements.
 
@@ -273,6 +277,7 @@ def _statement(lines: list[str], first: int) -> Setting:
     assert match is not None
     name, equals, start = match.groups()
     key = setting_key(name) or lines[first].strip()
+    key = _RENAMED_KEYS.get(key, key)
     own_line = range(first, first + 1)
     if key.startswith("["):
         return Setting(key, own_line, problem="starts a table, but this file has none: remove the line")

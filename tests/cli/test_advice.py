@@ -71,7 +71,7 @@ def messages():
     found = []
     for path in PACKAGE.rglob("*.py"):
         source = path.read_bytes()
-        if "compat" in path.parts or path == PACKAGE / "cli/advice.py" or not re.search(_MAY_ADVISE, source):
+        if path == PACKAGE / "cli/advice.py" or not re.search(_MAY_ADVISE, source):
             continue
         for text, calls in strings_in(ast.parse(source)):
             is_help = "\n\n" in text

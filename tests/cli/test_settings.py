@@ -93,6 +93,11 @@ def test_a_mistake_gets_one_line_that_names_the_key(file, invoke, line, words):
     assert (result.exit_code, words in said, str(file) in said) == (2, True, True), said
 
 
+def test_a_stored_key_with_its_earlier_name_is_read(file, joined):
+    file.write_text("pictures-from = 'https://example.com/'")
+    assert joined().images_from == ("https://example.com/",)
+
+
 def test_set_and_unset_keep_the_rest_of_the_file(file, invoke, joined):
     file.write_text("# mine\nsystem = [\n'b']\nhtpp = 1\nname = 'a'  # short\n")
     for command in (

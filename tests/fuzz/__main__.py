@@ -20,7 +20,7 @@ from pathlib import Path
 import atheris
 
 from tests.fuzz.inputs import kept
-from tests.fuzz.instrumentation import instrument_library, instrument_python, library_environment
+from tests.fuzz.instrumentation import instrument_library, library_environment
 
 RSS_LIMIT_MB = 4096
 
@@ -59,8 +59,8 @@ def _fuzz_one_language(options: argparse.Namespace) -> None:
         targets = NATIVE_TARGETS
         seeds_of = NATIVE_SEEDS
     else:
-        instrument_python()
-        from tests.fuzz.targets import TARGETS, seeds
+        with atheris.instrument_imports(include=["meshmoe"]):
+            from tests.fuzz.targets import TARGETS, seeds
 
         targets = TARGETS
         seeds_of = {name: inputs.copy for name, inputs in seeds().items()}

@@ -8,7 +8,6 @@ from unittest.mock import patch
 
 import atheris
 
-from meshmoe.compat import forwarding
 from tests.ci.sanitized import SANITIZER_OPTIONS, compile_library
 
 _DIRECTORY = Path(__file__).parents[2] / "build" / "fuzzed"
@@ -20,19 +19,6 @@ _FLAGS = (
     "-O1",
     "-gline-tables-only",
 )
-
-
-class _InstrumentingLoader(forwarding._SourceLoader):
-    def get_code(self, fullname):
-        return atheris.patch_code(super().get_code(fullname), trace_dataflow=True)
-
-
-def instrument_python():
-    """Instrument the meshmoe modules that are imported from now on.
-
-    ``atheris.instrument_imports`` never sees them, because meshmoe's own import hook comes first.
-    """
-    forwarding._SourceLoader = _InstrumentingLoader
 
 
 def library_environment():

@@ -10,10 +10,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
-from meshmoe.cli.options import MODEL, RenamedOption, hidden_alias, option
-from meshmoe.compat.retired.bench.commands import RETIRED_COMMANDS
+from meshmoe.cli.options import MODEL, option
 from meshmoe.lab.bench.console import EXISTING, turns_option
-from meshmoe.lab.bench.cpu.command import calls, cuda, decode, gpu, llama, make_model
+from meshmoe.lab.bench.cpu.command import calls, decode, gpu, llama, make_model
 from meshmoe.lab.bench.gpu.offload_command import offload
 from meshmoe.lab.bench.gpu.report_command import gpu_report, gpu_serve, gpu_split
 from meshmoe.lab.bench.lifecycle.command import lifecycle, rivals, start
@@ -89,7 +88,7 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
         click.echo("\n" + gap_table(distances))
 
 
-for command in (calls, cuda, decode, llama, make_model, *RETIRED_COMMANDS):
+for command in (calls, decode, llama, make_model):
     bench.add_command(command)
 for command in (gpu, gpu_report, gpu_serve, gpu_split, offload):
     bench.add_command(command)
@@ -97,7 +96,6 @@ bench.add_command(http)
 bench.add_command(lifecycle)
 bench.add_command(rivals)
 bench.add_command(start)
-bench.add_command(hidden_alias(gpu, "card"))
 
 
 @bench.command()
@@ -162,8 +160,6 @@ def links(**options: Any) -> None:
 @option("--tokens", type=click.IntRange(1), multiple=True, help="Prompt length in tokens.  [default: 256]")
 @option(
     "--machines",
-    "--boxes",
-    cls=RenamedOption,
     type=click.IntRange(1, 16),
     default=1,
     help="If more than one, also measure a mesh of this many nodes, each with an equal share of the experts.",

@@ -8,7 +8,6 @@ import torch
 import trio
 from click.testing import CliRunner
 
-from meshmoe.compat.retired.bench.kernels import measure_kernels
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.cpu.calls import _SHAPE, _two_nodes, call_table, measure_calls
@@ -34,21 +33,6 @@ def test_candidates_are_measured_in_turns_and_the_first_turn_does_not_count():
     found = in_turns({"a": candidate("a", [99, 1, 5, 3]), "b": candidate("b", [99, 2, 2, 8])}, 3)
     assert found == {"a": 3, "b": 2}
     assert log == ["a", "b"] * 4
-
-
-@pytest.mark.soak
-def test_kernels():
-    figures = measure_kernels(1, 1 << 20, ((64, 48),), lambda _: None)
-    rows = (1, 2, 4, 8, 32)
-    assert [(f.dtype, f.rows) for f in figures] == [
-        *(("bfloat16", count) for count in rows),
-        ("float32", 1),
-        *((name, count) for name in ("Q8_0", "Q4_0") for count in rows),
-    ]
-    for figure in figures:
-        assert figure.compiled > 0
-        assert figure.read > 0
-        assert figure.torch > 0
 
 
 @pytest.mark.slow

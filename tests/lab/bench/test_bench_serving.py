@@ -73,7 +73,18 @@ def test_a_node_that_reads_prompts_beside_its_streams(tmp_path):
 @pytest.mark.soak
 def test_how_much_faster_two_machines_read_a_prompt(tmp_path):
     make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny")
-    asked = ["prefill", "--model", str(tmp_path / "tiny"), "--turns", "1", "--tokens", "40", "--boxes", "2", "--json"]
+    asked = [
+        "prefill",
+        "--model",
+        str(tmp_path / "tiny"),
+        "--turns",
+        "1",
+        "--tokens",
+        "40",
+        "--machines",
+        "2",
+        "--json",
+    ]
     done = CliRunner().invoke(bench, asked)
     assert done.exit_code == 0, done.output
     one, two = json.loads(done.stdout)["figures"]

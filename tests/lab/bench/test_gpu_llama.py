@@ -39,14 +39,13 @@ def test_missing_programs_are_named(tmp_path):
         llama_directory(programs(tmp_path) / "mistyped")
 
 
-@pytest.mark.parametrize("name", ["card", "cuda"])
-def test_the_flags_reach_the_trial(name, tmp_path, monkeypatch):
+def test_the_flags_reach_the_trial(tmp_path, monkeypatch):
     trials = []
     monkeypatch.setattr(
         "meshmoe.lab.bench.gpu.measure.try_gpus", lambda _, trial, __: trials.append(trial) or GpuReport()
     )
     flags = ["--program", str(programs(tmp_path) / "llama-bench"), "--skip", "api", "--skip", "half", "--type", "Q4_0"]
-    assert CliRunner().invoke(bench, [name, *flags, "--row", "decode:32000"]).exit_code == 0
+    assert CliRunner().invoke(bench, ["gpu", *flags, "--row", "decode:32000"]).exit_code == 0
     assert trials[0].rows == [("write", 1, 32000)]
     assert (trials[0].llama, trials[0].skip, trials[0].shape.kinds) == (tmp_path, ("api", "half"), ("Q4_0",))
 

@@ -299,20 +299,6 @@ def gpu(
         sys.exit(1)
 
 
-@click.pass_context
-def _cuda(context: click.Context, /, streams: tuple[int, ...], **options: object) -> None:
-    context.invoke(gpu, **options)
-
-
-cuda = click.Command(
-    "cuda",
-    callback=_cuda,
-    params=[*gpu.params, click.Option(["--streams"], type=int, multiple=True)],
-    hidden=True,
-    help="An alias of `gpu`. --streams is accepted and ignored.",
-)
-
-
 @click.command()
 @turns_option()
 @option("--rounds", type=click.IntRange(100), default=1000, help="Round trips per repetition.")

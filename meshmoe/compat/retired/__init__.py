@@ -1,1 +1,0 @@
-"""Released classes and constants that meshmoe itself does not use. `meshmoe.compat.renamed` forwards to them."""

@@ -1,1 +1,0 @@
-"""Released members of `meshmoe.engine` that the engine no longer uses."""

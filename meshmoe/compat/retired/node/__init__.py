@@ -1,1 +1,0 @@
-"""Released modules of `meshmoe.node` that a node no longer uses."""
