@@ -13,6 +13,7 @@ import trio
 from msgspec import Meta
 from starlette.requests import Request
 
+from meshmoe.api.callers import Permission, caller_of
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import registry_of
 from meshmoe.api.prompt.json_body import decode_json
@@ -63,8 +64,8 @@ async def mesh_place(request: Request) -> JsonResponse:
 
 async def _find_place(request: Request, body: PlaceBody) -> ModelPlace:
     registry = registry_of(request)
-    if body.path and request.scope["state"]["over_tcp"]:
-        raise RequestError("a path can be given on the Unix socket only", code="socket_only", http_status=403)
+    if body.path:
+        caller_of(request).require(Permission.SOCKET, "giving a path")
     if body.path and (body.model or not Path(body.path).is_absolute()):
         raise RequestError("give either a model's name or an absolute path")
     if registry.memory is None:  # a program's own service has only its one model

@@ -4,7 +4,7 @@
   It runs no code from the repository.
 - ``[hf.co/]OWNER/NAME[:TAG][@REVISION]``, the recommended models and those of Ollama's registry can be downloaded.
   Other hosts are refused.
-- Over TCP, both routes need the API key, the owner's key, or ``--allow-pull`` and a client on loopback.
+- Over TCP, both routes need an administrator's key, or ``--allow-pull`` and a client on loopback.
 - A delete unloads the model, and then does what ``meshmoe model rm`` does. It is refused for the mesh's model, for
   another node's model, for a ``--local-model`` or another program's, and while it is answering requests.
 """
@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 from hashlib import sha256
-from ipaddress import ip_address
 from typing import Any
 
 import trio
@@ -22,6 +21,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from meshmoe.api.callers import Permission, caller_of
 from meshmoe.api.errors import ClientGoneError, JsonResponse, error_answer
 from meshmoe.api.models import registry_of
 from meshmoe.api.ollama_models import NamedModel
@@ -202,20 +202,8 @@ async def delete(request: Request) -> Response:
 
 
 def may_change_models(request: Request) -> bool:
-    """Return whether a request may download, delete or switch models.
-
-    That is so on the local socket, with the API key or the owner's, and on loopback with ``--allow-pull``.
-    """
-    host = registry_of(request).host
-    if host is None:
-        return False
-    # On a node with a key, the middleware lets no request over TCP reach these routes without it.
-    if not request.scope["state"]["over_tcp"] or request.app.state.has_api_key:
-        return True
-    if request.app.state.owner.is_owner(request.headers):
-        return True
-    peer = ip_address(request.scope["client"][0].partition("%")[0])
-    return host.settings.allow_pull and (getattr(peer, "ipv4_mapped", None) or peer).is_loopback
+    """Return whether a request may download, delete or switch models."""
+    return registry_of(request).host is not None and caller_of(request).permission >= Permission.CHANGE_MODELS
 
 
 def _require_permission(request: Request, verb: str) -> NodeSettings:
@@ -223,12 +211,5 @@ def _require_permission(request: Request, verb: str) -> NodeSettings:
     host = registry_of(request).host
     if host is None:
         raise RequestError(f"this server cannot {verb} models", http_status=409)
-    if may_change_models(request):
-        return host.settings
-    advice = "run `meshmoe model fetch NAME`" if verb == "download" else "run `meshmoe model rm NAME`"
-    raise RequestError(
-        f"this node does not {verb} models for clients without an API key: {advice} on its machine, or start it with "
-        "--allow-pull to allow clients on loopback",
-        code="pull_not_allowed",
-        http_status=403,
-    )
+    caller_of(request).require(Permission.CHANGE_MODELS, f"a request to {verb} a model")
+    return host.settings

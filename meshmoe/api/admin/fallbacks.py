@@ -21,7 +21,6 @@ from pathlib import Path
 from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
-from meshmoe.core.errors import RequestError
 from meshmoe.core.messages import Lane
 from meshmoe.gossip.messages import TRUSTED_NETWORKS_MAX, ApiAccess
 from meshmoe.node.cluster.addresses import local_addresses
@@ -61,8 +60,6 @@ def announce_api(
 
 async def mesh_address(request: Request) -> JsonResponse:
     """Answer ``GET /mesh/address``, only on the socket. Its fields are empty if there is no TCP port or no key."""
-    if request.scope["state"]["over_tcp"]:
-        raise RequestError("the node's address is given on the Unix socket only", code="socket_only", http_status=403)
     access_at = getattr(request.app.state.service, "api_access", None)  # a program's own service need not have one
     access = ApiAccess() if access_at is None else access_at(())
     return JsonResponse({"url": local_url(access) if access.port else "", "api_key": request.app.state.api_key or ""})
@@ -70,8 +67,6 @@ async def mesh_address(request: Request) -> JsonResponse:
 
 async def mesh_fallbacks(request: Request) -> JsonResponse:
     """Answer ``GET /mesh/fallbacks``, only on the socket: its user can read this node's API key anyway."""
-    if request.scope["state"]["over_tcp"]:
-        raise RequestError("other nodes' APIs are listed on the Unix socket only", code="socket_only", http_status=403)
     network = getattr(request.app.state.service, "network", None)  # a program's own service need not have one
     found: list[Fallback] = []
     if network is None or not (peers := network.peers.serving()):

@@ -30,10 +30,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from meshmoe.api.callers import Permission, caller_of
 from meshmoe.api.errors import JsonResponse, error_answer
 from meshmoe.api.models import local_models, registry_of
 from meshmoe.api.prompt.request_body import defaults_of, require_model
-from meshmoe.api.pulling import may_change_models
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.core.ids import NodeId
@@ -210,7 +210,6 @@ async def expel(request: Request) -> JsonResponse:
 
 async def forget(request: Request) -> JsonResponse:
     """Answer ``POST /mesh/forget``."""
-    _require_socket(request, "mesh membership can be managed")
     body = await _body(request, ForgetBody)
     network = request.app.state.service.network
     if network is None:
@@ -250,11 +249,9 @@ async def mesh_model(request: Request) -> ASGIApp:
     The lines are `SwitchStatus` objects. The last one is ``{"done":true,"model":NAME,"switched":BOOL}``, or an error in
     OpenAI's format. A switch that has been proposed continues if the client disconnects.
     """
-    if not may_change_models(request):
-        _require_socket(request, "without an API key or --allow-pull, the mesh's model can be switched")
     body = await _body(request, UseModelBody)
     if body.path:
-        _require_socket(request, "a path can be given")
+        caller_of(request).require(Permission.SOCKET, "giving a path")
     if bool(body.path) == bool(body.name) or (body.path and not Path(body.path).is_absolute()):
         raise RequestError("give either an absolute path or a name")
     service: Node = request.app.state.service
@@ -301,15 +298,8 @@ async def mesh_model(request: Request) -> ASGIApp:
 
 
 def _keeper(request: Request) -> AdmissionDriver:
-    _require_socket(request, "mesh membership can be managed")
     keeper: AdmissionDriver = request.app.state.service.keeper()
     return keeper
-
-
-def _require_socket(request: Request, what: str) -> None:
-    """Refuse administration over TCP. The Unix socket's file mode controls who may use it."""
-    if request.scope["state"]["over_tcp"]:
-        raise RequestError(f"{what} on the Unix socket only", code="socket_only", http_status=403)
 
 
 async def _body(request: Request, kind: type[Body]) -> Body:
@@ -349,7 +339,7 @@ async def mesh_events(request: Request) -> ASGIApp:
     async def tell(scope: Scope, receive: Receive, send: Send) -> None:
         pieces = StreamedResponse(send, Dialect.media_type)
         feed: StatusFeed = request.app.state.feed
-        with feed.watching(private=not scope["state"]["over_tcp"]) as watcher, suppress(NotReadyError):
+        with feed.watching(private=_sees_token(request)) as watcher, suppress(NotReadyError):
             async with watching(request):
                 while True:
                     await pieces.send(await watcher.next())
@@ -362,7 +352,7 @@ async def mesh_status(request: Request) -> JsonResponse:
     """Answer ``GET /mesh/status``."""
     feed: StatusFeed = request.app.state.feed
     status = await feed.next_status()
-    return JsonResponse(_without_token(status) if request.scope["state"]["over_tcp"] else status)
+    return JsonResponse(status if _sees_token(request) else _without_token(status))
 
 
 async def mesh_history(request: Request) -> JsonResponse:
@@ -484,6 +474,10 @@ class StatusFeed:
             return b""
         self._samples_end_s = history[-1].at_s
         return encode_event(history[-1], "sample")
+
+
+def _sees_token(request: Request) -> bool:
+    return caller_of(request).permission is Permission.SOCKET
 
 
 def _without_token(status: NodeStatus) -> NodeStatus:

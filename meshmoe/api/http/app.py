@@ -55,6 +55,7 @@ from meshmoe.api.http.dispatch import model_route, serve_forwarded
 from meshmoe.api.http.lan import Network
 from meshmoe.api.http.middleware import Gate
 from meshmoe.api.http.owner import SESSION_PATH, OwnerAccess, new_link, new_session
+from meshmoe.api.http.permissions import ROUTE_PERMISSIONS
 from meshmoe.api.http.vector_queue import VectorQueue
 from meshmoe.api.infill import InfillBody, infill
 from meshmoe.api.openai.chat import chat_completions
@@ -92,6 +93,8 @@ def build_app(
         networks: Networks whose machines may use the inference routes without the key.
         owner: Recognizes the machine's owner.
     """
+    unlisted = [route.path for route in _ROUTES if route.path not in ROUTE_PERMISSIONS]
+    assert not unlisted, f"{unlisted} must be in ROUTE_PERMISSIONS"
     _files()  # load them now, before an upgrade can replace them on disk
     app = Starlette(
         routes=_ROUTES,
@@ -102,7 +105,6 @@ def build_app(
     app.state.feed = feed
     app.state.stopping = stopping
     app.state.responses = ResponseStore()
-    app.state.has_api_key = api_key is not None
     app.state.api_key = api_key
     app.state.owner = owner or OwnerAccess()
     app.state.vector_queue = VectorQueue()
@@ -112,7 +114,9 @@ def build_app(
     # Anything that implements `ServedModel` can be served too, without local models.
     app.state.models = getattr(service, "models", None) or ModelRegistry(service)
     app.state.models.handler = partial(serve_forwarded, app)
-    gate = Gate(app, api_key, origins, networks, app.state.owner)
+    host = app.state.models.host
+    allows_pull = host is not None and host.settings.allow_pull
+    gate = Gate(app, api_key, origins, networks, app.state.owner, allows_pull=allows_pull)
     if not origins:
         return gate
     # CORS goes outside the gate so that a page can read why it was refused, and because preflights carry no key.
@@ -299,7 +303,7 @@ def description() -> dict[str, Any]:
 _ERRORS = {
     "400": "The request is invalid",
     "401": "The API key is missing or wrong",
-    "403": "The request comes from another origin, or the route is only served on the Unix socket",
+    "403": "The request comes from another origin, or its key lacks the permission for this route",
     "404": "Not found",
     "405": "Method not allowed",
     "408": "The body did not arrive in time",

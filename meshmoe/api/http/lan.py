@@ -24,19 +24,6 @@ from meshmoe.core.messages import is_address
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
-_INFERENCE_PATHS = frozenset(
-    {
-        "/",  # Ollama's command line checks it first; the page itself shows nothing without the key
-        "/health",
-        "/infill",
-        "/rerank",
-        "/tokenize",
-        "/v2/rerank",
-        *(f"/api/{name}" for name in ("chat", "generate", "embed", "embeddings", "tags", "ps", "show", "version")),
-    }
-)
-"""What a trusted network may use besides ``/v1/...``."""
-
 _PRIVATE_DOMAINS = (".local", ".lan", ".internal", ".home.arpa")
 
 
@@ -64,11 +51,6 @@ def peer_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 def is_trusted(host: str, networks: Collection[Network]) -> bool:
     """Return whether a connection's peer is in one of the networks."""
     return any(peer_address(host) in network for network in networks)
-
-
-def is_inference_path(path: str) -> bool:
-    """Return whether a route only runs or lists models."""
-    return path.startswith("/v1/") or path in _INFERENCE_PATHS
 
 
 def is_private_name(name: str) -> bool:

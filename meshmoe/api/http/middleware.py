@@ -1,5 +1,6 @@
 """The checks that every HTTP request passes before routing: authorization, body size and upload time.
 
+- The request's `Caller` must have the permission that `meshmoe.api.http.permissions` lists for its route.
 - Over TCP with an API key configured, the request must carry the key. Host and Origin are then ignored, because a
   foreign web page has no key and a reverse proxy changes both.
 - Over TCP without a key, Host must name this machine, and Origin, if present, must be this server or an allowed origin.
@@ -26,10 +27,12 @@ import trio
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from meshmoe.api.callers import ANONYMOUS, API_KEY, CALLER_KEY, OWNER, Caller, Permission
 from meshmoe.api.errors import ClientGoneError, error_response
-from meshmoe.api.http.lan import Network, is_inference_path, is_private_name, is_trusted, peer_address
+from meshmoe.api.http.lan import Network, is_private_name, is_trusted, peer_address
 from meshmoe.api.http.listeners import is_loopback_name
-from meshmoe.api.http.owner import SESSION_PATH, OwnerAccess, keys_in
+from meshmoe.api.http.owner import OwnerAccess, keys_in
+from meshmoe.api.http.permissions import permission_for
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 
 BODY_BYTES_MAX = 64 << 20
@@ -40,12 +43,6 @@ _OPEN_BODY_BYTES_MAX = 1024
 
 BODY_READ_S_MAX = 30.0
 DISCARD_S_MAX = 5.0
-
-_OPEN_PATHS = frozenset({"/health", "/", SESSION_PATH})
-"""Served without a key: the health check, and the web page, which then asks the user for the key or has a secret."""
-
-_OPEN_PREFIX = "/page/"
-"""The web page's static files, which are the same on every node."""
 
 _CONTAINER_HOSTS = ("host.docker.internal", "host.containers.internal", "host.lima.internal")
 """The names under which containers reach their host. Nobody can register a name in ``.internal``, so no web page can
@@ -67,6 +64,7 @@ class Gate:
         origins: Origins of web pages that may send requests without a key, as `parse_origin` returns them.
         networks: Networks whose machines may use the inference routes without the key.
         owner: Recognizes the machine's owner.
+        allows_pull: Whether clients on loopback may change models without a key.
     """
 
     def __init__(
@@ -76,7 +74,10 @@ class Gate:
         origins: Collection[str] = (),
         networks: Collection[Network] = (),
         owner: OwnerAccess | None = None,
+        *,
+        allows_pull: bool = False,
     ) -> None:
+        self._allows_pull = allows_pull
         self._owner = owner or OwnerAccess()
         self._app = app
         self._api_key = api_key
@@ -111,9 +112,10 @@ class Gate:
     async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             _check_version(scope)
-            if scope["state"]["over_tcp"]:
-                self._authorize(scope)
-            body = await _read_body(scope, receive)
+            needed = permission_for(scope["path"])
+            caller = scope[CALLER_KEY] = self._identify(scope, needed)
+            caller.require(needed, f"{scope['method']} {scope['path']}")
+            body = await _read_body(scope, receive, BODY_BYTES_MAX if needed else _OPEN_BODY_BYTES_MAX)
         except RequestError as error:
             await _refuse(error, scope, receive, send)
             return
@@ -128,35 +130,45 @@ class Gate:
 
         await self._app(scope, receive_replayed, send)
 
-    def _authorize(self, scope: Scope) -> None:
-        """Check a request that came over TCP. Raises `RequestError`."""
+    def _identify(self, scope: Scope, needed: Permission) -> Caller:
+        """Find out who has sent a request. Raises `RequestError` if they may not use the API from where they are."""
+        if not scope["state"]["over_tcp"]:
+            return OWNER
         headers = Headers(scope=scope)
         path = scope["path"]
-        if scope["state"].get("on_page_port"):
+        on_page_port = scope["state"].get("on_page_port")
+        if on_page_port:
             _check_browser_headers(headers, opens_page=path == "/")
-            if not self._owner.is_owner(headers) and (path == "/health" or not _is_open(path)):
+        if self._owner.is_owner(headers):
+            return OWNER._replace(permission=Permission.ADMINISTER)
+        if on_page_port:
+            if needed or path == "/health":
                 what = "this port is only for the machine's owner: run `meshmoe open` there"
                 raise RequestError(what, code="owner_only", http_status=401)
-            return
-        if self._owner.is_owner(headers):
-            return
-        trusted = bool(self._networks) and is_trusted(scope["client"][0], self._networks)
+            return ANONYMOUS
+        if self._api_key is not None and _has_key(headers, self._api_key):
+            return API_KEY
+        return ANONYMOUS._replace(permission=self._permission_without_key(scope, headers, needed))
+
+    def _permission_without_key(self, scope: Scope, headers: Headers, needed: Permission) -> Permission:
+        """Return what the address of a client permits. Raises like `_identify`."""
+        is_in_network = bool(self._networks) and is_trusted(scope["client"][0], self._networks)
         if self._api_key is not None:
-            try:
-                _check_api_key(self._api_key, path, headers)
-            except RequestError:
-                if not (trusted and is_inference_path(path)):
-                    raise
-            else:
-                return
-        elif self._networks and not (peer := peer_address(scope["client"][0])).is_loopback:
-            if not trusted:
-                what = f"{peer} is not in a network that this node trusts: add it with `--trust-network {peer}`"
-                raise RequestError(what, code="forbidden_address", http_status=403)
-            if not is_inference_path(path):
-                what = f"a trusted network may only run inference: {path} needs an API key (--api-key-file)"
-                raise RequestError(what, code="forbidden_route", http_status=403)
-        _check_browser_headers(headers, self._origins, opens_page=path == "/", from_network=trusted)
+            if not needed:
+                return Permission.NONE
+            if not is_in_network or needed > Permission.RUN:
+                what = "the API key is wrong" if any(keys_in(headers)) else "no API key was given"
+                raise RequestError(f"{what}: send `Authorization: Bearer KEY`", code="invalid_api_key", http_status=401)
+            permission = Permission.RUN
+        elif (peer := peer_address(scope["client"][0])).is_loopback:
+            permission = Permission.CHANGE_MODELS if self._allows_pull else Permission.READ
+        elif is_in_network:
+            permission = Permission.RUN
+        else:
+            what = f"{peer} is not in a network that this node trusts: add it with `--trust-network {peer}`"
+            raise RequestError(what, code="forbidden_address", http_status=403)
+        _check_browser_headers(headers, self._origins, opens_page=scope["path"] == "/", from_network=is_in_network)
+        return permission
 
 
 def _plain_path(path: str) -> str:
@@ -223,12 +235,11 @@ def _host_name(host: str) -> str:
     return (match["bracketed"] or match["plain"]) if match else ""
 
 
-async def _read_body(scope: Scope, receive: Receive) -> bytes:
+async def _read_body(scope: Scope, receive: Receive, bytes_max: int) -> bytes:
     headers = Headers(scope=scope)
     if (encoding := headers.get("content-encoding", "identity")).lower() != "identity":
         raise RequestError(f"the body is compressed ({encoding}): send it uncompressed", http_status=415)
     declared = headers.get("content-length", "0")
-    bytes_max = _OPEN_BODY_BYTES_MAX if _is_open(scope["path"]) else BODY_BYTES_MAX
     too_large = declared.isdecimal() and int(declared) > bytes_max
     body = bytearray()
     with trio.move_on_after(BODY_READ_S_MAX):
@@ -267,18 +278,5 @@ async def _refuse(error: RequestError, scope: Scope, receive: Receive, send: Sen
         message = await receive()
 
 
-def _is_open(path: str) -> bool:
-    return path in _OPEN_PATHS or path.startswith(_OPEN_PREFIX)
-
-
-def _check_api_key(key: str, path: str, headers: Headers) -> None:
-    """Refuse a request that does not carry the key.
-
-    Raises:
-        RequestError: 401, as OpenAI's clients expect it.
-    """
-    given = keys_in(headers)
-    good = any(hmac.compare_digest(each.encode(), key.encode()) for each in given)
-    if not good and not _is_open(path):
-        what = "the API key is wrong" if any(given) else "no API key was given"
-        raise RequestError(f"{what}: send `Authorization: Bearer KEY`", code="invalid_api_key", http_status=401)
+def _has_key(headers: Headers, key: str) -> bool:
+    return any(hmac.compare_digest(given.encode(), key.encode()) for given in keys_in(headers))

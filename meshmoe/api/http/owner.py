@@ -141,8 +141,6 @@ async def new_link(request: Request) -> JsonResponse:
 
     ``DELETE`` ends all secrets and keys instead.
     """
-    if request.scope["state"]["over_tcp"]:
-        raise RequestError("links to the page are given on the Unix socket only", code="socket_only", http_status=403)
     owner: OwnerAccess = request.app.state.owner
     if request.method == "DELETE":
         owner.revoke()

@@ -308,7 +308,6 @@ def test_what_lets_others_into_the_mesh_is_for_the_socket_only(port: int) -> Non
         ("POST", "/mesh/rotate"),
         ("POST", "/mesh/expel"),
         ("POST", "/mesh/forget"),
-        ("POST", "/mesh/model"),
     ):
         answer = httpx.request(method, base + path, json={"node": "b"} if path.endswith("expel") else None)
         assert (answer.status_code, answer.json()["error"]["code"]) == (403, "socket_only"), path
