@@ -37,12 +37,12 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           name: wheel-${{ matrix.machine }}
           path: dist
       - name: Install llama.cpp
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           environment-name: llama
           create-args: llama.cpp=*=cpu*

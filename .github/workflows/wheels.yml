@@ -20,7 +20,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: make wheels WHEELS=${{ matrix.machine }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: wheel-${{ matrix.machine }}
           path: dist/*.whl

@@ -1,4 +1,4 @@
-"""The choice of torch's build, with real pip and indexes on loopback whose wheels are empty."""
+"""The pins, and the choice of torch's build, with real pip and indexes on loopback whose wheels are empty."""
 
 import os
 import socket
@@ -8,14 +8,39 @@ import threading
 import zipfile
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from importlib import metadata
 from pathlib import Path
 
 import pip
 import pytest
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 
 ROOT = Path(__file__).parents[2]
 (PIN,) = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if line.startswith("torch==")]
 VERSION = PIN.removeprefix("torch==")
+
+
+def pins():
+    lines = (line.partition("#")[0].strip() for line in (ROOT / "constraints.txt").read_text().splitlines())
+    return {pin.name: pin.specifier for pin in map(Requirement, filter(None, lines))}
+
+
+def test_the_pins_admit_the_python_of_debian_12():
+    required = {
+        name: found.metadata.get("Requires-Python", "")
+        for name, versions in pins().items()
+        for found in metadata.distributions(name=name)
+        if versions.contains(found.version, prereleases=True)
+    }
+    assert "pytest" in required
+    assert {name: python for name, python in required.items() if "3.11.2" not in SpecifierSet(python)} == {}
+
+
+def test_the_pins_admit_what_the_cuda_build_of_torch_requires():
+    nvrtc_of_torch = {"2.13.0": "13.0.88"}  # from the requirements of its cuda-toolkit: add a new torch's
+    assert nvrtc_of_torch[VERSION] in pins()["nvidia-cuda-nvrtc"]
+    assert [name for name in pins() if name.startswith(("nvidia-", "cuda-", "triton"))] == ["nvidia-cuda-nvrtc"]
 
 
 def write_wheel(directory, version):
