@@ -19,7 +19,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_admin import Folder as Folder
 from meshmoe.cli.model_admin import remove, show_list, use
 from meshmoe.cli.model_fetch import fetch
-from meshmoe.cli.model_fit import on_hub
+from meshmoe.cli.model_fit import looked_up
 from meshmoe.cli.options import MODEL, PATH, socket_option
 from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError, WireError
@@ -36,6 +36,7 @@ from meshmoe.node.paths import model_name, name_of_store, read_data_file, shippe
 from meshmoe.node.status.schema import NodeStatus
 
 if TYPE_CHECKING:
+    from meshmoe.model.embedding.files import EncoderSummary
     from meshmoe.model.store.source import WeightSource
 
 
@@ -130,14 +131,16 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
             directory = describe_listed(NodeClient(socket_path), None)["id"]
     is_served = status is not None and status.model is not None and is_among(directory or "", [status.model.name])
     if directory is not None and not is_served and needs_download(directory):
-        found, needs = _describe_on_hub(str(name_to_pull(directory)), status)
+        name = str(name_to_pull(directory))
+        described = _describe_on_hub(name, status)
     else:
         path = _named_or_served(directory, socket_path)
-        import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-
-        if _show_embedding_model(path, as_json=as_json):
-            return
-        found, needs = _describe_files(path, status)
+        name = str(path)
+        described = _describe_files(path, status)
+    if not isinstance(described, tuple):
+        _show_encoder(name, described, as_json=as_json)
+        return
+    found, needs = described
     if status is not None:
         found.mesh = running_fit(status, needs)
     if as_json:
@@ -151,21 +154,28 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
         )
 
 
-def _describe_files(path: Path, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds]:
+def _describe_files(path: Path, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds] | EncoderSummary:
+    import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
+    from meshmoe.model.embedding.files import summarize_encoder
     from meshmoe.model.store.partial import PartialStore, open_model
     from meshmoe.model.tokenizer import load_tokenizer
 
+    if encoder := summarize_encoder(path):
+        return encoder
     source = open_model(path, cache_dir())
     if not isinstance(source, PartialStore) or not source.missing():
         load_tokenizer(source.directory)  # a node would refuse a model without one, too
     return _describe_for(source, status)
 
 
-def _describe_on_hub(name: str, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds]:
+def _describe_on_hub(name: str, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds] | EncoderSummary:
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
+    from meshmoe.model.hub.parts import fetch_encoder_summary, fetch_headers
 
-    with on_hub(name) as remote:
-        found, needs = _describe_for(remote, status)
+    with looked_up(name) as (listed, work):
+        if encoder := fetch_encoder_summary(listed, work):
+            return encoder
+        found, needs = _describe_for(fetch_headers(listed, work, lambda _: ()).remote, status)
     return msgspec.structs.replace(found, experts_here=0, experts_here_bytes=0, trunk_here=False), needs
 
 
@@ -197,25 +207,16 @@ def _named_or_served(text: str | None, socket_path: Path | None) -> Path:
     return bundled_model_dir() if text is None else MODEL.convert(text, None, None)
 
 
-def _show_embedding_model(path: Path, *, as_json: bool) -> bool:
-    """Describe an embedding or reranking model. Returns False, having printed nothing, for any other model."""
+def _show_encoder(name: str, found: EncoderSummary, *, as_json: bool) -> None:
     from meshmoe.model.embedding.description import KIND_NAMES, ROUTES
-    from meshmoe.model.embedding.files import kind_of, open_embedding_model
 
-    if kind_of(path) == "generate":
-        return False
-    found = open_embedding_model(path)
-    family = found.config.model_type
     if as_json:
-        about = {"kind": found.kind, "family": family, "size_bytes": found.size_bytes}
-        click.echo(
-            msgspec.json.encode({**about, "context_tokens": found.tokens_max, "pooling": found.pooling}).decode()
-        )
-    else:
-        pooling = f", {' and '.join(found.pooling)} pooling" if found.pooling else ""
-        click.echo(f"{path} is {KIND_NAMES[found.kind]} ({family}{pooling}, {format_size(found.size_bytes)}).")
-        click.echo(f"It runs on one machine, and answers {ROUTES[found.kind]} for up to {found.tokens_max} tokens.")
-    return True
+        click.echo(msgspec.json.encode(found).decode())
+        return
+    pooling = f", {' and '.join(found.pooling)} pooling" if found.pooling else ""
+    limit = f" for up to {found.context_tokens} tokens" if found.context_tokens else ""
+    click.echo(f"{name} is {KIND_NAMES[found.kind]} ({found.family}{pooling}, {format_size(found.size_bytes)}).")
+    click.echo(f"It runs on one machine, and answers {ROUTES[found.kind]}{limit}.")
 
 
 @model.command()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from meshmoe.core.files import cache_dir
 
 if TYPE_CHECKING:
+    from meshmoe.model.hub.remote import HubModel
     from meshmoe.model.store.source import WeightSource
 
 
@@ -21,13 +22,21 @@ def on_hub(name: str) -> Iterator[WeightSource]:
     Raises:
         CheckpointError: The model does not exist or is not supported, or the hub cannot be reached.
     """
+    from meshmoe.model.hub.parts import fetch_headers
+
+    with looked_up(name) as (model, work):
+        yield fetch_headers(model, work, lambda _: ()).remote
+
+
+@contextmanager
+def looked_up(name: str) -> Iterator[tuple[HubModel, Path]]:
+    """Yield the files of a model on the hub, and a temporary directory for its headers. Raises as `on_hub`."""
     from meshmoe.model.hub.download import look_up
     from meshmoe.model.hub.local import download_dir
-    from meshmoe.model.hub.parts import fetch_headers
 
     cache_dir().mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".info-", dir=cache_dir(), ignore_cleanup_errors=True) as directory:
         model = look_up(name, None, Path(directory))
         work = download_dir(Path(directory))
         work.mkdir(exist_ok=True)
-        yield fetch_headers(model, work, lambda _: ()).remote
+        yield model, work

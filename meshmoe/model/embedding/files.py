@@ -4,12 +4,27 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
+
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.embedding.description import KIND_NAMES, ROUTES, EmbeddingModel, ModelKind
 from meshmoe.model.embedding.directory import kind_of_directory, open_directory
 from meshmoe.model.embedding.gguf import kind_of_metadata, open_gguf
 from meshmoe.model.gguf.files import GgufFiles, find_gguf, read_metadata
 from meshmoe.model.hub.local import finish_commit, has_safetensors
+
+
+class EncoderSummary(msgspec.Struct):
+    """What ``meshmoe show`` prints for an embedding or reranking model.
+
+    Before a download, ``context_tokens`` and ``pooling`` are known only for a GGUF file.
+    """
+
+    kind: ModelKind
+    family: str
+    size_bytes: int
+    context_tokens: int | None = None
+    pooling: tuple[str, ...] = ()
 
 
 def kind_of(path: Path) -> ModelKind:
@@ -34,6 +49,14 @@ def open_embedding_model(path: Path) -> EmbeddingModel:
         raise CheckpointError(f"{path} is {KIND_NAMES[kind]}: choose an embedding or reranking model")
     gguf = _gguf_files(path)
     return open_gguf(GgufFiles(gguf)) if gguf else open_directory(path)
+
+
+def summarize_encoder(path: Path) -> EncoderSummary | None:
+    """Describe an embedding or reranking model. Returns None for any other model. Raises `CheckpointError`."""
+    if kind_of(path) == "generate":
+        return None
+    found = open_embedding_model(path)
+    return EncoderSummary(found.kind, found.config.model_type, found.size_bytes, found.tokens_max, found.pooling)
 
 
 def require_generator(kind: ModelKind, origin: object) -> None:

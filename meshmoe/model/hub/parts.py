@@ -42,16 +42,16 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.core.system import system
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.embedding.directory import kind_of_directory
-from meshmoe.model.embedding.files import require_generator
-from meshmoe.model.hub.client import translate_errors, use_patient_client
+from meshmoe.model.embedding.directory import check_settings, kind_of_directory
+from meshmoe.model.embedding.files import EncoderSummary, require_generator, summarize_encoder
+from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_client
 from meshmoe.model.hub.download import (
     Progress,
     fetch_one,
     require_disk_space,
     summed,
 )
-from meshmoe.model.hub.remote import HubModel, open_remote
+from meshmoe.model.hub.remote import HubModel, hiding_path, open_remote, write_heads
 from meshmoe.model.layout import Layout
 from meshmoe.model.store.manifest import Manifest, check_layout, make_manifest
 from meshmoe.model.store.partial import PartialStore
@@ -121,18 +121,42 @@ def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collec
     """
     require_generator(kind_of_directory(work), model.name)
     stop = threading.Event()
+    with translate_errors(model.name):
+        remote = open_remote(model, _fetch_small_files(model, work, stop), work)
+    return WantedParts(remote, frozenset(choose(remote.layout)), work, stop)
+
+
+def fetch_encoder_summary(model: HubModel, work: Path) -> EncoderSummary | None:
+    """Describe an embedding or reranking model without its weights. Returns None for a model that generates text.
+
+    ``work`` is as for `fetch_headers`, which can use the headers that are left there.
+
+    Raises:
+        CheckpointError: It is not supported, or the hub cannot be reached.
+    """
+    if not model.is_gguf:
+        kind = kind_of_directory(work)
+        if kind == "generate":
+            return None
+        # Pickled weights have no header, so only the configuration is read.
+        return EncoderSummary(kind, check_settings(work, model.name).model_type, model.size_bytes)
+    with translate_errors(model.name), hiding_path(work, model.name):
+        write_heads(model, work, _fetch_small_files(model, work, threading.Event()).read_into)
+        return summarize_encoder(model.path_in(work))
+
+
+def _fetch_small_files(model: HubModel, work: Path, stop: threading.Event) -> RangeReader:
+    """Download the files that have no weights, and return a reader of the others."""
     use_patient_client(stop)
     reader = model.reader(stop)
-    with translate_errors(model.name):
-        for file in model.files:
-            path = work / file.local
-            if model.is_gguf or file.name.endswith(".safetensors"):
-                if (copy := model.stock.find(file.local, file.size_bytes, file.digest)) is not None:
-                    reader.copies[file.name] = copy
-            elif not (path.is_file() or model.stock.supply(path, file.size_bytes, file.digest)):
-                fetch_one(reader, file, work)
-        remote = open_remote(model, reader, work)
-    return WantedParts(remote, frozenset(choose(remote.layout)), work, stop)
+    for file in model.files:
+        path = work / file.local
+        if model.is_gguf or file.name.endswith(".safetensors"):
+            if (copy := model.stock.find(file.local, file.size_bytes, file.digest)) is not None:
+                reader.copies[file.name] = copy
+        elif not (path.is_file() or model.stock.supply(path, file.size_bytes, file.digest)):
+            fetch_one(reader, file, work)
+    return reader
 
 
 def fetch_parts(

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from meshmoe.cli.model import info
 from meshmoe.core.errors import CheckpointError
 from meshmoe.node.local.catalog import Catalog
-from meshmoe.node.models.places import find_model
+from meshmoe.node.models.places import find_model, needs_download
 from tests.engine.embedding_support import embed, rerank
 from tests.model.embedding.embedding_models import (
     TEXTS,
@@ -63,6 +63,21 @@ def test_a_gguf_file_is_fetched(hub, tmp_path):
     shutil.copy(path, hub.directory)
     run(REPO)
     assert torch.equal(embed(find_model(REPO), TEXTS).vectors, embed(path, TEXTS).vectors)
+
+
+@pytest.mark.parametrize("layout", ["safetensors", "pickle", "gguf"])
+def test_a_model_is_shown_before_its_download(hub, tmp_path, layout):
+    source = make_model(tmp_path / "source")
+    if layout == "gguf":
+        write_gguf(source, hub.directory / "m-F16.gguf", gguf.PoolingType.MEAN)
+    else:
+        hub.directory = source
+    if layout == "pickle":
+        as_pickle(source)
+    shown = CliRunner().invoke(info, [REPO], catch_exceptions=False).output
+    assert shown.startswith(f"{REPO} is an embedding model (bert")
+    assert needs_download(REPO)
+    assert hub.gets("model.safetensors") == hub.gets("pytorch_model.bin") == []
 
 
 def test_an_unsupported_model_is_refused_before_its_weights(hub, tmp_path):
