@@ -68,6 +68,7 @@ def test_vectors_equal_those_of_transformers(family, pooling, dtype, tmp_path):
     is_native = family not in ("mpnet", "modernbert")
     with closing(Embedder.load(path, 1)) as model:
         found = trio.run(model.embed, texts, TRUNCATE).vectors
+        assert model.vram_bytes == 0
         assert model.backend == ("native on the CPU" if is_native else "transformers on the CPU")
         if is_native:
             assert torch.equal(found, torch.cat([trio.run(model.embed, [text], TRUNCATE).vectors for text in texts]))

@@ -98,6 +98,9 @@ def test_the_emulated_gpu_has_the_bits_of_the_cpu(name, few_registers):
         for lengths in ([1], [3, 17], [2, 33, 150] if few_registers else [2, 33, 290, 128]):
             assert torch.equal(encode(gpu, description, lengths), encode(cpu, description, lengths))
             assert gpu.gpu_name == device.name
+        assert cpu.vram_bytes == 0
+        assert gpu.vram_bytes >= gpu.weight_bytes
+    assert gpu.vram_bytes == 0
     assert device.count("bytes") == 0
 
 

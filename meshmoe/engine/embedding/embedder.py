@@ -136,6 +136,12 @@ class Embedder:
         network = self._network
         return backend_name(network is None or network.is_native, "" if network is None else network.gpu_name)
 
+    @property
+    def vram_bytes(self) -> int:
+        """The memory that its weights take on a GPU now."""
+        network = self._network
+        return 0 if network is None else network.vram_bytes
+
     def _start(self, model: EmbeddingModel, threads: int, gpus: GpuSource | None) -> int:
         system.lower_thread_priority()  # first, because the threads started below inherit it
         torch.set_num_threads(threads)

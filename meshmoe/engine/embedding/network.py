@@ -108,6 +108,11 @@ class Network:
         """The GPU that computed the latest batch; empty for the CPU."""
         return "" if self._native is None else self._native[1].gpu_name
 
+    @property
+    def vram_bytes(self) -> int:
+        """The memory that its weights take on a GPU now."""
+        return 0 if self._native is None else self._native[1].vram_bytes
+
     def close(self) -> None:
         """Free the working memory and the VRAM."""
         if self._native is not None:

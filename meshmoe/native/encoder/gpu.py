@@ -82,6 +82,11 @@ class EncoderGpu:
         device = max(source.open(), key=lambda one: one.free_bytes(), default=None)
         return None if device is None else cls(source, device, tables)
 
+    @property
+    def vram_bytes(self) -> int:
+        """The memory that its weights take on the GPU now."""
+        return self._weights_bytes() if self._is_loaded else 0
+
     def make_ready(self, batch: EncoderBatch, workspace: WorkspaceTable) -> bool:
         """Get the memory for a batch, and upload the weights unless they are there. Returns whether that worked."""
         if len(batch.x) > _ROWS_MAX:

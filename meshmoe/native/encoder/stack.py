@@ -73,6 +73,12 @@ class EncoderStack:
         """The GPU that computed the latest batch; empty for the CPU."""
         return self._gpu_name
 
+    @property
+    def vram_bytes(self) -> int:
+        """The memory that its weights take on a GPU now."""
+        gpu = self._gpu
+        return 0 if gpu is None else gpu.vram_bytes
+
     def run(
         self, batch: EncoderBatch, threads: ThreadPool, check: Callable[[], None], layers: range | None = None
     ) -> None:
