@@ -359,7 +359,7 @@ class NodeView(msgspec.Struct, frozen=True):
         stored: The experts on its disk; None if it does not report them.
         absent: Its records of the members that are not running.
         reach: How it is connected to each peer.
-        sleep: Its part in letting the shared model sleep; None for a release without that.
+        sleep: Its part in letting the shared model sleep.
     """
 
     node: NodeId
@@ -384,7 +384,7 @@ class NodeView(msgspec.Struct, frozen=True):
 
     @property
     def takes_requests(self) -> bool:
-        """Whether it answers for its own models. Older nodes do so only once they have loaded the shared one."""
+        """Whether it answers for its own models."""
         if self.info is None:
             return False
         return self.info.state == "serving" or (self.info.state == "starting" and self.sleep is not None)

@@ -138,12 +138,6 @@ def _is_model(text: str) -> bool:
 @click.option("--sleep", "sleeps", is_flag=True, help="Also put the model to sleep amid the faults, again and again.")
 @click.option("--switch", "switches", is_flag=True, help="Also switch the model amid the faults, again and again.")
 @click.option(
-    "--older",
-    type=click.Path(exists=True, dir_okay=False, executable=True, resolve_path=True, path_type=Path),
-    metavar="PROGRAM",
-    help="Run the last node with this `meshmoe` program of an earlier release.",
-)
-@click.option(
     "--netns", is_flag=True, help="Run each node in a network namespace, so that links can be cut. Needs root."
 )
 @click.option(

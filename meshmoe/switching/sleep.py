@@ -3,16 +3,18 @@
     awake       The model is loaded, and this node uses it or has used it recently.
       -> idle        when its keep-alive time has passed, or when any node needs the memory and no request is running
     idle        It still takes requests, and one makes it awake again.
-      -> drained     when no present node is awake
+      -> drained     when every present node is idle in the same round
     drained     New requests wait. It is idle again if a peer has begun a request meanwhile.
-      -> asleep      when every present node is drained or asleep: it ends its run, and begins one without loading
+      -> asleep      when every present node is drained in that round, or asleep: it ends its run
     asleep      It takes part in membership, and has its weights and claims on disk.
       -> waking      when it gets a request, or when a peer is waking or awake
     waking      It loads the model.
 
+Reports arrive late. So a node that is awake again starts a new round, in which the earlier reports do not count.
+
 To its peers, a sleeping node is one that has restarted and has not loaded its model yet. Custody is safe through
 restarts, so no expert is lost if nodes disagree, for example across a partition. The stages only keep requests from
-being interrupted, and weights from moving. A node of a release without sleep reports nothing, and counts as awake.
+being interrupted, and weights from moving.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
+
+from meshmoe.core.messages import Generation
 
 SleepStage = Literal["starting", "empty", "waking", "awake", "idle", "drained", "asleep"]
 """A node is ``starting`` while it looks for its mesh or fetches the trunk, and ``empty`` without a shared model."""
@@ -39,11 +43,15 @@ class SleepReport(msgspec.Struct, frozen=True, array_like=True):
         stage: See the module's docstring.
         keep_alive_s: Its ``--shared-keep-alive``, which may be infinite; None if it was not given one.
         wants_memory: Whether it needs the shared model's memory, so that no node waits for its keep-alive time.
+        is_pinned: Whether it has work other than requests that keeps the model loaded, such as a switch.
+        round: The attempt to fall asleep that its stage belongs to.
     """
 
     stage: SleepStage = "starting"
     keep_alive_s: Annotated[float, Meta(ge=0)] | None = None
     wants_memory: bool = False
+    is_pinned: bool = False
+    round: Generation = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +59,8 @@ class Use:
     """What a node needs the shared model for.
 
     Attributes:
-        is_running: Whether it has work that sleeping would interrupt, such as requests or a switch.
+        is_running: Whether it has requests that sleeping would interrupt.
+        is_pinned: See `SleepReport`.
         is_awaited: Whether requests are waiting for the model.
         is_settling: Whether it is loading or moving weights. Only the need for memory interrupts that.
         wants_memory: See `SleepReport`.
@@ -59,6 +68,7 @@ class Use:
     """
 
     is_running: bool = False
+    is_pinned: bool = False
     is_awaited: bool = False
     is_settling: bool = False
     wants_memory: bool = False
@@ -69,9 +79,9 @@ class SleepMachine:
     """One node's part in the protocol. It lives as long as the process, through all its runs.
 
     Attributes:
-        stage: Its stage. Only the driver sets ``starting``, ``empty``, and the end of ``waking``.
+        stage: Its stage.
         keep_alive_s: How long the model stays loaded after its last use; None if it may not sleep.
-        is_pressed: Whether it may sleep, and some node needs its memory. New requests wait then.
+        is_pressed: Whether some node needs its memory, and only requests keep it loaded. New ones wait then.
     """
 
     def __init__(self, own_keep_alive_s: float | None = None) -> None:
@@ -80,7 +90,8 @@ class SleepMachine:
         self.stage: SleepStage = "starting"
         self.keep_alive_s: float | None = None
         self.is_pressed = False
-        self._wants_memory = False
+        self._use = Use()
+        self._round = 0
         self._used_s = -math.inf
         self._asked_keep_alive_s: float | None = None
         self._drained_s = 0.0
@@ -88,7 +99,8 @@ class SleepMachine:
     @property
     def report(self) -> SleepReport:
         """This node's own report."""
-        return SleepReport(self.stage, self._own_keep_alive_s, self._wants_memory)
+        use = self._use
+        return SleepReport(self.stage, self._own_keep_alive_s, use.wants_memory, use.is_pinned, self._round)
 
     @property
     def expires_s(self) -> float:
@@ -104,41 +116,53 @@ class SleepMachine:
         if keep_alive_s is not None:
             self._asked_keep_alive_s = keep_alive_s
 
-    def update(self, use: Use, peers: Collection[SleepReport | None], now: float) -> bool:
+    def enter(self, stage: SleepStage) -> None:
+        """Follow the progress of a run. A request's own keep-alive time ends with the model that it was meant for."""
+        if stage in ("starting", "empty", "asleep"):
+            self._used_s = -math.inf
+            self._asked_keep_alive_s = None
+        if stage == "awake" and self.stage != "awake":
+            self._round += 1
+        self.stage = stage
+
+    def update(self, use: Use, peers: Collection[SleepReport], now: float) -> bool:
         """Take the next step, and return whether the run must end so that the model sleeps.
 
         Call it whenever an input has changed, and a few times per second. ``peers`` has the reports of the other
-        present nodes that have introduced themselves, with None for those of a release without sleep.
+        present nodes that have introduced themselves.
         """
-        reports = [report for report in peers if report is not None]
-        stages = {"awake" if report is None else report.stage for report in peers}
-        self._wants_memory = use.wants_memory
-        self.keep_alive_s = self._agreed_keep_alive_s(use, reports) if len(reports) == len(peers) else None
-        is_wanted = use.wants_memory or any(report.wants_memory for report in reports)
-        self.is_pressed = is_wanted and self.keep_alive_s is not None
-        if self.stage == "asleep" and (use.is_awaited or stages & {"waking", "awake"}):
+        self._use = use
+        self.keep_alive_s = self._agreed_keep_alive_s(use, peers)
+        is_wanted = use.wants_memory or any(peer.wants_memory for peer in peers)
+        is_pinned = use.is_pinned or any(peer.is_pinned for peer in peers)
+        self.is_pressed = is_wanted and not is_pinned and self.keep_alive_s is not None
+        if self.stage == "asleep" and (use.is_awaited or any(peer.stage in ("waking", "awake") for peer in peers)):
             self.stage = "waking"
         if self.stage not in ("awake", "idle", "drained"):
             return False
-        is_kept = use.is_awaited or use.is_settling or now < self.expires_s
-        if use.is_running or (is_kept and not self.is_pressed and not self._is_committed(stages, now)):
-            self.stage = "awake"
-        elif stages - {"idle", "drained", "asleep"}:
-            self.stage = "idle"
-        elif self.stage != "drained":
-            self.stage = "drained"
-            self._drained_s = now
-        if self.stage != "drained" or "idle" in stages:
-            return False
-        self.stage = "asleep"
-        self._used_s = -math.inf
-        self._asked_keep_alive_s = None
-        return True
+        # A newcomer may fetch the trunk for minutes, and resumes that. Only an idle mesh can afford to wait for it.
+        ignored = ("asleep", "starting", "empty") if self.is_pressed else ("asleep",)
+        self._step(use, [peer for peer in peers if peer.stage not in ignored], now)
+        return self.stage == "asleep"
 
-    def _is_committed(self, stages: Collection[str], now: float) -> bool:
-        """Return whether a peer may have ended its run because this node has reported that it is drained."""
-        is_agreed = all(stage in ("idle", "drained", "asleep") for stage in stages)
-        return self.stage == "drained" and is_agreed and now < self._drained_s + DRAINED_S_MAX
+    def _step(self, use: Use, peers: Collection[SleepReport], now: float) -> None:
+        """Move between the stages in which the model is loaded. ``peers`` are those whose consent is needed."""
+        are_idle = all(peer.stage in ("idle", "drained") for peer in peers)
+        latest = max([self._round, *(peer.round for peer in peers)])
+        # A peer may have ended its run because this node has reported that it is drained.
+        is_committed = self.stage == "drained" and are_idle and latest == self._round
+        is_committed = is_committed and now < self._drained_s + DRAINED_S_MAX
+        self._round = latest
+        is_kept = use.is_awaited or use.is_settling or now < self.expires_s
+        if use.is_running or use.is_pinned or (is_kept and not self.is_pressed and not is_committed):
+            self.enter("awake")
+        elif not are_idle or any(peer.round != latest for peer in peers):
+            self.enter("idle")
+        elif all(peer.stage == "drained" for peer in peers):
+            self.enter("asleep")
+        elif self.stage != "drained":
+            self.enter("drained")
+            self._drained_s = now
 
     def _agreed_keep_alive_s(self, use: Use, reports: Collection[SleepReport]) -> float | None:
         """Return the longest ``--shared-keep-alive`` of any node, so that it has to be set on only one of them."""

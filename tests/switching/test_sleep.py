@@ -1,13 +1,15 @@
-"""Whole meshes let their model sleep in the simulator, through faults, switches and beside an older node."""
+"""Whole meshes let their model sleep in the simulator, through faults and switches."""
 
+import math
 from collections import Counter
 from dataclasses import replace
+from typing import get_args
 
 import pytest
 
 from meshmoe.lab.sim import InvariantError
 from meshmoe.lab.sim.sleeping import run_sleep_seed
-from meshmoe.switching.sleep import DRAINED_S_MAX, SleepMachine, SleepReport, Use
+from meshmoe.switching.sleep import DRAINED_S_MAX, SleepMachine, SleepReport, SleepStage, Use
 
 
 def awake(keep_alive_s=None):
@@ -36,6 +38,33 @@ def test_a_request_does_not_wait_for_ever_for_a_peer_that_never_drains():
     assert machine.stage == "awake"
 
 
+def test_a_keep_alive_time_ends_with_its_model():
+    machine = awake(3.0)
+    machine.note_use(0.0, math.inf)
+    machine.enter("starting")
+    machine.enter("awake")
+    machine.note_use(10.0)
+    assert not machine.update(Use(), [], 12.0)
+    assert machine.update(Use(), [], 13.0)
+
+
+@pytest.mark.parametrize("stage", get_args(SleepStage))
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_requests_are_held_back_only_while_that_brings_sleep_nearer(stage, is_pinned):
+    machine = awake(3600.0)
+    falls_asleep = machine.update(Use(wants_memory=True), [SleepReport(stage, is_pinned=is_pinned)], 1.0)
+    assert falls_asleep or not machine.is_pressed or stage in ("waking", "awake", "idle")
+    assert machine.is_pressed != is_pinned
+
+
+def test_an_outdated_report_puts_no_node_to_sleep():
+    machine = awake(0.0)
+    machine.update(Use(), [SleepReport("awake")], 1.0)
+    machine.update(Use(is_running=True), [SleepReport("awake")], 2.0)
+    assert not machine.update(Use(), [SleepReport("drained")], 3.0)
+    assert machine.update(Use(), [SleepReport("drained", round=machine.report.round)], 4.0)
+
+
 def test_a_mesh_sleeps_and_serves_every_request():
     stages = run_sleep_seed(1)
     assert stages["asleep"]
@@ -59,18 +88,13 @@ class IgnoresPeers(SleepMachine):
         return super().update(use, peers if self.stage == "asleep" else [], now)
 
 
-class IgnoresOlderNodes(SleepMachine):
-    def update(self, use, peers, now):
-        return super().update(use, list(filter(None, peers)), now)
-
-
 class IgnoresWaitingRequests(SleepMachine):
     def update(self, use, peers, now):
         return super().update(replace(use, is_awaited=False), peers, now)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("faulty", [IgnoresPeers, IgnoresOlderNodes, IgnoresWaitingRequests])
+@pytest.mark.parametrize("faulty", [IgnoresPeers, IgnoresWaitingRequests])
 def test_the_simulator_catches_a_faulty_machine(faulty):
     with pytest.raises(InvariantError):
         for seed in range(12):

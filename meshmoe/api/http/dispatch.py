@@ -45,7 +45,6 @@ from meshmoe.transport.messages import (
     CONTEXT_UNKNOWN,
     ExpectedModel,
     ForwardedDefaults,
-    Patience,
     RequestHead,
     ResponseHead,
 )
@@ -176,8 +175,7 @@ def _terms_of(head: RequestHead, registry: ModelRegistry) -> Attempt | None:
     """Return the terms on which this node answers a forwarded request. None if its copy is the reference."""
     if head.expected is None or registry.host is None:
         return None
-    patience = Patience.WAIT if head.journal_bytes else head.patience  # Older nodes send no patience.
-    return Attempt(registry.host.settings.node, patience, head.expected, head.context_tokens_min)
+    return Attempt(registry.host.settings.node, head.patience, head.expected, head.context_tokens_min)
 
 
 async def _used_copy(state: RequestState, registry: ModelRegistry, failure: Failure | None) -> ExpectedModel | None:

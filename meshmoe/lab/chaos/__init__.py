@@ -13,8 +13,7 @@ The seed fixes the following, but not the timing. ``--model`` and ``--join`` ove
   disconnects. They come in waves with quiet periods between them, because a new request would hide a lost wake-up.
 
 With ``--sleep``, random nodes also put the model to sleep, amid the faults, and the next requests wake it. With
-``--switch``, they switch between the model and a copy that has another digest. With ``--older``, the last node runs an
-earlier release. If that cannot sleep, the others do so only while a fault has taken it away.
+``--switch``, they switch between the model and a copy that has another digest.
 
 The command prints a ``PROBLEM`` line and exits with 1 if one of these guarantees is broken:
 

@@ -8,11 +8,10 @@ import logging
 import shlex
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -25,7 +24,6 @@ from rich.console import Console
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
-from meshmoe.core.system import system
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.chaos.faults import START_S_MAX, Faults, Namespaces, open_namespaces
 from meshmoe.lab.chaos.fork_server import open_fork_server
@@ -36,7 +34,7 @@ from meshmoe.lab.chaos.sleeps import KEEP_ALIVE, Sleeps
 from meshmoe.lab.chaos.switches import Switches, write_twin
 from meshmoe.lab.chaos.watch import STEPS_AHEAD, MeshWatch, describe_leak, held_bytes
 from meshmoe.lab.chaos.waves import ComparedRequest, WaveLoad
-from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, Running, open_local_mesh
+from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, open_local_mesh
 from meshmoe.lab.topology import parse_duration
 from meshmoe.lab.workload import Workload
 from meshmoe.model.checkpoint import Checkpoint
@@ -89,7 +87,6 @@ def run_chaos(
     run_ahead: bool = False,
     sleeps: bool = False,
     switches: bool = False,
-    older: Path | None = None,
 ) -> None:
     """Run ``meshmoe chaos``; its ``--help`` describes the arguments."""
     kinds: tuple[str, ...] = ()
@@ -108,7 +105,7 @@ def run_chaos(
     scenario = draw_scenario(seed, names, run_ahead=run_ahead)
     console = Console(highlight=False)
     with open_namespaces(names) if netns else nullcontext() as spaces, _run_directory(console, findings) as directory:
-        options = _Options(clients, tokens, model, flags, kinds, run_ahead, image, sleeps, switches, older)
+        options = _Options(clients, tokens, model, flags, kinds, run_ahead, image, sleeps, switches)
         trio.run(_run, console, directory, findings, scenario, options, spaces)
     if findings.problems:
         raise PromisesBrokenError(f"seed {seed} broke {len(findings.problems)} promises: {findings.problems[0]}")
@@ -127,7 +124,6 @@ class _Options:
     image: Path | None
     sleeps: bool
     switches: bool
-    older: Path | None
 
 
 async def _run(
@@ -193,11 +189,8 @@ class _Run:
             console.print(f"  {name}: {shlex.join(flags)}", markup=False, soft_wrap=True)
             if not self._nodes:  # The first node reads the model from disk, also after a restart.
                 flags = ["--model", str(model_dir), *flags]
-            older = options.older if len(self._nodes) == len(scenario.nodes) - 1 else None
-            shared = ["--shared-keep-alive", KEEP_ALIVE] if options.sleeps and older is None else []
+            shared = ["--shared-keep-alive", KEEP_ALIVE] if options.sleeps else []
             node = mesh.add(name, *common, *shared, "--links", str(mesh.directory / "links.toml"), *flags)
-            if older is not None:
-                node.launch = partial(_start_program, older)
             if spaces is not None:
                 node.prefix = spaces.command(name)
                 node.listen(f"{spaces.host(name)}:0")
@@ -346,7 +339,7 @@ class _Run:
         findings.steps_ahead = findings.reached.get(STEPS_AHEAD, 0)
         if self._options.sleeps:
             findings.reached["sleeps"] = self._sleeps.count
-            if not findings.reached["sleeps"] and self._options.older is None:
+            if not findings.reached["sleeps"]:
                 problems.append("the model has never slept, in spite of --sleep")
         if self._options.switches:
             findings.reached["switches"] = self._switches.count
@@ -374,19 +367,6 @@ class _Run:
             events.append((request.began_s, text))
         began = datetime.now() - timedelta(seconds=self._now_s())
         return "".join(f"{began + timedelta(seconds=at_s):%H:%M:%S.%f} {text}\n" for at_s, text in sorted(events))
-
-
-def _start_program(
-    program: Path,
-    prefix: Sequence[str],
-    arguments: Sequence[str],
-    environment: Mapping[str, str],
-    log: Path,
-    stdin: int,
-) -> Running:
-    """Do what `meshmoe.lab.local_mesh.start_process` does, with another installation's ``meshmoe``."""
-    with log.open("ab") as output:
-        return system.start_child([*prefix, str(program), *arguments], output, environment, stdin)
 
 
 @contextmanager

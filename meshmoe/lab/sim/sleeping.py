@@ -1,12 +1,12 @@
 """Simulates a shared model that sleeps and wakes, on the nodes of `meshmoe.lab.sim.switching` and with its faults.
 
-Requests come in bursts, and nodes want the memory now and then. In a third of the seeds, one node is of a release
-without sleep. `run_sleep_seed` checks the properties of a switch, and these:
+Requests come in bursts, and nodes want the memory now and then. `run_sleep_seed` checks the properties of a switch,
+and these:
 
 - No run ends for sleep under a request of its own. Without faults, none ends under a request of any node.
 - Every expert stays on some disk. Without faults, no node runs custody before its peers have woken, so none moves.
 - Once the faults have ended, every request is served, whichever node gets it.
-- An idle mesh falls asleep on all nodes, and stays so. It never does while a node of the older release is present.
+- An idle mesh falls asleep on all nodes, and stays so.
 """
 
 from __future__ import annotations
@@ -35,13 +35,11 @@ class _SleepWorld(SwitchWorld):
     """A mesh whose model may sleep.
 
     Attributes:
-        old: The nodes of a release without sleep.
         is_calm: Whether all faults have ended, and the mesh has recovered.
     """
 
     def __init__(self, seed: int, sleep_machine: type[SleepMachine]) -> None:
         self.sleep_machine = sleep_machine
-        self.old = {NodeId("n1")} if seed % 3 == 0 else set()
         self.is_calm = False
         self.sleepers: dict[NodeId, _SleepNode] = {}
         super().__init__(seed)
@@ -82,8 +80,8 @@ class _SleepWorld(SwitchWorld):
         for _ in range(10):
             self.clock.run_until(self.clock.now + 1.0)
             stages = {name: (node.sleep.stage, node.waiting) for name, node in self.sleepers.items()}
-            if any(waiting or (stage == "asleep") == bool(self.old) for stage, waiting in stages.values()):
-                raise InvariantError(f"the idle mesh is not at rest: {stages}, with the older nodes {self.old}")
+            if any(waiting or stage != "asleep" for stage, waiting in stages.values()):
+                raise InvariantError(f"the idle mesh is not at rest: {stages}")
 
 
 class _SleepNode(SwitchNode):
@@ -98,9 +96,8 @@ class _SleepNode(SwitchNode):
 
     def __init__(self, world: _SleepWorld, name: NodeId) -> None:
         super().__init__(world, name)
-        self._is_old = name in world.old
-        self.sleep = world.sleep_machine(None if self._is_old else _KEEP_ALIVE_S)
-        self.sleep.stage = "starting" if self._is_old else world.rng.choice(("starting", "asleep"))
+        self.sleep = world.sleep_machine(_KEEP_ALIVE_S)
+        self.sleep.stage = world.rng.choice(("starting", "asleep"))
         self.waiting: list[float] = []
         self.is_kept = False
         self._has_slept = self.sleep.stage == "asleep"
@@ -133,8 +130,7 @@ class _SleepNode(SwitchNode):
 
     def _announce(self) -> None:
         assert self._mesh is not None
-        if not self._is_old:
-            self._mesh.publish(self.sleep.report)
+        self._mesh.publish(self.sleep.report)
         super()._announce()
 
     def _reports(self) -> dict[NodeId, SleepReport | None]:
@@ -150,7 +146,7 @@ class _SleepNode(SwitchNode):
             self._later(self.world.rng.uniform(0.1, 4.0), self._trunk_loaded)
 
     def _trunk_loaded(self) -> None:
-        self.sleep.stage = "awake"
+        self.sleep.enter("awake")
         self._wait_for_peers(self.process.now_s + _PEERS_LOAD_S)
 
     def _wait_for_peers(self, until_s: float) -> None:
@@ -192,17 +188,16 @@ class _SleepNode(SwitchNode):
         else:
             self._expected -= {node for node, one in reports.items() if one is None or one.stage != "drained"}
         self._serve_waiting()
-        if self._is_old:
-            return
         ledger = self.machine.ledger
         is_switching = bool(ledger.preparing or ledger.loading) or not self._accepting
         is_waking_for_one = self._has_slept and bool(self.waiting)
         use = Use(
-            is_running=not self.loaded or bool(self._requests) or is_switching or is_waking_for_one,
+            is_running=not self.loaded or bool(self._requests) or is_waking_for_one,
+            is_pinned=is_switching,
             is_awaited=bool(self.waiting) or self.is_kept,
             wants_memory=self.loaded and now_s < self._memory_wanted_until_s,
         )
-        falls_asleep = self.sleep.update(use, list(reports.values()), now_s)
+        falls_asleep = self.sleep.update(use, list(filter(None, reports.values())), now_s)
         report = replace(self.sleep.report, stage="drained") if falls_asleep else self.sleep.report
         if self._mesh.gossip.view.nodes[self.name].sleep != report:
             self._mesh.publish(report)
@@ -226,7 +221,6 @@ class _SleepNode(SwitchNode):
         world = self.world
         self._require(not self._requests, "it falls asleep under its own request")
         if world.is_calm:
-            self._require(not world.old, "it falls asleep beside an older node")
             busy = [name for name, node in world.sleepers.items() if node._requests]
             self._require(not busy, f"it falls asleep under the requests of {busy}")
         world.stages["asleep"] += 1
@@ -249,13 +243,6 @@ def run_sleep_seed(seed: int, machine: type[SleepMachine] = SleepMachine) -> Cou
     world.is_calm = True
     world.run_with_clients(_CALM_S, has_faults=False)
     world.require_rest()
-    if world.old:  # the older node is upgraded
-        world.is_calm = False
-        world.nodes[world.old.pop()].process.end()
-        world.heal()
-        world.wake_and_settle()
-        world.is_calm = True
-        world.require_rest()
     model = world.nodes[min(world.nodes)].machine.ledger.model or FIRST
     if len(set[int]().union(*(disk.weights.get(model.digest, ()) for disk in world.disks.values()))) != EXPERTS:
         raise InvariantError(f"experts of {model.name} are lost")

@@ -119,7 +119,7 @@ class SleepDriver:
             self.machine.note_use(trio.current_time())
         if stage in ("starting", "empty", "asleep"):
             self._has_slept = stage == "asleep"
-        self.machine.stage = stage
+        self.machine.enter(stage)
         self._update()
 
     def begin_asleep(self) -> None:
@@ -134,7 +134,7 @@ class SleepDriver:
         self._failure = f"{self._host.model_name} cannot be loaded on {self._settings.node}: {error}"
         self._retry_s = trio.current_time() + _RETRY_S
         logger.error("%s", self._failure)
-        self.machine.stage = "asleep"
+        self.machine.enter("asleep")
         self._fall_asleep()
         return True
 
@@ -224,7 +224,7 @@ class SleepDriver:
         elif not is_between_runs:
             self._expected -= {view.node for view in peers if view.sleep is None or view.sleep.stage != "drained"}
         may_step = not is_between_runs and now_s >= self._retry_s
-        if may_step and self.machine.update(self._use(now_s), [view.sleep for view in peers], now_s):
+        if may_step and self.machine.update(self._use(now_s), [view.sleep for view in peers if view.sleep], now_s):
             logger.info("%s falls asleep", self._host.model_name)
             self._fall_asleep()
         elif network.gossip.view.nodes[self._settings.node].sleep != self.machine.report:
@@ -232,6 +232,7 @@ class SleepDriver:
 
     def _fall_asleep(self) -> None:
         self._has_slept = True
+        self._memory_wanted_until_s = -math.inf
         self._expected |= {view.node for view in self._peers()}
         self._regroup_until_s = trio.current_time() + _REGROUP_S_MAX
         if self._network is not None:  # Only the next run reports that it is asleep, so that peers can tell them apart.
@@ -249,7 +250,8 @@ class SleepDriver:
             is_loading = isinstance(self._problem(), NotReadyError)
             is_settling = is_loading or worker.placement.is_moving or worker.custody.intake.is_busy
         return Use(
-            is_running=worker is None or self.is_in_use or is_switching or is_leaving or self.is_forwarding(),
+            is_running=worker is None or self.is_in_use or self.is_forwarding(),
+            is_pinned=is_switching or is_leaving,
             is_awaited=bool(self._held_back or self._waking_for),
             is_settling=is_settling,
             wants_memory=worker is not None and now_s < self._memory_wanted_until_s,
