@@ -26,9 +26,9 @@ slow: .venv/dev  ## Run the tests that are slow or repeat others (OPTIONS=--soft
 ENGINE_TESTS := tests/engine/runtime tests/engine/test_engine.py \
 	tests/engine/backends/test_peer_calls.py tests/engine/backends/native/test_draft_model.py \
 	tests/engine/scheduler/test_admission.py tests/engine/scheduler/test_concurrent_steps.py
-LATE_TESTS := tests/node/test_bounds.py tests/node/test_joining.py tests/node/cluster/test_hostile_members.py \
-	tests/node/drivers/test_custody_driver.py tests/node/serving/test_draft_model.py tests/node/switch/test_switching.py \
-	tests/remote/kv/test_faults.py tests/remote/kv/test_prefill_route.py
+LATE_TESTS := tests/node/test_bounds.py tests/node/test_joining.py tests/network/test_hostile_members.py \
+	tests/sharing/drivers/test_custody_driver.py tests/node/serving/test_draft_model.py tests/node/switch/test_switching.py \
+	tests/sharing/remote/kv/test_faults.py tests/sharing/remote/kv/test_prefill_route.py
 # The default seed changes whenever the source does.
 LATE_SEED = $(or $(SEED),$(shell git rev-parse --short=7 HEAD:meshmoe 2>/dev/null),1)
 test-late: .venv/dev  ## Run tests of the engine and the node with a late event loop; CI runs it too (SEED=1 LATE_TESTS=tests/node)
@@ -96,7 +96,7 @@ sim-engine: .venv/dev  ## Simulate the real engine with faults, and compare ever
 	@$(BIN)/meshmoe sim --engine --seed $(or $(SEED),0) --count $(or $(COUNT),2000) --jobs $(or $(JOBS),2) --limit $(or $(LIMIT),7200s)
 
 failover: .venv/dev  ## Kill, pause, remove and add real nodes under ten concurrent requests, and report tokens and pauses
-	@$(BIN)/python -m tests.mesh.failover
+	@$(BIN)/python -m tests.processes.failover
 
 audit: .venv/dev  ## Check the pinned dependencies for known vulnerabilities (queries pypi.org)
 	@$(BIN)/pip install -q -c constraints.txt pip-audit && $(BIN)/python -m pip_audit -r constraints.txt --no-deps --disable-pip

@@ -6,17 +6,8 @@ The API that we recommend is small:
 - the types in `meshmoe.client`: ``Mesh``, ``AsyncMesh``, ``Answer``, ``Message`` and ``Options``;
 - the exceptions in `meshmoe.core.errors`.
 
-All other packages implement the node and the ``meshmoe`` command. Each imports only from those before it:
-
-- `core`: ids, errors, units, configuration and the operating system.
-- `admission`, `membership`, `switching`, `gossip`, `placement` and `custody`: the protocols, without I/O.
-- `transport`: messages over ZeroMQ.
-- `native`, `model` and `engine`: the arithmetic, the model's files, and inference on one machine.
-- `remote` and `node`: computing for peers, and the process that connects everything.
-- `api`, `client` and `cli`: the HTTP server, its client and the commands.
-- `lab`: benchmarks, simulators and other tools.
-
-What the user's manual shows keeps working, and every other name may change. docs/contributing.md has a map of the code.
+All other packages implement the node and the ``meshmoe`` command, and their names may change in any release.
+docs/contributing.md has a map of the code.
 """
 
 from __future__ import annotations

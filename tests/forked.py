@@ -24,7 +24,7 @@ from meshmoe.lab.chaos.fork_server import NODE_MODULES, ForkServer, open_fork_se
 from meshmoe.lab.local_mesh import Running, start_process
 from tests.chance import seed_draws
 
-_MODULES = (*NODE_MODULES, "meshmoe.cli.main", "meshmoe.model.hub.parts", "huggingface_hub.file_download")
+_MODULES = (*NODE_MODULES, "meshmoe.cli.main", "meshmoe.library.hub.parts", "huggingface_hub.file_download")
 _IN_NETWORK = ("ip", "netns", "exec")
 _NETWORK_VARIABLE = "TEST_NETWORK_NAMESPACE"
 _CLONE_NEWNET = 0x40000000

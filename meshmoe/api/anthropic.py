@@ -15,10 +15,14 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.errors import THREAD_UNSUPPORTED, JsonResponse, unsupported, wrong
+from meshmoe.api.errors import THREAD_UNSUPPORTED, JsonResponse
 from meshmoe.api.models import use_model
 from meshmoe.api.openai.chat import arguments_object, ask, call_id
-from meshmoe.api.prompt.chat_body import (
+from meshmoe.api.prompt.chat_encoder import count_chat
+from meshmoe.api.prompt.encoder import encoder_of
+from meshmoe.api.prompt.request_body import read_request, tokens_max
+from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
+from meshmoe.chat.chat_body import (
     CalledFunction,
     CalledTool,
     ChatBody,
@@ -33,15 +37,13 @@ from meshmoe.api.prompt.chat_body import (
     Tool,
     announcement,
 )
-from meshmoe.api.prompt.chat_encoder import count_chat
-from meshmoe.api.prompt.chat_template import has_assistant_prefill
-from meshmoe.api.prompt.client_tools import anthropic_tool, require_skippable
-from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, images_in, text_of, with_attached
-from meshmoe.api.prompt.encoder import encoder_of
-from meshmoe.api.prompt.request_body import JsonSchemaFormat, read_request, tokens_max
-from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
-from meshmoe.api.tools.model_formats import MessageReader, Part
-from meshmoe.api.tools.partial_calls import PartialCall, json_text
+from meshmoe.chat.chat_template import has_assistant_prefill
+from meshmoe.chat.client_tools import anthropic_tool, require_skippable
+from meshmoe.chat.content import Content, ContentPart, attachments_of, images_in, text_of, with_attached
+from meshmoe.chat.errors import unsupported, wrong
+from meshmoe.chat.fields import JsonSchemaFormat
+from meshmoe.chat.tools.model_formats import MessageReader, Part
+from meshmoe.chat.tools.partial_calls import PartialCall, json_text
 from meshmoe.engine.generation import FinishEvent, GenerationStats, TokenEvent
 
 

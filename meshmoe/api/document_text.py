@@ -10,13 +10,13 @@ import msgspec
 from msgspec import Meta
 from starlette.requests import Request
 
-from meshmoe.api.documents.document import PAGE_IMAGES_MAX, UnreadableFileError
-from meshmoe.api.documents.extraction import read_document
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.prompt.content import file_bytes
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import while_wanted
+from meshmoe.chat.content import file_bytes
 from meshmoe.core.errors import RequestError
+from meshmoe.documents.document import PAGE_IMAGES_MAX, UnreadableFileError
+from meshmoe.documents.extraction import read_document
 
 
 class DocumentBody(msgspec.Struct):

@@ -36,15 +36,16 @@ from msgspec import Meta
 from starlette.requests import Request
 from torch import Tensor
 
-from meshmoe.api.errors import JsonResponse, unsupported, wrong
+from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import selection_of, use_embedder
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import listed_prompts
 from meshmoe.api.prompt.unsupported_fields import REFUSED_FOR_VECTORS, refuse_unsupported
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import while_wanted
-from meshmoe.engine.embedding.inputs import Limit
-from meshmoe.model.embedding.description import TOKENS_MAX
+from meshmoe.chat.errors import unsupported, wrong
+from meshmoe.encoders.embedding.inputs import Limit
+from meshmoe.encoders.embedding_files.description import TOKENS_MAX
 
 _INPUTS_MAX = 2048
 """The most inputs or documents in one request, as in OpenAI's API."""

@@ -21,12 +21,13 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.errors import unsupported
 from meshmoe.api.models import use_model
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import ContextFile, infill_prompt, with_stop_tokens
-from meshmoe.api.prompt.request_body import GenerationFields, TokensMax, read_request, sampling_params, tokens_max
+from meshmoe.api.prompt.request_body import read_request, sampling_params, tokens_max
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
+from meshmoe.chat.errors import unsupported
+from meshmoe.chat.fields import GenerationFields, TokensMax
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 
 

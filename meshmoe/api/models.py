@@ -16,17 +16,17 @@ from typing import Any
 
 from starlette.requests import Request
 
-from meshmoe.api.errors import wrong
 from meshmoe.api.request_state import Lease as Lease  # released under this module
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import while_wanted
+from meshmoe.chat.errors import wrong
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
-from meshmoe.engine.embedding import Embedder
-from meshmoe.model.embedding.description import ModelKind
+from meshmoe.encoders.embedding import Embedder
+from meshmoe.model.kinds import ModelKind
 from meshmoe.node.local.registry import ModelRegistry, Selection
 from meshmoe.node.served_model import ServedModel
-from meshmoe.node.status.schema import LocalModelStatus
+from meshmoe.status.schema import LocalModelStatus
 
 _PURPOSE = {"generate": "text generation", "embed": "embeddings", "rerank": "reranking"}
 

@@ -17,7 +17,7 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.errors import JsonResponse, unsupported
+from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import load_selected, selection_of, unload_selected, use_model
 from meshmoe.api.ollama_models import NEVER as NEVER
 from meshmoe.api.ollama_models import VERSION as VERSION
@@ -27,24 +27,9 @@ from meshmoe.api.ollama_models import show as show
 from meshmoe.api.ollama_models import tags as tags
 from meshmoe.api.ollama_models import version as version
 from meshmoe.api.openai.chat import arguments_object, ask, call_id, content_logprobs
-from meshmoe.api.prompt.chat_body import (
-    CalledFunction,
-    CalledTool,
-    ChatBody,
-    ChatFields,
-    ChatMessage,
-    NamedToolChoice,
-    Tool,
-)
-from meshmoe.api.prompt.chat_template import has_assistant_prefill
-from meshmoe.api.prompt.content import attachments_of, without_billing_line
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import can_infill, infill_prompt, with_stop_tokens
-from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import (
-    TOP_LOGPROBS_MAX,
-    GenerationFields,
-    JsonObjectFormat,
     model_messages,
     model_stops,
     read_request,
@@ -55,9 +40,23 @@ from meshmoe.api.prompt.request_body import (
 )
 from meshmoe.api.pulling import pull as pull
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, model_of, respond
-from meshmoe.api.tools.model_formats import MessageReader, Part
+from meshmoe.chat.chat_body import (
+    CalledFunction,
+    CalledTool,
+    ChatBody,
+    ChatFields,
+    ChatMessage,
+    NamedToolChoice,
+    Tool,
+)
+from meshmoe.chat.chat_template import has_assistant_prefill
+from meshmoe.chat.content import attachments_of, without_billing_line
+from meshmoe.chat.errors import unsupported
+from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields, JsonObjectFormat
+from meshmoe.chat.formats.modelfile import REPEAT_LAST_N_DEFAULT, is_base_model
+from meshmoe.chat.reasoning import ON
+from meshmoe.chat.tools.model_formats import MessageReader, Part
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
-from meshmoe.model.chat_formats.modelfile import REPEAT_LAST_N_DEFAULT, is_base_model
 from meshmoe.node.served_model import ServedModel
 
 _NANOSECONDS = 1_000_000_000

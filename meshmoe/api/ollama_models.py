@@ -17,13 +17,13 @@ from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import defaults_of
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import model_of
-from meshmoe.api.tools.model_formats import tool_format_of
+from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.node.local.loading import ModelCard
 from meshmoe.node.local.registry import Selection
 from meshmoe.node.node import Node
 from meshmoe.node.served_model import ServedModel
-from meshmoe.node.status.schema import LocalModelStatus
+from meshmoe.status.schema import LocalModelStatus
 
 VERSION = "0.33.0"
 """The Ollama version to report. Some clients require a minimum version."""

@@ -19,13 +19,13 @@ from meshmoe.api.models import registry_of
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.core.units import format_size
-from meshmoe.memory.needs import ModelNeeds
+from meshmoe.library.choosing import outline_of
+from meshmoe.library.mesh_fit import running_fit
+from meshmoe.library.needs import needs_of
+from meshmoe.library.recommended import recommended_model
+from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.local.registry import Selection
-from meshmoe.node.models.choosing import outline_of
-from meshmoe.node.models.mesh_fit import running_fit
-from meshmoe.node.models.needs import needs_of
-from meshmoe.node.models.recommended import recommended_model
 from meshmoe.node.node import Node
 
 

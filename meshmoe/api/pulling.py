@@ -28,13 +28,13 @@ from meshmoe.api.ollama_models import NamedModel
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, while_wanted
 from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
-from meshmoe.model.hub.names import HubName
+from meshmoe.library.matching import NAME_CHARS_MAX, is_among, is_default
+from meshmoe.library.recommended import full_name, recommended_as, recommended_model
+from meshmoe.library.removal import remove_model
+from meshmoe.model.files.names import HubName
 from meshmoe.node.local.download import DownloadProgress, download, pullable_name
 from meshmoe.node.local.registry import ModelRegistry, Selection
-from meshmoe.node.models.matching import NAME_CHARS_MAX, is_among, is_default
-from meshmoe.node.models.recommended import full_name, recommended_as, recommended_model
-from meshmoe.node.models.removal import remove_model
-from meshmoe.node.settings import NodeSettings
+from meshmoe.state.settings import NodeSettings
 
 _DOWNLOADS_MAX = 3
 """The most downloads at once. Each is a process that takes about 400 MB."""

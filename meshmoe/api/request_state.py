@@ -9,11 +9,11 @@ from typing import Any, Protocol
 
 from starlette.requests import Request
 
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.engine.generation import GenerationRequest
 from meshmoe.node.local.ranking import Attempt
 from meshmoe.node.local.registry import Selection
 from meshmoe.node.served_model import ServedModel
-from meshmoe.node.settings import RequestDefaults
 from meshmoe.transport.messages import RequestHead, ResponseOrigin
 
 STATE_KEY = "meshmoe"

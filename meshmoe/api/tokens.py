@@ -5,11 +5,12 @@ from __future__ import annotations
 import msgspec
 from starlette.requests import Request
 
-from meshmoe.api.errors import JsonResponse, wrong
+from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import use_model
-from meshmoe.api.prompt.control_tokens import encode_escaped, said
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.json_body import decode_json
+from meshmoe.chat.control_tokens import encode_escaped, said
+from meshmoe.chat.errors import wrong
 
 _CONTENT_CHARS_MAX = 2 << 20
 """Bounds the tokenizer's time and memory, during which the model's other requests wait. WikiText-2's test set fits."""

@@ -17,9 +17,9 @@ from functools import reduce
 from itertools import takewhile
 from typing import Any
 
-from meshmoe.api.prompt.chat_body import FunctionTool
-from meshmoe.api.prompt.lark import ANY_TEXT, LarkWriter, literal, one_of, without
-from meshmoe.api.tools.alternatives import (
+from meshmoe.chat.chat_body import FunctionTool
+from meshmoe.chat.lark import ANY_TEXT, LarkWriter, literal, one_of, without
+from meshmoe.chat.tools.alternatives import (
     COMBINING,
     KEYWORDS,
     OF_SCALARS,
@@ -28,8 +28,8 @@ from meshmoe.api.tools.alternatives import (
     is_well_formed,
     unlisted_schema,
 )
-from meshmoe.api.tools.call_syntax import GEMMA_QUOTE, ToolCallFormat
-from meshmoe.api.tools.schemas import (
+from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, ToolCallFormat
+from meshmoe.chat.tools.schemas import (
     closed,
     item_schemas,
     pattern_schemas,

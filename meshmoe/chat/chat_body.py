@@ -10,11 +10,11 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
-from meshmoe.api.errors import unsupported, wrong
-from meshmoe.api.prompt.content import Content, attachments_of, with_attached, with_audio
-from meshmoe.api.prompt.reasoning import ON, effort_of, sets_reasoning, switches_in
-from meshmoe.api.prompt.request_body import TOP_LOGPROBS_MAX, GenerationFields
-from meshmoe.node.settings import RequestDefaults
+from meshmoe.chat.content import Content, attachments_of, with_attached, with_audio
+from meshmoe.chat.defaults import RequestDefaults
+from meshmoe.chat.errors import unsupported, wrong
+from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields
+from meshmoe.chat.reasoning import ON, effort_of, sets_reasoning, switches_in
 
 ToolName = Annotated[str, Meta(pattern=r"^[\w.-]{1,128}$")]
 

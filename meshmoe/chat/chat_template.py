@@ -22,10 +22,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from meshmoe.api.errors import unsupported, wrong
-from meshmoe.api.prompt.chat_body import CalledTool, ChatBody, ChatMessage, listed
-from meshmoe.api.prompt.chat_variants import Demands, Messages, arranged, one_call_each, paired, spellings, versions
-from meshmoe.api.prompt.content import (
+from meshmoe.chat.chat_body import CalledTool, ChatBody, ChatMessage, listed
+from meshmoe.chat.chat_variants import Demands, Messages, arranged, one_call_each, paired, spellings, versions
+from meshmoe.chat.content import (
     IMAGE,
     TRACES,
     ContentPart,
@@ -35,15 +34,16 @@ from meshmoe.api.prompt.content import (
     unknown_type,
     without_billing_line,
 )
-from meshmoe.api.prompt.control_tokens import said, with_images, without_escapes
-from meshmoe.api.prompt.reasoning import ON, effort_of, reasoning_variables, switches_in
-from meshmoe.api.prompt.template_clock import clock_options
-from meshmoe.api.tools.model_formats import ToolCallFormat, template_of, tool_format_of
-from meshmoe.api.tools.partial_calls import json_text
+from meshmoe.chat.control_tokens import said, with_images, without_escapes
+from meshmoe.chat.errors import unsupported, wrong
+from meshmoe.chat.formats import chat_token, is_own_template
+from meshmoe.chat.images import BLIND, PreparedImage
+from meshmoe.chat.reasoning import ON, effort_of, reasoning_variables, switches_in
+from meshmoe.chat.template_clock import clock_options
+from meshmoe.chat.tokenizers import per_tokenizer, template_problem
+from meshmoe.chat.tools.model_formats import ToolCallFormat, template_of, tool_format_of
+from meshmoe.chat.tools.partial_calls import json_text
 from meshmoe.core.errors import CheckpointError, RequestError
-from meshmoe.model.chat_formats import chat_token, is_own_template
-from meshmoe.model.tokenizer import per_tokenizer, template_problem
-from meshmoe.model.vision.encoder import BLIND, PreparedImage
 
 _LABELS = {"user": "User", "assistant": "Assistant"}
 _ROLES = {
@@ -436,7 +436,7 @@ def _variables(tokenizer: Any, template: str, body: ChatBody) -> dict[str, Any]:
 def _warn_of_transcript(tokenizer: Any) -> None:
     """Warn, once for each model, if it may have been trained on a chat format that its files do not describe."""
     if (token := chat_token(tokenizer)) is not None:
-        logging.getLogger("meshmoe.api").warning(
+        logging.getLogger(__name__).warning(
             "a model has the chat token %s but no chat template, so its chats are sent as a plain transcript: unless "
             "it is a base model, use a download that has the template",
             token,

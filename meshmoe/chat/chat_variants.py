@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from meshmoe.api.prompt.content import IMAGE
+from meshmoe.chat.content import IMAGE
 
 Messages = list[dict[str, Any]]
 """A chat in the form that templates take."""

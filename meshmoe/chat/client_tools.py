@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshmoe.api.errors import unsupported
-from meshmoe.api.prompt.chat_body import FunctionTool
+from meshmoe.chat.chat_body import FunctionTool
+from meshmoe.chat.errors import unsupported
 
 _TEXT = {"type": "string"}
 _NUMBER = {"type": "integer"}

@@ -14,9 +14,9 @@ from typing import Any
 
 from transformers.utils.chat_template_utils import encode_marked_chat, mark_control_tokens
 
-from meshmoe.api.tools.model_formats import template_of, tool_format_of
+from meshmoe.chat.tokenizers import per_tokenizer
+from meshmoe.chat.tools.model_formats import template_of, tool_format_of
 from meshmoe.core.errors import RequestError
-from meshmoe.model.tokenizer import per_tokenizer
 
 _BEGIN, _END = mark_control_tokens("-", re.compile("-")).split("-")
 _MARKED = re.compile(f"{_BEGIN}[^{_BEGIN}{_END}]+{_END}")

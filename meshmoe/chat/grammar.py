@@ -24,11 +24,11 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from meshmoe.api.prompt.argument_grammar import arguments_grammar
-from meshmoe.api.prompt.chat_body import FunctionTool
-from meshmoe.api.prompt.lark import ANY_TEXT, LarkWriter, literal, one_of
-from meshmoe.api.tools.model_formats import ToolCallFormat
-from meshmoe.api.tools.schemas import closed, without_annotations
+from meshmoe.chat.argument_grammar import arguments_grammar
+from meshmoe.chat.chat_body import FunctionTool
+from meshmoe.chat.lark import ANY_TEXT, LarkWriter, literal, one_of
+from meshmoe.chat.tools.model_formats import ToolCallFormat
+from meshmoe.chat.tools.schemas import closed, without_annotations
 
 _SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 _SPACES = r"/\s{1,16}/?"

@@ -12,8 +12,8 @@ from typing import Any
 
 from transformers.utils.chat_template_utils import _get_template_variables
 
-from meshmoe.api.errors import wrong
-from meshmoe.api.tools.probing import render_probe
+from meshmoe.chat.errors import wrong
+from meshmoe.chat.tools.probing import render_probe
 
 ON = "on"
 """The effort for a request that turns reasoning on without choosing a level."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from datetime import UTC, date, datetime, timedelta
 from typing import Any
 
-from meshmoe.api.prompt.origin import response_origin
-from meshmoe.model.chat_formats.go_expressions import YESTERDAY
+from meshmoe.chat.formats.go_expressions import YESTERDAY
+from meshmoe.chat.origin import response_origin
 
 _CLOCK = (
     "{% macro strftime_now(format) %}{% for part in format.split('%%') %}"

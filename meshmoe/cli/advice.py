@@ -98,7 +98,7 @@ def _steps(wanted: str, socket_path: Path) -> list[str]:
 def is_in_mesh() -> bool:
     """Return whether a node of this user remembers other members of its mesh."""
     from meshmoe.cli.starting.own_mesh import other_members  # too slow to import for every command
-    from meshmoe.node.paths import state_dirs
+    from meshmoe.state.paths import state_dirs
 
     return any(map(other_members, state_dirs()))
 

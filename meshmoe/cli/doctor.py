@@ -41,10 +41,10 @@ from meshmoe.native.cuda import CudaGpu, gpu_count
 from meshmoe.native.gpu import RESERVE_BYTES_MIN, GpuError
 from meshmoe.native.vulkan import api as vulkan_api
 from meshmoe.native.vulkan.device import VulkanGpu
-from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
-from meshmoe.node.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads_max
-from meshmoe.node.status.schema import DIRECT, NodeStatus, PeerStatus
-from meshmoe.node.status.slowdowns import paging_note
+from meshmoe.network.addresses import InterfaceKind, everywhere, local_addresses
+from meshmoe.state.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads_max
+from meshmoe.status.schema import DIRECT, NodeStatus, PeerStatus
+from meshmoe.status.slowdowns import paging_note
 
 _MARKS = {"ok": ("ok  ", "green"), "note": ("note", "yellow"), "fail": ("FAIL", "bold red")}
 
@@ -440,7 +440,7 @@ def _coverage(status: NodeStatus) -> Iterator[Finding]:
 
 
 def _peer(peer: PeerStatus, status: NodeStatus, *, ports: bool) -> Finding:
-    from meshmoe.node.models.dependents import Member, what_depends_on
+    from meshmoe.library.dependents import Member, what_depends_on
 
     rtt = "" if peer.rtt_ms is None else f", {peer.rtt_ms:.1f} ms"
     words = f"{peer.state} at {peer.address}{rtt}, meshmoe {peer.software or '?'}"

@@ -26,6 +26,7 @@ from meshmoe.api.http.listeners import (
     parse_origin,
     read_api_key,
 )
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.cli.starting.crashes import recording_crashes
@@ -49,12 +50,12 @@ from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
 from meshmoe.core.units import parse_keep_alive_s, parse_memory_size, parse_size, parse_tokens
 from meshmoe.engine.speculative import parse_draft_mode
-from meshmoe.model.hub.lm_studio import lm_studio_dirs
-from meshmoe.model.hub.ollama import ollama_dirs
-from meshmoe.node.cluster.addresses import everywhere, is_here_only
-from meshmoe.node.models.finding import Flags, Start, choose_model
-from meshmoe.node.models.history import absolute_path, log_following, log_using_peers, read_history
-from meshmoe.node.paths import (
+from meshmoe.library.finding import Flags, Start, choose_model
+from meshmoe.library.history import absolute_path, log_following, log_using_peers, read_history
+from meshmoe.library.lm_studio import lm_studio_dirs
+from meshmoe.model.files.ollama import ollama_dirs
+from meshmoe.network.addresses import everywhere, is_here_only
+from meshmoe.state.paths import (
     cache_dir,
     data_dir,
     is_absent,
@@ -65,14 +66,7 @@ from meshmoe.node.paths import (
     state_dir,
     was_member,
 )
-from meshmoe.node.settings import (
-    NodeSettings,
-    RequestDefaults,
-    auto_threads,
-    auto_threads_max,
-    capacity_of,
-    default_node_name,
-)
+from meshmoe.state.settings import NodeSettings, auto_threads, auto_threads_max, capacity_of, default_node_name
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -232,8 +226,8 @@ def join(  # noqa: D103 - the help text stands above
     from meshmoe.cli.model_fetch import fetched
     from meshmoe.cli.serve import live
     from meshmoe.cli.starting.last_start import dropped_flags
-    from meshmoe.node.cluster.security import own_key_pair
     from meshmoe.node.new_mesh import set_mesh_aside
+    from meshmoe.state.security import own_key_pair
 
     log = Log(log_format, verbose=verbose, node=node)
     invocation = click.get_current_context(silent=True)
@@ -286,9 +280,9 @@ def _start(model: str, settings: NodeSettings, *, new_mesh: bool) -> Start:
     history = read_history(settings.state_dir)
     if not history.models:
         return Start(model)
-    from meshmoe.node.cluster.returning import is_returning, knows_members
-    from meshmoe.node.cluster.security import member_keys
-    from meshmoe.node.models.places import list_copies
+    from meshmoe.library.places import list_copies
+    from meshmoe.network.returning import is_returning, knows_members
+    from meshmoe.state.security import member_keys
 
     if not settings.peers and len(member_keys(settings.state_dir)) <= 1:  # it returns to the model that the user chose
         history = history.with_choice_restored()
@@ -348,7 +342,7 @@ def _kept_name(state: Path | None) -> NodeId | None:
     """Return the name that the node already has in its mesh, even if the host name has changed since."""
     if state is None or not was_member(state):
         return None
-    from meshmoe.node.cluster.security import name_in_mesh
+    from meshmoe.state.security import name_in_mesh
 
     return name_in_mesh(state)
 
@@ -403,10 +397,10 @@ def check_ports(http: tuple[str, int] | None, listen: tuple[str, int | None]) ->
 
 
 def _on_emulated_links(settings: NodeSettings, topology: str) -> NodeSettings:
-    from meshmoe.lab.topology import emulated_links
+    from meshmoe.planning.topology import emulated_links
 
     links = emulated_links(topology, settings.node)
-    from meshmoe.lab.emulation.links import open_impaired_transport  # slow, so validate the topology first
+    from meshmoe.transport.emulation.links import open_impaired_transport  # slow, so validate the topology first
 
     return dataclasses.replace(settings, links=links, emulate=open_impaired_transport, links_file=topology)
 

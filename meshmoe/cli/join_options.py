@@ -13,7 +13,7 @@ from meshmoe.cli.options import PATH, REASONING, SAMPLING_OPTIONS, Command, opti
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import NO_SETTINGS_VARIABLE, settings_path
-from meshmoe.node.settings import DEFAULT_PORT
+from meshmoe.state.settings import DEFAULT_PORT
 
 _Decorator = Callable[[Any], Any]
 _DRY_RUN = object()

@@ -55,7 +55,7 @@ _SECTIONS = {
         ),
         "ps": _Lazy("meshmoe.cli.manage.models", "ps", "List the models that are loaded."),
         "show": _Lazy("meshmoe.cli.manage.models", "show", "Describe a model, and say whether it fits."),
-        "check": _Lazy("meshmoe.lab.check.command", "check", "Test whether a model answers rightly on your machines."),
+        "check": _Lazy("meshmoe.cli.check.command", "check", "Test whether a model answers rightly on your machines."),
         "stop": _Lazy("meshmoe.cli.manage.models", "stop", "Unload a model."),
         "rm": _Lazy("meshmoe.cli.manage.models", "rm", "Delete a downloaded model."),
         "model": _Lazy("meshmoe.cli.model", "model", "Switch the mesh's model, and more ways to manage models."),
@@ -67,14 +67,20 @@ _SECTIONS = {
         "doctor": _Lazy("meshmoe.cli.doctor", "doctor", "Diagnose problems with this machine or its mesh."),
         "disk": _Lazy("meshmoe.cli.manage.disk", "disk", "List or delete everything that meshmoe keeps on disk."),
         "setup": _Lazy("meshmoe.cli.setup", "setup", "Install the systemd unit, shell completions and man page."),
-        "plan": _Lazy("meshmoe.lab.commands", "plan", "Predict whether a model fits your machines, and its speed."),
+        "plan": _Lazy(
+            "meshmoe.cli.plan.commands", "plan", "Predict whether a model fits your machines, and its speed."
+        ),
     },
     "For developers": {
-        "demo": _Lazy("meshmoe.lab.commands", "demo", "Run a whole mesh on this machine and verify its output."),
-        "bench": _Lazy("meshmoe.lab.bench.command", "bench", "Benchmark kernels, decoding, placement or a whole mesh."),
-        "sim": _Lazy("meshmoe.lab.commands", "sim", "Simulate meshes with faults and check their invariants."),
-        "chaos": _Lazy("meshmoe.lab.commands", "chaos", "Inject faults into a mesh of real processes and check it."),
-        "trace": _Lazy("meshmoe.lab.commands", "trace", "Record which experts this node's requests use."),
+        "demo": _Lazy("meshmoe.cli.lab.commands", "demo", "Run a whole mesh on this machine and verify its output."),
+        "bench": _Lazy(
+            "meshmoe.cli.lab.bench.command", "bench", "Benchmark kernels, decoding, placement or a whole mesh."
+        ),
+        "sim": _Lazy("meshmoe.cli.lab.commands", "sim", "Simulate meshes with faults and check their invariants."),
+        "chaos": _Lazy(
+            "meshmoe.cli.lab.commands", "chaos", "Inject faults into a mesh of real processes and check it."
+        ),
+        "trace": _Lazy("meshmoe.cli.plan.commands", "trace", "Record which experts this node's requests use."),
     },
 }
 

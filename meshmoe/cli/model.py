@@ -25,18 +25,18 @@ from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError, WireError
 from meshmoe.core.files import PACKED, cache_dir, write_whole
 from meshmoe.core.units import format_size
-from meshmoe.memory.needs import ModelNeeds
+from meshmoe.library.matching import is_among
+from meshmoe.library.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
+from meshmoe.library.places import is_short_name, needs_download
+from meshmoe.library.recommended import name_to_pull
+from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.unit_names import TRUNK_NAME
-from meshmoe.node.models.matching import is_among
-from meshmoe.node.models.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
-from meshmoe.node.models.places import is_short_name, needs_download
-from meshmoe.node.models.recommended import name_to_pull
-from meshmoe.node.paths import model_name, name_of_store, read_data_file, shipped_names
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.state.paths import model_name, name_of_store, read_data_file, shipped_names
+from meshmoe.status.schema import NodeStatus
 
 if TYPE_CHECKING:
-    from meshmoe.model.embedding.files import EncoderSummary
+    from meshmoe.encoders.embedding_files.files import EncoderSummary
     from meshmoe.model.store.source import WeightSource
 
 
@@ -156,7 +156,7 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
 
 def _describe_files(path: Path, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds] | EncoderSummary:
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-    from meshmoe.model.embedding.files import summarize_encoder
+    from meshmoe.encoders.embedding_files.files import summarize_encoder
     from meshmoe.model.store.partial import PartialStore, open_model
     from meshmoe.model.tokenizer import load_tokenizer
 
@@ -170,7 +170,7 @@ def _describe_files(path: Path, status: NodeStatus | None) -> tuple[ModelInfo, M
 
 def _describe_on_hub(name: str, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds] | EncoderSummary:
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-    from meshmoe.model.hub.parts import fetch_encoder_summary, fetch_headers
+    from meshmoe.library.hub.parts import fetch_encoder_summary, fetch_headers
 
     with looked_up(name) as (listed, work):
         if encoder := fetch_encoder_summary(listed, work):
@@ -181,7 +181,7 @@ def _describe_on_hub(name: str, status: NodeStatus | None) -> tuple[ModelInfo, M
 
 def _describe_for(source: WeightSource, status: NodeStatus | None) -> tuple[ModelInfo, ModelNeeds]:
     """Describe a model with the options of the running mesh, if there is one."""
-    from meshmoe.node.models.needs import needs_of
+    from meshmoe.library.needs import needs_of
 
     needs = needs_of(source, *shared_options(status))
     return _describe(source, needs), needs
@@ -208,7 +208,7 @@ def _named_or_served(text: str | None, socket_path: Path | None) -> Path:
 
 
 def _show_encoder(name: str, found: EncoderSummary, *, as_json: bool) -> None:
-    from meshmoe.model.embedding.description import KIND_NAMES, ROUTES
+    from meshmoe.model.kinds import KIND_NAMES, ROUTES
 
     if as_json:
         click.echo(msgspec.json.encode(found).decode())
@@ -266,8 +266,8 @@ model.add_command(remove)
 
 def _describe(checkpoint: WeightSource, needs: ModelNeeds | None = None) -> ModelInfo:
     """Collect the output of ``info``, without reading any weights. ``needs`` defaults to that with default options."""
+    from meshmoe.library.needs import needs_of
     from meshmoe.model.store.unit_names import UnitName
-    from meshmoe.node.models.needs import needs_of
 
     here = [expert for expert in checkpoint.experts() if checkpoint.has_expert(expert)]
     layers = checkpoint.layout.layers

@@ -20,12 +20,12 @@ from meshmoe.core.errors import CheckpointError, MeshmoeError, NoNodeError, Requ
 from meshmoe.core.files import PACKED
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
+from meshmoe.library.finding import DIGEST_CHARS, revision_note
+from meshmoe.library.places import downloads, find_in_ollama, find_named, is_short_name
+from meshmoe.mesh.switching.machine import FILES_MISSING
 from meshmoe.native.packed_cache import PackedModel
-from meshmoe.node.models.finding import DIGEST_CHARS, revision_note
-from meshmoe.node.models.places import downloads, find_in_ollama, find_named, is_short_name
-from meshmoe.node.paths import MODELS, cache_dirs, data_dir, name_of_store, state_dirs, stores_of
-from meshmoe.node.status.schema import SwitchStatus
-from meshmoe.switching.machine import FILES_MISSING
+from meshmoe.state.paths import MODELS, cache_dirs, data_dir, name_of_store, state_dirs, stores_of
+from meshmoe.status.schema import SwitchStatus
 
 
 @click.command()
@@ -125,7 +125,7 @@ def remove(name: str, state: Path | None, force: bool = False) -> None:
       meshmoe model rm HuggingFaceTB/SmolLM2-135M-Instruct
       meshmoe model rm Qwen3-30B-A3B-GGUF:Q4_K_M
     """
-    from meshmoe.node.models.removal import remove_model
+    from meshmoe.library.removal import remove_model
 
     try:
         deleted = remove_model(name, state, force=force)
@@ -219,7 +219,7 @@ def show_list(as_json: bool) -> None:
 
 def folders() -> Iterator[Folder]:
     """Yield the folders in which meshmoe keeps weights."""
-    from meshmoe.node.models.removal import is_locked
+    from meshmoe.library.removal import is_locked
 
     copies = downloads(data_dir() / MODELS)
     for path in dict.fromkeys(copy.directory for copy in copies):
@@ -242,7 +242,7 @@ def folders() -> Iterator[Folder]:
 
 def _removable(folder: Folder, word: str = "") -> Folder:
     """Add whether `meshmoe model rm` would delete a folder. ``word`` is its name there, if not its ``model``."""
-    from meshmoe.node.models.removal import removal_obstacle
+    from meshmoe.library.removal import removal_obstacle
 
     obstacle = removal_obstacle(folder.directory)
     folder.can_be_freed = not obstacle

@@ -38,12 +38,8 @@ from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.model.hub.local import is_unfinished, origin_of
-from meshmoe.model.hub.names import AmbiguousModelError, HubName, parse_hub_name
-from meshmoe.model.hub.ownership import adopt, require_ours
-from meshmoe.model.store.unit_names import ORIGIN_FILE, STORE_FILES
-from meshmoe.node.models.matching import best_match
-from meshmoe.node.models.places import (
+from meshmoe.library.matching import best_match
+from meshmoe.library.places import (
     fetched_into,
     find_named,
     is_short_name,
@@ -61,12 +57,16 @@ from meshmoe.node.models.places import (
     unknown_name,
     warn_unsure,
 )
-from meshmoe.node.models.recommended import name_to_pull, recommended_model
-from meshmoe.node.paths import read_data_file
-from meshmoe.node.settings import capacity_of, default_node_name
+from meshmoe.library.recommended import name_to_pull, recommended_model
+from meshmoe.model.files.local import is_unfinished, origin_of
+from meshmoe.model.files.names import AmbiguousModelError, HubName, parse_hub_name
+from meshmoe.model.files.ownership import adopt, require_ours
+from meshmoe.model.store.unit_names import ORIGIN_FILE, STORE_FILES
+from meshmoe.state.paths import read_data_file
+from meshmoe.state.settings import capacity_of, default_node_name
 
 if TYPE_CHECKING:
-    from meshmoe.model.hub.remote import HubModel
+    from meshmoe.library.hub.remote import HubModel
     from meshmoe.model.layout import Layout
     from meshmoe.model.store.manifest import Manifest
 
@@ -150,9 +150,9 @@ def fetch(
                     directory.rmdir()
             raise
         note_pulled(asked, path if path.is_dir() else path.parent)
+        from meshmoe.encoders.embedding_files.files import kind_of
         from meshmoe.model.checkpoint import is_assistant
-        from meshmoe.model.embedding.description import ROUTES
-        from meshmoe.model.embedding.files import kind_of
+        from meshmoe.model.kinds import ROUTES
 
         kind = kind_of(path)
         if as_json:
@@ -191,7 +191,7 @@ def _on_hub(short_name: str) -> str:
         return found.name
     if (name := name_to_pull(short_name)) is not None:
         return str(name)
-    from meshmoe.node.models.choosing import what_fits  # too slow to import for a name that is known
+    from meshmoe.library.choosing import what_fits  # too slow to import for a name that is known
 
     raise CheckpointError(
         f"{short_name!r} is not the name of a model: write OWNER/NAME on Hugging Face, such as {ANSWERS[0]}, a name "
@@ -218,7 +218,7 @@ def _choice(
     if part is capacity is profile is None and not trunk_only:
         return None
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-    from meshmoe.model.hub.parts import experts_of_part, experts_that_fit, parse_part
+    from meshmoe.library.hub.parts import experts_of_part, experts_that_fit, parse_part
 
     if trunk_only:
         return lambda _: ()
@@ -288,7 +288,7 @@ def _fetch_or_update(
 
 
 def _require_unneeded(directory: Path) -> None:
-    from meshmoe.node.models.dependents import what_depends_on
+    from meshmoe.library.dependents import what_depends_on
 
     if loss := what_depends_on(directory):
         raise _NeededError(
@@ -302,9 +302,10 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
     with progress.console.status(f"looking up {name} on the hub"):  # also covers the slow imports
         import_torch()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-        from meshmoe.model.embedding.description import KIND_NAMES, EmbeddingModel
-        from meshmoe.model.hub.digests import fetch_with_digests
-        from meshmoe.model.hub.download import look_up
+        from meshmoe.encoders.embedding_files.description import EmbeddingModel
+        from meshmoe.library.hub.digests import fetch_with_digests
+        from meshmoe.library.hub.download import look_up
+        from meshmoe.model.kinds import KIND_NAMES
 
         adopt(directory, parse_hub_name(name) or HubName(name), own_pointer(name, directory))
         wanted = look_up(name, revision, directory, stock_for(directory))
@@ -383,10 +384,10 @@ def _fetch_parts(
     name: str, revision: str | None, directory: Path, choose: _Choose, manifest_file: Path | None, console: Console
 ) -> None:
     from meshmoe.core.files import lock_directory
+    from meshmoe.library.hub.download import look_up
+    from meshmoe.library.hub.parts import fetch_headers, fetch_parts, work_dir
     from meshmoe.model.checkpoint import Checkpoint
-    from meshmoe.model.hub.download import look_up
-    from meshmoe.model.hub.local import has_safetensors
-    from meshmoe.model.hub.parts import fetch_headers, fetch_parts, work_dir
+    from meshmoe.model.files.local import has_safetensors
     from meshmoe.model.store.partial import PartialStore, is_store
 
     if has_safetensors(directory) or not (is_store(directory) or is_unfinished(directory)):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from meshmoe.core.files import cache_dir
 
 if TYPE_CHECKING:
-    from meshmoe.model.hub.remote import HubModel
+    from meshmoe.library.hub.remote import HubModel
     from meshmoe.model.store.source import WeightSource
 
 
@@ -22,7 +22,7 @@ def on_hub(name: str) -> Iterator[WeightSource]:
     Raises:
         CheckpointError: The model does not exist or is not supported, or the hub cannot be reached.
     """
-    from meshmoe.model.hub.parts import fetch_headers
+    from meshmoe.library.hub.parts import fetch_headers
 
     with looked_up(name) as (model, work):
         yield fetch_headers(model, work, lambda _: ()).remote
@@ -31,8 +31,8 @@ def on_hub(name: str) -> Iterator[WeightSource]:
 @contextmanager
 def looked_up(name: str) -> Iterator[tuple[HubModel, Path]]:
     """Yield the files of a model on the hub, and a temporary directory for its headers. Raises as `on_hub`."""
-    from meshmoe.model.hub.download import look_up
-    from meshmoe.model.hub.local import download_dir
+    from meshmoe.library.hub.download import look_up
+    from meshmoe.model.files.local import download_dir
 
     cache_dir().mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".info-", dir=cache_dir(), ignore_cleanup_errors=True) as directory:

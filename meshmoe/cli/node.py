@@ -12,12 +12,12 @@ from urllib.parse import quote
 import click
 import msgspec
 
-from meshmoe.admission.status import TokenStatus
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import option, socket_option
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError, raise_if_error
-from meshmoe.node.status.schema import LeaveProgress, NodeStatus
+from meshmoe.mesh.admission.status import TokenStatus
+from meshmoe.status.schema import LeaveProgress, NodeStatus
 
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
@@ -176,7 +176,7 @@ def _confirm_loss(socket_path: Path, node: str | None, question: str) -> bool:
     """
     if not _is_terminal():
         return False
-    from meshmoe.node.models.dependents import Member, what_depends_on
+    from meshmoe.library.dependents import Member, what_depends_on
 
     status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
     loss = what_depends_on(Member(status, node or status.node))

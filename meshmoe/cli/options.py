@@ -36,7 +36,7 @@ class _Model(click.ParamType[Path]):
 
 
 def _path_of(text: str) -> Path:
-    from meshmoe.node.models.places import find_model  # too slow to import for commands without a model
+    from meshmoe.library.places import find_model  # too slow to import for commands without a model
 
     if not text.strip():
         raise CheckpointError("the model's name is empty: give a path, or OWNER/NAME on Hugging Face")
@@ -70,7 +70,7 @@ class _ModelOrName(click.ParamType[Path | str]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path | str:
         """Return the model's path, or its name on the hub if it is not complete on this machine."""
-        from meshmoe.node.models.places import name_to_download
+        from meshmoe.library.places import name_to_download
 
         name = value.strip() if isinstance(value, str) else ""
         return (name and name_to_download(name)) or MODEL.convert(name or value, param, ctx)

@@ -14,14 +14,14 @@ from meshmoe.core.files import read_settings
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size, format_time_left
-from meshmoe.node.cluster.addresses import is_here_only
-from meshmoe.node.models.recommended import RECOMMENDED
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.library.recommended import RECOMMENDED
+from meshmoe.network.addresses import is_here_only
+from meshmoe.status.schema import NodeStatus
 
 if TYPE_CHECKING:
-    from meshmoe.custody.budget import LoadingProgress
+    from meshmoe.mesh.custody.budget import LoadingProgress
     from meshmoe.node.node import Node
-    from meshmoe.node.settings import NodeSettings
+    from meshmoe.state.settings import NodeSettings
 
 _PHASES = {
     "starting": "starting",
@@ -271,7 +271,7 @@ def better_model(model: str, status: NodeStatus | None = None) -> str | None:
     """Suggest a chat model to share, or without a ``status`` to run, if ``model`` is the bundled one."""
     if model != _BUNDLED:
         return None
-    from meshmoe.node.models.choosing import best_for  # too slow to import for every command
+    from meshmoe.library.choosing import best_for  # too slow to import for every command
 
     best = best_for(status) or RECOMMENDED[0]
     verb = "run" if status is None else "model use"

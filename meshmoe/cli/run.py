@@ -46,8 +46,8 @@ from meshmoe.cli.starting.upgrades import check_running_node
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import decode_text
 from meshmoe.core.system import system
-from meshmoe.node.models.matching import is_default
-from meshmoe.node.models.recommended import recommended_model
+from meshmoe.library.matching import is_default
+from meshmoe.library.recommended import recommended_model
 
 _MAX_TOKENS_DEFAULT = 256
 """The default limit for a completion, which has no natural end. Chat replies end by themselves and get no limit."""

@@ -41,17 +41,17 @@ from meshmoe.core.starting import remove_background_note, remove_note
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.core.units import format_size
-from meshmoe.node.cluster.addresses import WILDCARDS, endpoints_now, has_network, is_of_link, local_addresses
-from meshmoe.node.cluster.discovery import Beacon, open_beacon, places_now
-from meshmoe.node.cluster.reachability import check_peers, name_taken
-from meshmoe.node.cluster.returning import is_returning
-from meshmoe.node.cluster.stay_awake import stay_awake
-from meshmoe.node.models.read_ahead import reading_ahead
-from meshmoe.node.paths import was_member
-from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
-from meshmoe.node.status.context import context_note
-from meshmoe.node.status.slowdowns import paging_note
-from meshmoe.switching.records import NO_MODEL
+from meshmoe.mesh.switching.records import NO_MODEL
+from meshmoe.network.addresses import WILDCARDS, endpoints_now, has_network, is_of_link, local_addresses
+from meshmoe.network.discovery import Beacon, open_beacon, places_now
+from meshmoe.network.reachability import check_peers, name_taken
+from meshmoe.network.returning import is_returning
+from meshmoe.network.stay_awake import stay_awake
+from meshmoe.node.read_ahead import reading_ahead
+from meshmoe.state.paths import was_member
+from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
+from meshmoe.status.context import context_note
+from meshmoe.status.slowdowns import paging_note
 from meshmoe.transport.base import next_beat
 
 if TYPE_CHECKING:
@@ -318,7 +318,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
 
 async def _reload_links_on_hangup(node: Node, topology: str, hangup: signal.Signals) -> None:
     """Reload the file of ``--links`` on every SIGHUP. A link that is no longer in the file is blocked."""
-    from meshmoe.lab.topology import emulated_links
+    from meshmoe.planning.topology import emulated_links
 
     with trio.open_signal_receiver(hangup) as signals:
         async for _ in signals:

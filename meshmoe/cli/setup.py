@@ -21,7 +21,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import default_socket_path, user_dir
 from meshmoe.core.system import system
 from meshmoe.core.system.base import LoginItem
-from meshmoe.node.paths import data_dir, shipped_folder, state_dirs
+from meshmoe.state.paths import data_dir, shipped_folder, state_dirs
 
 _COMPLETIONS = {
     "bash": "bash-completion/completions/meshmoe",

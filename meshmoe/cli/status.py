@@ -12,7 +12,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import FILE, socket_option
 from meshmoe.cli.starting.upgrades import warn_about_node
 from meshmoe.core.errors import ConfigError
-from meshmoe.node.status.schema import NodeStatus, without_join_token
+from meshmoe.status.schema import NodeStatus, without_join_token
 
 _HELP = """Show the mesh's health, model, nodes and speed on one screen.
 

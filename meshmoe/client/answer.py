@@ -17,7 +17,7 @@ import msgspec
 from meshmoe.api.response_types import GenerationReport
 from meshmoe.core.errors import ConfigError, NoNodeError, raise_for, raise_if_error
 from meshmoe.core.files import check_length, default_socket_path
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 
 STATUS = msgspec.json.Decoder(NodeStatus)
 msgspec.json.Decoder(GenerationReport)

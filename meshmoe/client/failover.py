@@ -25,7 +25,7 @@ import msgspec
 from meshmoe.client.answer import CONNECT_S_MAX, Endpoint, event_of, place_of, translate_errors
 from meshmoe.client.transport import transport_to
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError, raise_for
-from meshmoe.node.status import fallbacks
+from meshmoe.status import fallbacks
 
 SILENCE_S_MAX = 25.0
 """How long a node may be silent if there are others. One that works sends something at least every 15 s."""

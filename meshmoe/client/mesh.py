@@ -35,8 +35,8 @@ from meshmoe.client.failover import (
 )
 from meshmoe.client.transport import async_transport_to
 from meshmoe.core.errors import raise_for
-from meshmoe.node.status import fallbacks
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status import fallbacks
+from meshmoe.status.schema import NodeStatus
 
 
 class Stream:

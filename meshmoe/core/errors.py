@@ -160,3 +160,13 @@ def _error_of(answer: Any, otherwise: str = "the node answers with an error") ->
     if inner.get("type") == RequestError.kind:
         return RequestError(message, param=inner.get("param"), code=inner.get("code"))
     return _BY_KIND.get(str(inner.get("type")), MeshmoeError)(message)
+
+
+_MESSAGE_CHARS = 300
+
+
+def brief(error: Exception) -> str:
+    """Shorten a library's error so that it fits into a one-line message."""
+    text = " ".join(str(error).split()) or type(error).__name__
+    text = f"unknown: {text}" if isinstance(error, KeyError) else text
+    return text if len(text) <= _MESSAGE_CHARS else text[:_MESSAGE_CHARS] + "..."

@@ -1,7 +1,7 @@
 """Join tokens: everything that a new node needs to join a mesh, encoded as one word.
 
 A token has the addresses and public key of one member, so that nobody can impersonate that member. It also has a secret
-derived from the mesh's secret (see `meshmoe.admission.member_list`). Anybody who has the token can join until it
+derived from the mesh's secret (see `meshmoe.mesh.admission.member_list`). Anybody who has the token can join until it
 expires or is revoked, so it must be treated like a password.
 """
 

@@ -14,11 +14,11 @@ import psutil
 import trio
 from trio.lowlevel import RunVar
 
-from meshmoe.api.documents import reader
-from meshmoe.api.documents.document import DAMAGED, Document
-from meshmoe.api.documents.document import UnreadableFileError as UnreadableFileError  # released under this module
 from meshmoe.core.errors import OverloadedError, cause
 from meshmoe.core.units import format_size
+from meshmoe.documents import reader
+from meshmoe.documents.document import DAMAGED, Document
+from meshmoe.documents.document import UnreadableFileError as UnreadableFileError  # released under this module
 
 FILE_BYTES_MAX = 32 << 20
 """A request may have 64 MiB, and base64 adds a third."""

@@ -16,10 +16,10 @@ import sys
 from collections.abc import Callable
 from dataclasses import asdict
 
-from meshmoe.api.documents.document import CHARS_MAX as CHARS_MAX  # released under this module
-from meshmoe.api.documents.document import DAMAGED as DAMAGED
-from meshmoe.api.documents.document import ENCRYPTED, Document, UnreadableFileError
-from meshmoe.api.documents.document import TOO_LONG as TOO_LONG
+from meshmoe.documents.document import CHARS_MAX as CHARS_MAX  # released under this module
+from meshmoe.documents.document import DAMAGED as DAMAGED
+from meshmoe.documents.document import ENCRYPTED, Document, UnreadableFileError
+from meshmoe.documents.document import TOO_LONG as TOO_LONG
 
 REFUSED = 3
 
@@ -45,10 +45,10 @@ def parse_document(data: bytes, images_max: int = 0, on_page: Callable[[], None]
         is_encrypted = "EncryptedPackage".encode("utf-16-le") in data
         raise UnreadableFileError(ENCRYPTED if is_encrypted else "has an old Office format: save it as .docx or PDF")
     if data.startswith(b"PK"):
-        from meshmoe.api.documents.word.text import read_word
+        from meshmoe.documents.word.text import read_word
 
         return read_word(data, images_max)
-    from meshmoe.api.documents.pdf.text import read_pdf  # PDFium and NumPy take long to import
+    from meshmoe.documents.pdf.text import read_pdf  # PDFium and NumPy take long to import
 
     return read_pdf(data, images_max, on_page)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from functools import cache
 
-from meshmoe.api.documents.document import TICKED, UNKNOWN, UNTICKED
+from meshmoe.documents.document import TICKED, UNKNOWN, UNTICKED
 
 _PRIVATE_START = 0xF000
 """Windows also offers these fonts' codes from here on, in Unicode's private use area."""

@@ -9,11 +9,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from meshmoe.chat.images import PreparedImage
 from meshmoe.engine.speculative import DraftMode
-from meshmoe.model.vision.encoder import PreparedImage
-
-STOP_STRINGS_MAX = 256
-LOGIT_BIAS_MAX = 1024
 
 TEMPERATURE_MIN = 1e-5
 """Sampling is greedy below this temperature: only one token would remain, and the division would overflow float32."""

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from meshmoe import __version__
-from meshmoe.core.errors import CheckpointError
+from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.system import system
@@ -30,7 +30,7 @@ from meshmoe.engine.backends.native.weights import UnsupportedModelError, requir
 from meshmoe.engine.backends.transformers.experts import bind_experts
 from meshmoe.engine.backends.transformers.model import CacheTraits, TransformersModel
 from meshmoe.model.architecture import ExpertsModule
-from meshmoe.model.config_file import brief, load_config
+from meshmoe.model.config_file import load_config
 from meshmoe.model.experts import expert_shapes, load_expert_matrices
 from meshmoe.model.formats.tensors import scratch_buffer
 from meshmoe.model.layout import MoeLayer

@@ -1,4 +1,4 @@
-"""The interface through which the engine has other nodes compute. `meshmoe.remote` implements it.
+"""The interface through which the engine has other nodes compute. `meshmoe.sharing.remote` implements it.
 
 There are two kinds of remote work:
 

@@ -1,1 +1,1 @@
-"""Benchmarks, simulators, fault injection and test models. Only CLI commands import this package, and only lazily."""
+"""Benchmarks, simulators, fault injection and test models. Only the commands import this package."""

@@ -23,10 +23,10 @@ from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_duration, format_rate
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, Use, adapt, open_local_mesh
-from meshmoe.lab.topology import Topology, parse_topology
 from meshmoe.model.store.partial import open_model
 from meshmoe.model.tokenizer import load_tokenizer
-from meshmoe.node.paths import cache_dir, read_data_file
+from meshmoe.planning.topology import Topology, parse_topology
+from meshmoe.state.paths import cache_dir, read_data_file
 
 _ADAPT_S_MAX = 90.0
 """The longest that the demo waits for placement to settle and for the nodes to collect their data for drafting."""

@@ -35,8 +35,8 @@ from meshmoe.core.token import parse_peer
 from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.node.node import Node
-from meshmoe.node.settings import NodeSettings
 from meshmoe.node.worker import Worker
+from meshmoe.state.settings import NodeSettings
 
 _SHAPE = BenchShape(hidden=128, layers=4, experts=16, top_k=4, expert_width=128)
 SHARE = 0.6
@@ -68,33 +68,33 @@ class Journey(NamedTuple):
 COMPLETION = Journey(
     name="a completion whose last layers a peer computes",
     files_max=30,
-    not_begun_in=("lab/", "node/", "admission/", "custody/", "gossip/", "membership/", "placement/"),
+    not_begun_in=("lab/", "node/", "network/", "sharing/drivers/", "sharing/weights/", "mesh/"),
     left_out=(),
 )
 DECISION = Journey(
     name="a placement decision that is carried out",
     files_max=35,
     not_begun_in=(
-        *("lab/", "api/", "remote/", "engine/", "admission/", "membership/"),
+        *("lab/", "api/", "sharing/remote/", "engine/", "mesh/admission/", "mesh/membership/"),
         *(
             "node/node.py",
             "node/handshake.py",
-            "node/cluster/network.py",
+            "network/network.py",
             "node/worker.py",
             "node/rates.py",
-            "node/drivers/context.py",
+            "sharing/drivers/context.py",
             "node/serving/requests.py",
-            "node/drivers/routes.py",
+            "sharing/drivers/routes.py",
         ),
-        *("node/cluster/admission_driver.py", "node/cluster/membership_driver.py"),
+        *("network/admission_driver.py", "network/membership_driver.py"),
     ),
     left_out=(
-        "membership/",
-        "node/cluster/membership_driver.py",
+        "mesh/membership/",
+        "network/membership_driver.py",
         "transport/",
         "core/messages.py",
-        "gossip/messages.py",
-        "custody/messages.py",
+        "mesh/gossip/messages.py",
+        "mesh/custody/messages.py",
     ),
 )
 

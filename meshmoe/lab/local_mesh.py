@@ -27,7 +27,7 @@ from meshmoe.core.files import NO_SETTINGS_VARIABLE
 from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
 from meshmoe.lab.emulation.wires.wires import Wires
-from meshmoe.lab.topology import Topology
+from meshmoe.planning.topology import Topology
 
 START_TIMEOUT_S = 300.0
 """How long a node may take to serve its socket. On a slow machine, importing torch takes most of this."""

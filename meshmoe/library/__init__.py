@@ -1,4 +1,4 @@
-"""The models on a node's disk: where their weights come from, the memory they need, their history and removal.
+"""Finds, downloads and removes models, and says how much memory they need.
 
 A draft model serves the requests that its node receives, and runs on the CPU in 8 bits. If it cannot be used, the node
 serves without it, and the status gives the reason.

@@ -19,12 +19,12 @@ import numpy as np
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.ids import NodeId
-from meshmoe.memory.division import holdable_bytes, usable_offer
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
-from meshmoe.node.models.mesh_fit import MeshFit, machine_fit, offers_of, running_fit
-from meshmoe.node.models.recommended import RECOMMENDED, RecommendedModel
-from meshmoe.node.status.schema import NodeStatus, PeerStatus
-from meshmoe.placement.cost.inputs import MACHINE_KEY, READ_BYTES_PER_S, UNKNOWN, Machine, ModelBytes
+from meshmoe.library.mesh_fit import MeshFit, machine_fit, offers_of, running_fit
+from meshmoe.library.recommended import RECOMMENDED, RecommendedModel
+from meshmoe.mesh.memory.division import holdable_bytes, usable_offer
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, READ_BYTES_PER_S, UNKNOWN, Machine, ModelBytes
+from meshmoe.status.schema import NodeStatus, PeerStatus
 
 if TYPE_CHECKING:
     from meshmoe.model.store.source import WeightSource
@@ -45,7 +45,7 @@ class ModelOutline(msgspec.Struct, frozen=True):
 
 def read_outline(source: WeightSource, weights: str = "published", dtype: str = "auto") -> ModelOutline:
     """Describe a model from its headers, for nodes with these options. Raises `CheckpointError`."""
-    from meshmoe.node.models.needs import needs_of, placement_sizes  # it imports torch
+    from meshmoe.library.needs import needs_of, placement_sizes  # it imports torch
 
     needs = needs_of(source, weights, dtype)
     sizes = placement_sizes(source)
@@ -148,9 +148,9 @@ def predicted_tokens_per_s(status: NodeStatus, outline: ModelOutline) -> float |
     """
     import networkx as nx  # these take long to import, and the commands that list names do not need them
 
-    from meshmoe.placement.cost.from_graph import mesh_of
-    from meshmoe.placement.cost.request_time import request_times
-    from meshmoe.placement.search.plan import best_plan, own_choice
+    from meshmoe.mesh.placement.cost.from_graph import mesh_of
+    from meshmoe.mesh.placement.cost.request_time import request_times
+    from meshmoe.mesh.placement.search.plan import best_plan, own_choice
 
     offers = offers_of(status)
     if not offers or not offers[0][0].is_self or not offers[0][0].read_bytes_per_s:

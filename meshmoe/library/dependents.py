@@ -20,13 +20,13 @@ from typing import NamedTuple
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import in_words
 from meshmoe.core.units import format_size
-from meshmoe.custody.records import decode_state
-from meshmoe.node.cluster.security import member_keys
-from meshmoe.node.models.finding import Copy
-from meshmoe.node.models.history import read_history
-from meshmoe.node.models.places import Note, notes_in
-from meshmoe.node.paths import CUSTODY_FILE, is_running
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.library.finding import Copy
+from meshmoe.library.history import read_history
+from meshmoe.library.places import Note, notes_in
+from meshmoe.mesh.custody.records import decode_state
+from meshmoe.state.paths import CUSTODY_FILE, is_running
+from meshmoe.state.security import member_keys
+from meshmoe.status.schema import NodeStatus
 
 
 class Member(NamedTuple):

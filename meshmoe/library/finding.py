@@ -1,6 +1,6 @@
 """Decides which files a model's name stands for, and which model a node starts with. Nothing here does I/O.
 
-Every command looks at the same listing of all models on this machine (`meshmoe.node.models.places`):
+Every command looks at the same listing of all models on this machine (`meshmoe.library.places`):
 
     find            a name -> the copy to use                   join, pull, use, run, show
     choose_model    flags and history -> what to start with     join
@@ -20,7 +20,11 @@ from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
 from meshmoe.core.errors import CheckpointError, RequestError
-from meshmoe.model.hub.names import (
+from meshmoe.library.history import KnownModel, ModelHistory
+from meshmoe.library.matching import best_match
+from meshmoe.library.recommended import full_name, recommended_as, recommended_model
+from meshmoe.mesh.switching.records import ModelRef
+from meshmoe.model.files.names import (
     COMMIT_CHARS_MIN,
     USUAL,
     AmbiguousModelError,
@@ -31,10 +35,6 @@ from meshmoe.model.hub.names import (
     quantization_of,
     stem_of,
 )
-from meshmoe.node.models.history import KnownModel, ModelHistory
-from meshmoe.node.models.matching import best_match
-from meshmoe.node.models.recommended import full_name, recommended_as, recommended_model
-from meshmoe.switching.records import ModelRef
 
 Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "lm studio", "peers"]
 """Where a copy is, in falling precedence. ``served`` are the user's own files, and ``peers`` came from a mesh."""

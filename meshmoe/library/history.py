@@ -13,10 +13,10 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.core.files import at_home, gguf_files, model_path, write_whole
-from meshmoe.node.models.recommended import name_to_pull
-from meshmoe.switching.records import Ledger, ModelRef
+from meshmoe.library.recommended import name_to_pull
+from meshmoe.mesh.switching.records import Ledger, ModelRef
 
-logger = logging.getLogger("meshmoe.node.model_history")
+logger = logging.getLogger(__name__)
 
 HISTORY_FILE = "models.msgpack"
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.model.hub import local
-from meshmoe.model.hub.names import USUAL, is_mmproj, quantization_of
+from meshmoe.model.files import local
+from meshmoe.model.files.names import USUAL, is_mmproj, quantization_of
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES
 
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model", "tiktoken.model")

@@ -14,8 +14,8 @@ import msgspec
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import at_home, decode_text
-from meshmoe.model.hub import local
-from meshmoe.model.hub.names import NO_MODEL, HubName, gguf_models, parse_hub_name, quantization_of, stem_of
+from meshmoe.model.files import local
+from meshmoe.model.files.names import NO_MODEL, HubName, gguf_models, parse_hub_name, quantization_of, stem_of
 
 _HOMES = ("~/.lmstudio", "~/.cache/lm-studio")
 """Where LM Studio keeps its data, and where it did before version 0.3."""

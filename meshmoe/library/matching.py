@@ -14,9 +14,9 @@ from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 
 from meshmoe.core.errors import RequestError
-from meshmoe.model.hub.names import LIBRARY_HOST, USUAL, library_name, listed, quantization_of
-from meshmoe.model.hub.ollama import is_registry_off
-from meshmoe.node.models.recommended import RecommendedModel, full_name, recommended_model
+from meshmoe.library.recommended import RecommendedModel, full_name, recommended_model
+from meshmoe.model.files.names import LIBRARY_HOST, USUAL, library_name, listed, quantization_of
+from meshmoe.model.files.ollama import is_registry_off
 
 DEFAULT_NAME = "default"
 """Means the shared model, or else the one that was last run. So does an empty name."""

@@ -9,7 +9,7 @@ import msgspec
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
-from meshmoe.memory.division import (
+from meshmoe.mesh.memory.division import (
     MEMORY_SHARE,
     divide_memory,
     expert_memory_bytes,
@@ -17,8 +17,8 @@ from meshmoe.memory.division import (
     missing_bytes,
     usable_offer,
 )
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
-from meshmoe.node.status.schema import NodeStatus, PeerStatus
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.status.schema import NodeStatus, PeerStatus
 
 
 class MeshFit(msgspec.Struct):

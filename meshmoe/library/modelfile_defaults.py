@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from meshmoe.model.chat_formats.modelfile import (
+from meshmoe.chat.defaults import Modelfile, RequestDefaults
+from meshmoe.chat.formats.modelfile import (
     apply_template,
     keep_modelfile,
     messages_of,
@@ -13,9 +14,8 @@ from meshmoe.model.chat_formats.modelfile import (
     sampling_of,
     stops_of,
 )
-from meshmoe.model.hub.ollama import Modelfile, ollama_models, read_modelfile
-from meshmoe.node.models.matching import best_match
-from meshmoe.node.settings import RequestDefaults
+from meshmoe.library.matching import best_match
+from meshmoe.model.files.ollama import ollama_models, read_modelfile
 
 
 def defaults_in(modelfile: Modelfile, tokenizer: Any) -> RequestDefaults:

@@ -14,7 +14,9 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.context_needs import estimated_context_needs, loaded_context_needs
 from meshmoe.engine.loaded_model import LoadedModel, packed_expert_bytes
-from meshmoe.memory.needs import ContextNeeds, ModelNeeds
+from meshmoe.mesh.memory.needs import ContextNeeds, ModelNeeds
+from meshmoe.mesh.placement.cost.inputs import ModelBytes
+from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.model.formats.quantization import WEIGHT
 from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.layout import is_table
@@ -23,8 +25,6 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.native.build import NativeError
 from meshmoe.native.library import Kind
 from meshmoe.native.matrix import FLOATS, GGUF_BLOCKS, Scheme, packed_bytes, packed_kind
-from meshmoe.placement.cost.inputs import ModelBytes
-from meshmoe.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 

@@ -1,4 +1,4 @@
-"""Lists the models on this machine for `meshmoe.node.models.finding`, and chooses the directory for a download.
+"""Lists the models on this machine for `meshmoe.library.finding`, and chooses the directory for a download.
 
 The places are meshmoe's downloads (in the data directory, in ``storage``, or wherever ``--to`` has put them), Hugging
 Face's cache, Ollama's and LM Studio's stores, and the files that nodes have served or received. A download describes
@@ -24,18 +24,19 @@ import msgspec
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, UnknownModelError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
+from meshmoe.library import hub_cache
+from meshmoe.library.finding import DIGEST_CHARS, Copy, find, of_repository
+from meshmoe.library.history import read_history
+from meshmoe.library.hub.reuse import Stock
+from meshmoe.library.lm_studio import lm_studio_dirs, lm_studio_models
+from meshmoe.library.matching import NAME_CHARS_MAX, best_match
+from meshmoe.library.recommended import name_to_pull, recommended_as, recommended_model
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.model.hub import cache, local, ownership
-from meshmoe.model.hub.lm_studio import lm_studio_dirs, lm_studio_models
-from meshmoe.model.hub.names import AmbiguousModelError, HubName, listed, parse_hub_name, short_name_of, stem_of
-from meshmoe.model.hub.ollama import ollama_dirs, ollama_models
-from meshmoe.model.hub.reuse import Stock
+from meshmoe.model.files import local, ownership
+from meshmoe.model.files.names import AmbiguousModelError, HubName, listed, parse_hub_name, short_name_of, stem_of
+from meshmoe.model.files.ollama import ollama_dirs, ollama_models
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
-from meshmoe.node.models.finding import DIGEST_CHARS, Copy, find, of_repository
-from meshmoe.node.models.history import read_history
-from meshmoe.node.models.matching import NAME_CHARS_MAX, best_match
-from meshmoe.node.models.recommended import name_to_pull, recommended_as, recommended_model
-from meshmoe.node.paths import (
+from meshmoe.state.paths import (
     MODELS,
     data_dir,
     download_dirs,
@@ -78,7 +79,7 @@ def list_copies(state: Path | None = None) -> list[Copy]:
     with suppress(ConfigError):  # a user without a home directory has no downloads
         models = data_dir() / MODELS
     states = list(dict.fromkeys(path.resolve() for path in (state, *state_dirs()) if path is not None))
-    found = copies_in(models, states, cache.folders(), ollama_dirs(), lm_studio_dirs())
+    found = copies_in(models, states, hub_cache.folders(), ollama_dirs(), lm_studio_dirs())
     return [Copy("bundled", bundled.name, bundled, bundled), *found]
 
 
@@ -229,19 +230,19 @@ def _of_node(state: Path) -> Iterator[Copy]:
 
 
 def _of_cache(folder: Path) -> Iterator[Copy]:
-    repository = cache.repository_of_folder(folder)
-    for snapshot in cache.list_snapshots(folder):
-        branches = cache.branches_of(snapshot)
+    repository = hub_cache.repository_of_folder(folder)
+    for snapshot in hub_cache.list_snapshots(folder):
+        branches = hub_cache.branches_of(snapshot)
         path = None
         with suppress(AmbiguousModelError):  # a tag may select one
-            path = cache.model_in_snapshot(snapshot, "", repository)
+            path = hub_cache.model_in_snapshot(snapshot, "", repository)
         yield Copy(
             "hub cache",
             str(HubName(repository, "", min(branches, default=snapshot.name[:12]))),
             path or snapshot,
             snapshot,
             is_complete=path is not None,
-            unsure=cache.unsure_files(snapshot),
+            unsure=hub_cache.unsure_files(snapshot),
             origin=HubName(repository, "", snapshot.name),
             branches=branches,
             is_superseded=not branches and (folder / "refs/main").is_file(),
@@ -348,19 +349,19 @@ def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
     try:
         found = find(named, copies)
     except AmbiguousModelError:
-        if name is None or name.tag or cache.is_offline():
+        if name is None or name.tag or hub_cache.is_offline():
             raise
         return str(name)  # the hub may have the default quantization, which is not among those in the cache
-    if found is None and name is None and (recommended_model(named) or not cache.is_offline()):
+    if found is None and name is None and (recommended_model(named) or not hub_cache.is_offline()):
         name = name_to_pull(named)
     if found is not None and found.unsure and not unless_unsure:
-        if not cache.is_offline():
+        if not hub_cache.is_offline():
             return str(name or found.name)
         if not found.is_superseded:  # `find_model` warns of that
             warn_unsure(found, "$HF_HUB_OFFLINE is set")
     if found is not None or name is None:
         return None
-    if cache.is_offline() and (others := _other_copies(name, copies)):
+    if hub_cache.is_offline() and (others := _other_copies(name, copies)):
         raise CheckpointError(f"{name} is not complete on this machine: unset $HF_HUB_OFFLINE to download it{others}")
     return str(name)
 
@@ -377,7 +378,7 @@ def warn_unsure(copy: Copy, why: object) -> None:
 
 def unknown_name(text: str, elsewhere: str = "") -> CheckpointError:
     """Build the error for a short name that `find` does not know. ``elsewhere`` says where else it is missing."""
-    from meshmoe.node.models.choosing import what_fits  # too slow to import for a name that is known
+    from meshmoe.library.choosing import what_fits  # too slow to import for a name that is known
 
     names = {copy.name for copy in list_copies() if copy.is_complete}
     where = f"on this machine {elsewhere}".strip()
@@ -407,9 +408,9 @@ def _split_path(named: str) -> tuple[Path, str] | None:
 def _model_at(path: Path, tag: str) -> Path:
     """Select the model at a path, which may be a folder of the hub's cache."""
     local.finish_commit(path)
-    snapshots = [] if (path / "config.json").exists() else cache.list_snapshots(path)
+    snapshots = [] if (path / "config.json").exists() else hub_cache.list_snapshots(path)
     for snapshot in snapshots:
-        if (found := cache.model_in_snapshot(snapshot, tag, str(path))) is not None:
+        if (found := hub_cache.model_in_snapshot(snapshot, tag, str(path))) is not None:
             return found
     place = snapshots[0] if snapshots else path
     return local.gguf_in(place, tag, str(path)) if tag else place

@@ -1,15 +1,15 @@
 """The recommended models and their short names, which are Ollama's where it has the model.
 
 A short name stands for its model on Hugging Face unless this machine has something else of that name, such as Ollama's
-own download. `meshmoe.node.models.choosing` says which of these models fit.
+own download. `meshmoe.library.choosing` says which of these models fit.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from meshmoe.model.hub.names import HubName, library_name, parse_hub_name
-from meshmoe.model.hub.ollama import is_registry_off
+from meshmoe.model.files.names import HubName, library_name, parse_hub_name
+from meshmoe.model.files.ollama import is_registry_off
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """Deletes models that meshmoe has fetched, and keeps the records that protect the ones that are needed.
 
-Only files that meshmoe has written and that are unchanged are deleted (`meshmoe.model.hub.ownership`), and links are
+Only files that meshmoe has written and that are unchanged are deleted (`meshmoe.model.files.ownership`), and links are
 never followed. A fetched directory has a subdirectory `USERS` with a lock that every process holds while it has the
 model open, and with a note from each node that has used the model for its mesh. This module does not import torch.
 """
@@ -20,7 +20,11 @@ import msgspec
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, RequestError
 from meshmoe.core.files import PACKED, at_home, close_with, write_whole
 from meshmoe.core.system import system
-from meshmoe.model.hub import local, ownership
+from meshmoe.library.dependents import notes_of, what_depends_on
+from meshmoe.library.finding import DIGEST_CHARS, Copy, removable
+from meshmoe.library.places import USERS as USERS
+from meshmoe.library.places import Note, list_copies, own_pointer
+from meshmoe.model.files import local, ownership
 from meshmoe.model.store.unit_names import (
     MANIFEST_NAME,
     MODEL_FILES,
@@ -30,11 +34,7 @@ from meshmoe.model.store.unit_names import (
     expert_files,
 )
 from meshmoe.native.packed_cache import packed_models
-from meshmoe.node.models.dependents import notes_of, what_depends_on
-from meshmoe.node.models.finding import DIGEST_CHARS, Copy, removable
-from meshmoe.node.models.places import USERS as USERS
-from meshmoe.node.models.places import Note, list_copies, own_pointer
-from meshmoe.node.paths import NAME_FILE, cache_dirs, download_dirs
+from meshmoe.state.paths import NAME_FILE, cache_dirs, download_dirs
 
 _LOCK_FILE = "lock"
 

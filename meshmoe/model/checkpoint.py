@@ -15,15 +15,14 @@ from typing import Any
 
 import torch
 
+from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import require_intact_blob
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.config_file import load_config
-from meshmoe.model.embedding.directory import kind_of_directory
-from meshmoe.model.embedding.files import require_generator
-from meshmoe.model.embedding.gguf import kind_of_metadata
 from meshmoe.model.experts import expert_shapes
+from meshmoe.model.files.local import finish_commit, has_safetensors
 from meshmoe.model.formats.mlx import MlxFiles
 from meshmoe.model.formats.quantization import check_old_gptq
 from meshmoe.model.formats.tensors import (
@@ -40,10 +39,10 @@ from meshmoe.model.formats.tensors import (
     refuse_pointer,
 )
 from meshmoe.model.gguf.files import GgufFiles, find_gguf, restore_small_files, small_files_of
-from meshmoe.model.hub.local import finish_commit, has_safetensors
-from meshmoe.model.hub.ollama import Modelfile
+from meshmoe.model.kinds import kind_of_directory, kind_of_metadata, require_generator
 from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store.checks import UnitChecks
+from meshmoe.model.store.encoder_unit import ENCODER_KEY, EncoderUnit, processor_files
 from meshmoe.model.store.manifest import (
     Manifest,
     cached_digest,
@@ -56,7 +55,6 @@ from meshmoe.model.store.manifest import (
 )
 from meshmoe.model.store.source import Progress, WeightSource
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.model.vision.encoder_unit import ENCODER_KEY, EncoderUnit, processor_files
 
 _ASSISTANTS = ("gemma4_assistant", "gemma4_unified_assistant")
 

@@ -15,12 +15,10 @@ import transformers
 from huggingface_hub.errors import StrictDataclassError
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
-from meshmoe.core.errors import CheckpointError
+from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.files import decode_text, encoding_of
 from meshmoe.model.formats import mimo
 from meshmoe.model.store.unit_names import LAYERS_MAX, MODEL_FILES
-
-_MESSAGE_CHARS = 300
 
 _RENAMED = {"kimi_k2": "deepseek_v3", "mimo_v2": mimo.FAMILY, "minimax_m3": "minimax_m3_vl_text"}
 """Model types that are published under their own name, and the transformers type that each one is."""
@@ -146,13 +144,6 @@ def _text_in(path: Path) -> tuple[str, str]:
         raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
     except ValueError as error:
         raise CheckpointError(f"{path} cannot be read: {error}, or download it again") from error
-
-
-def brief(error: Exception) -> str:
-    """Shorten a library's error so that it fits into a one-line message."""
-    text = " ".join(str(error).split()) or type(error).__name__
-    text = f"unknown: {text}" if isinstance(error, KeyError) else text
-    return text if len(text) <= _MESSAGE_CHARS else text[:_MESSAGE_CHARS] + "..."
 
 
 def _check_values(path: Path, content: dict[str, Any]) -> None:

@@ -18,12 +18,12 @@ from meshmoe.core.errors import CheckpointError, WireError
 from meshmoe.core.files import gguf_files
 from meshmoe.model.checkpoint import Checkpoint, is_assistant
 from meshmoe.model.config_file import load_config
+from meshmoe.model.files.local import has_safetensors, snapshot_of
+from meshmoe.model.files.names import NO_MODEL, choose_drafter, choose_mtp, is_drafter, is_mtp, quantization_of, stem_of
 from meshmoe.model.formats.quantization import WEIGHT, Quantization, is_needless, owners_of_unknown, split_key
 from meshmoe.model.formats.tensors import DTYPES, Excerpt, TensorFiles
 from meshmoe.model.gguf.files import UNSUPPORTED_DRAFTERS, GgufFiles, find_gguf
 from meshmoe.model.gguf.matrices import gguf_matrix, read_factor, scale_key
-from meshmoe.model.hub.local import has_safetensors, snapshot_of
-from meshmoe.model.hub.names import NO_MODEL, choose_drafter, choose_mtp, is_drafter, is_mtp, quantization_of, stem_of
 from meshmoe.model.store.side_unit import SideUnit, open_side_unit, verify_side_unit
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import MTP_NAME

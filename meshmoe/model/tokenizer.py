@@ -9,23 +9,18 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Callable
-from functools import lru_cache, wraps
-from itertools import product
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, TypeVar
-from weakref import WeakKeyDictionary, ref
+from typing import Any
 
-from jinja2 import TemplateError, TemplateSyntaxError
 from tokenizers import Regex, decoders, pre_tokenizers, processors
 from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
 
-from meshmoe.core.errors import CheckpointError
+from meshmoe.chat.formats import format_of, own_template
+from meshmoe.chat.formats.modelfile import apply_template, modelfile_in
+from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.files import decode_text
 from meshmoe.model.architecture import quiet_transformers
-from meshmoe.model.chat_formats import format_of, own_template
-from meshmoe.model.chat_formats.modelfile import apply_template, modelfile_in
-from meshmoe.model.config_file import brief, in_utf8, require_json
+from meshmoe.model.config_file import in_utf8, require_json
 from meshmoe.model.tokenizer_file import from_pretrained
 
 _LLAMA3_TOKENS = {128_006: "<|start_header_id|>", 128_009: "<|eot_id|>"}
@@ -49,9 +44,6 @@ _SPLITS = {"TikTokenTokenizer": KIMI_SPLIT}
 """Pre-tokenizer patterns of tiktoken tokenizers, keyed by the class name in tokenizer_config.json."""
 
 _TIKTOKEN_LINE = re.compile(rb"[A-Za-z0-9+/]+={0,2} \d+\r?\n")
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def load_tokenizer(directory: Path) -> Any:
@@ -139,25 +131,6 @@ def _hide_filler_tokens(tokenizer: Any) -> None:
         backend.decoder = decoders.Sequence([decoders.Replace(Regex(r"\A\[PAD\d+\]\z"), ""), backend.decoder])
 
 
-def template_problem(tokenizer: Any) -> str:
-    """Return why a tokenizer's chat template cannot render even the simplest chat, or an empty string."""
-    templates = tokenizer.chat_template
-    for template in templates.values() if isinstance(templates, dict) else filter(None, [templates]):
-        errors: list[Exception] = []
-        for content, tools in product(("Hi", [{"type": "text", "text": "Hi"}]), (None, list[Any]())):
-            try:
-                chat = [{"role": "user", "content": content}]
-                tokenizer.apply_chat_template(chat, tools, chat_template=template, tokenize=False)
-            except Exception as error:  # a template is arbitrary code
-                errors.append(error)
-        if errors and isinstance(errors[0], TemplateSyntaxError):
-            return f"its chat template is not valid Jinja (line {errors[0].lineno}: {brief(errors[0])})"
-        # A plain TemplateError is the template's own refusal. Named templates expect documents or tools.
-        if len(errors) == 4 and template is templates and TemplateError not in map(type, errors):
-            return f"its chat template fails on the simplest chat ({brief(errors[0])})"
-    return ""
-
-
 def _own_split(directory: Path) -> str | None:
     """Return the pre-tokenizer pattern if the tokenizer is remote code around a tiktoken file, else None."""
     named = [directory / name for name in ("tiktoken.model", "tokenizer.model")]
@@ -180,17 +153,3 @@ def _own_split(directory: Path) -> str | None:
             "that has a tokenizer.json"
         )
     return _SPLITS[name]
-
-
-def per_tokenizer(function: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """Cache a function's latest results for each tokenizer, its first argument, without keeping the tokenizer alive."""
-    caches = WeakKeyDictionary[Any, Callable[..., T]]()
-
-    @wraps(function)
-    def cached(tokenizer: Any, /, *args: Any, **kwargs: Any) -> T:
-        if (cache := caches.get(tokenizer)) is None:
-            weak = ref(tokenizer)
-            cache = caches[tokenizer] = lru_cache(maxsize=4)(lambda *rest, **named: function(weak(), *rest, **named))
-        return cache(*args, **kwargs)
-
-    return cached

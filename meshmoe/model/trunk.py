@@ -19,10 +19,10 @@ from transformers import GenerationConfig
 
 from meshmoe import __version__
 from meshmoe.core.checksums import new_checksum
-from meshmoe.core.errors import CheckpointError
+from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.model.architecture import Architecture, find_experts_modules, quiet_transformers, strip_experts
 from meshmoe.model.building import building
-from meshmoe.model.config_file import brief, in_utf8
+from meshmoe.model.config_file import in_utf8
 from meshmoe.model.formats import mimo
 from meshmoe.model.formats.quantization import FACTOR, WEIGHT, count_weights, is_plain
 from meshmoe.model.formats.tensors import ALIGNMENT_BYTES, DTYPE_CODES, GGUF_FP8, TensorSpec, aligned_views

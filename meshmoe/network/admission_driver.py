@@ -11,7 +11,12 @@ from random import Random
 import msgspec
 import trio
 
-from meshmoe.admission.member_list import (
+from meshmoe.core.errors import JoinError, MeshmoeError, RequestError
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.core.system.firewalls import own_firewall
+from meshmoe.core.token import JoinToken, Ticket
+from meshmoe.mesh.admission.member_list import (
     AdmissionRecord,
     MemberList,
     MemberListDigest,
@@ -20,16 +25,11 @@ from meshmoe.admission.member_list import (
     TokenNote,
     ticket_of,
 )
-from meshmoe.admission.status import TokenStatus
-from meshmoe.core.errors import JoinError, MeshmoeError, RequestError
-from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Endpoints, Lane
-from meshmoe.core.system.firewalls import own_firewall
-from meshmoe.core.token import JoinToken, Ticket
-from meshmoe.membership.events import Doubted
-from meshmoe.membership.messages import Member
-from meshmoe.node.cluster.membership_driver import MembershipDriver
-from meshmoe.node.cluster.security import Security
+from meshmoe.mesh.admission.status import TokenStatus
+from meshmoe.mesh.membership.events import Doubted
+from meshmoe.mesh.membership.messages import Member
+from meshmoe.network.membership_driver import MembershipDriver
+from meshmoe.state.security import Security
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import Hello, Refusal, Welcome

@@ -14,8 +14,8 @@ import torch
 
 from meshmoe.core.errors import JoinError
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
-from meshmoe.gossip.messages import NodeInfo
-from meshmoe.node.settings import NodeSettings
+from meshmoe.mesh.gossip.messages import NodeInfo
+from meshmoe.state.settings import NodeSettings
 
 
 @dataclass(frozen=True, slots=True)

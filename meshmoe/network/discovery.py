@@ -43,7 +43,7 @@ from meshmoe.core.errors import ConfigError, JoinError
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.messages import OTHERS_MAX, Endpoints, is_address
 from meshmoe.core.token import Contact
-from meshmoe.node.cluster.addresses import LOOPBACK, WILDCARDS, InterfaceKind, endpoints_now, local_addresses
+from meshmoe.network.addresses import LOOPBACK, WILDCARDS, InterfaceKind, endpoints_now, local_addresses
 
 logger = logging.getLogger(__name__)
 

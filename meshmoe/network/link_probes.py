@@ -21,7 +21,7 @@ from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.units import format_rate
-from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
+from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
 from meshmoe.transport.base import TUNNEL_WAYS, MultipathTransport, Parcel, SendParcel, next_beat
 from meshmoe.transport.codec import CODEC, Decoded
 from meshmoe.transport.link_rates import SAMPLE_BYTES_MIN

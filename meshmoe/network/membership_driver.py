@@ -12,8 +12,8 @@ import trio
 from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
-from meshmoe.membership.config import MembershipConfig
-from meshmoe.membership.events import (
+from meshmoe.mesh.membership.config import MembershipConfig
+from meshmoe.mesh.membership.events import (
     Connect,
     Disconnect,
     Doubted,
@@ -33,8 +33,8 @@ from meshmoe.membership.events import (
     Send,
     Tick,
 )
-from meshmoe.membership.machine import Membership
-from meshmoe.membership.messages import MEMBERSHIP_MESSAGES, Member
+from meshmoe.mesh.membership.machine import Membership
+from meshmoe.mesh.membership.messages import MEMBERSHIP_MESSAGES, Member
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messenger import Messenger

@@ -13,27 +13,27 @@ import trio
 from meshmoe.core.errors import JoinError, MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
-from meshmoe.custody.messages import CUSTODY_MESSAGES
-from meshmoe.gossip.reach import only_dials_out
-from meshmoe.gossip.store import View, reaches_of
-from meshmoe.membership.config import PRESETS
-from meshmoe.membership.events import Doubted, MemberChange, MemberDead, MemberLeft, Moved, NameConflict
-from meshmoe.membership.machine import Membership
-from meshmoe.membership.messages import Member
-from meshmoe.node.cluster.addresses import LOOPBACK, endpoints_now
-from meshmoe.node.cluster.admission_driver import AdmissionDriver
-from meshmoe.node.cluster.compatibility import ModelFingerprint
-from meshmoe.node.cluster.link_probes import LinkProber, answer_probes
-from meshmoe.node.cluster.membership_driver import MembershipDriver
-from meshmoe.node.cluster.peers import Changes, GossipDriver, Peers
-from meshmoe.node.cluster.reach_driver import ReachDriver
-from meshmoe.node.cluster.roster_driver import RosterDriver, read_roster
-from meshmoe.node.cluster.security import Security
-from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
-from meshmoe.node.weights.pacing import WeightPacer
-from meshmoe.node.weights.transfer import UnitClient
-from meshmoe.placement.messages import PLAN_MESSAGES
-from meshmoe.remote.calls import CallTable
+from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
+from meshmoe.mesh.gossip.reach import only_dials_out
+from meshmoe.mesh.gossip.store import View, reaches_of
+from meshmoe.mesh.membership.config import PRESETS
+from meshmoe.mesh.membership.events import Doubted, MemberChange, MemberDead, MemberLeft, Moved, NameConflict
+from meshmoe.mesh.membership.machine import Membership
+from meshmoe.mesh.membership.messages import Member
+from meshmoe.mesh.placement.messages import PLAN_MESSAGES
+from meshmoe.network.addresses import LOOPBACK, endpoints_now
+from meshmoe.network.admission_driver import AdmissionDriver
+from meshmoe.network.compatibility import ModelFingerprint
+from meshmoe.network.link_probes import LinkProber, answer_probes
+from meshmoe.network.membership_driver import MembershipDriver
+from meshmoe.network.peers import Changes, GossipDriver, Peers
+from meshmoe.network.reach_driver import ReachDriver
+from meshmoe.network.roster_driver import RosterDriver, read_roster
+from meshmoe.network.transfers.calls import CallTable
+from meshmoe.network.transfers.pacing import WeightPacer
+from meshmoe.network.transfers.transfer import UnitClient
+from meshmoe.state.security import Security
+from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
 from meshmoe.transport.base import EmulatedTransport, MultipathTransport, Parcel, Transport, next_beat
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GROUP_MESSAGES

@@ -13,16 +13,16 @@ import trio
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.backends.expert_pool import PoolChange
-from meshmoe.gossip.config import DEFAULT
-from meshmoe.gossip.machine import Gossip, GossipEvent, Publish
-from meshmoe.gossip.messages import GOSSIP_MESSAGES, HoldingsNews, Value
-from meshmoe.gossip.roster import Roster
-from meshmoe.gossip.store import NodeView, View
-from meshmoe.membership.events import Received, Tick
-from meshmoe.membership.machine import Membership
-from meshmoe.membership.messages import MemberState
-from meshmoe.node.cluster.membership_driver import Ticker
-from meshmoe.placement.cost.inputs import HOP_S
+from meshmoe.mesh.gossip.config import DEFAULT
+from meshmoe.mesh.gossip.machine import Gossip, GossipEvent, Publish
+from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, HoldingsNews, Value
+from meshmoe.mesh.gossip.roster import Roster
+from meshmoe.mesh.gossip.store import NodeView, View
+from meshmoe.mesh.membership.events import Received, Tick
+from meshmoe.mesh.membership.machine import Membership
+from meshmoe.mesh.membership.messages import MemberState
+from meshmoe.mesh.placement.cost.inputs import HOP_S
+from meshmoe.network.membership_driver import Ticker
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.link_rates import LinkRates
@@ -104,7 +104,7 @@ class GossipDriver:
 
 
 class Peers:
-    """Implements `meshmoe.remote.calls.MeshKnowledge` from gossip, membership and measured transfers.
+    """Implements `meshmoe.network.transfers.calls.MeshKnowledge` from gossip, membership and measured transfers.
 
     The compute thread calls `holders` and `call_time_s` too. That is safe because they only look up single keys in
     values that the trio thread replaces as a whole, and never iterate over a collection that may change.

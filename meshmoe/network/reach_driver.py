@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 
 from meshmoe.core.ids import NodeId, in_words
-from meshmoe.gossip.machine import Publish
-from meshmoe.gossip.reach import Reach, members_between, only_dials_out
-from meshmoe.gossip.store import reaches_of, trusted_reaches
-from meshmoe.node.cluster.peers import GossipDriver
+from meshmoe.mesh.gossip.machine import Publish
+from meshmoe.mesh.gossip.reach import Reach, members_between, only_dials_out
+from meshmoe.mesh.gossip.store import reaches_of, trusted_reaches
+from meshmoe.network.peers import GossipDriver
 from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS, TUNNEL_WAYS, Parcel, next_beat
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messenger import Messenger

@@ -15,10 +15,10 @@ import msgspec
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
 from meshmoe.core.system import system
-from meshmoe.gossip.whereabouts import MemberRecord, Standing
-from meshmoe.node.cluster.security import member_keys, name_in_mesh
-from meshmoe.node.paths import ROSTER_FILE
-from meshmoe.node.settings import NodeSettings
+from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
+from meshmoe.state.paths import ROSTER_FILE
+from meshmoe.state.security import member_keys, name_in_mesh
+from meshmoe.state.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
 

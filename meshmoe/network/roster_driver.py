@@ -13,14 +13,14 @@ import trio
 from meshmoe.core.errors import MeshmoeError, RequestError, should_log
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.roster import Roster
-from meshmoe.gossip.whereabouts import MemberRecord
+from meshmoe.mesh.gossip.roster import Roster
+from meshmoe.mesh.gossip.whereabouts import MemberRecord
 from meshmoe.model.store.unit_names import MANIFEST_NAME
-from meshmoe.node.cluster.peers import GossipDriver, Peers
-from meshmoe.node.cluster.returning import is_returning
-from meshmoe.node.cluster.security import Security
-from meshmoe.node.paths import ROSTER_FILE, stores_of
-from meshmoe.node.settings import NodeSettings
+from meshmoe.network.peers import GossipDriver, Peers
+from meshmoe.network.returning import is_returning
+from meshmoe.state.paths import ROSTER_FILE, stores_of
+from meshmoe.state.security import Security
+from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 import trio
 
 from meshmoe.core.system import system
-from meshmoe.node.status.schema import PeerStatus
+from meshmoe.status.schema import PeerStatus
 
 logger = logging.getLogger(__name__)
 

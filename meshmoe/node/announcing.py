@@ -8,7 +8,7 @@ from typing import Literal
 from meshmoe import __version__
 from meshmoe.core.resources import cores, memory
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
-from meshmoe.gossip.messages import (
+from meshmoe.mesh.gossip.messages import (
     DISK_PROBLEM_CHARS_MAX,
     LINKS_MAX,
     ROUTED_NODES_MAX,
@@ -20,10 +20,10 @@ from meshmoe.gossip.messages import (
     NodeInfo,
     RoutedWork,
 )
-from meshmoe.memory.needs import MemoryOffer
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.models.source import ModelSource
+from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.network.network import Network
 from meshmoe.node.worker import Worker
+from meshmoe.sharing.weights.source import ModelSource
 
 State = Literal["starting", "serving", "leaving"]
 

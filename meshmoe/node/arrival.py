@@ -17,24 +17,24 @@ from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
-from meshmoe.membership.events import Learned
+from meshmoe.library.finding import DIGEST_CHARS, find, paths_of
+from meshmoe.library.history import Choice, log_following, log_using_peers
+from meshmoe.library.places import list_copies
+from meshmoe.mesh.membership.events import Learned
+from meshmoe.mesh.switching.machine import ModelChosen
+from meshmoe.mesh.switching.records import NO_MODEL, ModelRef
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.partial import is_store
-from meshmoe.node.cluster.compatibility import require_same_release
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.returning import is_returning, knows_members, remember_join
-from meshmoe.node.cluster.roster_driver import last_mesh_model
+from meshmoe.network.compatibility import require_same_release
+from meshmoe.network.network import Network
+from meshmoe.network.returning import is_returning, knows_members, remember_join
+from meshmoe.network.roster_driver import last_mesh_model
 from meshmoe.node.handshake import JoinClient, NoAnswerError, RefusedError, contact_of, former_members, rejoin
 from meshmoe.node.local.usage import last_run
-from meshmoe.node.models.finding import DIGEST_CHARS, find, paths_of
-from meshmoe.node.models.history import Choice, log_following, log_using_peers
-from meshmoe.node.models.places import list_copies
-from meshmoe.node.models.source import ModelSource, Progress, model_of_mesh, open_last_model, open_model
-from meshmoe.node.paths import download_dirs, store_for
-from meshmoe.node.settings import NodeSettings
 from meshmoe.node.switch.driver import SwitchDriver
-from meshmoe.switching.machine import ModelChosen
-from meshmoe.switching.records import NO_MODEL, ModelRef
+from meshmoe.sharing.weights.source import ModelSource, Progress, model_of_mesh, open_last_model, open_model
+from meshmoe.state.paths import download_dirs, store_for
+from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.messages import Hello, Welcome
 
 logger = logging.getLogger(__name__)

@@ -18,23 +18,23 @@ from meshmoe.engine.encoder_gpus import encoder_gpus
 from meshmoe.engine.engine import Engine, EngineLimits
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.memory.division import expert_memory_bytes, kv_bytes_reserved
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
-from meshmoe.model.hub.local import is_download
+from meshmoe.library.needs import needs_of_loaded
+from meshmoe.mesh.memory.division import expert_memory_bytes, kv_bytes_reserved
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.model.files.local import is_download
 from meshmoe.model.store.expert_store import ExpertStore, open_expert_store
 from meshmoe.model.store.forms import Conditions
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
-from meshmoe.node.drivers.expert_scores import ExpertScoresFile
-from meshmoe.node.models.needs import needs_of_loaded
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.offers import GpuRooms, first_offer, started_offer, with_kv_limit
-from meshmoe.node.paths import KV_FILES, PACKED, weight_dirs
 from meshmoe.node.serving.vision import VisionService
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.weights.loading_ahead import ExpertsAhead
-from meshmoe.node.weights.reloader import announce_packed_copy, conditions_of
+from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
+from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
+from meshmoe.sharing.weights.reloader import announce_packed_copy, conditions_of
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.offers import GpuRooms, first_offer, started_offer, with_kv_limit
+from meshmoe.state.paths import KV_FILES, PACKED, weight_dirs
+from meshmoe.state.settings import NodeSettings
 
-_log = logging.getLogger("meshmoe.node.instance.worker")
+_log = logging.getLogger(__name__)
 
 DISK_FREE_BYTES = 10 << 30
 """The most disk space that must remain free after packed weights are written to the cache."""

@@ -8,15 +8,15 @@ from typing import Protocol
 from meshmoe import __version__
 from meshmoe.core.errors import MeshmoeError, StartAgainError
 from meshmoe.core.ids import NodeId
+from meshmoe.mesh.switching.records import NO_MODEL, Ledger
+from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.security import Security
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.phase import Phase
-from meshmoe.node.settings import NodeSettings
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.worker import Worker
-from meshmoe.switching.records import NO_MODEL, Ledger
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.phase import Phase
+from meshmoe.state.security import Security
+from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.messages import Hello, Welcome
 
 

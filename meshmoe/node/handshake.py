@@ -18,19 +18,19 @@ from typing import Literal
 import msgspec
 import trio
 
-from meshmoe.admission.member_list import admission_proof
 from meshmoe.core.errors import JoinError, PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import OTHERS_MAX, Endpoints, Lane
 from meshmoe.core.token import Contact
-from meshmoe.membership.events import Learned
-from meshmoe.membership.messages import Member
-from meshmoe.node.cluster.admission_driver import AdmissionDriver
-from meshmoe.node.cluster.membership_driver import MembershipDriver
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.reachability import firewall_advice, first_open, name_taken
-from meshmoe.node.models.source import ModelSource
-from meshmoe.switching.records import NO_MODEL, Ledger
+from meshmoe.mesh.admission.member_list import admission_proof
+from meshmoe.mesh.membership.events import Learned
+from meshmoe.mesh.membership.messages import Member
+from meshmoe.mesh.switching.records import NO_MODEL, Ledger
+from meshmoe.network.admission_driver import AdmissionDriver
+from meshmoe.network.membership_driver import MembershipDriver
+from meshmoe.network.network import Network
+from meshmoe.network.reachability import firewall_advice, first_open, name_taken
+from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.callers import placeholder_for
 from meshmoe.transport.codec import Decoded, VersionError

@@ -12,22 +12,21 @@ from pathlib import Path
 
 import trio
 
-from meshmoe.core.errors import CapacityError, CheckpointError, PeerError
+from meshmoe.core.errors import CapacityError, CheckpointError, PeerError, brief
 from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
 from meshmoe.engine.draft_loading import attach_mtp, has_memory_for_mtp
 from meshmoe.engine.loaded_model import NO_DRAFTS, load_mtp
-from meshmoe.model.config_file import brief
 from meshmoe.model.mtp_files import MtpFiles, find_mtp
 from meshmoe.model.store.side_unit import verify_side_unit
 from meshmoe.model.store.unit_names import MTP_NAME, UnitName
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.weights.unit_server import UnitServer
+from meshmoe.network.network import Network
 from meshmoe.node.worker import Worker
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.transport.base import next_beat
 
-logger = logging.getLogger("meshmoe.node.instance.mtp_sharing")
+logger = logging.getLogger(__name__)
 
 LOOK_S = 1.0
 """The interval at which a node without the layer looks for a peer that has it."""

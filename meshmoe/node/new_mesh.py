@@ -7,10 +7,10 @@ from pathlib import Path
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.system import system
-from meshmoe.node.cluster.returning import JOINED_FILE
-from meshmoe.node.cluster.security import KEY_FILE
-from meshmoe.node.models.history import HISTORY_FILE
-from meshmoe.node.paths import CUSTODY_FILE, EARLIER_CUSTODY, MESH_FILE, ROSTER_FILE
+from meshmoe.library.history import HISTORY_FILE
+from meshmoe.network.returning import JOINED_FILE
+from meshmoe.state.paths import CUSTODY_FILE, EARLIER_CUSTODY, MESH_FILE, ROSTER_FILE
+from meshmoe.state.security import KEY_FILE
 
 _FORMER_MESHES = "former-meshes"
 """The subdirectory of the state directory that has one numbered directory for each mesh that was set aside."""

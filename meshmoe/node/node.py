@@ -45,28 +45,24 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact
-from meshmoe.custody.records import next_generation
-from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.runtime.thread import ComputeError
-from meshmoe.gossip.messages import ApiAccess
-from meshmoe.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.library.dependents import Member, what_depends_on
+from meshmoe.library.removal import mark_in_use
+from meshmoe.mesh.custody.records import next_generation
+from meshmoe.mesh.custody.rule import NodeRun
+from meshmoe.mesh.gossip.messages import ApiAccess
+from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.network.admission_driver import AdmissionDriver
+from meshmoe.network.compatibility import ModelFingerprint, arithmetic_of
+from meshmoe.network.network import Network, open_listening
+from meshmoe.network.returning import is_returning
 from meshmoe.node.announcing import State, announce
 from meshmoe.node.arrival import Arrival, TryAgainError
-from meshmoe.node.cluster.admission_driver import AdmissionDriver
-from meshmoe.node.cluster.compatibility import ModelFingerprint, arithmetic_of
-from meshmoe.node.cluster.network import Network, open_listening
-from meshmoe.node.cluster.returning import is_returning
-from meshmoe.node.cluster.security import Security
-from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.greetings import Greetings, has_peer_with_model
 from meshmoe.node.handshake import JoinClient, JoinServer, keep_reconnecting
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.measure.speeds import SpeedSource
-from meshmoe.node.models.dependents import Member, what_depends_on
-from meshmoe.node.models.removal import mark_in_use
-from meshmoe.node.models.source import ModelSource, load_for_node
 from meshmoe.node.mtp_sharing import share_mtp
-from meshmoe.node.phase import Phase
 from meshmoe.node.reporting import model_status, with_network, with_worker
 from meshmoe.node.run import Joining as Joining  # these four are released under this module
 from meshmoe.node.run import Loading as Loading
@@ -74,14 +70,18 @@ from meshmoe.node.run import Run as Run
 from meshmoe.node.run import Running as Running
 from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
 from meshmoe.node.serving.requests import HistorySample, Meters
-from meshmoe.node.settings import NodeSettings, rss_bytes
-from meshmoe.node.status.schema import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
-from meshmoe.node.status.slowdowns import find_slowdowns
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import failure
 from meshmoe.node.switch.sleeping import SleepDriver
-from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.node.worker import Worker, open_worker
+from meshmoe.sharing.drivers.custody.file import CustodyFile
+from meshmoe.sharing.weights.source import ModelSource, load_for_node
+from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.state.phase import Phase
+from meshmoe.state.security import Security
+from meshmoe.state.settings import NodeSettings, rss_bytes
+from meshmoe.status.schema import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
+from meshmoe.status.slowdowns import find_slowdowns
 from meshmoe.transport.base import EmulatedTransport, next_beat
 from meshmoe.transport.messages import Welcome
 

@@ -10,13 +10,13 @@ import trio
 
 from meshmoe.core.slowdown import Slowdown
 from meshmoe.engine.engine import Engine
-from meshmoe.node.drivers.placement import PlacementDriver
+from meshmoe.mesh.placement.cost.gpu_memory import usual_miss_shares
 from meshmoe.node.measure.calibration import ExpertTimes
 from meshmoe.node.measure.gpu_misses import GpuMisses
 from meshmoe.node.measure.gpu_prefill import GpuPrefill
 from meshmoe.node.measure.speeds import SpeedSource
-from meshmoe.placement.cost.gpu_memory import usual_miss_shares
-from meshmoe.remote.client import Client
+from meshmoe.sharing.drivers.placement import PlacementDriver
+from meshmoe.sharing.remote.client import Client
 
 _WATCHED_LAYER_BYTES = 4 << 20
 """With smaller layers, a token's time goes to overheads that the machine's speed says little about."""

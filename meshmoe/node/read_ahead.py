@@ -17,13 +17,13 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import PACKED
 from meshmoe.core.resources import memory
 from meshmoe.core.system import system
-from meshmoe.custody.records import decode_state
-from meshmoe.model.hub.local import weight_files
+from meshmoe.library.history import read_history
+from meshmoe.mesh.custody.records import decode_state
+from meshmoe.model.files.local import weight_files
 from meshmoe.model.store.unit_names import MANIFEST_NAME, TRUNK_NAME, expert_files
 from meshmoe.native.packed_cache import packed_models
-from meshmoe.node.models.history import read_history
-from meshmoe.node.paths import CUSTODY_FILE, store_for
-from meshmoe.node.settings import NodeSettings
+from meshmoe.state.paths import CUSTODY_FILE, store_for
+from meshmoe.state.settings import NodeSettings
 
 _THREADS = 3
 """Each waits for the importing thread's GIL after every chunk, so one alone would not keep the disk busy."""

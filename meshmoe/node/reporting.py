@@ -11,20 +11,23 @@ from msgspec.structs import asdict, replace
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
-from meshmoe.custody.events import Adopted
 from meshmoe.engine.scheduler.route_queues import RouteRecord
-from meshmoe.gossip.store import NodeView
-from meshmoe.gossip.whereabouts import MemberRecord, Standing
-from meshmoe.membership.messages import Member, MemberState
+from meshmoe.mesh.custody.events import Adopted
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
+from meshmoe.mesh.membership.messages import Member, MemberState
+from meshmoe.mesh.placement.cost.request_time import Contributions
+from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.drivers.custody.driver import now_s
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.phase import Phase
+from meshmoe.network.network import Network
 from meshmoe.node.served_model import usable_context
-from meshmoe.node.status.availability import OwnState
-from meshmoe.node.status.connections import add_connections
-from meshmoe.node.status.schema import (
+from meshmoe.node.worker import Worker
+from meshmoe.sharing.drivers.custody.driver import now_s
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.phase import Phase
+from meshmoe.status.availability import OwnState
+from meshmoe.status.connections import add_connections
+from meshmoe.status.schema import (
     AgreementStatus,
     CustodyStatus,
     GpuStatus,
@@ -39,10 +42,7 @@ from meshmoe.node.status.schema import (
     TransferStatus,
     WaitStatus,
 )
-from meshmoe.node.status.weights import RequestRoutes, RouteStatus
-from meshmoe.node.worker import Worker
-from meshmoe.placement.cost.request_time import Contributions
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.status.weights import RequestRoutes, RouteStatus
 
 _LOST_SHOWN_MAX = 64
 """The status names at most this many lost experts, but counts all of them."""

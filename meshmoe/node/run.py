@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 import trio
 
 from meshmoe.core.ids import ExpertId
+from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival
-from meshmoe.node.cluster.network import Network
 from meshmoe.node.handshake import JoinClient
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.status.schema import TransferStatus
-from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.node.worker import Worker
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.status.schema import TransferStatus
 
 
 @dataclass

@@ -8,18 +8,19 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import trio
 
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.core.errors import ExpertUnavailableError, MeshmoeError, NotReadyError
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import FINGERPRINT
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.models.modelfile_defaults import pulled_defaults
-from meshmoe.node.models.source import ModelSource
+from meshmoe.library.modelfile_defaults import pulled_defaults
+from meshmoe.network.network import Network
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService
-from meshmoe.node.settings import NodeSettings, RequestDefaults
 from meshmoe.node.worker import Worker
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.settings import NodeSettings
 
 T = TypeVar("T")
 

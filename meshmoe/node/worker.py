@@ -15,50 +15,50 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import memory
 from meshmoe.core.system import system
-from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.gpu_division import GpuRoom
 from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.memory.needs import MemoryOffer
+from meshmoe.library.needs import placement_sizes
+from meshmoe.mesh.custody.rule import NodeRun
+from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.model.store.forms import Form, form_of
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.peers import Peers
-from meshmoe.node.drivers.context import ContextDriver
-from meshmoe.node.drivers.custody.driver import CustodyDriver
-from meshmoe.node.drivers.custody.file import CustodyFile
-from meshmoe.node.drivers.custody.spare_experts import SpareExperts
-from meshmoe.node.drivers.expert_scores import ExpertScoresFile
-from meshmoe.node.drivers.group.driver import GroupDriver
-from meshmoe.node.drivers.memory import MemoryDriver, release_buffers, release_pinned_memory
-from meshmoe.node.drivers.placement import PlacementDriver
-from meshmoe.node.drivers.plan_file import PlanFile
-from meshmoe.node.drivers.routes import PipelineRoutes
+from meshmoe.network.network import Network
+from meshmoe.network.peers import Peers
+from meshmoe.network.transfers.calls import Home
+from meshmoe.network.transfers.peer_times import SpotChecks
 from meshmoe.node.engine_plan import DISK_FREE_BYTES as DISK_FREE_BYTES  # released under this module
 from meshmoe.node.engine_plan import plan_engine
 from meshmoe.node.measure.cpu_contention import CpuContention
 from meshmoe.node.measure.speed_watch import DiskWatch
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.measure.warm_up import warm_up
-from meshmoe.node.models.needs import placement_sizes
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.offers import engine_ram_bytes, next_offer
 from meshmoe.node.rates import MeasuredRates
 from meshmoe.node.readiness import Readiness
 from meshmoe.node.serving.image_sharing import ImageSharing
-from meshmoe.node.serving.kv_sharing import KvSharing
-from meshmoe.node.serving.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving.requests import Coverage, Serving
 from meshmoe.node.serving.vision import fetch_encoder
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.weights.rechecks import FileChecks
-from meshmoe.remote.calls import Home
-from meshmoe.remote.client import Client
-from meshmoe.remote.peer_times import SpotChecks
-from meshmoe.remote.releases import SequenceReleases
-from meshmoe.remote.server import Server
+from meshmoe.sharing.drivers.context import ContextDriver
+from meshmoe.sharing.drivers.custody.driver import CustodyDriver
+from meshmoe.sharing.drivers.custody.file import CustodyFile
+from meshmoe.sharing.drivers.custody.spare_experts import SpareExperts
+from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
+from meshmoe.sharing.drivers.group.driver import GroupDriver
+from meshmoe.sharing.drivers.memory import MemoryDriver, release_buffers, release_pinned_memory
+from meshmoe.sharing.drivers.placement import PlacementDriver
+from meshmoe.sharing.drivers.plan_file import PlanFile
+from meshmoe.sharing.drivers.routes import PipelineRoutes
+from meshmoe.sharing.kv_sharing import KvSharing
+from meshmoe.sharing.relay_links import PAUSE_S, RelayLinks, open_relay
+from meshmoe.sharing.remote.client import Client
+from meshmoe.sharing.remote.releases import SequenceReleases
+from meshmoe.sharing.remote.server import Server
+from meshmoe.sharing.weights.rechecks import FileChecks
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.offers import engine_ram_bytes, next_offer
+from meshmoe.state.settings import NodeSettings
 
 _DECODING_S = 0.5
 """Moving weights yield for this long after a decode step for a peer."""

@@ -1,1 +1,1 @@
-"""``meshmoe plan`` and ``meshmoe trace``: predict what a mesh would do before it is built."""
+"""Predicts what a mesh would do before it is built, from profiles of machines and recorded routing."""

@@ -14,12 +14,20 @@ import networkx as nx
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.messages import Plan
-from meshmoe.lab.sim.process import Clock
-from meshmoe.membership.events import Send
-from meshmoe.placement.cost.inputs import MACHINE_KEY, Floats, Machine, Mask, ModelBytes, OwnUse
-from meshmoe.placement.planner import Changed, MessageReceived, Planner, PlannerEffect, PlannerEvent, PublishPlan, Wake
-from meshmoe.placement.view import PlannerView
+from meshmoe.core.virtual_clock import Clock
+from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.membership.events import Send
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Floats, Machine, Mask, ModelBytes, OwnUse
+from meshmoe.mesh.placement.planner import (
+    Changed,
+    MessageReceived,
+    Planner,
+    PlannerEffect,
+    PlannerEvent,
+    PublishPlan,
+    Wake,
+)
+from meshmoe.mesh.placement.view import PlannerView
 
 _DELAY_S = 0.05
 """The delay of every message, including gossip."""
@@ -41,7 +49,7 @@ class PlannedMesh:
 
         Args:
             model: The sizes of the served model.
-            graph: All machines that may join and their links, as for `meshmoe.placement.cost.from_graph.mesh_of`.
+            graph: All machines that may join and their links, as for `meshmoe.mesh.placement.cost.from_graph.mesh_of`.
             noise: The error of each node's measurements of the others, as the standard deviation of the logarithm.
             seed: The random seed.
         """

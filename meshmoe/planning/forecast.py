@@ -1,7 +1,7 @@
 """Predict a mesh's time per token under each policy, from a topology file, a checkpoint's sizes and recorded routing.
 
-All placements are scored by the same cost model, `meshmoe.placement.cost.token_time`, on routing that no policy has
-seen. Unless all layers are kept at home, each node's tokens take the route that is fastest for its own routing.
+All placements are scored by the same cost model, `meshmoe.mesh.placement.cost.token_time`, on routing that no policy
+has seen. Unless all layers are kept at home, each node's tokens take the route that is fastest for its own routing.
 """
 
 from __future__ import annotations
@@ -20,19 +20,11 @@ from meshmoe.core.config import Capacity, Profile, parse_profile
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId, in_runs
 from meshmoe.core.units import format_size
-from meshmoe.lab.plan.agreed import agreed
-from meshmoe.lab.plan.gpu_speeds import with_gpu
-from meshmoe.lab.plan.machines import describe, offer_of
-from meshmoe.lab.plan.policies import Policy, all_policies
-from meshmoe.lab.plan.recorded import Recorded, halves
-from meshmoe.lab.topology import Topology, links_of
-from meshmoe.memory.needs import ModelNeeds
-from meshmoe.native.packed_files import SIZE_BYTES_MIN
-from meshmoe.node.paths import read_data_file
-from meshmoe.placement.cost.chunks import chunk_costs
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.groups import PEER_S, Group, exchanged_bytes, exchanges_s, speedups
-from meshmoe.placement.cost.inputs import (
+from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.mesh.placement.cost.chunks import chunk_costs
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.groups import PEER_S, Group, exchanged_bytes, exchanges_s, speedups
+from meshmoe.mesh.placement.cost.inputs import (
     DISK_BYTES_PER_S,
     MACHINE_KEY,
     PROMPT_ROWS,
@@ -46,10 +38,18 @@ from meshmoe.placement.cost.inputs import (
     OwnUse,
     count_calls,
 )
-from meshmoe.placement.cost.request_time import contributions, idle_speeds, request_times
-from meshmoe.placement.cost.token_time import TokenTimes, layer_costs, layer_times, layers_held, token_times, worth
-from meshmoe.placement.demand import smoothed, unseen_share
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.cost.request_time import contributions, idle_speeds, request_times
+from meshmoe.mesh.placement.cost.token_time import TokenTimes, layer_costs, layer_times, layers_held, token_times, worth
+from meshmoe.mesh.placement.demand import smoothed, unseen_share
+from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.planning.agreed import agreed
+from meshmoe.planning.gpu_speeds import with_gpu
+from meshmoe.planning.machines import describe, offer_of
+from meshmoe.planning.policies import Policy, all_policies
+from meshmoe.planning.recorded import Recorded, halves
+from meshmoe.planning.topology import Topology, links_of
+from meshmoe.state.paths import read_data_file
 
 OURS = "meshmoe"
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from meshmoe.placement.cost.inputs import Machine
+from meshmoe.mesh.placement.cost.inputs import Machine
 
 _BANDWIDTH_SHARE = 0.8
 """The share of the peak bandwidth at which a running kernel reads weights."""

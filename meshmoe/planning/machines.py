@@ -13,10 +13,10 @@ from meshmoe.core.config import Capacity, Profile, parse_capacity
 from meshmoe.core.errors import CapacityError, ConfigError
 from meshmoe.core.units import format_size, parse_size
 from meshmoe.engine.backends.native.gpu_division import idle_vram_bytes
-from meshmoe.lab.plan.gpu_models import GpuModel, is_unsupported, parse_gpu
-from meshmoe.lab.topology import TopologyNode
-from meshmoe.memory.division import context_loss, divide_memory, expert_memory_bytes, holdable_bytes, usable_offer
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.mesh.memory.division import context_loss, divide_memory, expert_memory_bytes, holdable_bytes, usable_offer
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.planning.gpu_models import GpuModel, is_unsupported, parse_gpu
+from meshmoe.planning.topology import TopologyNode
 
 _SYSTEM_BYTES = 10**9
 """The RAM that an otherwise idle machine needs for itself."""

@@ -1,7 +1,7 @@
 """Baseline placement policies, implemented from their papers and public code and adapted to unequal capacities.
 
 Each policy sees the routing of all nodes and places one layer at a time. None of them assigns contiguous layer ranges,
-which is the main idea of `meshmoe.placement`. The authors' own programs were not run.
+which is the main idea of `meshmoe.mesh.placement`. The authors' own programs were not run.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.placement.cost.inputs import Floats, Ints, Mask, MeshCosts, ModelBytes
-from meshmoe.placement.search.locality import local_placement
+from meshmoe.mesh.placement.cost.inputs import Floats, Ints, Mask, MeshCosts, ModelBytes
+from meshmoe.mesh.placement.search.locality import local_placement
 
 
 class Policy(Protocol):
@@ -314,7 +314,7 @@ def _spread_groups(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
 class DanceMoE:
     """Allocate slots to layers by entropy, fill them with the most called experts, then repair coverage.
 
-    Source: DanceMoE (arXiv 2508.12851). Its two algorithms are in `meshmoe.placement.search.locality`, because our
+    Source: DanceMoE (arXiv 2508.12851). Its two algorithms are in `meshmoe.mesh.placement.search.locality`, because our
     planner uses them too.
     """
 

@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.placement.cost.inputs import ModelBytes
-from meshmoe.placement.cost.routing_sample import uniform_calls
+from meshmoe.mesh.placement.cost.inputs import ModelBytes
+from meshmoe.mesh.placement.cost.routing_sample import uniform_calls
 
 Windows = NDArray[np.integer]
 

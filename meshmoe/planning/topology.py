@@ -16,8 +16,8 @@ from meshmoe.core.config import LinkShape, parse_capacity, read_toml
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.units import parse_machine_memory, parse_rate, parse_share
-from meshmoe.lab.plan.gpu_models import parse_gpu
-from meshmoe.node.paths import read_data_file
+from meshmoe.planning.gpu_models import parse_gpu
+from meshmoe.state.paths import read_data_file
 
 LINK_PRESETS: dict[str, LinkShape] = {
     "lan": LinkShape(rtt_s=0.3e-3, rate_bytes_per_s=1e9 / 8),
@@ -91,7 +91,7 @@ class TopologyNode(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         threads: Overrides the profile's thread count.
         domain: The kind of requests that this node mostly receives. ``meshmoe demo`` picks its prompts by it.
         ram: The machine's RAM, from which ``meshmoe plan`` derives its capacity.
-        gpu: Its GPU; see `meshmoe.lab.plan.gpu_models`.
+        gpu: Its GPU; see `meshmoe.planning.gpu_models`.
         memory_rate, gpu_rate, disk_rate: Override the profile's rates.
         link: The preset by which it is connected. Two nodes get the slower of their presets.
         memory, vram: Other spellings of ``ram`` and ``gpu``.

@@ -1,4 +1,4 @@
-"""Connects the exchange of KV blocks (`meshmoe.remote.kv.exchange`) to a node: its peers, its status and its leave."""
+"""Connects the exchange of KV blocks (`remote.kv.exchange`) to a node: its peers, its status and its leave."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.store import KvStore
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.status.schema import LeaveProgress
-from meshmoe.remote.kv.exchange import KvExchange, Protection
-from meshmoe.remote.kv.link import KvLink
-from meshmoe.remote.kv.status import ContextStatus, KvCacheStatus
+from meshmoe.network.network import Network
+from meshmoe.sharing.remote.kv.exchange import KvExchange, Protection
+from meshmoe.sharing.remote.kv.link import KvLink
+from meshmoe.status.kv import ContextStatus, KvCacheStatus
+from meshmoe.status.schema import LeaveProgress
 
-logger = logging.getLogger("meshmoe.node.instance.kv_sharing")
+logger = logging.getLogger(__name__)
 
 _HANDOVER_TIMEOUT_S = 60.0
 """Maximum time for a leaving node to hand over its KV cache: 7 GiB at 1 Gbit/s."""
@@ -31,7 +31,7 @@ _BETWEEN_CHUNKS_S = 0.5
 
 
 class KvSharing:
-    """A node's part in the exchange of KV blocks. It implements `meshmoe.remote.kv.link.KvPeers`."""
+    """A node's part in the exchange of KV blocks. It implements `meshmoe.sharing.remote.kv.link.KvPeers`."""
 
     def __init__(self, network: Network, engine: Engine, mode: str) -> None:
         """Make ``engine`` use the exchange. ``mode`` is the value of ``--kv-sharing``."""

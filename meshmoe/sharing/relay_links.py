@@ -16,9 +16,9 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.relay import Relay, RelayAnswer
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.runtime.job import Priority
-from meshmoe.node.cluster.network import Network
-from meshmoe.remote.client import Client
-from meshmoe.remote.direct import DirectCalls
+from meshmoe.network.network import Network
+from meshmoe.sharing.remote.client import Client
+from meshmoe.sharing.remote.direct import DirectCalls
 from meshmoe.transport.base import RelayConnection, ThreadedTransport
 
 LOOK_S = 1.0
@@ -27,7 +27,7 @@ LOOK_S = 1.0
 PAUSE_S = 0.05
 """Pause between two checks for changes. While a node loads, thousands of experts arrive one after another."""
 
-logger = logging.getLogger("meshmoe.node.instance.relay_links")
+logger = logging.getLogger(__name__)
 
 
 class RelayLinks:

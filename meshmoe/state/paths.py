@@ -21,9 +21,9 @@ from meshmoe.core.files import PACKED as PACKED
 from meshmoe.core.files import at_home, decode_text, is_usable, path_setting, storage_dir, user_dir
 from meshmoe.core.files import cache_dir as cache_dir
 from meshmoe.core.system import system
-from meshmoe.model.hub.local import is_snapshot
-from meshmoe.model.hub.ollama import ollama_models
-from meshmoe.node.settings import default_node_name
+from meshmoe.model.files.local import is_snapshot
+from meshmoe.model.files.ollama import ollama_models
+from meshmoe.state.settings import default_node_name
 
 MESH_FILE = "mesh.msgpack"
 """The file in a node's state directory that holds the mesh's secret and its members."""

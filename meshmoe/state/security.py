@@ -14,12 +14,12 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.admission.member_list import AdmissionRecord, MemberList, MemberListState, MeshSecret, new_secret
 from meshmoe.core.errors import ConfigError, MeshmoeError, should_log
 from meshmoe.core.files import decode_text, write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
-from meshmoe.node.paths import MESH_FILE
+from meshmoe.mesh.admission.member_list import AdmissionRecord, MemberList, MemberListState, MeshSecret, new_secret
+from meshmoe.state.paths import MESH_FILE
 from meshmoe.transport.keyring import KEY_BYTES, KeyPair, Keyring, new_key_pair
 
 logger = logging.getLogger(__name__)

@@ -11,15 +11,16 @@ from typing import TYPE_CHECKING, Literal
 
 import psutil
 
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.core.config import Capacity, LinkShape, Profile
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.resources import memory
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact
 from meshmoe.engine.speculative import AUTO, DraftMode
-from meshmoe.memory.division import MEMORY_SHARE as MEMORY_SHARE  # released under this module
-from meshmoe.memory.division import expert_memory_bytes
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.mesh.memory.division import MEMORY_SHARE as MEMORY_SHARE  # released under this module
+from meshmoe.mesh.memory.division import expert_memory_bytes
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 
 if TYPE_CHECKING:  # these are slow to import, which ``--help`` should not wait for
     from ipaddress import IPv4Network, IPv6Network
@@ -30,25 +31,6 @@ if TYPE_CHECKING:  # these are slow to import, which ``--help`` should not wait 
 
 DEFAULT_PORT = 7337
 """The control lane's port; the data and bulk lanes listen on the next two."""
-
-
-@dataclass(frozen=True, slots=True)
-class RequestDefaults:
-    """What a node fills in where a request says nothing.
-
-    Attributes:
-        system_prompt: For chats without a system message; empty for none.
-        reasoning: ``off``, ``on`` or a level of effort; None for the model's own default.
-        sampling: Sampling parameters by the names of their request fields. They replace those that a model recommends.
-        stops: The stop strings of a local model's Modelfile. They are added to those of a request.
-        messages: The role and the content of each message with which that Modelfile begins a chat.
-    """
-
-    system_prompt: str = ""
-    reasoning: str | None = None
-    sampling: Mapping[str, float] = field(default_factory=dict)
-    stops: tuple[str, ...] = ()
-    messages: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +49,7 @@ class NodeSettings:
         threads: Compute threads.
         threads_max: If above ``threads``, the node uses up to this many where that is faster.
         kv_cache_bytes: Size of the KV cache for all requests; None to derive it from ``context_tokens``.
-        context_tokens: The context to keep memory for; None for the default. See `meshmoe.memory.division`.
+        context_tokens: The context to keep memory for; None for the default. See `meshmoe.mesh.memory.division`.
         kv_disk_bytes: Disk space for cached prefixes, which survive a restart; 0 turns that off.
         spare_share: Disk space for experts from peers that the node no longer holds, relative to those that it holds.
         packed_copy: Whether a node with the model's files also keeps its experts packed on disk. With ``auto``, a CPU

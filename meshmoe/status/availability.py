@@ -14,9 +14,9 @@ from typing import Literal, NamedTuple
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import ExpertId, NodeId, in_words
 from meshmoe.core.units import format_age, format_size
-from meshmoe.gossip.roster import Roster, Views, held_bitmaps, is_serving, parts_without, stored_bitmaps
-from meshmoe.gossip.store import NodeView
-from meshmoe.gossip.whereabouts import LayerBitmaps, MemberRecord, layer_bitmaps
+from meshmoe.mesh.gossip.roster import Roster, Views, held_bitmaps, is_serving, parts_without, stored_bitmaps
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.whereabouts import LayerBitmaps, MemberRecord, layer_bitmaps
 
 _NAMED_MAX = 8
 """A message describes at most this many absent members."""

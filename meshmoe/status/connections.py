@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.reach import Reach, depended_on, only_dials_out
-from meshmoe.gossip.roster import Views
-from meshmoe.gossip.store import reaches_of
-from meshmoe.node.status.schema import DIRECT, PeerStatus
+from meshmoe.mesh.gossip.reach import Reach, depended_on, only_dials_out
+from meshmoe.mesh.gossip.roster import Views
+from meshmoe.mesh.gossip.store import reaches_of
+from meshmoe.status.schema import DIRECT, PeerStatus
 
 
 def add_connections(peers: Sequence[PeerStatus], me: NodeId, views: Views) -> None:

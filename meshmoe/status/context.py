@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from meshmoe.node.status.schema import ModelStatus
+from meshmoe.status.schema import ModelStatus
 
 _FILE = "context"
 """The file in the state directory with the model's digest and the context length of the last start."""

@@ -1,7 +1,7 @@
 """A node's report on itself and its mesh: the stable schema behind ``meshmoe status --json``.
 
-These docstrings are the reference for its fields, with those of `meshmoe.node.status.weights`,
-`meshmoe.node.status.groups` and `meshmoe.remote.kv.status`. Names carry their units. Fields may be added, but none
+These docstrings are the reference for its fields, with those of `meshmoe.status.weights`,
+`meshmoe.status.groups` and `meshmoe.status.kv`. Names carry their units. Fields may be added, but none
 changes its meaning or is removed without a new ``schema`` number.
 """
 
@@ -9,18 +9,18 @@ from __future__ import annotations
 
 import msgspec
 
-from meshmoe.admission.status import TokenStatus as TokenStatus  # released under this module
 from meshmoe.core.token import PREFIX
-from meshmoe.memory.needs import MemoryOffer
-from meshmoe.node.status.groups import GroupsStatus
-from meshmoe.node.status.weights import AgreementStatus as AgreementStatus
-from meshmoe.node.status.weights import CustodyStatus as CustodyStatus
-from meshmoe.node.status.weights import ExchangeStatus as ExchangeStatus
-from meshmoe.node.status.weights import MigrationEndStatus as MigrationEndStatus
-from meshmoe.node.status.weights import MigrationStatus as MigrationStatus
-from meshmoe.node.status.weights import PlacementStatus as PlacementStatus
-from meshmoe.node.status.weights import TransferStatus as TransferStatus
-from meshmoe.remote.kv.status import KvCacheStatus
+from meshmoe.mesh.admission.status import TokenStatus as TokenStatus  # released under this module
+from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.status.groups import GroupsStatus
+from meshmoe.status.kv import KvCacheStatus
+from meshmoe.status.weights import AgreementStatus as AgreementStatus
+from meshmoe.status.weights import CustodyStatus as CustodyStatus
+from meshmoe.status.weights import ExchangeStatus as ExchangeStatus
+from meshmoe.status.weights import MigrationEndStatus as MigrationEndStatus
+from meshmoe.status.weights import MigrationStatus as MigrationStatus
+from meshmoe.status.weights import PlacementStatus as PlacementStatus
+from meshmoe.status.weights import TransferStatus as TransferStatus
 
 _SCHEMA = 1
 

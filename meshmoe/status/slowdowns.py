@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from meshmoe.core.ids import in_words
 from meshmoe.core.units import format_duration, format_rate, format_size, format_time_left
-from meshmoe.node.status.schema import NodeStatus, PeerStatus, SlowdownStatus
+from meshmoe.status.schema import NodeStatus, PeerStatus, SlowdownStatus
 
 _LOADING_BYTES_MIN = 256 << 20
 _LOADING_S_MIN = 5.0

@@ -25,13 +25,13 @@ import msgspec
 from msgspec import Meta
 from typing_extensions import TypeVar
 
-from meshmoe.admission.member_list import ADMISSION_MESSAGES
 from meshmoe.core.errors import WireError
 from meshmoe.core.messages import Message
-from meshmoe.custody.messages import CUSTODY_MESSAGES
-from meshmoe.gossip.messages import GOSSIP_MESSAGES
-from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
-from meshmoe.placement.messages import PLAN_MESSAGES
+from meshmoe.mesh.admission.member_list import ADMISSION_MESSAGES
+from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
+from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES
+from meshmoe.mesh.membership.messages import MEMBERSHIP_MESSAGES
+from meshmoe.mesh.placement.messages import PLAN_MESSAGES
 from meshmoe.transport.group_messages import GROUP_MESSAGES
 from meshmoe.transport.image_messages import IMAGE_MESSAGES
 from meshmoe.transport.kv_messages import KV_MESSAGES
@@ -82,7 +82,7 @@ class TensorHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class TensorFrame(NamedTuple):
-    """A tensor in wire form. `meshmoe.remote.calls` converts it from and to torch."""
+    """A tensor in wire form. `meshmoe.network.transfers.calls` converts it from and to torch."""
 
     header: TensorHeader
     data: Frame
@@ -144,7 +144,7 @@ class Codec:
         Args:
             message: An instance of one of the codec's types.
             payload: Frames that follow the message as they are.
-            tensor: From `meshmoe.remote.calls.pack_tensor`; travels between the message and the payload.
+            tensor: From `meshmoe.network.transfers.calls.pack_tensor`; travels between the message and the payload.
 
         Raises:
             WireError: The parcel would break a bound that every receiver enforces.

@@ -1,4 +1,4 @@
-"""The messages with which nodes set up the connections of a group (`meshmoe.remote.group_links`). Control lane.
+"""The messages with which nodes set up the connections of a group (`meshmoe.sharing.remote.group_links`). Control lane.
 
 They go only to nodes that publish a ``group`` entry by gossip.
 """

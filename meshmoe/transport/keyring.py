@@ -1,7 +1,7 @@
 """Identifies the other end of a connection, by the name that it declares and by its key.
 
 CURVE authenticates the key at the other end of a connection. The keyring maps keys to nodes and nodes to keys.
-`meshmoe.node.cluster.admission_driver` keeps it up to date. The transport reads it at every handshake and for every
+`meshmoe.network.admission_driver` keeps it up to date. The transport reads it at every handshake and for every
 parcel, so removing a key takes effect at once.
 
 The sender's key is checked on every message. ZeroMQ's authentication protocol (ZAP) runs only at the handshake, but an

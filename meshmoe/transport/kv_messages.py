@@ -1,4 +1,4 @@
-"""The messages with which nodes find and copy KV blocks (`meshmoe.remote.kv.exchange`).
+"""The messages with which nodes find and copy KV blocks (`meshmoe.sharing.remote.kv.exchange`).
 
 A block's *digest* is a hash of all tokens up to its end, and its *name* is a hash of the digest. A probe, which goes to
 every peer, carries only names. Reading a block takes its digest.

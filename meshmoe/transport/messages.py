@@ -17,7 +17,6 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from meshmoe.admission.member_list import AdmissionRecord, Digest32, MeshSecret
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import (
     NODE_NAME,
@@ -34,8 +33,9 @@ from meshmoe.core.messages import (
     ShortText,
 )
 from meshmoe.core.token import TokenId, WallClockS
-from meshmoe.gossip.messages import CHUNK_ROWS_MAX
-from meshmoe.switching.records import Ledger
+from meshmoe.mesh.admission.member_list import AdmissionRecord, Digest32, MeshSecret
+from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
+from meshmoe.mesh.switching.records import Ledger
 
 PROTOCOL_VERSION = 4
 """Raise this with every change that an older node would misread. Nodes with another version are rejected."""
@@ -55,14 +55,14 @@ PROGRESS_CALLS_MAX = 256
 Rows = Annotated[list[Annotated[int, Meta(ge=0, lt=CALL_ROWS_MAX)]], Meta(max_length=CALL_ROWS_MAX)]
 
 BasisDigest = Annotated[bytes, Meta(max_length=8)]
-"""A digest of the caller's weights and arithmetic (`meshmoe.node.cluster.compatibility`).
+"""A digest of the caller's weights and arithmetic (`meshmoe.network.compatibility`).
 
 A receiver with another digest refuses the call. An empty digest is not checked.
 """
 
 
 class JoinProof(msgspec.Struct, frozen=True, array_like=True):
-    """A new node's proof that it has a join token's secret (`meshmoe.admission.member_list`)."""
+    """A new node's proof that it has a join token's secret (`meshmoe.mesh.admission.member_list`)."""
 
     token: TokenId
     expires_s: WallClockS
@@ -105,7 +105,7 @@ class Welcome(Message, frozen=True, tag="welcome"):
     weights: ShortText = "published"
     """As in `Hello`."""
     arithmetic: ShortText = ""
-    """The id of the sender's arithmetic (`meshmoe.node.cluster.compatibility`), or empty until its model is loaded."""
+    """The id of the sender's arithmetic (`meshmoe.network.compatibility`), or empty until its model is loaded."""
     model_origin: ShortText = ""
     """The model's source on the hub as ``owner/name[:tag]@commit``, or empty if it was not downloaded from there."""
     encoder_digest: Digest | None = None
@@ -298,7 +298,7 @@ class LinkProbed(CallMessage, frozen=True, tag="link_probed"):
 
 
 class ForwardedDefaults(msgspec.Struct, array_like=True, frozen=True):
-    """The fields of `meshmoe.node.settings.RequestDefaults`."""
+    """The fields of `meshmoe.chat.defaults.RequestDefaults`."""
 
     system_prompt: str
     reasoning: ShortText | None

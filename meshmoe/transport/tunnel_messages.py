@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from meshmoe.core.messages import Lane, Message, NodeName
-from meshmoe.gossip.reach import PATH_NODES_MAX
+from meshmoe.mesh.gossip.reach import PATH_NODES_MAX
 
 SECRET_BYTES = 32
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
-from meshmoe.node.status.schema import LeaveProgress, NodeStatus
+from meshmoe.status.schema import LeaveProgress, NodeStatus
 from tests.api.scripted import ScriptedService
 from tests.engine.support import edge, edge_pool
 

@@ -22,7 +22,7 @@ from meshmoe.engine.generation import (
 )
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.node.serving.requests import HistorySample, Meters
-from meshmoe.node.status.schema import (
+from meshmoe.status.schema import (
     CoverageStatus,
     CustodyStatus,
     LatencyStatus,

@@ -5,8 +5,8 @@ import random
 import httpx
 import pytest
 
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS
-from meshmoe.node.settings import RequestDefaults
 from tests.api.chatting import ChattingService
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served

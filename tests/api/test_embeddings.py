@@ -12,11 +12,18 @@ import torch
 
 from meshmoe.api.embeddings import EmbeddingsBody, _prompt
 from meshmoe.core.errors import RequestError
+from meshmoe.encoders.embedding_files.directory import open_directory
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.model.embedding.directory import open_directory
 from tests.api.serving import Served
-from tests.engine.embedding_support import LONG, expected, unit
-from tests.model.embedding.embedding_models import TEXTS, TOKENS_MAX, VOCABULARY, logits, make_model, write_json
+from tests.encoders.embedding_files.embedding_models import (
+    TEXTS,
+    TOKENS_MAX,
+    VOCABULARY,
+    logits,
+    make_model,
+    write_json,
+)
+from tests.encoders.embedding_support import LONG, expected, unit
 from tests.node.support import open_test_mesh
 
 pytestmark = pytest.mark.xdist_group("embeddings")

@@ -14,7 +14,7 @@ import pytest
 
 from meshmoe.api import streaming as answer
 from meshmoe.api.ollama import VERSION, Message, OllamaChatBody, OllamaDialect, _plain
-from meshmoe.api.tools.model_formats import Part, ToolCall
+from meshmoe.chat.tools.model_formats import Part, ToolCall
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.engine.generation import FinishEvent, GenerationStats
 from tests.api.chatting import ChattingService

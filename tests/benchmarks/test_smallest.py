@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.lifecycle.limits import Limits
 from tests.namespaces import skip_without_namespaces
 

@@ -10,8 +10,8 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page
 
 from meshmoe.node.serving.requests import HistorySample
-from meshmoe.node.status.groups import GroupsStatus, GroupStatus
-from meshmoe.node.status.schema import (
+from meshmoe.status.groups import GroupsStatus, GroupStatus
+from meshmoe.status.schema import (
     AgreementStatus,
     ExchangeStatus,
     LinkStatus,

@@ -10,9 +10,9 @@ import pytest
 from playwright.sync_api import expect
 
 from meshmoe.cli.chat.files import read_messages
-from tests.api.documents.make_files import CHINESE, FILES
-from tests.api.documents.writing import pdf_of, text_at
 from tests.browser.support import chat_of, send, url_of
+from tests.documents.make_files import CHINESE, FILES
+from tests.documents.writing import pdf_of, text_at
 
 HOSTILE = "<img src=x onerror=alert(1)><script>alert(2)</script>"
 

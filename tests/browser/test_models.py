@@ -11,11 +11,11 @@ import pytest
 from playwright.sync_api import expect
 
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.memory.needs import MemoryOffer
-from meshmoe.node.models.recommended import RECOMMENDED
+from meshmoe.library.recommended import RECOMMENDED
+from meshmoe.mesh.memory.needs import MemoryOffer
 from tests.browser.support import limit, send
 from tests.docs.machine import Machine
-from tests.model.hub.hub_support import open_hub
+from tests.library.hub.hub_support import open_hub
 
 SMALLEST = RECOMMENDED[0]
 

@@ -13,9 +13,9 @@ import pytest
 from msgspec.structs import replace
 from playwright.sync_api import expect
 
-from meshmoe.api.prompt.content import IMAGE
-from meshmoe.model.vision.encoder import PreparedImage
-from meshmoe.node.status.slowdowns import find_slowdowns
+from meshmoe.chat.content import IMAGE
+from meshmoe.chat.images import PreparedImage
+from meshmoe.status.slowdowns import find_slowdowns
 from tests.api.scripted import tokenizer
 from tests.api.serving import Served
 from tests.browser.support import Opened, ThreeNodes, assert_accessible, chat_of, limit, send, url_of

@@ -6,16 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool
-from meshmoe.api.prompt.chat_template import render_chat
 from meshmoe.api.prompt.request_body import decode_body
-from meshmoe.api.tools.model_formats import tool_format_of
+from meshmoe.chat.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.defaults import Modelfile
+from meshmoe.chat.formats import format_of, own_template
+from meshmoe.chat.formats.modelfile import apply_template, is_base_model, messages_of, sampling_of, stops_of
+from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.lab.models.tiny import byte_tokenizer
-from meshmoe.model.chat_formats import format_of, own_template
-from meshmoe.model.chat_formats.modelfile import apply_template, is_base_model, messages_of, sampling_of, stops_of
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.ollama import Modelfile, read_modelfile
+from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.model.tokenizer import load_tokenizer
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
 from tests.model.ollama import library_templates as go

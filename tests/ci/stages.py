@@ -48,12 +48,12 @@ _COMPILE_SANITIZED = shlex.join([sys.executable, "-m", "tests.ci.sanitized"])
 _ABLATION_SOURCES = (
     "meshmoe/core/pace.py",
     "meshmoe/core/slowdown.py",
-    "meshmoe/custody",
+    "meshmoe/mesh/custody",
     "meshmoe/lab/sim",
-    "meshmoe/placement",
-    "tests/custody",
+    "meshmoe/mesh/placement",
+    "tests/mesh/custody",
     "tests/lab/sim",
-    "tests/placement",
+    "tests/mesh/placement",
 )
 _WINDOWS_SOURCES = (
     ".ci/test-windows",
@@ -74,11 +74,11 @@ _AGENT_SOURCES = (
     "meshmoe/api/anthropic.py",
     "meshmoe/api/openai",
     "meshmoe/api/prompt",
-    "meshmoe/api/tools",
+    "meshmoe/chat/tools",
     "meshmoe/cli/launch",
     "meshmoe/engine/sampling/grammar.py",
     "tests/agents",
-    "tests/api/templates",
+    "tests/chat/templates",
 )
 _VULKAN_SOURCES = (
     ".ci/vulkan",

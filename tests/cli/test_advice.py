@@ -29,8 +29,8 @@ ONLY_NAMED = {
     ("cli/manage/models.py", "meshmoe stop"),
     ("cli/settings/command.py", "meshmoe join"),
     ("core/files.py", "meshmoe model fetch"),
-    ("lab/commands.py", "meshmoe trace"),
-    ("node/models/source.py", "meshmoe model fetch"),
+    ("cli/lab/commands.py", "meshmoe trace"),
+    ("sharing/weights/source.py", "meshmoe model fetch"),
 }
 """Messages that speak of a command, as in "in use by ...", and do not ask the user to type it."""
 
@@ -108,7 +108,7 @@ def test_every_advised_command_is_complete():
 
 def test_no_command_that_depends_on_a_node_is_printed_as_it_is_written():
     names = "|".join(NODE_COMMANDS)
-    product = [one for one in messages() if not one.file.startswith("lab/")]
+    product = [one for one in messages() if not one.file.startswith(("lab/", "cli/lab/"))]
     unquoted = {one.file for one in product if re.search(rf"(?<!`)meshmoe ({names})\b", one.text)}
     assert unquoted - {"api/admin/choices.py"} <= FOR_OTHER_MACHINES  # only a running node answers the API
     printed = [one for one in product if {".echo", ".print"} & set(one.calls) and "addressed" not in one.calls]
@@ -119,7 +119,7 @@ def advice_for_this_machine(has_node):
     """Return each different series of commands that a message advises now."""
     found = set()
     for one in messages():
-        if one.file.startswith("lab/") or {"option", ".option"} & set(one.calls):
+        if one.file.startswith(("lab/", "cli/lab/")) or {"option", ".option"} & set(one.calls):
             continue
         text = one.text if "meshmoe " in one.text else f"`meshmoe {one.text}`"
         for advised in re.finditer(r"`(meshmoe ([^`]+))`((?: running)? there| on (?!this))?", text):

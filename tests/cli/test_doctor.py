@@ -16,9 +16,9 @@ from meshmoe.cli.doctor import closed_ports, loses_large_packets
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, NotReadyError
 from meshmoe.core.files import forget_settings
 from meshmoe.core.starting import starting_note
+from meshmoe.library.history import KnownModel, ModelHistory, write_history
+from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.node.models.history import KnownModel, ModelHistory, write_history
-from meshmoe.switching.records import ModelRef
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 from tests.cli.conftest import start

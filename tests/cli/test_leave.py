@@ -8,7 +8,7 @@ from click.testing import CliRunner, Result
 
 from meshmoe.cli.main import cli
 from meshmoe.core.errors import CapacityError
-from meshmoe.node.status.schema import LeaveProgress
+from meshmoe.status.schema import LeaveProgress
 from tests.api.serving import Served
 from tests.cli.conftest import start
 

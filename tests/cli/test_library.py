@@ -12,18 +12,18 @@ from hypothesis import strategies as st
 
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.core.errors import RequestError
+from meshmoe.library.finding import Copy, find, removable
+from meshmoe.library.matching import best_match
+from meshmoe.library.modelfile_defaults import pulled_defaults
+from meshmoe.library.places import keep_as_revision, place_for
+from meshmoe.library.recommended import RECOMMENDED, full_name
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.names import parse_hub_name
+from meshmoe.model.files.names import parse_hub_name
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.node.local.catalog import Catalog
 from meshmoe.node.local.download import pullable_name
-from meshmoe.node.models.finding import Copy, find, removable
-from meshmoe.node.models.matching import best_match
-from meshmoe.node.models.modelfile_defaults import pulled_defaults
-from meshmoe.node.models.places import keep_as_revision, place_for
-from meshmoe.node.models.recommended import RECOMMENDED, full_name
-from meshmoe.node.paths import data_dir
-from tests.model.hub.registry_support import LLAMA, TEMPLATE, open_registry
+from meshmoe.state.paths import data_dir
+from tests.library.hub.registry_support import LLAMA, TEMPLATE, open_registry
 
 OTHER_WEIGHTS = LLAMA[:-40] + bytes(40)
 
@@ -34,7 +34,7 @@ def home(tmp_path, monkeypatch):
         monkeypatch.setenv(variable, str(tmp_path / variable))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
-    monkeypatch.setattr("meshmoe.model.hub.client.PAUSE_S", 0.001)
+    monkeypatch.setattr("meshmoe.library.hub.client.PAUSE_S", 0.001)
     return tmp_path / "HOME"
 
 
@@ -139,7 +139,7 @@ def test_what_cannot_be_served_is_refused_from_its_manifest(registry, invoke, la
 
 
 def test_an_unsupported_model_is_refused_from_its_header(registry, invoke, monkeypatch):
-    monkeypatch.setattr("meshmoe.model.hub.remote.HEAD_BYTES", len(LLAMA))
+    monkeypatch.setattr("meshmoe.library.hub.remote.HEAD_BYTES", len(LLAMA))
     registry.publish("tiny", model=LLAMA.replace(b"llama", b"mamba") + bytes(1 << 20))
     result = invoke("pull", "tiny")
     assert result.exit_code == 3
@@ -148,7 +148,7 @@ def test_an_unsupported_model_is_refused_from_its_header(registry, invoke, monke
 
 
 def test_a_full_disk_is_reported_before_the_download(registry, invoke, monkeypatch):
-    monkeypatch.setattr("meshmoe.model.hub.download.free_disk_space", lambda *_: 1000)
+    monkeypatch.setattr("meshmoe.library.hub.download.free_disk_space", lambda *_: 1000)
     registry.publish("tiny", model=LLAMA)
     assert "free some space" in invoke("pull", "tiny").stderr
     assert not registry.ranges

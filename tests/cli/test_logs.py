@@ -15,7 +15,7 @@ import logging, sys
 from meshmoe.cli.logs import Log
 log = Log(sys.argv[1], verbose=False, node="desk")
 log.bind(generation=7)
-custody = logging.getLogger("meshmoe.node.instance.custody_driver")
+custody = logging.getLogger("meshmoe.sharing.drivers.custody.driver")
 custody.info("migration of %s", "3/17", extra={"expert": "3/17", "peer": "shop", "migration": 5, "epoch": 2})
 custody.debug("not shown")
 logging.getLogger("other").info("not shown")
@@ -42,7 +42,7 @@ def test_json_lines() -> None:
     assert stamp.endswith("Z")
     assert migration == {
         "level": "info",
-        "module": "meshmoe.node.instance.custody_driver",
+        "module": "meshmoe.sharing.drivers.custody.driver",
         "message": "migration of 3/17",
         "node": "desk",
         "generation": 7,
@@ -60,7 +60,7 @@ def test_json_lines() -> None:
 def test_a_pipe_gets_json_and_may_have_words() -> None:
     assert [json.loads(line)["node"] for line in run("auto")] == ["desk"] * 4
     human = run("human")
-    assert human[0].endswith("INFO meshmoe.node.instance.custody_driver: migration of 3/17")
+    assert human[0].endswith("INFO meshmoe.sharing.drivers.custody.driver: migration of 3/17")
     assert human[1] == "desk serves"
 
 

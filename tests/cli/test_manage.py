@@ -10,16 +10,16 @@ from msgspec.structs import replace
 from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import cache_dir, storage_dir
+from meshmoe.library.places import place_for, remember
+from meshmoe.library.removal import note_custody
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.local import RECORD_FILE
-from meshmoe.model.hub.ollama import ollama_dirs, ollama_models
+from meshmoe.model.files.local import RECORD_FILE
+from meshmoe.model.files.ollama import ollama_dirs, ollama_models
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.node.local.catalog import Catalog
-from meshmoe.node.models.places import place_for, remember
-from meshmoe.node.models.removal import note_custody
-from meshmoe.node.paths import model_name, own_state, state_dir
-from meshmoe.node.status.schema import LocalModelStatus
+from meshmoe.state.paths import model_name, own_state, state_dir
+from meshmoe.status.schema import LocalModelStatus
 from tests.model.store.stores import small_gguf
 
 

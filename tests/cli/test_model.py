@@ -9,7 +9,7 @@ from click.testing import Result
 
 from meshmoe.lab.models.packers import gptq, pack_checkpoint
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.node.models.removal import mark_in_use
+from meshmoe.library.removal import mark_in_use
 
 
 def test_info_counts_machines(invoke: Callable[..., Result]) -> None:

@@ -15,10 +15,10 @@ from rich.console import Console
 from meshmoe.cli import serve
 from meshmoe.cli.join import join
 from meshmoe.cli.progress import Step, first_request, print_join_command, show_loading, steps
-from meshmoe.custody.budget import LoadingProgress
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.status.context import context_note
-from meshmoe.node.status.schema import CoverageStatus, ServingStatus
+from meshmoe.mesh.custody.budget import LoadingProgress
+from meshmoe.state.settings import NodeSettings
+from meshmoe.status.context import context_note
+from meshmoe.status.schema import CoverageStatus, ServingStatus
 from tests.api.engine_service import engine_service
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served

@@ -14,17 +14,17 @@ from unittest.mock import Mock
 import pytest
 from click.testing import Result
 
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.cli.chat import input as chat_input
 from meshmoe.cli.chat.input import Typed
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError
 from meshmoe.core.starting import starting_note
-from meshmoe.node.settings import RequestDefaults
 from tests.api.chatting import ChattingService
-from tests.api.documents.writing import pdf_of, scan, text_at
 from tests.api.scripted import TEXT, tokenizer
 from tests.api.serving import Served
 from tests.cli.conftest import start
 from tests.cli.terminal import Terminal
+from tests.documents.writing import pdf_of, scan, text_at
 
 Invoke = Callable[..., Result]
 

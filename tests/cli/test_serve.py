@@ -17,7 +17,7 @@ import meshmoe.api.http.server
 import meshmoe.node.node
 from meshmoe.cli import serve
 from meshmoe.cli.logs import Log
-from meshmoe.node.status.schema import LeaveProgress
+from meshmoe.status.schema import LeaveProgress
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
 
     monkeypatch.setattr(serve, "reading_ahead", nullcontext)
     monkeypatch.setattr(meshmoe.node.node, "Node", Node)
-    monkeypatch.setattr(meshmoe.api.server, "serve_api", serve_api)
+    monkeypatch.setattr(meshmoe.api.http.server, "serve_api", serve_api)
     settings = SimpleNamespace(
         node="a",
         insecure=True,

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.cli import join
 from meshmoe.core.config import parse_settings
 from meshmoe.core.files import cache_dir, default_socket_path, forget_settings
+from meshmoe.library.places import fetched_models, find_model, place_for, remember
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.model.hub.local import RECORD_FILE
-from meshmoe.node.models.places import fetched_models, find_model, place_for, remember
-from meshmoe.node.paths import data_dir, state_dir, store_for
-from meshmoe.node.settings import RequestDefaults
+from meshmoe.model.files.local import RECORD_FILE
+from meshmoe.state.paths import data_dir, state_dir, store_for
 from tests.api.chatting import ChattingService
 from tests.api.serving import Served
 

@@ -18,7 +18,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.cli.snapshotting import COLUMNS, WAIT_S_MAX, Command, assert_snapshot
 from tests.docs.machine import PAGES_PORT, Machine
 from tests.docs.quick_start import MODEL, TOKEN, steps
-from tests.model.hub.hub_support import open_hub
+from tests.library.hub.hub_support import open_hub
 
 
 def bare_commands(command=cli, words=(), *, only_groups=False):

@@ -8,7 +8,7 @@ import pytest
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import cache_dir
-from meshmoe.node.paths import settle, state_dir
+from meshmoe.state.paths import settle, state_dir
 
 
 @pytest.fixture

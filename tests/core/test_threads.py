@@ -4,12 +4,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.mesh.memory_limit import WITH_FREE_HEAP
+from tests.processes.memory_limit import WITH_FREE_HEAP
 
 PROGRAM = """
 import os, threading, time
 from meshmoe.core.threads import checked_thread_starts
-from tests.mesh.memory_limit import allow_memory, deny_memory
+from tests.processes.memory_limit import allow_memory, deny_memory
 
 def say(word):
     thread = threading.Thread(target=print, args=[word])

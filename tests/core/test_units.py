@@ -15,7 +15,7 @@ from meshmoe.core.units import (
     parse_size,
     parse_tokens,
 )
-from meshmoe.lab.topology import parse_duration
+from meshmoe.planning.topology import parse_duration
 
 
 @pytest.mark.parametrize(

@@ -15,13 +15,13 @@ import click
 
 from meshmoe.api.openai.completions import CompletionBody
 from meshmoe.api.openai.response_input import ResponsesBody
-from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.api.prompt.unsupported_fields import _REFUSED
+from meshmoe.chat.chat_body import ChatBody
 from meshmoe.cli.join import join
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.main import _SECTIONS, cli
 from meshmoe.cli.settings.schema import PLACES, options_by_key
-from meshmoe.lab.plan.gpu_models import _MODELS
+from meshmoe.planning.gpu_models import _MODELS
 
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference.md"
 

@@ -20,7 +20,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.docs.command_checks import ROOT
 from tests.docs.machine import Machine
 from tests.docs.quick_start import MODEL, TOKEN, steps
-from tests.model.hub.hub_support import open_hub
+from tests.library.hub.hub_support import open_hub
 
 pytestmark = pytest.mark.mesh
 

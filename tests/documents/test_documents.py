@@ -13,11 +13,11 @@ import pypdfium2
 import pytest
 import trio
 
-from meshmoe.api.documents import extraction
+from meshmoe.documents import extraction
 from tests.api.chatting import ChattingService
-from tests.api.documents.make_files import CHINESE, FILES, LEFT, RIGHT, TABLE, TITLE
-from tests.api.documents.writing import pdf_of, scan, text_at, word_of
 from tests.api.serving import Served
+from tests.documents.make_files import CHINESE, FILES, LEFT, RIGHT, TABLE, TITLE
+from tests.documents.writing import pdf_of, scan, text_at, word_of
 
 PARTS = {
     "/v1/messages": lambda data: {

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshmoe.api.documents.reader import parse_document
-from tests.api.documents.generated import Generated, written_by_chromium, written_by_libreoffice
+from meshmoe.documents.reader import parse_document
+from tests.documents.generated import Generated, written_by_chromium, written_by_libreoffice
 
 SEEDS = [pytest.param(range(6), marks=pytest.mark.slow), pytest.param(range(100, 200), marks=pytest.mark.soak)]
 

@@ -11,9 +11,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from PIL import Image
 
-from meshmoe.api.documents.document import UnreadableFileError
-from meshmoe.api.documents.reader import parse_document
-from tests.api.documents.writing import HELVETICA, pdf_of, scan, stream, text_at
+from meshmoe.documents.document import UnreadableFileError
+from meshmoe.documents.reader import parse_document
+from tests.documents.writing import HELVETICA, pdf_of, scan, stream, text_at
 
 FULL_PAGE = "q 600 0 0 800 0 0 cm /I Do Q "
 SECRET = text_at(100, 700, "secret")
@@ -232,11 +232,11 @@ def test_too_much_text_is_refused_before_any_page_is_laid_out(monkeypatch):
     book.import_pages(pypdfium2.PdfDocument(pdf_of(text_at(72, 700, "End"))))
     book.save(file := io.BytesIO())
     finished = []
-    monkeypatch.setattr("meshmoe.api.documents.pdf.text.CHARS_MAX", len("ChapterEnd") - 1)
+    monkeypatch.setattr("meshmoe.documents.pdf.text.CHARS_MAX", len("ChapterEnd") - 1)
     with pytest.raises(UnreadableFileError, match="is too long"):
         parse_document(file.getvalue(), 0, lambda: finished.append(True))
     assert not finished
-    monkeypatch.setattr("meshmoe.api.documents.pdf.text.CHARS_MAX", len("ChapterEnd"))
+    monkeypatch.setattr("meshmoe.documents.pdf.text.CHARS_MAX", len("ChapterEnd"))
     assert parse_document(file.getvalue(), 0, lambda: finished.append(True)).text.endswith("End")
     assert len(finished) == 2
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from meshmoe.api.documents.document import UnreadableFileError
-from meshmoe.api.documents.reader import parse_document
-from meshmoe.api.documents.word.numbering import formatted
-from tests.api.documents.writing import word_of
+from meshmoe.documents.document import UnreadableFileError
+from meshmoe.documents.reader import parse_document
+from meshmoe.documents.word.numbering import formatted
+from tests.documents.writing import word_of
 
 
 def text_of(body, **parts):

@@ -6,9 +6,9 @@ from functools import partial
 import torch
 import trio
 
-from meshmoe.engine.embedding import Embedder
-from meshmoe.engine.embedding.inputs import Limit
-from tests.model.embedding.embedding_models import (
+from meshmoe.encoders.embedding import Embedder
+from meshmoe.encoders.embedding.inputs import Limit
+from tests.encoders.embedding_files.embedding_models import (
     TEXTS,
     hidden_states,
 )

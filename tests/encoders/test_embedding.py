@@ -17,13 +17,12 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from meshmoe.core.errors import CheckpointError, RequestError
-from meshmoe.engine.embedding import Embedder, embedder, kind_of, memory_needed
-from meshmoe.engine.embedding.batching import Batcher
-from meshmoe.engine.embedding.inputs import Limit, Tokens
+from meshmoe.encoders.embedding import Embedder, embedder, kind_of, memory_needed
+from meshmoe.encoders.embedding.batching import Batcher
+from meshmoe.encoders.embedding.inputs import Limit, Tokens
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from tests.engine.embedding_support import LONG, POOLED, TRUNCATE, embed, expected, rerank, unit
-from tests.model.embedding.embedding_models import (
+from tests.encoders.embedding_files.embedding_models import (
     NO,
     PAIR,
     TEXTS,
@@ -37,6 +36,7 @@ from tests.model.embedding.embedding_models import (
     write_gguf,
     write_json,
 )
+from tests.encoders.embedding_support import LONG, POOLED, TRUNCATE, embed, expected, rerank, unit
 
 REFUSE = Limit(10_000, "shorten it")
 
@@ -224,7 +224,7 @@ def test_text_after_long_padding_is_embedded(bert, monkeypatch):
         found = embed(bert, [long + "the mesh"], REFUSE).vectors
         assert torch.equal(found, embed(bert, [short + "the mesh"]).vectors)
     assert torch.equal(embed(bert, [" " * 50_000 + LONG * 100]).vectors, embed(bert, [LONG]).vectors)
-    monkeypatch.setattr("meshmoe.engine.embedding.inputs.TOKENIZED_CHARS_MAX", 10_000)
+    monkeypatch.setattr("meshmoe.encoders.embedding.inputs.TOKENIZED_CHARS_MAX", 10_000)
     with pytest.raises(RequestError, match="first 10000 characters of an input have only 0 tokens"):
         embed(bert, [" " * 50_000 + "the mesh"])
 

@@ -5,7 +5,7 @@ import trio.testing
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshmoe.engine.embedding.turns import Turns
+from meshmoe.encoders.embedding.turns import Turns
 
 LINES = st.tuples(st.sampled_from(["short", "long"]), st.integers(0, 2))
 

@@ -17,40 +17,40 @@ from types import SimpleNamespace
 import msgspec
 from hypothesis import HealthCheck, Phase, given, settings
 
-from meshmoe.admission.member_list import MemberList, MemberListNews, MemberListState, SecretStaleError, new_secret
 from meshmoe.api.openai.completions import CompletionBody
-from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.api.prompt.request_body import decode_body, sampling_params
+from meshmoe.chat.chat_body import ChatBody
 from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, PeerError, RequestError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints, Message
 from meshmoe.core.token import decode_token
-from meshmoe.custody.context import DEFAULT as CUSTODY
-from meshmoe.custody.machine import CustodyMachine
-from meshmoe.custody.messages import CUSTODY_MESSAGES
-from meshmoe.custody.records import decode_state
-from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.backends.native.group import GroupPass, GroupRun
 from meshmoe.engine.scheduler.follower import read_run
-from meshmoe.gossip import messages as news
-from meshmoe.gossip.config import DEFAULT as GOSSIP
-from meshmoe.gossip.machine import Gossip
-from meshmoe.gossip.messages import GOSSIP_MESSAGES
-from meshmoe.lab.topology import parse_topology
-from meshmoe.membership.config import PRESETS
-from meshmoe.membership.events import Received, Send
-from meshmoe.membership.machine import Membership
-from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
+from meshmoe.mesh.admission.member_list import MemberList, MemberListNews, MemberListState, SecretStaleError, new_secret
+from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
+from meshmoe.mesh.custody.machine import CustodyMachine
+from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
+from meshmoe.mesh.custody.records import decode_state
+from meshmoe.mesh.custody.rule import NodeRun
+from meshmoe.mesh.gossip import messages as news
+from meshmoe.mesh.gossip.config import DEFAULT as GOSSIP
+from meshmoe.mesh.gossip.machine import Gossip
+from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES
+from meshmoe.mesh.membership.config import PRESETS
+from meshmoe.mesh.membership.events import Received, Send
+from meshmoe.mesh.membership.machine import Membership
+from meshmoe.mesh.membership.messages import MEMBERSHIP_MESSAGES
+from meshmoe.mesh.placement.messages import PLAN_MESSAGES, PlanDecision, PlanProposal, PlanRow, pack_held
+from meshmoe.mesh.placement.planner import MessageReceived, Planner, Wake
 from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE, TensorFiles
 from meshmoe.model.store.manifest import decode_manifest
-from meshmoe.placement.messages import PLAN_MESSAGES, PlanDecision, PlanProposal, PlanRow, pack_held
-from meshmoe.placement.planner import MessageReceived, Planner, Wake
+from meshmoe.planning.topology import parse_topology
 from meshmoe.transport.codec import CODEC, seal, unseal
 from meshmoe.transport.keyring import parse_identity
 from meshmoe.transport.messages import SequenceRows
+from tests.mesh.placement.meshes import agreed_on, graph_of, model_of
 from tests.model.store.manifests import small_manifest
-from tests.placement.meshes import agreed_on, graph_of, model_of
 from tests.transport.strategies import messages
 
 ME, PEER = NodeId("me"), NodeId("peer")

@@ -12,9 +12,11 @@ def test_both_journeys_are_followed_to_their_ends(tmp_path):
     assert {
         "api/openai/completions.py",
         "engine/scheduler/scheduler.py",
-        "remote/client.py",
-        "remote/server.py",
+        "sharing/remote/client.py",
+        "sharing/remote/server.py",
     } <= set(files[COMPLETION])
-    assert {"placement/planner.py", "custody/machine.py", "engine/backends/expert_pool.py"} <= set(files[DECISION])
-    assert not any(path.startswith(("custody/", "lab/")) for path in files[COMPLETION])
-    assert not any(path.startswith(("membership/", "transport/", "api/")) for path in files[DECISION])
+    assert {"mesh/placement/planner.py", "mesh/custody/machine.py", "engine/backends/expert_pool.py"} <= set(
+        files[DECISION]
+    )
+    assert not any(path.startswith(("mesh/custody/", "lab/")) for path in files[COMPLETION])
+    assert not any(path.startswith(("mesh/membership/", "transport/", "api/")) for path in files[DECISION])

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.model.hub.names import HubName
-from meshmoe.node.models.finding import Copy, Flags, choose_model, find, paths_of
-from meshmoe.node.models.history import KnownModel, ModelHistory
-from meshmoe.switching.records import ModelRef
+from meshmoe.library.finding import Copy, Flags, choose_model, find, paths_of
+from meshmoe.library.history import KnownModel, ModelHistory
+from meshmoe.mesh.switching.records import ModelRef
+from meshmoe.model.files.names import HubName
 
 DIGEST = "ab" * 20
 COMMIT = "cd" * 20

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.node.models.places import find_model, needs_download, place_for, remember, repository_of
-from meshmoe.node.paths import model_name
+from meshmoe.library.places import find_model, needs_download, place_for, remember, repository_of
+from meshmoe.state.paths import model_name
 
 NAME = "Qwen/Tiny-A1B"
 

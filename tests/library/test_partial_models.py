@@ -5,8 +5,8 @@ import trio
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.library.hub.parts import experts_of_part
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.parts import experts_of_part
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from tests.model.store.stores import fill

@@ -9,11 +9,11 @@ import pytest
 
 from meshmoe.core.system import system
 from meshmoe.core.system.base import Memory
+from meshmoe.library.history import ModelHistory, write_history
+from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.store.unit_names import MANIFEST_NAME, TRUNK_NAME
-from meshmoe.node import paths
-from meshmoe.node.models import read_ahead
-from meshmoe.node.models.history import ModelHistory, write_history
-from meshmoe.switching.records import ModelRef
+from meshmoe.node import read_ahead
+from meshmoe.state import paths
 from tests.node.support import settings
 
 DIGEST = "ab" * 20

@@ -12,15 +12,15 @@ import pytest
 from meshmoe.core.errors import RequestError
 from meshmoe.core.files import cache_dir, lock_directory
 from meshmoe.core.ids import NodeId
-from meshmoe.custody.records import CustodyState
-from meshmoe.model.hub import local, ownership
-from meshmoe.model.hub.names import parse_hub_name
-from meshmoe.node.cluster.security import Security
-from meshmoe.node.models.history import ModelHistory, write_history
-from meshmoe.node.models.places import needs_download, place_for, remember
-from meshmoe.node.models.removal import mark_in_use, note_custody, remove_model
-from meshmoe.node.paths import state_dir
-from meshmoe.switching.records import Ledger, ModelRef, Switch
+from meshmoe.library.history import ModelHistory, write_history
+from meshmoe.library.places import needs_download, place_for, remember
+from meshmoe.library.removal import mark_in_use, note_custody, remove_model
+from meshmoe.mesh.custody.records import CustodyState
+from meshmoe.mesh.switching.records import Ledger, ModelRef, Switch
+from meshmoe.model.files import local, ownership
+from meshmoe.model.files.names import parse_hub_name
+from meshmoe.state.paths import state_dir
+from meshmoe.state.security import Security
 
 DIGEST, OTHER = "ab" * 20, "cd" * 20
 FILES = ("model.safetensors", "config.json", "tokenizer.json")

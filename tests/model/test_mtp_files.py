@@ -14,7 +14,7 @@ from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import load_model, load_mtp
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.names import choose_mtp
+from meshmoe.model.files.names import choose_mtp
 from meshmoe.model.mtp_files import find_mtp, open_mtp_files
 from meshmoe.model.store.unit_names import MTP_NAME
 from tests.model.mtp_layers import assistant_as_gguf, make_assistant, make_with_mtp, split_off_mtp, write_tensors

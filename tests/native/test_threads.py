@@ -10,7 +10,7 @@ from meshmoe.core.system import system
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import pack, plain_matrix
 from meshmoe.native.thread_tuner import ThreadTuner
-from meshmoe.node.settings import auto_threads, auto_threads_max
+from meshmoe.state.settings import auto_threads, auto_threads_max
 
 
 @pytest.mark.parametrize("panels", [2, 7, 161, 1003])

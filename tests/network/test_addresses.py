@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from meshmoe.core.messages import Endpoints
-from meshmoe.node.cluster import addresses
-from meshmoe.node.cluster.addresses import (
+from meshmoe.network import addresses
+from meshmoe.network.addresses import (
     InterfaceKind,
     endpoints_now,
     everywhere,

@@ -12,20 +12,20 @@ import pytest
 import trio
 import zmq
 
-from meshmoe.admission.member_list import MemberListDigest, new_secret, ticket_of
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import parse_peer
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.mesh.admission.member_list import MemberListDigest, new_secret, ticket_of
+from meshmoe.network import membership_driver
 from meshmoe.node import handshake
-from meshmoe.node.cluster import membership_driver
-from meshmoe.node.cluster.security import Security
 from meshmoe.node.node import Node
+from meshmoe.state.security import Security
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.messages import CallCancel
 from meshmoe.transport.zmq.transport import open_zmq_transport
-from tests.node.cluster.admission_support import impostor, present, reason_of_end, refused, unanswered, until
+from tests.network.admission_support import impostor, present, reason_of_end, refused, unanswered, until
 from tests.node.support import READY_TIMEOUT_S, make_node, open_test_mesh, settings
 
 

@@ -12,9 +12,9 @@ from zeroconf import ServiceInfo
 from meshmoe.core.errors import JoinError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
-from meshmoe.node.cluster import addresses, discovery
-from meshmoe.node.cluster.addresses import Address, InterfaceKind
-from meshmoe.node.cluster.discovery import SERVICE, Announcement, Beacon, open_beacon, places_now, read_sighting
+from meshmoe.network import addresses, discovery
+from meshmoe.network.addresses import Address, InterfaceKind
+from meshmoe.network.discovery import SERVICE, Announcement, Beacon, open_beacon, places_now, read_sighting
 
 HERE = Announcement(["127.0.0.1"], ["127.0.0.1"])
 

@@ -11,9 +11,9 @@ import trio
 from meshmoe.core.errors import PeerError
 from meshmoe.core.messages import Lane
 from meshmoe.engine.backends.native.backend import NativeBackend
-from meshmoe.gossip.messages import Claims, Demand, Holdings, Link, Links
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.remote.server import CallLimiter
+from meshmoe.mesh.gossip.messages import Claims, Demand, Holdings, Link, Links
+from meshmoe.sharing.remote.server import CallLimiter
 from meshmoe.transport.codec import TensorFrame, TensorHeader
 from meshmoe.transport.messages import ExpertCall, ExpertRows, Unit, UnitRequest
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
@@ -28,7 +28,7 @@ def model(tmp_path_factory):
 
 @pytest.fixture
 def add():
-    """Add a node to a mesh that asks for single experts; for runs of layers see `tests/remote/test_pipelines.py`."""
+    """Add a node to a mesh that asks for single experts, and not for runs of layers."""
 
     async def on(mesh, name, model, share, **changes):
         return await mesh.add(name, model, share, spans=False, **changes)

@@ -9,9 +9,9 @@ import trio
 import trio.testing
 
 from meshmoe.core.messages import Endpoints, Lane
-from meshmoe.node.cluster import link_probes
-from meshmoe.node.cluster.link_probes import LinkProber, answer_probes
-from meshmoe.node.cluster.peers import Changes, Peers
+from meshmoe.network import link_probes
+from meshmoe.network.link_probes import LinkProber, answer_probes
+from meshmoe.network.peers import Changes, Peers
 from meshmoe.transport.base import Parcel, UnreachableError
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.link_rates import SAMPLES_KEPT

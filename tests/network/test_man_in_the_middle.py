@@ -24,7 +24,7 @@ from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.messages import CallCancel
 from meshmoe.transport.zmq.transport import open_zmq_transport
-from tests.node.cluster.admission_support import present, refused, unanswered, until
+from tests.network.admission_support import present, refused, unanswered, until
 from tests.node.support import open_test_mesh
 
 Change = Callable[[bytearray, int], None]

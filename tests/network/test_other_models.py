@@ -12,9 +12,9 @@ import trio
 from meshmoe.core.errors import JoinError, StartAgainError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.membership.events import Learned
+from meshmoe.mesh.membership.events import Learned
+from meshmoe.network import compatibility
 from meshmoe.node import arrival
-from meshmoe.node.cluster import compatibility
 from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written, written_alone
 
 PROMPT = (5, 90, 17, 44, 201, 8)

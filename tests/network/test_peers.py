@@ -5,9 +5,9 @@ import trio
 import trio.testing
 
 from meshmoe.core.ids import NodeId
-from meshmoe.membership.table import RttEstimate
-from meshmoe.node.cluster.peers import Peers
-from meshmoe.placement.cost.inputs import HOP_S
+from meshmoe.mesh.membership.table import RttEstimate
+from meshmoe.mesh.placement.cost.inputs import HOP_S
+from meshmoe.network.peers import Peers
 from meshmoe.transport.link_rates import SAMPLES_KEPT
 
 A, B, C = (NodeId(name) for name in "abc")

@@ -9,8 +9,8 @@ import trio
 import trio.testing
 
 from meshmoe.core.system import system
-from meshmoe.node.cluster.stay_awake import CHECK_S, GRACE_S, stay_awake
-from meshmoe.node.status.schema import PeerStatus
+from meshmoe.network.stay_awake import CHECK_S, GRACE_S, stay_awake
+from meshmoe.status.schema import PeerStatus
 
 
 def peer(state="alive", *, is_self=False, experts=8):
@@ -84,7 +84,7 @@ def test_a_system_that_refuses_costs_one_warning(monkeypatch, later):
     monkeypatch.setattr(system, "is_on_battery", lambda: False)
     warnings = []
     monkeypatch.setattr(
-        logging.getLogger("meshmoe.node.cluster.stay_awake"), "warning", lambda *words: warnings.append(words)
+        logging.getLogger("meshmoe.network.stay_awake"), "warning", lambda *words: warnings.append(words)
     )
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert len(warnings) == 1 and "--allow-sleep" in warnings[0][0]

@@ -3,7 +3,7 @@
 import os
 
 from meshmoe.core.system import system
-from meshmoe.node.models.removal import USERS
+from meshmoe.library.removal import USERS
 
 
 def is_unlocked(directory):

@@ -21,7 +21,7 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.node import Node
-from meshmoe.node.settings import NodeSettings
+from meshmoe.state.settings import NodeSettings
 from tests.node.speeds import FixedSpeeds
 
 torch.set_num_threads(1)

@@ -7,7 +7,7 @@ import pytest
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.gossip.messages import MISS_PERCENT_MAX, Link, Load, NodeInfo
+from meshmoe.mesh.gossip.messages import MISS_PERCENT_MAX, Link, Load, NodeInfo
 from meshmoe.node.announcing import _link_news
 
 ME, PEER = NodeId("a"), NodeId("b")

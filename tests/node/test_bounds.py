@@ -20,11 +20,11 @@ from meshmoe.core.token import parse_peer
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.lab.local_mesh import NodeFailedError, open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.node.cluster.security import Security
+from meshmoe.state.security import Security
 from meshmoe.transport.messages import Hello
-from tests.mesh.memory_limit import WITH_FREE_HEAP, allow_memory, deny_memory
-from tests.node.cluster.admission_support import impostor
+from tests.network.admission_support import impostor
 from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written
+from tests.processes.memory_limit import WITH_FREE_HEAP, allow_memory, deny_memory
 
 
 @pytest.fixture(scope="module")
@@ -128,7 +128,7 @@ def test_a_state_directory_that_cannot_be_written_to(tmp_path, model):
 def test_other_programs_take_the_memory(tmp_path, model):
     """Requests fail with a reason while the box gives no memory, and the node serves again when it does.
 
-    That the kernel kills the node, or another one of the mesh, instead is in tests/mesh/test_memory.py.
+    That the kernel kills the node, or another one of the mesh, instead is in tests/processes/test_memory.py.
     """
 
     async def main():

@@ -8,8 +8,8 @@ import pytest
 
 from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.topology import parse_topology
-from meshmoe.node.paths import read_data_file, shipped_names
+from meshmoe.planning.topology import parse_topology
+from meshmoe.state.paths import read_data_file, shipped_names
 
 
 def message_of(name: str) -> str:

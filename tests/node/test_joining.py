@@ -12,9 +12,9 @@ from meshmoe.core.token import Contact, parse_peer
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.cluster.returning import is_returning
-from meshmoe.node.weights.transfer import UnitClient, from_any_peer
-from meshmoe.remote.calls import PeerGoneError
+from meshmoe.network.returning import is_returning
+from meshmoe.network.transfers.calls import PeerGoneError
+from meshmoe.network.transfers.transfer import UnitClient, from_any_peer
 from meshmoe.transport.base import UnreachableError
 from tests.node.bad_input.support import three_free_ports
 from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written, written_alone
@@ -55,7 +55,7 @@ def test_a_joining_node_outlasts_an_outage_of_its_only_peer(tmp_path, model, mon
         return await request(client, peer, unit, *piece)
 
     monkeypatch.setattr(UnitClient, "_request", interrupted)
-    monkeypatch.setattr("meshmoe.node.weights.transfer._ROUND_PAUSE_S", 0.001)
+    monkeypatch.setattr("meshmoe.network.transfers.transfer._ROUND_PAUSE_S", 0.001)
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh:

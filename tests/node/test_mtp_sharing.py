@@ -19,7 +19,7 @@ from tests.engine.batches import IDS
 from tests.engine.support import until
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import SEEDED, open_test_mesh, written, written_alone
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote.pipelines import run_pipelines
 
 PROMPT = (5, 90, 17, 44, 201, 8)
 

@@ -7,21 +7,22 @@ import pytest
 import trio
 from rich.console import Console
 
-from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
-from meshmoe.api.prompt.chat_template import render_chat
+from meshmoe.chat.chat_body import ChatBody, ChatMessage
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.tokenizers import template_problem
 from meshmoe.cli.model_fetch import fetched
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, RequestError, cause
-from meshmoe.model.hub.local import RECORD_FILE
+from meshmoe.library.finding import Flags, choose_model
+from meshmoe.library.history import ModelHistory, read_history
+from meshmoe.library.places import find_model, list_copies, place_for, remember, require_mounted
+from meshmoe.mesh.switching.records import ModelRef
+from meshmoe.model.files.local import RECORD_FILE
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import ORIGIN_FILE
-from meshmoe.model.tokenizer import load_tokenizer, template_problem
+from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.node.local.catalog import Catalog
-from meshmoe.node.models.finding import Flags, choose_model
-from meshmoe.node.models.history import ModelHistory, read_history
-from meshmoe.node.models.places import find_model, list_copies, place_for, remember, require_mounted
 from meshmoe.node.node import Node
 from meshmoe.node.switch import preparing
-from meshmoe.switching.records import ModelRef
 from tests.model.gguf.gguf_support import plain_tensors, write_gguf
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import trio
 
+from meshmoe.library.history import read_history
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.native.packed_format import origin_of
-from meshmoe.node.drivers.custody.driver import CustodyFile
-from meshmoe.node.models.history import read_history
+from meshmoe.sharing.drivers.custody.driver import CustodyFile
 from tests.model.store.stores import map_small_experts
 from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written, written_alone
 

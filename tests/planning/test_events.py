@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 
 from meshmoe.lab.bench.placement.paper import PaperRequest, Simulation, poisson_arrivals
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import HOP_S, Machine, ModelBytes
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import HOP_S, Machine, ModelBytes
 
 MODEL = ModelBytes(np.full((2, 4), 1_000_000), 1_000_000, 1000, 2)
 RTT_S = 2e-3

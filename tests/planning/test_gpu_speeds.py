@@ -9,12 +9,12 @@ import networkx as nx
 import pytest
 
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES
-from meshmoe.lab.plan.gpu_speeds import with_gpu
+from meshmoe.library.needs import placement_sizes
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine
+from meshmoe.mesh.placement.cost.request_time import request_times
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.models.needs import placement_sizes
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine
-from meshmoe.placement.cost.request_time import request_times
+from meshmoe.planning.gpu_speeds import with_gpu
 from tests.benchmarks.placement.consumer_gpus import PUBLISHED, predicted
 from tests.model.sparse_models import write_gguf
 

@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 
 from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.plan.gpu_models import parse_gpu
-from meshmoe.lab.plan.machines import describe, offer_of
-from meshmoe.lab.topology import TopologyNode, parse_topology
-from meshmoe.memory.division import divide_memory
-from meshmoe.memory.needs import ModelNeeds
-from meshmoe.node.models.choosing import outline_of
-from meshmoe.node.models.recommended import recommended_model
-from meshmoe.node.paths import read_data_file
+from meshmoe.library.choosing import outline_of
+from meshmoe.library.recommended import recommended_model
+from meshmoe.mesh.memory.division import divide_memory
+from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.planning.gpu_models import parse_gpu
+from meshmoe.planning.machines import describe, offer_of
+from meshmoe.planning.topology import TopologyNode, parse_topology
+from meshmoe.state.paths import read_data_file
 
 GB = 10**9
 GIB = 1 << 30

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.plan.recorded import even_use, halves, load_recorded
-from meshmoe.placement.cost.inputs import ModelBytes
+from meshmoe.mesh.placement.cost.inputs import ModelBytes
+from meshmoe.planning.recorded import even_use, halves, load_recorded
 
 
 @pytest.mark.parametrize("name", ["edge-12m", "edge-28m"])

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.plan.responses import RECORDED_EXPERTS, Bus, SimulatedGpu, load_exchanges
-from meshmoe.placement.cost.gpu_memory import usual_miss_shares
-from meshmoe.placement.cost.inputs import ModelBytes
+from meshmoe.mesh.placement.cost.gpu_memory import usual_miss_shares
+from meshmoe.mesh.placement.cost.inputs import ModelBytes
+from meshmoe.planning.responses import RECORDED_EXPERTS, Bus, SimulatedGpu, load_exchanges
 from tests.variants import slow_except
 
 SPARSE = "gemma-4-26b", "qwen3-30b", "gpt-oss-120b"

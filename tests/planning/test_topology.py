@@ -6,7 +6,7 @@ import pytest
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.topology import LINK_PRESETS, LinkEntry, LinkTable, TopologyNode, links_of, parse_topology
+from meshmoe.planning.topology import LINK_PRESETS, LinkEntry, LinkTable, TopologyNode, links_of, parse_topology
 
 ROOT = Path(__file__).parents[2]
 

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from tests.mesh.failover import tokens_alone
+from tests.processes.failover import tokens_alone
 
 TOKENS = 24
 """Of each stream of a fault."""

@@ -1,4 +1,4 @@
-"""Faults in a mesh of real processes while it streams: ``python -m tests.mesh.failover [--nodes N]... [CASE ...]``.
+"""Faults in a streaming mesh of real processes: ``python -m tests.processes.failover [--nodes N]... [CASE ...]``.
 
 Each case starts a mesh of its own, streams ten greedy generations on nodes that stay, does something to another node
 once all of them have begun, and compares every token with that of a node alone. Together the nodes have room for the

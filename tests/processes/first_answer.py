@@ -1,4 +1,4 @@
-"""From nothing to a first answer on three shells, timed: ``python -m tests.mesh.first_answer``.
+"""From nothing to a first answer on three shells, timed: ``python -m tests.processes.first_answer``.
 
 Types three commands that start nodes and one that asks, as a person would who waits for each to say that it serves: the
 second and third are typed together. Prints the seconds, from the first key to the answer.

@@ -1,4 +1,4 @@
-"""What expert calls pay for weights on the same link: ``python -m tests.mesh.migration [--rate MBIT]...``.
+"""What expert calls pay for weights on the same link: ``python -m tests.processes.migration [--rate MBIT]...``.
 
 Two real processes and an emulated link. One holds the whole model; the other one starts without a file of it and
 streams four texts at once. First it has room for one expert only, so that all its calls go over the link and no weights

@@ -11,7 +11,7 @@ import httpx2
 import pytest
 
 from meshmoe.lab.local_mesh import LocalMesh
-from meshmoe.node.models.places import find_model
+from meshmoe.library.places import find_model
 
 NAMES = ("attic", "desk", "shed")
 

@@ -31,7 +31,7 @@ def test_a_mesh_with_a_gpu(tmp_path):
                 flags = "--capacity", "60%", "--threads", "1", "--kv-cache", "16MiB"
                 mesh.add(name, "--model", str(directory), *flags, "--device", "cuda" if name == "card" else "cpu")
             gpu, *others = mesh.nodes.values()
-            gpu.prefix = [sys.executable, "-m", "tests.mesh.with_gpu"]
+            gpu.prefix = [sys.executable, "-m", "tests.processes.with_gpu"]
             gpu.start()
             word = await mesh.join_token("card")
             for other in others:

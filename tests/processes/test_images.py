@@ -16,7 +16,7 @@ from PIL import Image, ImageDraw
 from transformers import AutoModelForImageTextToText, AutoProcessor
 
 from meshmoe.lab.local_mesh import open_local_mesh
-from tests.mesh.published_models import NAMES, answered, fetched
+from tests.processes.published_models import NAMES, answered, fetched
 
 pytestmark = pytest.mark.mesh
 

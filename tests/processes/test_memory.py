@@ -12,9 +12,9 @@ import trio
 from meshmoe.lab.local_mesh import NodeFailedError, open_local_mesh
 from meshmoe.lab.models.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
-from tests.mesh.conftest import TOKENS
-from tests.mesh.failover import PROMPTS, start, stream_all
-from tests.mesh.memory_limit import HOG, WITH_FREE_HEAP, choose_first, deny_memory, memory_group
+from tests.processes.conftest import TOKENS
+from tests.processes.failover import PROMPTS, start, stream_all
+from tests.processes.memory_limit import HOG, WITH_FREE_HEAP, choose_first, deny_memory, memory_group
 
 pytestmark = pytest.mark.mesh
 

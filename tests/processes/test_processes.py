@@ -17,7 +17,7 @@ import trio
 
 from meshmoe.client.answer import NO_TLS
 from meshmoe.lab.local_mesh import open_local_mesh
-from tests.mesh.failover import PROMPTS, stream_all, wait_for_copies
+from tests.processes.failover import PROMPTS, stream_all, wait_for_copies
 
 pytestmark = pytest.mark.mesh
 

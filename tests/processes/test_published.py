@@ -12,7 +12,7 @@ import trio
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from meshmoe.lab.local_mesh import open_local_mesh
-from tests.mesh.published_models import NAMES, answered, fetched
+from tests.processes.published_models import NAMES, answered, fetched
 
 pytestmark = [pytest.mark.mesh, pytest.mark.slow]  # `make test` needs no network
 

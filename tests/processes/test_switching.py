@@ -18,10 +18,10 @@ import trio
 
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.node.models.places import find_model
+from meshmoe.library.places import find_model
 from tests import forked
-from tests.mesh.published_models import fetched
-from tests.model.hub.hub_support import REPO, open_hub
+from tests.library.hub.hub_support import REPO, open_hub
+from tests.processes.published_models import fetched
 
 pytestmark = pytest.mark.mesh
 

@@ -1,4 +1,4 @@
-"""``python -m tests.mesh.with_gpu python -m meshmoe.cli.main ...``: that command on a box with a card, emulated.
+"""``python -m tests.processes.with_gpu python -m meshmoe.cli.main ...``: that command on a box with a card, emulated.
 
 SIGUSR1 has the card fail; SIGUSR2 has another program take nearly all memory that is free there.
 """

@@ -6,9 +6,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from meshmoe.lab.models.random_gguf import byte_vocabulary
+from meshmoe.library import choosing
+from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.models import choosing
-from meshmoe.node.models.recommended import RECOMMENDED
 from tests.replicas.models import REPLICAS
 
 FILE = Path(choosing.__file__).with_name("recommended.json")

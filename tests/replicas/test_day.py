@@ -11,8 +11,8 @@ import trio
 from PIL import Image
 
 from meshmoe.lab.local_mesh import open_local_mesh, start_process
-from tests.mesh.published_models import answered
-from tests.model.hub.hub_support import environment, open_hub
+from tests.library.hub.hub_support import environment, open_hub
+from tests.processes.published_models import answered
 from tests.replicas.conversations import tool
 
 pytestmark = pytest.mark.replicas

@@ -11,10 +11,10 @@ import pytest
 import torch
 from tokenizers import Tokenizer
 
-from meshmoe.api.prompt.chat_body import ChatBody
-from meshmoe.api.prompt.chat_template import render_chat
-from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.request_body import decode_body
+from meshmoe.chat.chat_body import ChatBody
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.control_tokens import encode_escaped
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.sampling.detokenizer import decode_with
 from meshmoe.lab.models.random_gguf import byte_vocabulary, write_random_gguf

@@ -13,14 +13,14 @@ from click.testing import CliRunner
 from meshmoe.cli.main import cli
 from meshmoe.core.config import Profile
 from meshmoe.lab.models.random_gguf import byte_vocabulary
-from meshmoe.lab.plan.forecast import profiles_of
-from meshmoe.lab.plan.machines import describe
-from meshmoe.lab.topology import parse_topology
-from meshmoe.memory.needs import ModelNeeds
+from meshmoe.library.needs import needs_of
+from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.mesh.placement.cost.inputs import DISK_BYTES_PER_S, READ_BYTES_PER_S
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.models.needs import needs_of
-from meshmoe.node.paths import read_data_file, shipped_names
-from meshmoe.placement.cost.inputs import DISK_BYTES_PER_S, READ_BYTES_PER_S
+from meshmoe.planning.forecast import profiles_of
+from meshmoe.planning.machines import describe
+from meshmoe.planning.topology import parse_topology
+from meshmoe.state.paths import read_data_file, shipped_names
 from tests.replicas.models import REPLICAS
 
 FACTOR = 3
@@ -136,7 +136,7 @@ def test_model_info_gives_the_bytes_that_a_token_reads(model):
 
 @pytest.mark.parametrize(("model", "name"), CASES, indirect=["model"], scope="module")
 def test_predicted_speeds_are_near_those_of_simple_arithmetic(model, name, monkeypatch):
-    monkeypatch.setattr("meshmoe.lab.plan.forecast.all_policies", tuple)  # The baselines would take most of the time.
+    monkeypatch.setattr("meshmoe.planning.forecast.all_policies", tuple)  # The baselines would take most of the time.
     topology = parse_topology(*read_data_file("topology", name, "topology"))
     (ours,) = output_of("plan", name, model.file, "--json")
     expected_s = simple_token_s(model, topology)

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.model.hub.hub_support import environment, open_hub
-from tests.model.hub.registry_support import LLAMA, open_registry
+from tests.library.hub.hub_support import environment, open_hub
+from tests.library.hub.registry_support import LLAMA, open_registry
 from tests.replicas.tools import downloaded
 
 pytestmark = pytest.mark.replicas

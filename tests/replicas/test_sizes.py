@@ -11,17 +11,17 @@ import numpy as np
 import pytest
 from packaging.requirements import Requirement
 
-from meshmoe.memory.division import divide_memory, expert_memory_bytes, missing_bytes
-from meshmoe.memory.needs import MemoryOffer
-from meshmoe.node.models.choosing import encode_outlines, outline_of, read_outline
-from meshmoe.node.models.mesh_fit import machine_fit
-from meshmoe.node.models.needs import needs_of
-from meshmoe.node.models.recommended import RECOMMENDED, recommended_model
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine
-from meshmoe.placement.cost.paging import paged_shares
-from meshmoe.placement.cost.token_time import token_times
-from tests.placement.meshes import agreed_on
+from meshmoe.library.choosing import encode_outlines, outline_of, read_outline
+from meshmoe.library.mesh_fit import machine_fit
+from meshmoe.library.needs import needs_of
+from meshmoe.library.recommended import RECOMMENDED, recommended_model
+from meshmoe.mesh.memory.division import divide_memory, expert_memory_bytes, missing_bytes
+from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine
+from meshmoe.mesh.placement.cost.paging import paged_shares
+from meshmoe.mesh.placement.cost.token_time import token_times
+from tests.mesh.placement.meshes import agreed_on
 from tests.replicas.models import REPLICAS
 from tests.replicas.outlines import full_size
 

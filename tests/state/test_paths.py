@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.node import paths
-from meshmoe.node.paths import own_state, state_before_renaming, state_dir
+from meshmoe.state import paths
+from meshmoe.state.paths import own_state, state_before_renaming, state_dir
 
 OWN = """
 import sys
 from pathlib import Path
-from meshmoe.node.paths import own_state, state_before_renaming, state_dir
+from meshmoe.state.paths import own_state, state_before_renaming, state_dir
 with own_state(Path(sys.argv[1]), Path("/run/a.sock")):
     print("mine", flush=True)
     sys.stdin.read()

@@ -5,7 +5,7 @@ import trio
 
 from meshmoe.cli.views.status_summary import summary_lines
 from meshmoe.core.errors import ExpertUnavailableError
-from meshmoe.node.paths import CUSTODY_FILE, ROSTER_FILE
+from meshmoe.state.paths import CUSTODY_FILE, ROSTER_FILE
 from tests.node.local.support import client_of, in_trio
 from tests.node.support import GREEDY, open_test_mesh, written
 

@@ -9,7 +9,7 @@ import trio
 
 import meshmoe
 from meshmoe.api.http.server import serve_api
-from meshmoe.node.status.fallbacks import PATH
+from meshmoe.status.fallbacks import PATH
 from tests.api.chatting import chat_tokenizer
 from tests.node.local.support import client_of, in_trio
 from tests.node.support import open_test_mesh
@@ -42,7 +42,7 @@ async def test_health_fails_while_experts_are_lost(tiny, tmp_path):
 
 @in_trio
 async def test_a_client_continues_at_the_signed_url_of_a_peer(tiny, tmp_path, monkeypatch):
-    monkeypatch.setattr("meshmoe.node.status.fallbacks._is_own_socket", lambda _: False)  # as if on two machines
+    monkeypatch.setattr("meshmoe.status.fallbacks._is_own_socket", lambda _: False)  # as if on two machines
     home = trio.CancelScope()
 
     async def serve_home(node, task_status):

@@ -8,14 +8,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.gossip.messages import Endpoints, NodeInfo
-from meshmoe.gossip.reach import Reach
-from meshmoe.gossip.roster import Roster
-from meshmoe.gossip.store import NodeView
-from meshmoe.gossip.whereabouts import layer_bitmaps
-from meshmoe.node.models.dependents import Member, what_depends_on
-from meshmoe.node.status.availability import Availability, OwnState, SwitchOff
-from meshmoe.node.status.schema import PeerStatus
+from meshmoe.library.dependents import Member, what_depends_on
+from meshmoe.mesh.gossip.messages import Endpoints, NodeInfo
+from meshmoe.mesh.gossip.reach import Reach
+from meshmoe.mesh.gossip.roster import Roster
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.whereabouts import layer_bitmaps
+from meshmoe.status.availability import Availability, OwnState, SwitchOff
+from meshmoe.status.schema import PeerStatus
 
 DIGEST = "ab" * 32
 

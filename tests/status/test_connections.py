@@ -4,11 +4,11 @@ import pytest
 
 from meshmoe.cli.views.connections import describe_connections
 from meshmoe.core.token import JoinToken, Ticket, parse_peer
-from meshmoe.gossip.reach import Reach
-from meshmoe.gossip.store import NodeView
-from meshmoe.node.cluster.reachability import firewall_advice
-from meshmoe.node.status.connections import add_connections
-from meshmoe.node.status.schema import PeerStatus
+from meshmoe.mesh.gossip.reach import Reach
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.network.reachability import firewall_advice
+from meshmoe.status.connections import add_connections
+from meshmoe.status.schema import PeerStatus
 
 
 def rows(me, **reaches):

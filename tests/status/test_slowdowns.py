@@ -4,11 +4,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from meshmoe.gossip.messages import Load, pack
+from meshmoe.mesh.gossip.messages import Load, pack
 from meshmoe.node.measure.cpu_contention import SAMPLES, CpuContention, CpuTimes, read_cpu_times
-from meshmoe.node.status.groups import GroupsStatus, GroupStatus
-from meshmoe.node.status.schema import LinkStatus, PlacementStatus
-from meshmoe.node.status.slowdowns import find_slowdowns
+from meshmoe.status.groups import GroupsStatus, GroupStatus
+from meshmoe.status.schema import LinkStatus, PlacementStatus
+from meshmoe.status.slowdowns import find_slowdowns
 from tests.api.scripted import ScriptedService
 
 

@@ -17,8 +17,8 @@ import meshmoe
 from meshmoe.cli import failures
 from meshmoe.cli.main import cli
 from meshmoe.core.system import system
+from meshmoe.library import places
 from meshmoe.native import library
-from meshmoe.node import paths
 from tests.system.linux_only import LINUX_ONLY
 
 
@@ -53,8 +53,8 @@ def test_doctor_describes_the_machine(home):
 def test_a_downloaded_model_is_found_by_a_name_with_a_tag(home):
     name = "owner/model-GGUF:Q4_K_M"
     (home / "elsewhere").mkdir()
-    paths.remember(name, home / "elsewhere")
-    assert paths.place_for(name) == (home / "elsewhere").resolve()
+    places.remember(name, home / "elsewhere")
+    assert places.place_for(name) == (home / "elsewhere").resolve()
 
 
 @pytest.mark.skipif(system.name == "Linux", reason="tests/docs/test_deploy.py runs the systemd unit")

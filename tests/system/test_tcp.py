@@ -11,7 +11,7 @@ from meshmoe.api.http.listeners import listen_http
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.system import system
 from meshmoe.core.tcp import connect_failure, has_listener
-from meshmoe.node.cluster import reachability
+from meshmoe.network import reachability
 from meshmoe.transport.zmq.options import DEFAULT_KNOBS, bind_lanes
 
 

@@ -15,8 +15,8 @@ import trio
 from meshmoe.core.config import LinkShape
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.messages import Lane
-from meshmoe.lab.emulation.links import open_impaired_transport
 from meshmoe.transport.base import Parcel, QueueFullError, Transport
+from meshmoe.transport.emulation.links import open_impaired_transport
 from meshmoe.transport.zmq.options import DEFAULT_KNOBS
 from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.transport.memory import MemoryHub

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.core.errors import WireError
-from meshmoe.remote.calls import ALIGNMENT_BYTES, pack_tensor, unpack_tensor
+from meshmoe.network.transfers.calls import ALIGNMENT_BYTES, pack_tensor, unpack_tensor
 from meshmoe.transport.codec import ITEM_BYTES, TensorFrame, TensorHeader
 
 DTYPES = [torch.float32, torch.float16, torch.bfloat16]

@@ -19,16 +19,16 @@ from meshmoe.api.models import registry_of
 from meshmoe.api.pulling import may_change_models
 from meshmoe.core.errors import RequestError
 from meshmoe.core.system import system
-from meshmoe.model.hub.local import weight_files
-from meshmoe.model.hub.names import USUAL
+from meshmoe.library.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
+from meshmoe.library.matching import NAME_CHARS_MAX, is_among
+from meshmoe.library.mesh_fit import running_fit, shared_options
+from meshmoe.library.recommended import RECOMMENDED, RecommendedModel, recommended_as
+from meshmoe.model.files.local import weight_files
+from meshmoe.model.files.names import USUAL
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.local.catalog import Catalog, CatalogEntry
 from meshmoe.node.local.usage import read_usage
-from meshmoe.node.models.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
-from meshmoe.node.models.matching import NAME_CHARS_MAX, is_among
-from meshmoe.node.models.mesh_fit import running_fit, shared_options
-from meshmoe.node.models.recommended import RECOMMENDED, RecommendedModel, recommended_as
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 
 _OUTLINES_MAX = 256
 

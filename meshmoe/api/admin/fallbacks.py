@@ -22,10 +22,10 @@ from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
 from meshmoe.core.messages import Lane
-from meshmoe.gossip.messages import TRUSTED_NETWORKS_MAX, ApiAccess
-from meshmoe.node.cluster.addresses import local_addresses
+from meshmoe.mesh.gossip.messages import TRUSTED_NETWORKS_MAX, ApiAccess
+from meshmoe.network.addresses import local_addresses
 from meshmoe.node.node import Node
-from meshmoe.node.status.fallbacks import Fallback, fallback_to, local_url, signed
+from meshmoe.status.fallbacks import Fallback, fallback_to, local_url, signed
 
 _PATH_CHARS_MAX = 500
 

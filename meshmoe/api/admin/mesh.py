@@ -37,12 +37,12 @@ from meshmoe.api.prompt.request_body import defaults_of, require_model
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.core.ids import NodeId
-from meshmoe.node.cluster.admission_driver import AdmissionDriver
+from meshmoe.library.dependents import Member, what_depends_on
+from meshmoe.mesh.switching.records import ModelRef
+from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.node.local.registry import Selection
-from meshmoe.node.models.dependents import Member, what_depends_on
 from meshmoe.node.node import Node
-from meshmoe.node.status.schema import LocalModelStatus, NodeStatus
-from meshmoe.switching.records import ModelRef
+from meshmoe.status.schema import LocalModelStatus, NodeStatus
 
 
 async def list_models(request: Request) -> JsonResponse:

@@ -25,7 +25,7 @@ from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.models import registry_of
 from meshmoe.node.local.residency import Residency
 from meshmoe.node.serving.requests import BUCKETS_S, LatencyMeter, Meters
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 
 
 async def metrics(request: Request) -> Response:

@@ -22,7 +22,6 @@ from starlette.routing import Route
 from starlette.types import ASGIApp
 
 from meshmoe import __version__
-from meshmoe.admission.status import TokenStatus
 from meshmoe.api import ollama, ollama_models, pulling
 from meshmoe.api.admin.choices import ModelChoices, list_choices, one_choice
 from meshmoe.api.admin.fallbacks import mesh_address, mesh_fallbacks
@@ -64,13 +63,14 @@ from meshmoe.api.openai.response_input import ResponsesBody
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.responses import input_items, input_tokens, responses, stored_response
 from meshmoe.api.placing import ModelPlace, PlaceBody, mesh_place
-from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.api.tokens import TokenizeBody, tokenize
+from meshmoe.chat.chat_body import ChatBody
 from meshmoe.core.errors import RequestError, cause
+from meshmoe.mesh.admission.status import TokenStatus
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.node import Node
 from meshmoe.node.serving.requests import HistorySample
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 
 
 def build_app(

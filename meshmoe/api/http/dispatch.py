@@ -31,16 +31,16 @@ from meshmoe.api.http.precheck import with_precheck
 from meshmoe.api.http.relay import NODE_HEADER as NODE_HEADER  # released under this module
 from meshmoe.api.models import keep_alive_s_of, registry_of
 from meshmoe.api.prompt.json_body import decode_json
-from meshmoe.api.prompt.origin import originating
-from meshmoe.api.prompt.request_body import GenerationFields
 from meshmoe.api.request_state import STATE_KEY, Lease, RequestState, state_of
 from meshmoe.api.streaming import while_wanted
+from meshmoe.chat.defaults import RequestDefaults
+from meshmoe.chat.fields import GenerationFields
+from meshmoe.chat.origin import originating
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
+from meshmoe.library.matching import DEFAULT_NAME
 from meshmoe.node.local.forwarding import Output, Write
 from meshmoe.node.local.ranking import FOR_LENGTH, Attempt, Failure
 from meshmoe.node.local.registry import ModelRegistry, Selection
-from meshmoe.node.models.matching import DEFAULT_NAME
-from meshmoe.node.settings import RequestDefaults
 from meshmoe.transport.messages import (
     CONTEXT_UNKNOWN,
     ExpectedModel,
@@ -49,7 +49,7 @@ from meshmoe.transport.messages import (
     ResponseHead,
 )
 
-logger = logging.getLogger("meshmoe.api")
+logger = logging.getLogger(__name__)
 
 
 class ModelFields(msgspec.Struct):

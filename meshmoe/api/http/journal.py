@@ -19,8 +19,8 @@ import trio
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from meshmoe.api.prompt.origin import derived_bytes
 from meshmoe.api.streaming import ChoiceEvent, Dialect
+from meshmoe.chat.origin import derived_bytes
 from meshmoe.core.errors import MeshmoeError, NotReadyError, WireError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, PromptProgressEvent, TokenEvent
 from meshmoe.node.served_model import ServedModel

@@ -52,7 +52,7 @@ _ORIGIN = re.compile(r"\Ahttps?://[^/]*")
 
 _HOST = re.compile(r"(?:\[(?P<bracketed>[0-9a-fA-F:.]+)\]|(?P<plain>[^@:/\[\]]+))(?::\d*)?\Z")
 
-log = logging.getLogger("meshmoe.api")
+log = logging.getLogger(__name__)
 
 
 class Gate:

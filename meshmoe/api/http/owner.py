@@ -39,7 +39,7 @@ _KEPT_MAX = 256
 _KEYS_FILE = "page-keys"
 """In the state directory: the digests of the browsers' keys in hexadecimal, one on each line and the oldest first."""
 
-log = logging.getLogger("meshmoe.api")
+log = logging.getLogger(__name__)
 
 
 class OwnerAccess:

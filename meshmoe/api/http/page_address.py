@@ -18,7 +18,7 @@ from meshmoe.api.http.listeners import listen_http
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import write_whole
 from meshmoe.core.local_socket import LOOPBACK
-from meshmoe.node.paths import CUSTODY_FILE, was_member
+from meshmoe.state.paths import CUSTODY_FILE, was_member
 
 _PORT_FILE = "page-port"
 
@@ -30,7 +30,7 @@ _PORTS = range(20_000, 32_000)
 
 _TRIES_MAX = 20
 
-log = logging.getLogger("meshmoe.api")
+log = logging.getLogger(__name__)
 
 
 def is_page_at_api(state_dir: Path, api_url: str, *, is_public: bool) -> bool:

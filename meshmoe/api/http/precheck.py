@@ -18,10 +18,10 @@ from starlette.types import ASGIApp
 
 from meshmoe.api.models import registry_of, selection_of
 from meshmoe.api.request_state import STATE_KEY, state_of
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.loading import ModelCard
-from meshmoe.node.settings import RequestDefaults
 
 Handler = Callable[[Request], Awaitable[ASGIApp]]
 

@@ -15,9 +15,9 @@ from starlette.types import Message, Send
 from meshmoe.api import streaming
 from meshmoe.api.http.early_stream import PREAMBLES
 from meshmoe.api.http.journal import MEDIA_TYPE, Entry, Opening, is_retryable, take_entries
-from meshmoe.api.prompt.origin import response_origin
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import StreamedResponse, stream_error
+from meshmoe.chat.origin import response_origin
 from meshmoe.core.errors import MeshmoeError, PeerError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.local.forwarding import POLL_S

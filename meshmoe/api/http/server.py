@@ -43,9 +43,9 @@ from meshmoe.core.errors import ConfigError, RequestError, cause
 from meshmoe.core.local_socket import LOOPBACK, find_port, uses_port
 from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
-from meshmoe.gossip.messages import ApiAccess
+from meshmoe.mesh.gossip.messages import ApiAccess
 from meshmoe.node.node import Node
-from meshmoe.node.status.fallbacks import local_url
+from meshmoe.status.fallbacks import local_url
 from meshmoe.transport.base import next_beat
 
 CONNECTIONS_MAX = 16_384
@@ -76,7 +76,7 @@ _FULL = (
     b"content-length: %d\r\nconnection: close\r\n\r\n%b" % (len(_FULL_BODY), _FULL_BODY)
 )
 
-log = logging.getLogger("meshmoe.api")
+log = logging.getLogger(__name__)
 
 
 class ApiAddresses(NamedTuple):

@@ -19,7 +19,7 @@ from starlette.requests import Request
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import client_of, while_wanted
 from meshmoe.core.errors import OverloadedError
-from meshmoe.engine.embedding.turns import Turns
+from meshmoe.encoders.embedding.turns import Turns
 
 _RUNNING_MAX = 64
 """How many requests for one model proceed at once.

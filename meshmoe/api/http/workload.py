@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Raw
 
+from meshmoe.mesh.placement.cost.inputs import RESPONSE_TOKENS
 from meshmoe.node.local.assignments import BLOCK_BYTES, Prompt
-from meshmoe.placement.cost.inputs import RESPONSE_TOKENS
 
 _GENERATING_PATHS = (
     "/v1/completions",

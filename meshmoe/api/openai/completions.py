@@ -22,15 +22,10 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from meshmoe.api.errors import unsupported
 from meshmoe.api.models import use_model
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
-from meshmoe.api.prompt.origin import derived_bytes, response_origin
 from meshmoe.api.prompt.request_body import (
-    CHOICES_MAX,
-    TOP_LOGPROBS_MAX,
-    GenerationFields,
     listed_prompts,
     model_stops,
     read_request,
@@ -53,6 +48,9 @@ from meshmoe.api.response_types import (
     Usage,
 )
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, respond
+from meshmoe.chat.errors import unsupported
+from meshmoe.chat.fields import CHOICES_MAX, TOP_LOGPROBS_MAX, GenerationFields
+from meshmoe.chat.origin import derived_bytes, response_origin
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import (
     FinishEvent,

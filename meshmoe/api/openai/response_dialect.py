@@ -14,11 +14,11 @@ from meshmoe.api.errors import error_answer
 from meshmoe.api.openai.chat import arguments_object, call_id, custom_input
 from meshmoe.api.openai.response_input import Item, OfferedTool, ResponsesBody, functions
 from meshmoe.api.openai.response_store import ResponseStore
-from meshmoe.api.prompt.client_tools import openai_call
-from meshmoe.api.prompt.origin import derived_bytes, response_origin
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, response_failure
-from meshmoe.api.tools.model_formats import MessageReader, Part, ToolCall
-from meshmoe.api.tools.partial_calls import PartialCall, is_valid, withdrawn_keys
+from meshmoe.chat.client_tools import openai_call
+from meshmoe.chat.origin import derived_bytes, response_origin
+from meshmoe.chat.tools.model_formats import MessageReader, Part, ToolCall
+from meshmoe.chat.tools.partial_calls import PartialCall, is_valid, withdrawn_keys
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationStats, TokenEvent
 
 Json = dict[str, Any]

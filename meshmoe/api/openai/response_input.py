@@ -9,12 +9,12 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from meshmoe.api.errors import unsupported, wrong
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.response_tools import OfferedTool as OfferedTool
 from meshmoe.api.openai.response_tools import Toolbox, ToolUpdate, functions_of
 from meshmoe.api.openai.response_tools import joined as joined
-from meshmoe.api.prompt.chat_body import (
+from meshmoe.api.prompt.request_body import tokens_max
+from meshmoe.chat.chat_body import (
     AllowedToolChoice,
     CalledFunction,
     CalledTool,
@@ -31,16 +31,10 @@ from meshmoe.api.prompt.chat_body import (
     Tool,
     announcement,
 )
-from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, with_attached
-from meshmoe.api.prompt.reasoning import effort_of
-from meshmoe.api.prompt.request_body import (
-    JsonObjectFormat,
-    JsonSchema,
-    JsonSchemaFormat,
-    TextFormat,
-    TokensMax,
-    tokens_max,
-)
+from meshmoe.chat.content import Content, ContentPart, attachments_of, with_attached
+from meshmoe.chat.errors import unsupported, wrong
+from meshmoe.chat.fields import JsonObjectFormat, JsonSchema, JsonSchemaFormat, TextFormat, TokensMax
+from meshmoe.chat.reasoning import effort_of
 
 Json = dict[str, Any]
 

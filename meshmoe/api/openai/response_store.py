@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from meshmoe.api.errors import wrong
+from meshmoe.chat.errors import wrong
 from meshmoe.core.errors import RequestError
 
 KEPT_BYTES_MAX = 32 << 20

@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from meshmoe.api.errors import wrong
-from meshmoe.api.prompt.chat_body import CustomFunction, CustomTool, FunctionTool, ToolName
-from meshmoe.api.prompt.client_tools import openai_tool, require_skippable
+from meshmoe.chat.chat_body import CustomFunction, CustomTool, FunctionTool, ToolName
+from meshmoe.chat.client_tools import openai_tool, require_skippable
+from meshmoe.chat.errors import wrong
 
 
 class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):

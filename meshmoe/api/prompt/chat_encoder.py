@@ -8,19 +8,19 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
-from meshmoe.api.documents.document import page_images_max
-from meshmoe.api.errors import context_exceeded, wrong
-from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage, settled
-from meshmoe.api.prompt.chat_template import ChatImages, Prompt, last_user_message, render_chat
-from meshmoe.api.prompt.content import ContentPart, images_in
 from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.files.attached_files import with_file_texts
 from meshmoe.api.prompt.files.image_files import image_file
 from meshmoe.api.prompt.request_body import model_messages
-from meshmoe.api.tools.model_formats import template_of
+from meshmoe.chat.chat_body import ChatBody, ChatMessage, settled
+from meshmoe.chat.chat_template import ChatImages, Prompt, last_user_message, render_chat
+from meshmoe.chat.content import ContentPart, images_in
+from meshmoe.chat.errors import context_exceeded, wrong
+from meshmoe.chat.formats import is_own_template
+from meshmoe.chat.images import BLIND, PreparedImage
+from meshmoe.chat.tools.model_formats import template_of
 from meshmoe.core.errors import MeshmoeError, RequestError
-from meshmoe.model.chat_formats import is_own_template
-from meshmoe.model.vision.encoder import BLIND, PreparedImage
+from meshmoe.documents.document import page_images_max
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.vision import VisionService
 

@@ -10,11 +10,11 @@ from weakref import WeakKeyDictionary
 import trio
 from starlette.requests import Request
 
-from meshmoe.api.errors import context_exceeded, wrong
-from meshmoe.api.prompt.content import Refusals
-from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.request_body import defaults_of, system_prompt_of
 from meshmoe.api.request_state import state_of
+from meshmoe.chat.content import Refusals
+from meshmoe.chat.control_tokens import encode_escaped
+from meshmoe.chat.errors import context_exceeded, wrong
 from meshmoe.core.errors import RequestError
 from meshmoe.node.served_model import ServedModel
 

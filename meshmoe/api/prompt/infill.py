@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 import msgspec
 from transformers.utils.chat_template_utils import mark_control_tokens
 
-from meshmoe.api.errors import context_exceeded, unsupported
-from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.request_body import Body
+from meshmoe.chat.control_tokens import encode_escaped
+from meshmoe.chat.errors import context_exceeded, unsupported
 from meshmoe.node.served_model import ServedModel
 
 

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
-from meshmoe.api.errors import wrong
+from meshmoe.chat.errors import wrong
 from meshmoe.core.errors import RequestError
 
 Decoded = TypeVar("Decoded")

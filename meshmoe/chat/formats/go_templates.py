@@ -1,4 +1,4 @@
-"""Translates Ollama's Go templates to Jinja. `meshmoe.model.chat_formats.go_expressions` does their expressions.
+"""Translates Ollama's Go templates to Jinja. `meshmoe.chat.formats.go_expressions` does their expressions.
 
 Ollama first merges consecutive messages of one role. A template that uses ``.Messages`` then runs once. Any other
 writes one exchange from ``.System``, ``.Prompt`` and ``.Response``: Ollama repeats it for each exchange, and cuts the
@@ -12,7 +12,7 @@ from collections import ChainMap
 from itertools import count
 from typing import NamedTuple
 
-from meshmoe.model.chat_formats.go_expressions import (
+from meshmoe.chat.formats.go_expressions import (
     FIELDS_OF_RESULT,
     Expression,
     Scope,

@@ -10,11 +10,11 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
+from meshmoe.chat.defaults import Modelfile
+from meshmoe.chat.formats import SIGNATURE, adds_bos, format_of, is_format_of, is_own_template
+from meshmoe.chat.formats.go_templates import RESULTS_FROM_USER, arrangement_of, fields_in, jinja_of
+from meshmoe.chat.formats.renderers import renderer_template
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.chat_formats import SIGNATURE, adds_bos, format_of, is_format_of, is_own_template
-from meshmoe.model.chat_formats.go_templates import RESULTS_FROM_USER, arrangement_of, fields_in, jinja_of
-from meshmoe.model.chat_formats.renderers import renderer_template
-from meshmoe.model.hub.ollama import Modelfile
 
 T = TypeVar("T")
 

@@ -1,9 +1,9 @@
 """Tool calling: each model family's syntax, and the parser for generated calls.
 
-``meshmoe.api.tools.parser`` lists the syntax errors that are repaired. No client can take an invalid call for complete:
-its arguments end with null for each key, the text that was not understood, and a wrong bracket, as in ``{"path":
-"a.py", "content": "half a fi", "path": null, "content": null, "arguments": ""]``. In Responses, such an item is
-``incomplete``. Anthropic's and Ollama's APIs need an object, which has the nulls, and this text as ``arguments``.
+``meshmoe.chat.tools.parser`` lists the syntax errors that are repaired. No client can take an invalid call for
+complete: its arguments end with null for each key, the text that was not understood, and a wrong bracket, as in
+``{"path": "a.py", "content": "half a fi", "path": null, "content": null, "arguments": ""]``. In Responses, such an item
+is ``incomplete``. Anthropic's and Ollama's APIs need an object, which has the nulls, and this text as ``arguments``.
 
 A stream adds up to the same response. Arguments are streamed while they are generated, except on Ollama's API, for
 custom and built-in tools, and in a few models' formats.

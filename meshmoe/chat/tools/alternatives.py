@@ -1,8 +1,8 @@
 """Rewrites a JSON schema as a choice of plain schemas that together allow the same values.
 
-`meshmoe.api.tools.schemas.simple_schemas` does so for every schema, and guesses where its parts conflict. That suffices
-to find an argument's type. A grammar must not allow a value that one of the parts forbids, so this module never
-guesses.
+`meshmoe.chat.tools.schemas.simple_schemas` does so for every schema, and guesses where its parts conflict. That
+suffices to find an argument's type. A grammar must not allow a value that one of the parts forbids, so this module
+never guesses.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from meshmoe.api.tools.schemas import json_type, possible_types, referenced, simple_schemas, values_of
+from meshmoe.chat.tools.schemas import json_type, possible_types, referenced, simple_schemas, values_of
 
 COMBINING = {"$ref", "anyOf", "oneOf", "allOf"}
 

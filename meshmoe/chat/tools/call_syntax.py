@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from meshmoe.api.tools.fitting import value_or_text
-from meshmoe.api.tools.schemas import item_schema, member_schema, possible_types, read_value, simple_schemas
+from meshmoe.chat.tools.fitting import value_or_text
+from meshmoe.chat.tools.schemas import item_schema, member_schema, possible_types, read_value, simple_schemas
 
 Ending = Literal["tag", "stop", "length"]
 """What ended the text of a call: its end tag, or else the end of the output, with this finish reason."""

@@ -8,8 +8,8 @@ from contextlib import suppress
 from types import MappingProxyType
 from typing import Any
 
-from meshmoe.api.tools.call_syntax import GEMMA_QUOTE, Ending, ToolCallFormat, is_well_nested
-from meshmoe.api.tools.partial_calls import (
+from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, Ending, ToolCallFormat, is_well_nested
+from meshmoe.chat.tools.partial_calls import (
     PartialCall,
     PartialGemmaCall,
     PartialJsonCall,
@@ -18,8 +18,8 @@ from meshmoe.api.tools.partial_calls import (
     json_text,
     json_value,
 )
-from meshmoe.api.tools.python_calls import python_calls, python_value
-from meshmoe.api.tools.xml_calls import PartialXmlCall
+from meshmoe.chat.tools.python_calls import python_calls, python_value
+from meshmoe.chat.tools.xml_calls import PartialXmlCall
 
 Calls = list[tuple[str, str]]
 """The name and the JSON arguments of each call."""

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from fractions import Fraction
 from typing import Any
 
-from meshmoe.api.tools.schemas import (
+from meshmoe.chat.tools.schemas import (
     item_schema,
     json_type,
     matches,

@@ -18,9 +18,9 @@ from dataclasses import replace
 from functools import cache, lru_cache
 from typing import Any
 
-from meshmoe.api.tools.call_syntax import MINIMAX_TAG, ToolCallFormat, gemma_json, minimax_json, without_fence
-from meshmoe.api.tools.parser import MessageReader, Part, ToolCall
-from meshmoe.api.tools.probing import render_probe
+from meshmoe.chat.tools.call_syntax import MINIMAX_TAG, ToolCallFormat, gemma_json, minimax_json, without_fence
+from meshmoe.chat.tools.parser import MessageReader, Part, ToolCall
+from meshmoe.chat.tools.probing import render_probe
 
 __all__ = ["MessageReader", "Part", "ToolCall", "ToolCallFormat", "structural_tokens", "template_of", "tool_format_of"]
 

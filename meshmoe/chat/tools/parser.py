@@ -25,12 +25,12 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
 
-from meshmoe.api.tools.call_syntax import Ending, ToolCallFormat
-from meshmoe.api.tools.calls import Calls, calls_in, parse_calls, parser_for
-from meshmoe.api.tools.partial_calls import PartialCall, invalid_arguments, is_valid
-from meshmoe.api.tools.regions import RegionParser, choose_template, has_json_calls
-from meshmoe.api.tools.schemas import typed
-from meshmoe.api.tools.stray_tags import StrayTagFilter
+from meshmoe.chat.tools.call_syntax import Ending, ToolCallFormat
+from meshmoe.chat.tools.calls import Calls, calls_in, parse_calls, parser_for
+from meshmoe.chat.tools.partial_calls import PartialCall, invalid_arguments, is_valid
+from meshmoe.chat.tools.regions import RegionParser, choose_template, has_json_calls
+from meshmoe.chat.tools.schemas import typed
+from meshmoe.chat.tools.stray_tags import StrayTagFilter
 
 _log = logging.getLogger(__name__)
 

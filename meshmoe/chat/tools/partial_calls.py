@@ -18,7 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Generator
 from typing import Any, TypeVar
 
-from meshmoe.api.tools.call_syntax import GEMMA_QUOTE, LENIENT_JSON, Ending
+from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, LENIENT_JSON, Ending
 
 _T = TypeVar("_T")
 Parsing = Generator[None, None, _T]

@@ -8,7 +8,7 @@ import re
 from contextlib import suppress
 from typing import Any
 
-from meshmoe.api.tools.partial_calls import (
+from meshmoe.chat.tools.partial_calls import (
     UnreadableCallError,
     are_escapes_certain,
     invalid_arguments,

@@ -9,8 +9,8 @@ from typing import Any
 from transformers.utils.chat_parsing import ResponseParser
 from transformers.utils.chat_parsing.response_templates import load_response_template
 
-from meshmoe.api.tools.call_syntax import ToolCallFormat
-from meshmoe.api.tools.calls import calls_in
+from meshmoe.chat.tools.call_syntax import ToolCallFormat
+from meshmoe.chat.tools.calls import calls_in
 
 
 class RegionParser(ResponseParser):

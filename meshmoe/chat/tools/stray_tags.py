@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from meshmoe.api.tools.call_syntax import MINIMAX_TAG, ToolCallFormat
+from meshmoe.chat.tools.call_syntax import MINIMAX_TAG, ToolCallFormat
 
 _TAG = re.compile(rf"(?:{re.escape(MINIMAX_TAG)})?<[^<>]+>")
 _NAME = re.compile(r"<[/|]?(?P<name>[^<>|]+)")

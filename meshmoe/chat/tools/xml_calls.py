@@ -11,11 +11,11 @@ import re
 from contextlib import suppress
 from typing import Any
 
-from meshmoe.api.tools.call_syntax import ToolCallFormat
-from meshmoe.api.tools.fitting import value_or_text
-from meshmoe.api.tools.partial_calls import Parsing, PartialCall, UnreadableCallError, json_value
-from meshmoe.api.tools.python_calls import python_value
-from meshmoe.api.tools.schemas import (
+from meshmoe.chat.tools.call_syntax import ToolCallFormat
+from meshmoe.chat.tools.fitting import value_or_text
+from meshmoe.chat.tools.partial_calls import Parsing, PartialCall, UnreadableCallError, json_value
+from meshmoe.chat.tools.python_calls import python_value
+from meshmoe.chat.tools.schemas import (
     is_spelling_of,
     json_type,
     member_schema,

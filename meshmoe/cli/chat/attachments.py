@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from meshmoe.api.documents.document import PAGE_IMAGES_MAX, UnreadableFileError, page_images_max
-from meshmoe.api.documents.reader import is_document
 from meshmoe.cli.chat.models import Client, describe
 from meshmoe.cli.chat.output import warn
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import decode_text
+from meshmoe.documents.document import PAGE_IMAGES_MAX, UnreadableFileError, page_images_max
+from meshmoe.documents.reader import is_document
 
 _IMAGE_STARTS = {"png": rb"\x89PNG", "jpeg": rb"\xff\xd8\xff", "gif": rb"GIF8[79]a.{0,12}\0", "webp": rb"RIFF.{4}WEBP"}
 
@@ -95,7 +95,7 @@ def _decoded(name: str, data: bytes) -> str:
 def _read_document(client: Client, model: str | None, name: str, data: bytes) -> tuple[str, list[str]]:
     import trio  # too slow to import for every prompt
 
-    from meshmoe.api.documents.extraction import read_document
+    from meshmoe.documents.extraction import read_document
 
     details = describe(client, model).get("meshmoe", {})
     images_max = page_images_max(details["context_tokens"]) if details.get("context_tokens") else PAGE_IMAGES_MAX

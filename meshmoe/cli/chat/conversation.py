@@ -17,7 +17,7 @@ from meshmoe.cli.chat.input import inputs, parse_setting, request_fields, settab
 from meshmoe.cli.chat.models import Client, chosen_model, describe, introduce
 from meshmoe.cli.chat.output import Output, hint, sanitized, warn
 from meshmoe.core.errors import ConfigError, MeshmoeError, RequestError
-from meshmoe.node.models.matching import is_default
+from meshmoe.library.matching import is_default
 
 _HELP = """\
 /set system TEXT  Set the system prompt. Without TEXT, remove it.

@@ -20,10 +20,10 @@ from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, NotReadyError, RequestError, UnknownModelError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
+from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, is_default
+from meshmoe.library.recommended import name_to_pull, recommended_model
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.model.hub.names import library_name
-from meshmoe.node.models.matching import DEFAULT_NAME, NAME_CHARS_MAX, is_default
-from meshmoe.node.models.recommended import name_to_pull, recommended_model
+from meshmoe.model.files.names import library_name
 
 _FAMILIES = (
     "all-minilm|bge|codegemma|codellama|codestral|deepseek|devstral|dolphin|embeddinggemma|gemma|glm|gpt|granite|"
@@ -112,7 +112,7 @@ def available_name(client: Client, text: str) -> str | None:
             return text  # the request itself waits for the node, or reports why it cannot
     else:
         return text
-    from meshmoe.node.models.places import find_named
+    from meshmoe.library.places import find_named
 
     found = find_named(text)
     return available_name(client, found.name) if found is not None and found.name != text else None
@@ -182,8 +182,8 @@ def require_model(client: Client, name: str, socket_path: Path | None, otherwise
             raise
         raise NoNodeError(str(error).replace("`meshmoe join`", f"`meshmoe join --model {word}`")) from None
     from meshmoe.cli.starting.model_offers import offer_download  # these are too slow to import for every prompt
-    from meshmoe.node.models.choosing import what_fits
-    from meshmoe.node.status.schema import NodeStatus
+    from meshmoe.library.choosing import what_fits
+    from meshmoe.status.schema import NodeStatus
 
     status = None
     if socket_path is not None:
@@ -251,7 +251,7 @@ def chosen_model(client: Client, prompt: str) -> str | None:
         return None
     if (name := available_name(client, prompt)) is not None:
         return placed(client, name)
-    from meshmoe.node.models.places import find_named
+    from meshmoe.library.places import find_named
 
     if find_named(prompt) is not None:
         raise ConfigError(f"the mesh does not serve {prompt}: switch to it with `meshmoe model use {prompt}`")

@@ -31,7 +31,7 @@ def files_of(name: str) -> Path | None:
         CheckpointError: It is a path, but not a model's.
     """
     from meshmoe.cli.options import MODEL
-    from meshmoe.node.models.places import find_named  # too slow to import for every prompt
+    from meshmoe.library.places import find_named  # too slow to import for every prompt
 
     if os.path.lexists(at_home(name)):
         return MODEL.convert(at_home(name), None, None).absolute()

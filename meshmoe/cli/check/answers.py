@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import msgspec
 from PIL import Image, ImageDraw, ImageFont
 
+from meshmoe.cli.check.perplexity import bundled_text, predicts_plain_text
+from meshmoe.cli.check.subject import Subject
 from meshmoe.cli.doctor import Finding
-from meshmoe.lab.check.perplexity import bundled_text, predicts_plain_text
-from meshmoe.lab.check.subject import Subject
 
 _REPLY_TOKENS = 64
 _REASONING_TOKENS = 512

@@ -13,6 +13,9 @@ import trio
 from rich.console import Console
 
 from meshmoe.cli.chat.models import available_name, describe
+from meshmoe.cli.check.answers import RECALL_TOKENS_MIN
+from meshmoe.cli.check.report import Report
+from meshmoe.cli.check.steps import STEPS, Checker, Plan
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.options import FILE, MODEL, option, socket_option
@@ -21,12 +24,9 @@ from meshmoe.cli.starting.terminal import is_listening
 from meshmoe.core.errors import CheckpointError, ConfigError
 from meshmoe.core.files import at_home, decode_text, encoding_of
 from meshmoe.core.system import system
-from meshmoe.lab.check.answers import RECALL_TOKENS_MIN
-from meshmoe.lab.check.report import Report
-from meshmoe.lab.check.steps import STEPS, Checker, Plan
-from meshmoe.node.models.matching import is_default
-from meshmoe.node.models.places import find_in_ollama, needs_download
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.library.matching import is_default
+from meshmoe.library.places import find_in_ollama, needs_download
+from meshmoe.status.schema import NodeStatus
 
 _TEXT_BYTES_MAX = 2 << 20
 

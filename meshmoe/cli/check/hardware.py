@@ -5,9 +5,9 @@ from __future__ import annotations
 import secrets
 from typing import NamedTuple
 
+from meshmoe.cli.check.perplexity import bundled_text
+from meshmoe.cli.check.subject import Subject
 from meshmoe.cli.doctor import Finding
-from meshmoe.lab.check.perplexity import bundled_text
-from meshmoe.lab.check.subject import Subject
 
 _TIMED_TOKENS = 256, 32
 _COMPARED_TOKENS = 96, 16

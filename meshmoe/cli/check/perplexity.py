@@ -13,9 +13,9 @@ from collections.abc import Callable
 from importlib import resources
 from typing import NamedTuple
 
+from meshmoe.cli.check.subject import Subject
 from meshmoe.cli.doctor import Finding
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.check.subject import Subject
 
 CHUNK_TOKENS = 512
 BUNDLED_CHUNKS = 2
@@ -44,7 +44,7 @@ class Perplexity(NamedTuple):
 
 def bundled_text() -> str:
     """Return about 1,100 words of plain English, which are two chunks for common vocabularies."""
-    return resources.files("meshmoe.lab.check").joinpath("text.txt").read_text("utf-8")
+    return resources.files("meshmoe.cli.check").joinpath("text.txt").read_text("utf-8")
 
 
 def predicts_plain_text(subject: Subject) -> bool:

@@ -12,15 +12,15 @@ from typing import Literal
 import trio
 from rich.console import Console
 
+from meshmoe.cli.check import answers, hardware, perplexity
+from meshmoe.cli.check.report import Report
+from meshmoe.cli.check.subject import Subject, temporary_nodes
 from meshmoe.cli.doctor import Finding, anonymous_machine_findings
 from meshmoe.cli.progress import Step, showing
 from meshmoe.cli.progress import steps as starting_steps
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.units import format_size
-from meshmoe.lab.check import answers, hardware, perplexity
-from meshmoe.lab.check.report import Report
-from meshmoe.lab.check.subject import Subject, temporary_nodes
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 
 STEPS = ("perplexity", "speed", "bits", "facts", "chat", "tools", "schema", "image", "copying", "recall")
 

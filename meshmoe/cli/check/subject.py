@@ -17,7 +17,7 @@ from meshmoe.core.errors import NoNodeError, cause, raise_for
 from meshmoe.core.files import cache_dir
 from meshmoe.core.resources import cores
 from meshmoe.lab.local_mesh import LocalMesh, open_local_mesh
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 
 _START_S_MAX = 3600.0
 """Only catches a hang. A first start reads and hashes all weights."""

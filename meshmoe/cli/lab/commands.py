@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import math
-import os
 from pathlib import Path
 from typing import Any
 
 import click
 from rich.console import Console
 
-from meshmoe.cli.options import FILE, MODEL, MODEL_OR_NAME, PATH, option, socket_option
+from meshmoe.cli.options import MODEL, MODEL_OR_NAME, PATH, option
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.files import at_home, is_gguf
 from meshmoe.core.system import system
-from meshmoe.core.units import parse_tokens
 from meshmoe.lab.chaos.plan import KINDS
-from meshmoe.node.models.recommended import recommended_model
-from meshmoe.node.paths import shipped_names
 
 
 @click.command()
@@ -46,75 +41,6 @@ def demo(model: Path | str | None, **options: Any) -> None:
     from meshmoe.lab.demo import run_demo
 
     run_demo(model=fetched(model, Console(stderr=True, highlight=False)), **options)
-
-
-@click.command()
-@click.argument("topology", required=False, metavar="[TOPOLOGY]")
-@click.argument("named", required=False, metavar="[MODEL]")
-@click.option(
-    "--model", type=MODEL_OR_NAME, metavar="NAME|DIR", help="The same as MODEL.  [default: the bundled model]"
-)
-@click.option(
-    "--trace",
-    metavar="FILE",
-    help="Expert routing recorded for the model with `meshmoe trace`.  [default: edge-12m if it fits, else uniform]",
-)
-@click.option(
-    "--context",
-    metavar="TOKENS",
-    help="Plan for nodes that are started with this --context, such as 128k.  [default: as for `meshmoe join`]",
-)
-@click.option("-v", "--verbose", is_flag=True, help="Add the placement, the groups, and other placement policies.")
-@click.option("--json", "as_json", is_flag=True, help="Print the prediction as JSON.")
-@click.option("--graph", type=FILE, metavar="FILE.svg", help="Draw the placement into this file.")
-def plan(
-    topology: str | None, model: Path | str | None, named: str | None = None, context: str | None = None, **options: Any
-) -> None:
-    """Predict what some machines would do with a model, before you buy or download anything.
-
-    MODEL is a path, a recommended model, or OWNER/NAME on Hugging Face, of which only the headers are read. TOPOLOGY is
-    a name such as two-gpu-pcs, or a file that describes the machines. Without it, typical machines are compared.
-
-    \b
-      meshmoe plan gemma4:26b
-      meshmoe plan home.toml ggml-org/gpt-oss-120b-GGUF
-
-    Speeds are for requests at the first machine of the file:
-
-    \b
-      [nodes.pc]
-      ram = "64GB"
-      gpu = "RTX 4070"    # or a size, such as "12GB"
-      [nodes.laptop]
-      ram = "32GB"
-      link = "wifi"
-    """
-    if topology is not None and model is None and _is_model(topology) and not (named and _is_model(named)):
-        topology, named = named, topology
-    if named is not None:
-        if model is not None:
-            raise click.UsageError("the model is given twice: keep either MODEL or --model")
-        model = MODEL_OR_NAME.convert(named, None, None)
-    if topology is None and model is None:
-        raise click.UsageError("give a model, a topology file, or both")
-    if topology is None and options["graph"] is not None:
-        raise click.UsageError("--graph draws a mesh: give a topology too")
-    context_tokens = None if context is None else parse_tokens(context)
-    from meshmoe.lab.plan.prediction import run_plan
-
-    run_plan(topology, model, context_tokens=context_tokens, **options)
-
-
-def _is_model(text: str) -> bool:
-    """Return whether an argument of ``plan`` names a model rather than a topology."""
-    path = at_home(text)
-    if os.path.isfile(path):  # noqa: PTH113 - unlike pathlib, it accepts names that are too long
-        return is_gguf(path)
-    if text.lower().endswith(".toml") or text.lower() in shipped_names("topology"):
-        return False
-    if recommended_model(text) is not None:
-        return True
-    return os.path.exists(path) or "/" in text or ":" in text or path.suffix.lower() == ".gguf"  # noqa: PTH110
 
 
 @click.command()
@@ -181,7 +107,7 @@ def sim(engine: bool = False, limit: str | None = None, lifecycle: bool = False,
         raise click.UsageError("--engine and --lifecycle are different simulations: choose one")
     if engine:
         from meshmoe.lab.sim.engine.run import run_engine_sim
-        from meshmoe.lab.topology import parse_duration
+        from meshmoe.planning.topology import parse_duration
 
         run_engine_sim(**options, limit_s=math.inf if limit is None else parse_duration(limit))
     elif limit is not None:
@@ -190,24 +116,3 @@ def sim(engine: bool = False, limit: str | None = None, lifecycle: bool = False,
         from meshmoe.lab.sim.run import run_sim
 
         run_sim(**options, lifecycle=lifecycle)
-
-
-@click.command()
-@click.option("--out", type=FILE, required=True, metavar="FILE.npz", help="The file to write. It is overwritten.")
-@option("--window", type=click.IntRange(2, 512), default=64, metavar="N", help="Tokens per window.")
-@click.option(
-    "--kind",
-    metavar="NAME",
-    help="A name for this workload, matching `domain` in topology files.  [default: the node's name]",
-)
-@click.option("--add", is_flag=True, help="Add to the file instead, to combine the traces of several nodes.")
-@socket_option
-def trace(**options: Any) -> None:
-    """Record which experts this node's requests use.
-
-    Saves the expert routing of recently generated tokens, by window, token and layer, for `meshmoe plan --trace`. The
-    file contains no text.
-    """
-    from meshmoe.lab.plan.recording import record_trace
-
-    record_trace(**options)

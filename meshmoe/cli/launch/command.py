@@ -27,7 +27,7 @@ from meshmoe.cli.starting.terminal import can_ask, lacks_node
 from meshmoe.cli.starting.upgrades import RESTART_ADVICE, TOO_OLD, check_running_node
 from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
 from meshmoe.core.system import system
-from meshmoe.node.models.matching import is_default
+from meshmoe.library.matching import is_default
 
 _HELP = """Start a coding agent with this node's model.
 

@@ -20,10 +20,10 @@ from meshmoe.cli.starting.own_mesh import chosen_state_note
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import PACKED, settings_path, storage_dir, storage_note, user_dir
 from meshmoe.core.units import format_size
-from meshmoe.node.cluster.security import KEY_FILE
-from meshmoe.node.models.dependents import what_depends_on
-from meshmoe.node.models.places import list_copies
-from meshmoe.node.paths import KV_FILES, MODELS, cache_dirs, download_dirs, is_running, state_dirs, weight_dirs
+from meshmoe.library.dependents import what_depends_on
+from meshmoe.library.places import list_copies
+from meshmoe.state.paths import KV_FILES, MODELS, cache_dirs, download_dirs, is_running, state_dirs, weight_dirs
+from meshmoe.state.security import KEY_FILE
 
 _WEIGHTS = {"fetched": "download of {}", "peers": "{}, copied from the mesh", "packed": "cache: packed copy of {}"}
 

@@ -23,12 +23,12 @@ from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNo
 from meshmoe.core.files import require_intact_blob
 from meshmoe.core.ids import in_words
 from meshmoe.core.units import format_size
-from meshmoe.model.hub.local import weight_files
-from meshmoe.model.hub.ollama import read_modelfile
-from meshmoe.model.hub.replacements import replacement_of
-from meshmoe.node.models.finding import revision_note
-from meshmoe.node.models.places import can_serve, find_in_ollama, list_copies
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.library.finding import revision_note
+from meshmoe.library.places import can_serve, find_in_ollama, list_copies
+from meshmoe.model.files.local import weight_files
+from meshmoe.model.files.ollama import read_modelfile
+from meshmoe.model.files.replacements import replacement_of
+from meshmoe.status.schema import NodeStatus
 
 _SOURCES = {
     "fetched": "downloaded",

@@ -38,7 +38,7 @@ from meshmoe.core.files import (
     write_whole,
 )
 from meshmoe.core.token import PREFIX
-from meshmoe.node.paths import state_dir, state_dirs
+from meshmoe.state.paths import state_dir, state_dirs
 
 _HEADER = "# Each key is a flag of `meshmoe join`, which overrides it. See `meshmoe settings --help`."
 

@@ -43,12 +43,12 @@ from meshmoe.core.files import SOCKET_VARIABLE, at_home, prepare_directory
 from meshmoe.core.starting import last_error, remove_background_note, starting_activity
 from meshmoe.core.system import system
 from meshmoe.core.system.base import BACKGROUND_VARIABLE
-from meshmoe.node.cluster.returning import is_returning, knows_members
+from meshmoe.library.matching import best_match
+from meshmoe.network.returning import is_returning, knows_members
 from meshmoe.node.local.usage import read_usage
-from meshmoe.node.models.matching import best_match
-from meshmoe.node.paths import is_running, model_name, own_state
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.state.paths import is_running, model_name, own_state
+from meshmoe.state.settings import NodeSettings
+from meshmoe.status.schema import NodeStatus
 
 _POLL_S = 0.1
 

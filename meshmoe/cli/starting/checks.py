@@ -20,13 +20,13 @@ from meshmoe.cli.join_options import dry_run
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.resources import memory
-from meshmoe.node.cluster.addresses import local_addresses
-from meshmoe.node.cluster.reachability import check_peers
-from meshmoe.node.cluster.returning import is_returning
-from meshmoe.node.cluster.security import KEY_FILE, member_keys, own_key_pair
-from meshmoe.node.models.history import read_history
-from meshmoe.node.paths import is_running, own_state, was_member
-from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
+from meshmoe.library.history import read_history
+from meshmoe.network.addresses import local_addresses
+from meshmoe.network.reachability import check_peers
+from meshmoe.network.returning import is_returning
+from meshmoe.state.paths import is_running, own_state, was_member
+from meshmoe.state.security import KEY_FILE, member_keys, own_key_pair
+from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
 
 _HASHED_BYTES_MAX = 1 << 30
 """Computing the digest of a larger model would take too long for a check."""
@@ -93,9 +93,9 @@ def _check_model(settings: NodeSettings, *, has_company: bool) -> None:
     import_torch()
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
     from meshmoe.node.arrival import Arrival
-    from meshmoe.node.drivers.custody.file import CustodyFile
-    from meshmoe.node.models.source import load_for_node
     from meshmoe.node.switch.driver import SwitchDriver
+    from meshmoe.sharing.drivers.custody.file import CustodyFile
+    from meshmoe.sharing.weights.source import load_for_node
 
     class Unrecorded(SwitchDriver):
         """Leaves the node's history as it is."""

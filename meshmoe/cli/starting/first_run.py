@@ -15,7 +15,7 @@ from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import write_whole
 from meshmoe.core.local_socket import LOOPBACK
 from meshmoe.core.system import system
-from meshmoe.node.settings import NodeSettings
+from meshmoe.state.settings import NodeSettings
 
 _PORTS = range(11434, 11454)
 """Ollama's port, which programs expect, and those to try if that is taken."""

@@ -18,7 +18,7 @@ from meshmoe.cli.starting.records import FLAGS_FILE, Flags, last_start_s, record
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import at_home, write_whole
 from meshmoe.core.system import system
-from meshmoe.node.paths import state_dirs
+from meshmoe.state.paths import state_dirs
 
 _NOT_RECORDED = ("model", "peer", "new-mesh", "state", "verbose", "log-format")
 """The node remembers its model and its mesh, and a join token must not be stored. The rest is meant for one start."""

@@ -27,18 +27,18 @@ from meshmoe.cli.starting.terminal import can_ask as can_ask
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.system import system
+from meshmoe.library.choosing import best_for, better_than_served, fit_of, outline_of, suggestions, what_fits
+from meshmoe.library.history import read_history
+from meshmoe.library.mesh_fit import machine_fit, offers_of
+from meshmoe.library.places import needs_download
+from meshmoe.library.recommended import RECOMMENDED, RecommendedModel, name_to_pull, recommended_model
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.node.models.choosing import best_for, better_than_served, fit_of, outline_of, suggestions, what_fits
-from meshmoe.node.models.history import read_history
-from meshmoe.node.models.mesh_fit import machine_fit, offers_of
-from meshmoe.node.models.places import needs_download
-from meshmoe.node.models.recommended import RECOMMENDED, RecommendedModel, name_to_pull, recommended_model
-from meshmoe.node.paths import CUSTODY_FILE, download_dirs, was_member
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.state.paths import CUSTODY_FILE, download_dirs, was_member
+from meshmoe.state.settings import NodeSettings
+from meshmoe.status.schema import NodeStatus
 
 if TYPE_CHECKING:
-    from meshmoe.memory.needs import MemoryOffer
+    from meshmoe.mesh.memory.needs import MemoryOffer
 
 _ANSWER_S = 120.0
 """How long a first start waits for a choice. Nobody may be at the terminal, as in a container that was given one."""
@@ -98,7 +98,7 @@ def choose_model(socket_path: Path) -> str:
 
 def _own_offer(settings: NodeSettings) -> MemoryOffer:
     """Return the memory that the node would have for a model, with that of the GPUs that it would use."""
-    from meshmoe.node.offers import idle_offer  # it imports torch
+    from meshmoe.state.offers import idle_offer  # it imports torch
 
     return idle_offer(settings, opens_gpus=True)
 
@@ -199,7 +199,7 @@ def _size_on_hub(name: str, console: Console) -> str:
     with console.status(f"looking up {name}"):
         import_torch()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-        from meshmoe.model.hub.download import look_up
+        from meshmoe.library.hub.download import look_up
 
         cache_dir().mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".info-", dir=cache_dir(), ignore_cleanup_errors=True) as directory:

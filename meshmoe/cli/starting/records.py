@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 if TYPE_CHECKING:
-    from meshmoe.node.settings import NodeSettings
+    from meshmoe.state.settings import NodeSettings
 
 FLAGS_FILE = "flags.json"
 """The `Flags` of the last start."""

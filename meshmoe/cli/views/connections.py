@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from meshmoe.core.ids import in_words
-from meshmoe.node.status.schema import PeerStatus
+from meshmoe.status.schema import PeerStatus
 
 
 def describe_connections(peers: Sequence[PeerStatus]) -> str:

@@ -18,8 +18,8 @@ from meshmoe.cli.advice import addressed
 from meshmoe.cli.views.connections import describe_connections
 from meshmoe.core.ids import in_runs, in_words
 from meshmoe.core.units import format_age, format_duration, format_size
-from meshmoe.node.status.groups import GroupStatus
-from meshmoe.node.status.schema import (
+from meshmoe.status.groups import GroupStatus
+from meshmoe.status.schema import (
     LocalModelStatus,
     ModelStatus,
     NodeStatus,
@@ -27,7 +27,7 @@ from meshmoe.node.status.schema import (
     ServingStatus,
     SwitchStatus,
 )
-from meshmoe.node.status.slowdowns import find_slowdowns
+from meshmoe.status.slowdowns import find_slowdowns
 
 WIDTH_CHARS = 80
 """Width of the summary in a pipe, which has no width of its own."""

@@ -38,8 +38,8 @@ from meshmoe.cli.views.status_summary import (
 )
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_rate, format_size
-from meshmoe.node.status.groups import GroupsStatus
-from meshmoe.node.status.schema import (
+from meshmoe.status.groups import GroupsStatus
+from meshmoe.status.schema import (
     CoverageStatus,
     CustodyStatus,
     ExchangeStatus,
@@ -51,7 +51,7 @@ from meshmoe.node.status.schema import (
     ServingStatus,
     without_join_token,
 )
-from meshmoe.node.status.weights import RouteStatus
+from meshmoe.status.weights import RouteStatus
 
 _PREDICTION_ERROR_MAX = 0.25
 """A prediction that is further than this share from the measured speed gets an explanation."""

@@ -6,8 +6,8 @@
     head = system.read_at(descriptor, 4096, 0)
 
 `base.System` documents the interface, and each system has one file. No other module asks which system it runs on
-(``tests/core/test_system.py`` checks this). Importing the package needs only the standard library, because the build
-hook uses it before any dependency is installed.
+(``tests/system/test_boundary.py`` checks this). Importing the package needs only the standard library, because the
+build hook uses it before any dependency is installed.
 
 On Windows:
 

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 from pypdfium2 import raw
 
-from meshmoe.api.documents.document import TICKED, UNTICKED
-from meshmoe.api.documents.pdf.geometry import Box, box_around
-from meshmoe.api.documents.pdf.lines import joined_lines
+from meshmoe.documents.document import TICKED, UNTICKED
+from meshmoe.documents.pdf.geometry import Box, box_around
+from meshmoe.documents.pdf.lines import joined_lines
 
 _UNSEEN = raw.FPDF_ANNOT_FLAG_HIDDEN | raw.FPDF_ANNOT_FLAG_NOVIEW
 _WRITTEN = (raw.FPDF_ANNOT_WIDGET, raw.FPDF_ANNOT_FREETEXT)

@@ -6,8 +6,8 @@ import re
 from bisect import bisect
 from collections.abc import Sequence
 
-from meshmoe.api.documents.pdf.geometry import Box, Word
-from meshmoe.api.documents.pdf.lines import line_text, lines_of
+from meshmoe.documents.pdf.geometry import Box, Word
+from meshmoe.documents.pdf.lines import line_text, lines_of
 
 _BAR_WIDTH_MAX = 300.0
 """A longer rule belongs to a table, in points."""

@@ -14,9 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 from pypdfium2 import raw
 
-from meshmoe.api.documents.document import UNKNOWN
-from meshmoe.api.documents.pdf.graphics import address_of
-from meshmoe.api.documents.symbol_fonts import is_symbol_font, shown_text
+from meshmoe.documents.document import UNKNOWN
+from meshmoe.documents.pdf.graphics import address_of
+from meshmoe.documents.symbol_fonts import is_symbol_font, shown_text
 
 _HYPHENS = (0x02, 0xAD, 0xFFFE)
 """A soft hyphen that is drawn, and PDFium's marks for a hyphen at the end of a line."""

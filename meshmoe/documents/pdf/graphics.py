@@ -10,7 +10,7 @@ from typing import Any
 
 from pypdfium2 import PdfMatrix, raw
 
-from meshmoe.api.documents.pdf.geometry import Box, box_around
+from meshmoe.documents.pdf.geometry import Box, box_around
 
 _RULE_WIDTH_MAX = 3.5
 _CHECK_BOX_SIDES = (6.0, 19.0)

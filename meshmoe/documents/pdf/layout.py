@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise, takewhile
 from statistics import median
 
-from meshmoe.api.documents.document import table_text
-from meshmoe.api.documents.pdf.geometry import Word
-from meshmoe.api.documents.pdf.lines import Line, is_right_to_left, line_text, lines_of, pieces_of
+from meshmoe.documents.document import table_text
+from meshmoe.documents.pdf.geometry import Word
+from meshmoe.documents.pdf.lines import Line, is_right_to_left, line_text, lines_of, pieces_of
 
 _JUMPS_MAX = 8
 """How many of the highest jumps are examined in a part of a page."""

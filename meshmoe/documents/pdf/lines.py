@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby, pairwise
 from operator import itemgetter
 
-from meshmoe.api.documents.document import Run, marked
-from meshmoe.api.documents.pdf.geometry import Word
+from meshmoe.documents.document import Run, marked
+from meshmoe.documents.pdf.geometry import Word
 
 Line = list[Word]
 """Words from left to right."""

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median
 
-from meshmoe.api.documents.pdf.geometry import Word
-from meshmoe.api.documents.pdf.lines import line_text, lines_of
+from meshmoe.documents.pdf.geometry import Word
+from meshmoe.documents.pdf.lines import line_text, lines_of
 
 _WATERMARK_SCALE_MIN = 2.0
 """How many times larger than the page's usual text a watermark is at least."""

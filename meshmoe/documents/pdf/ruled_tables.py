@@ -10,9 +10,9 @@ from itertools import pairwise
 
 import numpy as np
 
-from meshmoe.api.documents.document import UNTICKED, table_text
-from meshmoe.api.documents.pdf.geometry import Box, Word, block
-from meshmoe.api.documents.pdf.lines import Line, is_right_to_left, joined_lines, line_text, lines_of, pieces_of
+from meshmoe.documents.document import UNTICKED, table_text
+from meshmoe.documents.pdf.geometry import Box, Word, block
+from meshmoe.documents.pdf.lines import Line, is_right_to_left, joined_lines, line_text, lines_of, pieces_of
 
 _TOLERANCE = 3.0
 """Rules that are this close touch each other, or are one, in points."""

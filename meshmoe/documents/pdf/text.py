@@ -11,7 +11,7 @@ import numpy as np
 import pypdfium2
 from pypdfium2 import raw
 
-from meshmoe.api.documents.document import (
+from meshmoe.documents.document import (
     CHARS_MAX,
     DAMAGED,
     ENCRYPTED,
@@ -24,17 +24,17 @@ from meshmoe.api.documents.document import (
     pictures_note,
     with_notes,
 )
-from meshmoe.api.documents.pdf.annotations import Annotation, take_annotations
-from meshmoe.api.documents.pdf.fractions import with_fractions
-from meshmoe.api.documents.pdf.geometry import Box, Word, block, box_around
-from meshmoe.api.documents.pdf.glyphs import read_glyphs
-from meshmoe.api.documents.pdf.graphics import Graphics
-from meshmoe.api.documents.pdf.layout import page_text
-from meshmoe.api.documents.pdf.lines import in_visual_order
-from meshmoe.api.documents.pdf.overlays import split_watermarks, with_level_headings
-from meshmoe.api.documents.pdf.ruled_tables import with_tables
-from meshmoe.api.documents.pdf.visibility import is_recognized_scan, with_visibility
-from meshmoe.api.documents.pdf.words import main_turns, mark_struck, straightened, words_of
+from meshmoe.documents.pdf.annotations import Annotation, take_annotations
+from meshmoe.documents.pdf.fractions import with_fractions
+from meshmoe.documents.pdf.geometry import Box, Word, block, box_around
+from meshmoe.documents.pdf.glyphs import read_glyphs
+from meshmoe.documents.pdf.graphics import Graphics
+from meshmoe.documents.pdf.layout import page_text
+from meshmoe.documents.pdf.lines import in_visual_order
+from meshmoe.documents.pdf.overlays import split_watermarks, with_level_headings
+from meshmoe.documents.pdf.ruled_tables import with_tables
+from meshmoe.documents.pdf.visibility import is_recognized_scan, with_visibility
+from meshmoe.documents.pdf.words import main_turns, mark_struck, straightened, words_of
 
 _PAGES_MAX = 5000
 _IMAGE_PIXELS = 1600

@@ -16,9 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 from pypdfium2 import raw
 
-from meshmoe.api.documents.pdf.geometry import Box
-from meshmoe.api.documents.pdf.glyphs import Glyphs, read_glyphs
-from meshmoe.api.documents.pdf.graphics import Graphics
+from meshmoe.documents.pdf.geometry import Box
+from meshmoe.documents.pdf.glyphs import Glyphs, read_glyphs
+from meshmoe.documents.pdf.graphics import Graphics
 
 _PIXELS_MAX = 2000
 """The limit for the longer side. Smaller pages are rendered with one pixel per point."""

@@ -12,9 +12,9 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.api.documents.pdf.geometry import Box, Word, block
-from meshmoe.api.documents.pdf.glyphs import Glyphs
-from meshmoe.api.documents.pdf.lines import RIGHT_TO_LEFT, SPACE_MIN, WIDE_GAP_MIN
+from meshmoe.documents.pdf.geometry import Box, Word, block
+from meshmoe.documents.pdf.glyphs import Glyphs
+from meshmoe.documents.pdf.lines import RIGHT_TO_LEFT, SPACE_MIN, WIDE_GAP_MIN
 
 _SKEW_MAX = 0.02
 """How far a line may deviate from the page's direction, in right angles."""

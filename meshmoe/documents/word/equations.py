@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from xml.etree.ElementTree import Element
 
-from meshmoe.api.documents.word.looks import symbol_text
-from meshmoe.api.documents.word.package import is_on, setting
+from meshmoe.documents.word.looks import symbol_text
+from meshmoe.documents.word.package import is_on, setting
 
 _TEMPLATES = {
     "sSup": "{E}^{Sup}",

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from xml.etree.ElementTree import Element
 
-from meshmoe.api.documents.document import TICKED, UNTICKED
-from meshmoe.api.documents.symbol_fonts import shown_text
-from meshmoe.api.documents.word.package import is_on, number, setting
+from meshmoe.documents.document import TICKED, UNTICKED
+from meshmoe.documents.symbol_fonts import shown_text
+from meshmoe.documents.word.package import is_on, number, setting
 
 UNKNOWN_NUMBER = "[Number left out]"
 """Stands for the number of an AUTONUM or LISTNUM field, which the file does not store."""

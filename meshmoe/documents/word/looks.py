@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable, Sequence
 from xml.etree.ElementTree import Element
 
-from meshmoe.api.documents.symbol_fonts import is_symbol_font, shown_text
-from meshmoe.api.documents.word.package import is_on, number, setting
+from meshmoe.documents.symbol_fonts import is_symbol_font, shown_text
+from meshmoe.documents.word.package import is_on, number, setting
 
 Color = str | None
 """Six hexadecimal digits, or None if only a layout of the page would tell."""

@@ -7,9 +7,9 @@ from collections import defaultdict
 from collections.abc import Sequence
 from xml.etree.ElementTree import Element
 
-from meshmoe.api.documents.document import TICKED, UNTICKED
-from meshmoe.api.documents.symbol_fonts import shown_text
-from meshmoe.api.documents.word.package import Styles, is_on, number, setting
+from meshmoe.documents.document import TICKED, UNTICKED
+from meshmoe.documents.symbol_fonts import shown_text
+from meshmoe.documents.word.package import Styles, is_on, number, setting
 
 _LEVELS = 9
 _SPELLED_MAX = 4000

@@ -8,7 +8,7 @@ import zipfile
 from collections.abc import Iterable, Iterator
 from xml.etree.ElementTree import Element, fromstring
 
-from meshmoe.api.documents.document import DAMAGED, TOO_LONG, UnreadableFileError
+from meshmoe.documents.document import DAMAGED, TOO_LONG, UnreadableFileError
 
 _XML_BYTES_MAX = 32 << 20
 """The limit for the unpacked text and markup of a Word file. A page takes about 20 KiB."""

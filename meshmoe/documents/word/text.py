@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from itertools import zip_longest
 from xml.etree.ElementTree import Element
 
-from meshmoe.api.documents.document import (
+from meshmoe.documents.document import (
     CHARS_MAX,
     TICKED,
     TOO_LONG,
@@ -25,11 +25,11 @@ from meshmoe.api.documents.document import (
     table_text,
     with_notes,
 )
-from meshmoe.api.documents.word.equations import equation_text
-from meshmoe.api.documents.word.fields import UNKNOWN_NUMBER, Fields, instruction_text
-from meshmoe.api.documents.word.looks import Color, drawn_text, is_illegible, page_color, script_of, shaded, symbol_text
-from meshmoe.api.documents.word.numbering import Numbering, formatted
-from meshmoe.api.documents.word.package import Package, Styles, is_on, number, setting
+from meshmoe.documents.word.equations import equation_text
+from meshmoe.documents.word.fields import UNKNOWN_NUMBER, Fields, instruction_text
+from meshmoe.documents.word.looks import Color, drawn_text, is_illegible, page_color, script_of, shaded, symbol_text
+from meshmoe.documents.word.numbering import Numbering, formatted
+from meshmoe.documents.word.package import Package, Styles, is_on, number, setting
 
 _COLUMNS_MAX = 64
 """Word's limit."""

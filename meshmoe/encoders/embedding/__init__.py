@@ -10,7 +10,7 @@ Pooling, dense projections and normalization come from ``modules.json``. llama.c
 cross-encoders, so those GGUF files are refused.
 """
 
-from meshmoe.engine.embedding.embedder import Embedder, Embeddings, Scores, memory_needed
-from meshmoe.model.embedding.files import kind_of
+from meshmoe.encoders.embedding.embedder import Embedder, Embeddings, Scores, memory_needed
+from meshmoe.encoders.embedding_files.files import kind_of
 
 __all__ = ["Embedder", "Embeddings", "Scores", "kind_of", "memory_needed"]

@@ -9,8 +9,8 @@ import trio
 from torch import Tensor
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.engine.embedding.inputs import Tokens
-from meshmoe.engine.embedding.turns import Line, Turns
+from meshmoe.encoders.embedding.inputs import Tokens
+from meshmoe.encoders.embedding.turns import Line, Turns
 
 
 @dataclass(eq=False)

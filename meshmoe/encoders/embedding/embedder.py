@@ -21,13 +21,13 @@ from torch import Tensor
 
 from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError, OverloadedError, RequestError
 from meshmoe.core.system import system
-from meshmoe.engine.embedding.batching import Batcher
-from meshmoe.engine.embedding.families import has_native_layers
-from meshmoe.engine.embedding.inputs import InputEncoder, Limit, Tokens
-from meshmoe.engine.embedding.network import Network
-from meshmoe.engine.embedding.turns import Line, Turns
-from meshmoe.model.embedding.description import EmbeddingModel
-from meshmoe.model.embedding.files import open_embedding_model
+from meshmoe.encoders.embedding.batching import Batcher
+from meshmoe.encoders.embedding.families import has_native_layers
+from meshmoe.encoders.embedding.inputs import InputEncoder, Limit, Tokens
+from meshmoe.encoders.embedding.network import Network
+from meshmoe.encoders.embedding.turns import Line, Turns
+from meshmoe.encoders.embedding_files.description import EmbeddingModel
+from meshmoe.encoders.embedding_files.files import open_embedding_model
 from meshmoe.native.encoder.gpu import GpuSource
 from meshmoe.native.encoder.operations import unit_vectors
 from meshmoe.native.encoder.stack import backend_name

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from meshmoe.encoders.embedding.inputs import Tokens
+from meshmoe.encoders.embedding_files.description import EmbeddingModel
 from meshmoe.engine.backends.native.rope import rotation_of
-from meshmoe.engine.embedding.inputs import Tokens
-from meshmoe.model.embedding.description import EmbeddingModel
 from meshmoe.native.encoder.description import (
     GATED_ACTIVATIONS,
     UNGATED_ACTIVATIONS,

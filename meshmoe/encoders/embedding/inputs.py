@@ -8,7 +8,7 @@ from typing import NamedTuple
 from tokenizers import Encoding
 
 from meshmoe.core.errors import CheckpointError, RequestError
-from meshmoe.model.embedding.description import EmbeddingModel
+from meshmoe.encoders.embedding_files.description import EmbeddingModel
 
 _TOKEN_CHARS_MAX = 64
 """Characters per token of the limit that are tokenized at first. It keeps a huge input from taking minutes."""

@@ -1,7 +1,7 @@
 """An embedding model's forward pass. Its matrices stay in their stored format, so it takes as much memory as its files.
 
 transformers finds and checks the tensors. The C library computes the layers of the common families
-(`meshmoe.engine.embedding.families`), and for the others only the products with 16-bit or quantized matrices.
+(`meshmoe.encoders.embedding.families`), and for the others only the products with 16-bit or quantized matrices.
 """
 
 from __future__ import annotations
@@ -15,13 +15,12 @@ import torch
 from torch import Tensor, nn
 from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING, MODEL_MAPPING
 
-from meshmoe.core.errors import CheckpointError
-from meshmoe.engine.embedding.families import NativeFamily, has_native_layers
-from meshmoe.engine.embedding.inputs import Tokens
+from meshmoe.core.errors import CheckpointError, brief
+from meshmoe.encoders.embedding.families import NativeFamily, has_native_layers
+from meshmoe.encoders.embedding.inputs import Tokens
+from meshmoe.encoders.embedding_files.description import EmbeddingModel, Pooling, Projection, read_tensor
 from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.building import building
-from meshmoe.model.config_file import brief
-from meshmoe.model.embedding.description import EmbeddingModel, Pooling, Projection, read_tensor
 from meshmoe.model.gguf.matrices import gguf_matrix, read_factor
 from meshmoe.native.encoder.description import Ungated
 from meshmoe.native.encoder.gpu import GpuSource

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any
 
 from tokenizers import Tokenizer
 from torch import Tensor
@@ -12,20 +12,8 @@ from torch import Tensor
 from meshmoe.model.formats.tensors import TensorFiles, aligned_buffer, bytes_of, view_as
 from meshmoe.model.gguf.files import GgufFiles
 from meshmoe.model.gguf.matrices import gguf_matrix, read_factor
+from meshmoe.model.kinds import ModelKind, Pooling
 from meshmoe.native.matrix import StoredMatrix
-
-ModelKind = Literal["generate", "embed", "rerank"]
-
-KIND_NAMES: dict[ModelKind, str] = {
-    "generate": "a text generation model",
-    "embed": "an embedding model",
-    "rerank": "a reranking model",
-}
-
-ROUTES: dict[ModelKind, str] = {"embed": "/v1/embeddings", "rerank": "/v1/rerank"}
-
-Pooling = Literal["cls", "max", "mean", "mean_sqrt_len_tokens", "weightedmean", "lasttoken"]
-"""How the hidden states of an input's tokens become one vector. The names are those of sentence-transformers."""
 
 TOKENS_MAX = 8192
 """The longest input for any model. It bounds the memory of a forward pass, and is OpenAI's limit too."""

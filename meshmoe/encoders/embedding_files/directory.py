@@ -10,24 +10,27 @@ import re
 from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from tokenizers import Tokenizer, normalizers
-from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.core.files import decode_text
-from meshmoe.model.config_file import brief, load_config
-from meshmoe.model.embedding.description import TOKENS_MAX, EmbeddingModel, ModelKind, Pooling, Projection, Weight
-from meshmoe.model.embedding.pickled import PickledFiles
+from meshmoe.encoders.embedding_files.description import TOKENS_MAX, EmbeddingModel, Pooling, Projection, Weight
+from meshmoe.encoders.embedding_files.pickled import PickledFiles
+from meshmoe.model.config_file import load_config
+from meshmoe.model.files.local import has_pickle
+from meshmoe.model.files.names import PICKLE_FILE
 from meshmoe.model.formats.quantization import split_key
 from meshmoe.model.formats.tensors import TensorFiles
-from meshmoe.model.hub.local import has_pickle
-from meshmoe.model.hub.names import PICKLE_FILE
+from meshmoe.model.kinds import (
+    MODULES_FILE,
+    ModuleStep,
+    is_masked_model,
+    kind_of_directory,
+    read_json,
+)
 from meshmoe.model.tokenizer import load_tokenizer
-
-MODULES_FILE = "modules.json"
 
 _SETTINGS_FILE = re.compile(r"(modules|sentence_[\w-]+_config|config_sentence_transformers)\.json\Z")
 _STEP_FILE = re.compile(r"\d+_(Pooling|Dense|LogitScore)/(config\.json|model\.safetensors)\Z")
@@ -40,23 +43,6 @@ _HARMLESS_ARGUMENTS |= {"padding_side", "unpad_inputs", "use_memory_efficient_at
 
 _OFFSET_POSITIONS = frozenset({"roberta", "xlm-roberta", "xlm-roberta-xl", "camembert", "mpnet"})
 """Families whose positions start after the padding token's id, which leaves two fewer for the input."""
-
-T = TypeVar("T")
-
-
-class _Step(msgspec.Struct):
-    type: str
-    path: Annotated[str, msgspec.Meta(pattern=r"^[\w-]*$")] = ""
-
-    @property
-    def kind(self) -> str:
-        library, _, name = self.type.rpartition(".")
-        return name if library.startswith("sentence_transformers.") else self.type
-
-
-class _Config(msgspec.Struct):
-    model_type: str = ""
-    architectures: list[str] | None = None
 
 
 class _Modality(msgspec.Struct):
@@ -121,25 +107,6 @@ def files_to_download(names: Collection[str]) -> dict[str, str]:
     return {name: name.replace("/", ".") for name in names if _SETTINGS_FILE.match(name) or _STEP_FILE.match(name)}
 
 
-def kind_of_directory(directory: Path) -> ModelKind:
-    """Tell what a checkpoint is for. With an unreadable configuration it counts as a generator, and fails to load."""
-    try:
-        config = _read(directory / "config.json", _Config, _Config())
-    except CheckpointError:
-        return "generate"
-    classes = config.architectures or []
-    if any(name.endswith("ForSequenceClassification") for name in classes):
-        return "rerank"
-    try:
-        steps = [step.kind for step in _read(directory / MODULES_FILE, list[_Step], [])]
-    except CheckpointError:
-        return "embed"
-    if "LogitScore" in steps:
-        return "rerank"
-    generates = any(name.endswith(("CausalLM", "LMHeadModel", "Generation")) for name in classes)
-    return "embed" if "Pooling" in steps or (_is_encoder(config.model_type) and not generates) else "generate"
-
-
 def check_settings(directory: Path, origin: str) -> Any:
     """Check that a model is supported, as far as ``config.json`` and ``modules.json`` show. Returns its configuration.
 
@@ -151,14 +118,16 @@ def check_settings(directory: Path, origin: str) -> Any:
         raise CheckpointError(f"{origin}: quantized safetensors are not supported for embeddings; use a GGUF file")
     if config.is_encoder_decoder or config.get_text_config() is not config:
         raise CheckpointError(f"{origin}: {config.model_type} models are not supported for embeddings or reranking")
-    if "AutoModel" in (getattr(config, "auto_map", None) or {}) and not _is_encoder(config.model_type):
+    if "AutoModel" in (getattr(config, "auto_map", None) or {}) and not is_masked_model(config.model_type):
         raise CheckpointError(f"{origin} needs its own code, which is never run: choose another model")
-    steps = [step.kind for step in _read(directory / MODULES_FILE, list[_Step], [])]
+    steps = [step.kind for step in read_json(directory / MODULES_FILE, list[ModuleStep], [])]
     has_table = config.model_type in (*_OFFSET_POSITIONS, "bert")
     if has_table and (positions := getattr(config, "position_embedding_type", None)) not in (None, "absolute"):
         raise CheckpointError(f"{origin}: position_embedding_type {positions!r} is not supported: choose another model")
     if kind_of_directory(directory) == "rerank":
-        is_cross_encoder = _is_encoder(config.model_type) and config.num_labels == 1 and steps in ([], ["Transformer"])
+        is_cross_encoder = (
+            is_masked_model(config.model_type) and config.num_labels == 1 and steps in ([], ["Transformer"])
+        )
         if not is_cross_encoder and (config.model_type not in _PLAIN_HEADS or steps != ["Transformer", "LogitScore"]):
             raise CheckpointError(
                 f"{origin} is not a supported reranker: use a cross-encoder with one score, or Qwen3-Reranker"
@@ -181,10 +150,10 @@ def open_directory(directory: Path) -> EmbeddingModel:
     config = check_settings(directory, str(directory))
     files = PickledFiles(directory / PICKLE_FILE) if has_pickle(directory) else TensorFiles(directory)
     settings = _transformer_settings(directory)
-    prompts = _read(directory / "config_sentence_transformers.json", _PromptSettings, _PromptSettings())
+    prompts = read_json(directory / "config_sentence_transformers.json", _PromptSettings, _PromptSettings())
     named: dict[str, str | None] = {name: text or "" for name, text in (prompts.prompts or {}).items()}
     prompt = named.get(prompts.default_prompt_name or "") or ""
-    steps = _read(directory / MODULES_FILE, list[_Step], [])
+    steps = read_json(directory / MODULES_FILE, list[ModuleStep], [])
     pooling: tuple[Pooling, ...] = ()
     projections = [_projection(directory, step) for step in steps if step.kind == "Dense"]
     for step in steps:
@@ -192,7 +161,7 @@ def open_directory(directory: Path) -> EmbeddingModel:
             pooling = ("lasttoken",)
             projections = [_head(directory, step, files, config)]
         if step.kind == "Pooling":
-            found = _read(_step_file(directory, step, "config.json"), _PoolingSettings)
+            found = read_json(_step_file(directory, step, "config.json"), _PoolingSettings)
             if prompt and not found.include_prompt:
                 raise CheckpointError(f"{directory}: a default prompt that is left out of the pooling is not supported")
             pooling = found.modes
@@ -234,8 +203,8 @@ def _transformer_settings(directory: Path) -> _TransformerSettings:
     path = min(directory.glob("sentence_*_config.json"), default=None, key=lambda one: "_bert_" not in one.name)
     if path is None:
         return _TransformerSettings()
-    settings = _read(path, _TransformerSettings)
-    for name, value in _read(path, dict[str, Any]).items():
+    settings = read_json(path, _TransformerSettings)
+    for name, value in read_json(path, dict[str, Any]).items():
         if name == "processing_kwargs":
             is_applied = all(set(options) <= {"add_generation_prompt"} for options in (value or {}).values())
         elif name.endswith(("_args", "_kwargs")) and isinstance(value, dict):
@@ -257,9 +226,9 @@ def _as_chat(wrapper: Any, settings: _TransformerSettings, prompt: str, texts: S
     return str(wrapper.apply_chat_template(chat, tokenize=False, **options))
 
 
-def _head(directory: Path, step: _Step, files: TensorFiles, config: Any) -> Projection:
+def _head(directory: Path, step: ModuleStep, files: TensorFiles, config: Any) -> Projection:
     path = _step_file(directory, step, "config.json")
-    found = _read(path, _ScoreSettings)
+    found = read_json(path, _ScoreSettings)
     name = "model.embed_tokens" if config.tie_word_embeddings else "lm_head"
     rows = tuple(row for row in (found.true_token_id, found.false_token_id) if row is not None)
     spec = files.tensors.get(f"{name}.weight")
@@ -268,13 +237,9 @@ def _head(directory: Path, step: _Step, files: TensorFiles, config: Any) -> Proj
     return Projection(files, False, name, rows)
 
 
-def _is_encoder(model_type: str) -> bool:
-    return model_type in MODEL_FOR_MASKED_LM_MAPPING_NAMES
-
-
-def _projection(directory: Path, step: _Step) -> Projection:
+def _projection(directory: Path, step: ModuleStep) -> Projection:
     path = _step_file(directory, step, "config.json")
-    settings = _read(path, _DenseSettings)
+    settings = read_json(path, _DenseSettings)
     activation = settings.activation_function.rpartition(".")[2]
     if (
         activation not in ("Tanh", "Identity")
@@ -289,22 +254,10 @@ def _projection(directory: Path, step: _Step) -> Projection:
     return Projection(files, activation == "Tanh")
 
 
-def _step_file(directory: Path, step: _Step, name: str) -> Path:
+def _step_file(directory: Path, step: ModuleStep, name: str) -> Path:
     nested = directory / step.path / name
     flat = directory / f"{step.path}.{name}"
     found = next((path for path in (flat, nested) if step.path and path.is_file()), None)
     if found is None:
         raise CheckpointError(f"{nested} is missing, although {MODULES_FILE} names it; download the model again")
     return found
-
-
-def _read(path: Path, kind: type[T], default: T | None = None) -> T:
-    """Parse a JSON file. Returns ``default``, if there is one, for a file that does not exist."""
-    if default is not None and not path.is_file():
-        return default
-    try:
-        return msgspec.json.decode(decode_text(path.read_bytes()), type=kind)
-    except OSError as error:
-        raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
-    except (ValueError, RecursionError, msgspec.MsgspecError) as error:
-        raise CheckpointError(f"{path} cannot be used ({brief(error)}); download it again") from error

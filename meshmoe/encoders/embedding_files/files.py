@@ -7,11 +7,12 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.embedding.description import KIND_NAMES, ROUTES, EmbeddingModel, ModelKind
-from meshmoe.model.embedding.directory import kind_of_directory, open_directory
-from meshmoe.model.embedding.gguf import kind_of_metadata, open_gguf
+from meshmoe.encoders.embedding_files.description import EmbeddingModel
+from meshmoe.encoders.embedding_files.directory import open_directory
+from meshmoe.encoders.embedding_files.gguf import open_gguf
+from meshmoe.model.files.local import finish_commit, has_safetensors
 from meshmoe.model.gguf.files import GgufFiles, find_gguf, read_metadata
-from meshmoe.model.hub.local import finish_commit, has_safetensors
+from meshmoe.model.kinds import KIND_NAMES, ModelKind, kind_of_directory, kind_of_metadata
 
 
 class EncoderSummary(msgspec.Struct):
@@ -57,19 +58,6 @@ def summarize_encoder(path: Path) -> EncoderSummary | None:
         return None
     found = open_embedding_model(path)
     return EncoderSummary(found.kind, found.config.model_type, found.size_bytes, found.tokens_max, found.pooling)
-
-
-def require_generator(kind: ModelKind, origin: object) -> None:
-    """Refuse to make an embedding or reranking model the model of a mesh.
-
-    Raises:
-        CheckpointError: It is one.
-    """
-    if kind != "generate":
-        raise CheckpointError(
-            f"{origin} is {KIND_NAMES[kind]}, and a mesh's model must generate text: every node serves the models that "
-            f"it has fetched beside the mesh's, so name this one in a request to {ROUTES[kind]}"
-        )
 
 
 def _gguf_files(path: Path) -> tuple[Path, ...]:

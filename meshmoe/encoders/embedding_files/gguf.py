@@ -15,18 +15,14 @@ from typing import Any
 from tokenizers import AddedToken, Regex, Tokenizer, models, normalizers, pre_tokenizers, processors
 from transformers import AutoConfig
 
-from meshmoe.core.errors import CheckpointError
-from meshmoe.model.config_file import brief
-from meshmoe.model.embedding.description import TOKENS_MAX, EmbeddingModel, ModelKind, Pooling, Projection, Weight
+from meshmoe.core.errors import CheckpointError, brief
+from meshmoe.encoders.embedding_files.description import TOKENS_MAX, EmbeddingModel, Projection, Weight
 from meshmoe.model.gguf.config import config_of
 from meshmoe.model.gguf.files import GgufFiles
 from meshmoe.model.gguf.matrices import is_scale
 from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.gguf.tokenizer import tokenizer_of
-
-_POOLING: dict[int, Pooling] = {1: "mean", 2: "cls", 3: "lasttoken"}
-_RANK = 4
-"""Values of ``pooling_type``."""
+from meshmoe.model.kinds import GGUF_POOLING, kind_of_metadata
 
 _CONTROL = 3
 """The ``token_type`` of special tokens."""
@@ -85,16 +81,6 @@ _DENSE = ("dense.0", "dense.1", "dense_2", "dense_3")
 _TENSOR = re.compile(r"(?:blk\.(?P<layer>\d+)\.)?(?P<module>.+)\.(?P<leaf>weight|bias)\Z")
 
 
-def kind_of_metadata(entries: Mapping[str, Any]) -> ModelKind:
-    """Tell what a GGUF model is for."""
-    architecture = str(entries.get("general.architecture"))
-    pooling = entries.get(f"{architecture}.pooling_type")
-    if pooling in (*_POOLING,) or architecture == "gemma-embedding":
-        return "embed"
-    # The converter gives cross-encoders no pooling type.
-    return "rerank" if pooling == _RANK or "bert" in architecture else "generate"
-
-
 def open_gguf(files: GgufFiles) -> EmbeddingModel:
     """Open a model for which `kind_of_metadata` is ``embed`` or ``rerank``.
 
@@ -120,7 +106,7 @@ def open_gguf(files: GgufFiles) -> EmbeddingModel:
     if kind == "rerank" and not head <= files.tensors.keys():
         raise CheckpointError(f"{origin} has neither a pooling type nor a whole classification head; {instead}")
     projections = [Projection(files, False, name) for name in _DENSE if f"{name}.weight" in files.tensors]
-    pooling = () if kind == "rerank" else (_POOLING.get(data.get("pooling_type"), "mean"),)
+    pooling = () if kind == "rerank" else (GGUF_POOLING.get(data.get("pooling_type"), "mean"),)
     template = None
     if kind == "rerank" and not is_encoder:
         template = data.entries.get("tokenizer.chat_template.rerank")

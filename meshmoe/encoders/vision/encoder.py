@@ -1,7 +1,7 @@
 """The vision encoder and its projector, which turn an image into embedding rows for the text model.
 
-transformers preprocesses images. The C library encodes those of Qwen and Gemma 4 (`meshmoe.model.vision.native`). For
-other families, transformers' model is built without its text part, which the engine runs, and is loaded with the
+transformers preprocesses images. The C library encodes those of Qwen and Gemma 4 (`meshmoe.encoders.vision.native`).
+For other families, transformers' model is built without its text part, which the engine runs, and is loaded with the
 tensors that the text part does not use. In the prompt, an image is a run of placeholder tokens, and each occurrence of
 the image token takes one of the image's rows instead of its own embedding.
 """
@@ -9,7 +9,6 @@ the image token takes one of the image's rows instead of its own embedding.
 from __future__ import annotations
 
 import threading
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from hashlib import sha256
@@ -23,21 +22,22 @@ from torch import Tensor, nn
 from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
 from xxhash import xxh3_128_digest
 
-from meshmoe.core.errors import CheckpointError, RequestError
+from meshmoe.chat.images import BLIND, PreparedImage
+from meshmoe.core.errors import CheckpointError, RequestError, brief
 from meshmoe.core.system import system
+from meshmoe.encoders.vision.images import fitting_size, open_image
+from meshmoe.encoders.vision.native import NativeVision, is_native, load_native
 from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.building import building
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.config_file import brief, load_config
+from meshmoe.model.config_file import load_config
 from meshmoe.model.formats.quantization import split_key
 from meshmoe.model.formats.tensors import TensorFiles, mapped_tensor
 from meshmoe.model.gguf.files import GgufFiles
+from meshmoe.model.store.encoder_unit import ENCODER_KEY, processor_files
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import PROCESSOR_FILES
 from meshmoe.model.tokenizer import load_tokenizer
-from meshmoe.model.vision.encoder_unit import ENCODER_KEY, processor_files
-from meshmoe.model.vision.images import fitting_size, open_image
-from meshmoe.model.vision.native import NativeVision, is_native, load_native
 from meshmoe.native.encoder.gpu import GpuSource
 from meshmoe.native.encoder.stack import backend_name
 from meshmoe.native.library import ThreadPool
@@ -51,7 +51,6 @@ _BY_PATCHES = frozenset(
 FAMILIES = _BY_PATCHES | {"idefics3"}
 """The families whose images are supported."""
 
-BLIND = "this model reads text"
 
 _TOKENS_DEFAULT = 1280
 """The most tokens of an image, unless the user allows more. The encoder's attention takes time with their square."""
@@ -78,61 +77,6 @@ def unsupported_reason(source: WeightSource) -> str:
     if isinstance(source, Checkpoint) and not processor_files(source.directory):
         return f"{unsupported} without {PROCESSOR_FILES[0]}, which `meshmoe model fetch NAME` downloads"
     return ""
-
-
-class PreparedImage:
-    """A preprocessed image, ready for the vision encoder.
-
-    Attributes:
-        digest: SHA-256 of the encoder's digest, the scaling and the image file. It keys the caches, so they never
-            return what another encoder computed.
-        text: The image's placeholder in a prompt.
-        row_count: The number of embedding rows that the image takes.
-        grid: int64 ``[1, 3]``: frames, patch rows and patch columns, for families that derive positions from them.
-        rows: The encoder's output, ``[n, H]``, or None until it is computed. DeepStack features, which are added after
-            the first layers, are concatenated along the second axis.
-        inputs: The image processor's output, about 50 MB for a screenshot. It may be emptied at any time to save
-            memory, because `VisionEncoder.read` can compute it again from ``file``.
-        file: The image file, until ``rows`` are computed.
-        identity: SHA-256 of ``digest`` and the preprocessed pixels. Nodes that find the same one compute the same rows.
-        work: The multiply-adds of the encoder's layers.
-        row_floats: The width of ``rows``. These three are empty or 0 if transformers encodes the image.
-    """
-
-    def __init__(
-        self, digest: bytes, text: str, row_count: int, inputs: Mapping[str, Tensor], file: bytes = b""
-    ) -> None:
-        self.file = file
-        self.digest = digest
-        self.text = text
-        self.row_count = row_count
-        self.inputs = inputs
-        self.grid = inputs.get("image_grid_thw")
-        self.rows: Tensor | None = None
-        self.identity = b""
-        self.work = 0
-        self.row_floats = 0
-        self._rows_digest = b""
-
-    def complete(self, rows: Tensor) -> None:
-        """Keep the encoder's output, and free what it was computed from."""
-        self.rows = rows
-        self.inputs = {}
-        self.file = b""
-
-    @property
-    def rows_digest(self) -> bytes:
-        """Identifies the image together with its ``rows``, whose last bits can differ between machines in torch."""
-        if not self._rows_digest and self.rows is not None:
-            checksum = zlib.crc32(self.rows.contiguous().view(torch.uint8).numpy().data)
-            self._rows_digest = sha256(self.digest + checksum.to_bytes(4, "little")).digest()
-        return self._rows_digest or self.digest
-
-    @property
-    def size_bytes(self) -> int:
-        """The memory that it occupies."""
-        inputs_bytes = sum(one.nbytes for one in self.inputs.values())
-        return len(self.file) + len(self.text) + inputs_bytes + (0 if self.rows is None else self.rows.nbytes)
 
 
 class VisionEncoder:

@@ -29,13 +29,13 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import gguf_files
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import in_utf8
+from meshmoe.model.files.local import origin_of, read_record, snapshot_of
+from meshmoe.model.files.names import NO_MODEL, base_name, choose_mmproj, gguf_models, is_mmproj, quantization_of
+from meshmoe.model.files.ollama import projector_of
 from meshmoe.model.formats.tensors import SINGLE_FILE
 from meshmoe.model.gguf.files import GgufFiles, read_metadata
 from meshmoe.model.gguf.matrices import gguf_matrix, is_scale, read_factor
 from meshmoe.model.gguf.ollama_encoder import BundledEncoder, has_encoder
-from meshmoe.model.hub.local import origin_of, read_record, snapshot_of
-from meshmoe.model.hub.names import NO_MODEL, base_name, choose_mmproj, gguf_models, is_mmproj, quantization_of
-from meshmoe.model.hub.ollama import projector_of
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES, digest_of
 from meshmoe.native.matrix import dequantize

@@ -60,9 +60,9 @@ from meshmoe.engine.routing.health import RouteHealth
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.engine.runtime.job import Job, Wakeup
 from meshmoe.engine.speculative import DraftLengths, DraftMode, DraftModel
+from meshmoe.mesh.placement.demand import RoutingLog
 from meshmoe.native.gpu import GpuUse
 from meshmoe.native.library import ThreadPool
-from meshmoe.placement.demand import RoutingLog
 from meshmoe.transport.messages import LayerRange, SequenceRows
 
 _STEPS_KEPT = 64
@@ -552,7 +552,7 @@ class Backend(ABC):
         remote_releases: Frees sequences on peers if there is no ``remote_cache``, which otherwise does that.
         routes: What route planning has found.
         health: The record of failed routes. Any thread may add to it.
-        tokens_max_before: The context of the whole mesh; see `meshmoe.node.drivers.context`.
+        tokens_max_before: The context of the whole mesh; see `meshmoe.sharing.drivers.context`.
         peer_groups: For each peer that leads a group, its followers with the group's layers.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
         relay: Forwards decode steps between nodes without Python, if available.

@@ -1,8 +1,8 @@
 """The experts that are resident on a node, within a memory budget.
 
-The trio thread adds and evicts experts; `meshmoe.custody` reserves capacity for the ones still loading. The compute
-thread only reads. It takes a reference to an expert's weights for the duration of a layer, so a concurrent eviction is
-safe, and only delays freeing the memory.
+The trio thread adds and evicts experts; `meshmoe.mesh.custody` reserves capacity for the ones still loading. The
+compute thread only reads. It takes a reference to an expert's weights for the duration of a layer, so a concurrent
+eviction is safe, and only delays freeing the memory.
 
 A real model's weights are memory-mapped from files (`meshmoe.native.packed_files`), so a pool's capacity may exceed the
 machine's RAM. The operating system then pages experts in on demand.

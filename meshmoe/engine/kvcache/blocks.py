@@ -504,7 +504,7 @@ class Row(NamedTuple):
         decode: True in a decode step, False in prefill. The same for all rows of a step.
         logits: Whether to compute its logits.
         embedding: For an image row on the home node: its embedding, followed by the features that are added after the
-            early layers. See `meshmoe.model.vision.encoder.PreparedImage`. In a pass that skips the first layers, every
+            early layers. See `meshmoe.chat.images.PreparedImage`. In a pass that skips the first layers, every
             row has its hidden state here.
         ahead: The number of later rows that it attends to in sliding-window layers. They must be in the same step.
     """

@@ -1,4 +1,4 @@
-"""The interface through which the engine has KV blocks copied between nodes. `meshmoe.remote.kv` implements it."""
+"""The engine's interface for copying KV blocks between nodes. `meshmoe.sharing.remote.kv` implements it."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@
 
 1. **The queue.** Every offered route is a candidate, and the usual one has no privilege. Among the *sound* ones, which
    have not failed and which the request can use whole, it takes the one on which it would end first
-   (`meshmoe.placement.balance`). It leaves a sound route only for one on which it would end clearly sooner.
+   (`meshmoe.mesh.placement.balance`). It leaves a sound route only for one on which it would end clearly sooner.
 2. **The decode route.** That is the queue's route. If no candidate is sound, it is what remains of the least impaired
    one. This node computes the other layers, with remote calls for missing experts. If that lacks the KV cache for the
    request, it is the fastest roomy route that has it.
@@ -26,8 +26,8 @@ from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.placement.balance import Balancer, RouteChoice, RouteLoad, RouteOffer
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.balance import Balancer, RouteChoice, RouteLoad, RouteOffer
+from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.transport.messages import LayerRange
 
 _PIPELINE_FAILURES_MAX = 8

@@ -1,4 +1,4 @@
-"""The candidates for a request's route. `meshmoe.node.drivers.routes` builds the table, and `choice` picks from it.
+"""The candidates for a request's route. `meshmoe.sharing.drivers.routes` builds the table, and `choice` picks from it.
 
 - The *usual* route decodes a single request fastest.
 - *Spare* routes share no node with it or with each other, and take the further requests of a burst.
@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
-from meshmoe.placement.balance import RouteOffer
-from meshmoe.placement.cost.inputs import RESPONSE_TOKENS
+from meshmoe.mesh.placement.balance import RouteOffer
+from meshmoe.mesh.placement.cost.inputs import RESPONSE_TOKENS
 
 
 @dataclass(frozen=True, kw_only=True)

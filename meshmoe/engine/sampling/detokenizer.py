@@ -22,8 +22,8 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 from transformers.tokenization_utils_tokenizers import TokenizersBackend
 
+from meshmoe.chat.tokenizers import per_tokenizer
 from meshmoe.engine.generation import SamplingParams
-from meshmoe.model.tokenizer import per_tokenizer
 
 REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 _HELD_MAX = 3

@@ -35,7 +35,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.core.errors import MeshmoeError, RequestError
-from meshmoe.engine.generation import LOGIT_BIAS_MAX, STOP_STRINGS_MAX, TEMPERATURE_MIN, SamplingParams
+from meshmoe.core.request_limits import LOGIT_BIAS_MAX, STOP_STRINGS_MAX
+from meshmoe.engine.generation import TEMPERATURE_MIN, SamplingParams
 from meshmoe.engine.sampling.grammar import Constraint
 from meshmoe.native.library import SamplingTable, ThreadPool, locked_library
 

@@ -5,8 +5,8 @@ layer, so they make other requests wait. A chunk's size therefore comes about in
 
 1. `step_budget` gives the rows that a step can compute in the time that others may wait, by measured times.
 2. `chunk_size` gives a prompt its part of that. Unless other requests decode, it applies the router's size for the
-   route (`meshmoe.placement.cost.chunks`). That is a further limit if the route waits only for CPUs, and may exceed the
-   budget if it waits for a GPU, a disk or remote experts.
+   route (`meshmoe.mesh.placement.cost.chunks`). That is a further limit if the route waits only for CPUs, and may
+   exceed the budget if it waits for a GPU, a disk or remote experts.
 3. `fitted_size` adjusts the result to the backend, to the KV cache and to the prompt's images.
 
 For a long prompt, this gives:
@@ -33,7 +33,7 @@ from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.request import Request
-from meshmoe.placement.cost.inputs import CHUNK_LAYER_S, CPU_CHUNK_ROWS_MAX
+from meshmoe.mesh.placement.cost.inputs import CHUNK_LAYER_S, CPU_CHUNK_ROWS_MAX
 
 _CHUNK_BESIDE_S = 0.004
 """Seconds that one layer of a prefill chunk may take while requests decode, if a decode step is faster than this."""

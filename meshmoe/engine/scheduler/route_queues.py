@@ -23,7 +23,7 @@ from meshmoe.engine.routing.choice import Choice, History, Loads, Reason, choose
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.scheduler.chunking import ChunkRows
 from meshmoe.engine.scheduler.request import Request
-from meshmoe.placement.balance import Balancer, RouteLoad
+from meshmoe.mesh.placement.balance import Balancer, RouteLoad
 
 _RECORDS_KEPT = 5
 

@@ -29,7 +29,7 @@ from meshmoe.engine.scheduler.route_queues import RouteQueue, RouteQueues
 from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
 from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
 from meshmoe.engine.scheduler.transfer_state import Phase
-from meshmoe.placement.cost.inputs import CHUNKS_IN_FLIGHT
+from meshmoe.mesh.placement.cost.inputs import CHUNKS_IN_FLIGHT
 
 WORKERS = CHUNKS_IN_FLIGHT
 """The number of a queue's steps that can wait for peers at the same time. One more may overtake large chunks, or

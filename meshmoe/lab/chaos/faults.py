@@ -23,7 +23,6 @@ import trio
 import trio.lowlevel
 
 from meshmoe import __version__
-from meshmoe.admission.member_list import admission_proof
 from meshmoe.core.errors import ConfigError, PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
@@ -31,6 +30,7 @@ from meshmoe.core.token import Contact, parse_peer
 from meshmoe.lab.chaos.plan import KINDS, Fault
 from meshmoe.lab.emulation.wires.namespaces import exec_prefix, ip, require_namespaces
 from meshmoe.lab.local_mesh import LocalNode, NodeFailedError
+from meshmoe.mesh.admission.member_list import admission_proof
 from meshmoe.transport.base import QueueFullError
 from meshmoe.transport.codec import CODEC, Frame
 from meshmoe.transport.keyring import KeyPair, Keyring, new_key_pair

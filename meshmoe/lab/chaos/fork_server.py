@@ -14,6 +14,7 @@ import gc
 import importlib
 import json
 import os
+import runpy
 import socket
 import subprocess
 import sys
@@ -174,11 +175,9 @@ def serve(preloaded: Sequence[str]) -> None:
 
 
 def _main() -> None:
-    from meshmoe.cli.main import main
-
-    serve([*NODE_MODULES, _SPOILER])
+    serve(["meshmoe.cli.main", *NODE_MODULES, _SPOILER])
     importlib.import_module(_SPOILER).spoil_drafts()
-    main()
+    runpy.run_module("meshmoe", run_name="__main__")
 
 
 if __name__ == "__main__":

@@ -35,9 +35,9 @@ from meshmoe.lab.chaos.switches import Switches, write_twin
 from meshmoe.lab.chaos.watch import STEPS_AHEAD, MeshWatch, describe_leak, held_bytes
 from meshmoe.lab.chaos.waves import ComparedRequest, WaveLoad
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, open_local_mesh
-from meshmoe.lab.topology import parse_duration
 from meshmoe.lab.workload import Workload
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.planning.topology import parse_duration
 
 PROMPTS = ("The server process", "def read(", "#include <", "lantern, noun:", "12 + 7 =", "struct buffer {")
 """Short prompts, kept for programs that give `ChaosLoad` their own expected tokens."""

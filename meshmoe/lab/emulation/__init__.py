@@ -1,1 +1,1 @@
-"""Stand-ins for tests and benchmarks: an emulated GPU, emulated links, and nodes with a fixed plan or drafts."""
+"""Stand-ins for tests and benchmarks: an emulated GPU, wires between namespaces, and fixed plans or drafts."""

@@ -7,6 +7,7 @@ Whether to draft, and whether to run ahead, remains the node's own decision.
 from __future__ import annotations
 
 import random
+import runpy
 import sys
 from collections.abc import Sequence
 from typing import Any, cast
@@ -35,8 +36,6 @@ def spoil_drafts() -> None:
 
 
 if __name__ == "__main__":
-    from meshmoe.cli.main import main
-
     spoil_drafts()
     del sys.argv[1:4]  # This module is a prefix to the node's own command, "python -m meshmoe.cli.main".
-    main()
+    runpy.run_module("meshmoe", run_name="__main__")

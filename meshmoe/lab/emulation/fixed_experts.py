@@ -15,10 +15,10 @@ import trio
 from meshmoe.core.resources import cores
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.lab.emulation import fixed_plan as following
+from meshmoe.network.network import Network
 from meshmoe.node import worker
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.drivers.custody.driver import CustodyDriver
-from meshmoe.node.models.source import ModelSource
+from meshmoe.sharing.drivers.custody.driver import CustodyDriver
+from meshmoe.sharing.weights.source import ModelSource
 
 _AT_ONCE = 256
 """The number of experts added to the pool between two yields to the event loop."""

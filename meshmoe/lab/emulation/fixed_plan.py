@@ -8,6 +8,7 @@ expert calls and routing work as usual, so meshes of such nodes differ only in t
 
 from __future__ import annotations
 
+import runpy
 import sys
 from functools import partial
 from typing import Any
@@ -15,11 +16,11 @@ from typing import Any
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.node.drivers import placement as placement_driver
-from meshmoe.placement.cost.inputs import Mask
-from meshmoe.placement.messages import Answer, PlanProposal
-from meshmoe.placement.planner import Planner, PlannerEffect
-from meshmoe.placement.view import PlannerView
+from meshmoe.mesh.placement.cost.inputs import Mask
+from meshmoe.mesh.placement.messages import Answer, PlanProposal
+from meshmoe.mesh.placement.planner import Planner, PlannerEffect
+from meshmoe.mesh.placement.view import PlannerView
+from meshmoe.sharing.drivers import placement as placement_driver
 
 
 class Follower(Planner):
@@ -50,15 +51,13 @@ class Follower(Planner):
 
 def main() -> None:
     """Run the node."""
-    from meshmoe.cli.main import main as join
-
     file = sys.argv[1]
     arguments = sys.argv[5:]
     with np.load(file) as archive:
         given = archive[arguments[arguments.index("--name") + 1]]
     vars(placement_driver)["Planner"] = partial(Follower, given)
     sys.argv[1:] = arguments
-    join()
+    runpy.run_module("meshmoe", run_name="__main__")
 
 
 if __name__ == "__main__":

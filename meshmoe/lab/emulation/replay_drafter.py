@@ -22,7 +22,7 @@ from torch import Tensor
 
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.speculative import DraftSequence, PromptLookup
-from meshmoe.node.models import source as model_source
+from meshmoe.sharing.weights import source as model_source
 
 SCRIPT_VARIABLE = "MESHMOE_REPLAY_SCRIPT"
 """The environment variable that names the JSON file with the next request's `Script`."""

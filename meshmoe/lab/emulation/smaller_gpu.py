@@ -8,6 +8,7 @@ the limit.
 
 from __future__ import annotations
 
+import runpy
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -39,10 +40,8 @@ def main() -> None:
     """Run the node."""
     for api in (cuda, vulkan):
         vars(api)["open_gpus"] = _limited(api.open_gpus, int(sys.argv[1]))
-    from meshmoe.cli.main import main as join  # imported only now, because the engine binds these functions
-
     sys.argv[1:] = sys.argv[5:]
-    join()
+    runpy.run_module("meshmoe", run_name="__main__")  # The engine binds those functions when this imports it.
 
 
 if __name__ == "__main__":

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from random import Random
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.context import DEFAULT, planned_slots
-from meshmoe.custody.events import Planned, Want
 from meshmoe.lab.sim.checker import Checker
 from meshmoe.lab.sim.parts import Disk
 from meshmoe.lab.sim.process import Weather
 from meshmoe.lab.sim.world import SimNode, World
+from meshmoe.mesh.custody.context import DEFAULT, planned_slots
+from meshmoe.mesh.custody.events import Planned, Want
 
 LOOK_S = 0.25
 """The interval between full invariant checks."""

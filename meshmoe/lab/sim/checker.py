@@ -12,13 +12,13 @@ from collections.abc import Iterable
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
-from meshmoe.custody.context import DEFAULT
-from meshmoe.custody.events import Adopted, CustodyEffect, Drop, LoadUnit, PublishClaims
-from meshmoe.custody.messages import ClaimAnswers
-from meshmoe.custody.rule import Claim, claim_of
-from meshmoe.gossip.messages import GossipDelta, GossipPush
 from meshmoe.lab.sim.world import SimNode, Watcher, World
-from meshmoe.membership.events import MemberDead, MemberLeft, MemberSuspect, Send
+from meshmoe.mesh.custody.context import DEFAULT
+from meshmoe.mesh.custody.events import Adopted, CustodyEffect, Drop, LoadUnit, PublishClaims
+from meshmoe.mesh.custody.messages import ClaimAnswers
+from meshmoe.mesh.custody.rule import Claim, claim_of
+from meshmoe.mesh.gossip.messages import GossipDelta, GossipPush
+from meshmoe.mesh.membership.events import MemberDead, MemberLeft, MemberSuspect, Send
 
 _WINDOW_S = DEFAULT.ask_timeout_s / 0.9
 """The time after which outstanding claim queries have expired, even on the slowest clock."""

@@ -14,19 +14,19 @@ from typing import Any, Protocol, TypeVar
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.gossip.messages import ExchangeLink
 from meshmoe.lab.sim.parts import MeshPart
 from meshmoe.lab.sim.process import Process
+from meshmoe.mesh.gossip.messages import ExchangeLink
+from meshmoe.mesh.placement.cost.groups import PEER_S
+from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes, OwnUse
+from meshmoe.mesh.placement.group_machine import Withdrawal
+from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.native.exchange import GroupTable
-from meshmoe.node.cluster.peers import Changes, Peers
-from meshmoe.node.drivers.group.leading import Leading
-from meshmoe.node.drivers.pass_budget import PassBudget
-from meshmoe.node.drivers.routes import PipelineRoutes
-from meshmoe.placement.cost.groups import PEER_S
-from meshmoe.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes, OwnUse
-from meshmoe.placement.group_machine import Withdrawal
-from meshmoe.placement.observer import MeshObserver
-from meshmoe.remote.group_links import BusyError
+from meshmoe.network.peers import Changes, Peers
+from meshmoe.sharing.drivers.group.leading import Leading
+from meshmoe.sharing.drivers.pass_budget import PassBudget
+from meshmoe.sharing.drivers.routes import PipelineRoutes
+from meshmoe.sharing.remote.group_links import BusyError
 
 _STEPS_PER_S = 32
 

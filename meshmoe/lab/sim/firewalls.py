@@ -13,9 +13,9 @@ from typing import Protocol
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.gossip.reach import Reach, members_between
-from meshmoe.gossip.store import trusted_reaches
 from meshmoe.lab.sim.parts import MeshPart
+from meshmoe.mesh.gossip.reach import Reach, members_between
+from meshmoe.mesh.gossip.store import trusted_reaches
 
 _SHARE = 0.2
 """The share of seeds in which some nodes cannot dial others."""
@@ -56,7 +56,7 @@ class Firewalls:
         return hops if is_open else []
 
     def reach_of(self, node: _Node, nodes: Mapping[NodeId, _Node]) -> Reach:
-        """Return the entry that a node publishes, as `meshmoe.node.cluster.reach_driver` does."""
+        """Return the entry that a node publishes, as `meshmoe.network.reach_driver` does."""
         views = node.mesh.gossip.view.nodes
         before = views[node.name].reach or Reach()
         peers = views.keys() - {node.name}

@@ -18,7 +18,7 @@ from meshmoe.lab.sim.firewalls import draw_firewalls
 from meshmoe.lab.sim.parts import Disk
 from meshmoe.lab.sim.seed import LOG_LINES, Outcome, custody_problem
 from meshmoe.lab.sim.serving import ServingWorld, Truth
-from meshmoe.placement.cost.inputs import Machine, ModelBytes
+from meshmoe.mesh.placement.cost.inputs import Machine, ModelBytes
 
 MODEL = ModelBytes(np.full((8, 16), 1_000_000), 2_000_000, 150, 4, 7_000_000, 1, 900, kv_bytes=600)
 _OTHER_MODEL = replace(MODEL, expert_bytes=np.full((6, 12), 1_000_000), top_k=2)

@@ -15,8 +15,9 @@ import numpy as np
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints, Message
-from meshmoe.custody.context import DEFAULT as CUSTODY
-from meshmoe.custody.events import (
+from meshmoe.lab.sim.process import Alarm, Process
+from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
+from meshmoe.mesh.custody.events import (
     Adopted,
     CustodyEffect,
     CustodyEvent,
@@ -41,16 +42,23 @@ from meshmoe.custody.events import (
     UnitOpened,
     Want,
 )
-from meshmoe.custody.machine import CustodyMachine
-from meshmoe.gossip.config import DEFAULT
-from meshmoe.gossip.machine import Gossip, GossipEvent, Publish
-from meshmoe.gossip.messages import Claims, HoldingsNews, Plan, Value
-from meshmoe.lab.sim.process import Alarm, Process
-from meshmoe.membership.config import LAN
-from meshmoe.membership.events import Connect, Disconnect, FarewellFinished, MembershipEvent, NameConflict, Send, Tick
-from meshmoe.membership.machine import Membership
-from meshmoe.placement.cost.inputs import Mask, ModelBytes
-from meshmoe.placement.planner import Follow, Planner, PlannerEvent, PublishPlan, Wake
+from meshmoe.mesh.custody.machine import CustodyMachine
+from meshmoe.mesh.gossip.config import DEFAULT
+from meshmoe.mesh.gossip.machine import Gossip, GossipEvent, Publish
+from meshmoe.mesh.gossip.messages import Claims, HoldingsNews, Plan, Value
+from meshmoe.mesh.membership.config import LAN
+from meshmoe.mesh.membership.events import (
+    Connect,
+    Disconnect,
+    FarewellFinished,
+    MembershipEvent,
+    NameConflict,
+    Send,
+    Tick,
+)
+from meshmoe.mesh.membership.machine import Membership
+from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
+from meshmoe.mesh.placement.planner import Follow, Planner, PlannerEvent, PublishPlan, Wake
 
 _WRITE_S = 0.02
 """The maximum time to write the state file."""
@@ -189,7 +197,7 @@ class MeshPart:
 
 
 class CustodyPart:
-    """Custody, memory and disk, driven as `meshmoe.node.drivers.custody.driver` does.
+    """Custody, memory and disk, driven as `meshmoe.sharing.drivers.custody.driver` does.
 
     Events wait in an inbox and are handled in batches. If a batch changes the state file, its effects wait until the
     file is written, and so do all later events: a crash in between loses both, or only the effects.
@@ -334,7 +342,7 @@ class PiecesInOrder:
     """Delivers the outcomes of piece requests in the order in which a node process made them.
 
     The network can reorder messages, and custody accepts only the next piece of a unit. A real node holds a piece back
-    until the outcomes of earlier ones are known (`meshmoe.node.weights.unit_intake`). Without the same here, a unit
+    until the outcomes of earlier ones are known (`meshmoe.sharing.weights.unit_intake`). Without the same here, a unit
     would stall until the deadline of a piece that arrived too early.
     """
 

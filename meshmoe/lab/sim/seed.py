@@ -11,14 +11,14 @@ from random import Random
 from typing import NamedTuple
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.machine import CustodyMachine
-from meshmoe.custody.rule import CustodyRule
-from meshmoe.gossip.store import NodeView
 from meshmoe.lab.sim.chaos import Chaos, FaultRates, Plans, draw_rates
 from meshmoe.lab.sim.checker import Checker, InvariantError
 from meshmoe.lab.sim.firewalls import draw_firewalls
 from meshmoe.lab.sim.world import Machine, World
-from meshmoe.membership.messages import MemberState
+from meshmoe.mesh.custody.machine import CustodyMachine
+from meshmoe.mesh.custody.rule import CustodyRule
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.membership.messages import MemberState
 
 _PLANNED_SHARE = 0.3
 _AGREED_SHARE = 0.08

@@ -21,19 +21,19 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
 from meshmoe.core.pace import RECHECK_S, Pace, weights_share
 from meshmoe.core.slowdown import Slowdown
-from meshmoe.custody.budget import CustodyInputs
-from meshmoe.custody.events import PieceArrived, PieceFailed, RequestPiece
-from meshmoe.gossip.messages import Demand, Load, NodeInfo, Plan
 from meshmoe.lab.sim import world as protocols
 from meshmoe.lab.sim.drivers import Drivers
 from meshmoe.lab.sim.parts import Disk, PlannerPart
 from meshmoe.lab.sim.process import Weather
 from meshmoe.lab.sim.world import SimNode, World
-from meshmoe.node.weights.transfer import PIECE_TIMEOUT_S
-from meshmoe.node.weights.unit_server import Readers
-from meshmoe.placement.cost.inputs import Link, Machine, Mask, MeshCosts, ModelBytes, OwnUse, count_calls
-from meshmoe.placement.observer import MeshObserver
-from meshmoe.placement.planner import Follow
+from meshmoe.mesh.custody.budget import CustodyInputs
+from meshmoe.mesh.custody.events import PieceArrived, PieceFailed, RequestPiece
+from meshmoe.mesh.gossip.messages import Demand, Load, NodeInfo, Plan
+from meshmoe.mesh.placement.cost.inputs import Link, Machine, Mask, MeshCosts, ModelBytes, OwnUse, count_calls
+from meshmoe.mesh.placement.observer import MeshObserver
+from meshmoe.mesh.placement.planner import Follow
+from meshmoe.network.transfers.transfer import PIECE_TIMEOUT_S
+from meshmoe.sharing.weights.unit_server import Readers
 
 _LINK: Link = 0.1e-3, 4e6
 """Every link. Weights and hidden states are smaller than real ones, and its bandwidth is lower in proportion."""

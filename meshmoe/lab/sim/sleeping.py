@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.sim.checker import InvariantError
 from meshmoe.lab.sim.switching import EXPERTS, FIRST, STEP_S, SwitchNode, SwitchWorld
-from meshmoe.switching.sleep import SleepMachine, SleepReport, Use
+from meshmoe.mesh.switching.sleep import SleepMachine, SleepReport, Use
 
 _KEEP_ALIVE_S = 3.0
 _UPDATE_S = 0.25

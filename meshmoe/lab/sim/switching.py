@@ -23,14 +23,15 @@ import msgspec
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Message
-from meshmoe.gossip.messages import GOSSIP_MESSAGES, NodeInfo, pack_bitmap
+from meshmoe.core.virtual_clock import Clock
 from meshmoe.lab.sim.checker import InvariantError
 from meshmoe.lab.sim.parts import MeshPart, Surroundings
-from meshmoe.lab.sim.process import Alarm, Clock, Network, Process, Weather
-from meshmoe.membership.events import Farewell, Learned, Parted, Received
-from meshmoe.switching import machine as protocol
-from meshmoe.switching.machine import SwitchConfig, SwitchEvent, SwitchMachine
-from meshmoe.switching.records import Ledger, ModelRef, Preparation, Switch
+from meshmoe.lab.sim.process import Alarm, Network, Process, Weather
+from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, NodeInfo, pack_bitmap
+from meshmoe.mesh.membership.events import Farewell, Learned, Parted, Received
+from meshmoe.mesh.switching import machine as protocol
+from meshmoe.mesh.switching.machine import SwitchConfig, SwitchEvent, SwitchMachine
+from meshmoe.mesh.switching.records import Ledger, ModelRef, Preparation, Switch
 
 _CONFIG = SwitchConfig(refuse_s=3.0, revert_s=8.0, stall_s=25.0, drain_s=15.0)
 """Shorter limits than the real ones, so that a seed reaches them."""

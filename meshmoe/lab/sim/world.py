@@ -12,8 +12,12 @@ import msgspec
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints, Message
-from meshmoe.custody.context import DEFAULT
-from meshmoe.custody.events import (
+from meshmoe.core.virtual_clock import Clock
+from meshmoe.lab.sim.firewalls import Firewalls
+from meshmoe.lab.sim.parts import CustodyPart, Disk, MeshPart, PlannerPart, model_of
+from meshmoe.lab.sim.process import Network, Process
+from meshmoe.mesh.custody.context import DEFAULT
+from meshmoe.mesh.custody.events import (
     CustodyEffect,
     HandOver,
     HandOverEnded,
@@ -24,20 +28,17 @@ from meshmoe.custody.events import (
     ViewChanged,
     Want,
 )
-from meshmoe.custody.machine import CustodyMachine
-from meshmoe.custody.messages import CUSTODY_MESSAGES
-from meshmoe.custody.records import decode_state, next_generation
-from meshmoe.custody.rule import CustodyRule, NodeRun
-from meshmoe.gossip.messages import GOSSIP_MESSAGES, Claims, Load, NodeInfo, Plan
-from meshmoe.lab.sim.firewalls import Firewalls
-from meshmoe.lab.sim.parts import CustodyPart, Disk, MeshPart, PlannerPart, model_of
-from meshmoe.lab.sim.process import Clock, Network, Process
-from meshmoe.membership.events import Farewell, Learned, LocalHealth, Received
-from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
-from meshmoe.placement.cost.inputs import Link, OwnUse
-from meshmoe.placement.messages import PLAN_MESSAGES
-from meshmoe.placement.planner import MessageReceived
-from meshmoe.placement.view import planner_view_of
+from meshmoe.mesh.custody.machine import CustodyMachine
+from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
+from meshmoe.mesh.custody.records import decode_state, next_generation
+from meshmoe.mesh.custody.rule import CustodyRule, NodeRun
+from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, Claims, Load, NodeInfo, Plan
+from meshmoe.mesh.membership.events import Farewell, Learned, LocalHealth, Received
+from meshmoe.mesh.membership.messages import MEMBERSHIP_MESSAGES
+from meshmoe.mesh.placement.cost.inputs import Link, OwnUse
+from meshmoe.mesh.placement.messages import PLAN_MESSAGES
+from meshmoe.mesh.placement.planner import MessageReceived
+from meshmoe.mesh.placement.view import planner_view_of
 
 _MODEL_DIGEST = "5a" * 20
 _HELLO_S = 0.5

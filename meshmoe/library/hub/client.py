@@ -45,7 +45,7 @@ from huggingface_hub.utils import build_hf_headers, parse_ratelimit_headers  # t
 from huggingface_hub.utils import logging as library_log
 
 from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
-from meshmoe.model.hub.names import LIBRARY_HOST
+from meshmoe.model.files.names import LIBRARY_HOST
 
 logger = logging.getLogger(__name__)
 

@@ -18,11 +18,11 @@ from pathlib import Path
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import close_with
 from meshmoe.core.system import system
+from meshmoe.encoders.embedding_files.description import EmbeddingModel
+from meshmoe.library.hub.client import RangeReader
+from meshmoe.library.hub.download import Progress, fetch
+from meshmoe.library.hub.remote import HubFile, HubModel, open_remote
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.embedding.description import EmbeddingModel
-from meshmoe.model.hub.client import RangeReader
-from meshmoe.model.hub.download import Progress, fetch
-from meshmoe.model.hub.remote import HubFile, HubModel, open_remote
 
 logger = logging.getLogger(__name__)
 

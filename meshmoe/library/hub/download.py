@@ -6,7 +6,7 @@ only the files that a node uses are downloaded, since repositories often hold th
 Downloads resume. A partial file is named after the digest of its content, and only its missing range is requested. A
 finished file is recognized by its digest too, because files of other revisions often have the same size. An update
 replaces the previous revision only when it is complete, and never a file of the user's: see
-`meshmoe.model.hub.ownership`. A file that is elsewhere on this machine is reused: see `meshmoe.model.hub.reuse`.
+`meshmoe.model.files.ownership`. A file that is elsewhere on this machine is reused: see `meshmoe.library.hub.reuse`.
 """
 
 from __future__ import annotations
@@ -30,16 +30,19 @@ from huggingface_hub import HfApi, ModelInfo
 from meshmoe.core.errors import CheckpointError, ConfigError
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
+from meshmoe.encoders.embedding_files.description import EmbeddingModel
+from meshmoe.encoders.embedding_files.directory import check_settings, files_to_download
+from meshmoe.encoders.embedding_files.files import kind_of, open_embedding_model
+from meshmoe.library.hub import remote
+from meshmoe.library.hub.client import PROXY_ADVICE, RangeReader, translate_errors, use_patient_client
+from meshmoe.library.hub.registry import look_up_in_registry
+from meshmoe.library.hub.remote import ASKED_MAX, SMALL_FILES, HubFile, HubModel, hiding_path, write_heads
+from meshmoe.library.hub.reuse import Stock
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint, is_assistant
 from meshmoe.model.config_file import load_config
-from meshmoe.model.embedding.description import EmbeddingModel
-from meshmoe.model.embedding.directory import MODULES_FILE, check_settings, files_to_download, kind_of_directory
-from meshmoe.model.embedding.files import kind_of, open_embedding_model
-from meshmoe.model.gguf.files import read_header
-from meshmoe.model.hub import local, ownership, remote
-from meshmoe.model.hub.client import PROXY_ADVICE, RangeReader, translate_errors, use_patient_client
-from meshmoe.model.hub.names import (
+from meshmoe.model.files import local, ownership
+from meshmoe.model.files.names import (
     INDEX_FILE,
     NO_MODEL,
     PICKLE_FILE,
@@ -57,10 +60,9 @@ from meshmoe.model.hub.names import (
     parse_hub_name,
     stem_of,
 )
-from meshmoe.model.hub.names import USUAL as USUAL
-from meshmoe.model.hub.registry import look_up_in_registry
-from meshmoe.model.hub.remote import ASKED_MAX, SMALL_FILES, HubFile, HubModel, hiding_path, write_heads
-from meshmoe.model.hub.reuse import Stock
+from meshmoe.model.files.names import USUAL as USUAL
+from meshmoe.model.gguf.files import read_header
+from meshmoe.model.kinds import MODULES_FILE, kind_of_directory
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.native.packed_cache import free_disk_space

@@ -41,17 +41,18 @@ from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.core.system import system
-from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.embedding.directory import check_settings, kind_of_directory
-from meshmoe.model.embedding.files import EncoderSummary, require_generator, summarize_encoder
-from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_client
-from meshmoe.model.hub.download import (
+from meshmoe.encoders.embedding_files.directory import check_settings
+from meshmoe.encoders.embedding_files.files import EncoderSummary, summarize_encoder
+from meshmoe.library.hub.client import RangeReader, translate_errors, use_patient_client
+from meshmoe.library.hub.download import (
     Progress,
     fetch_one,
     require_disk_space,
     summed,
 )
-from meshmoe.model.hub.remote import HubModel, hiding_path, open_remote, write_heads
+from meshmoe.library.hub.remote import HubModel, hiding_path, open_remote, write_heads
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.kinds import kind_of_directory, require_generator
 from meshmoe.model.layout import Layout
 from meshmoe.model.store.manifest import Manifest, check_layout, make_manifest
 from meshmoe.model.store.partial import PartialStore

@@ -1,4 +1,4 @@
-"""Looks models up in Ollama's registry. `meshmoe.model.hub.download` then fetches them like those of any hub.
+"""Looks models up in Ollama's registry. `meshmoe.library.hub.download` then fetches them like those of any hub.
 
 The registry speaks the read-only part of the OCI distribution protocol. ``/v2/NAMESPACE/MODEL/manifests/TAG`` lists a
 model's layers with their sizes and digests, and ``/v2/NAMESPACE/MODEL/blobs/DIGEST`` redirects to a layer's content.
@@ -19,9 +19,15 @@ from huggingface_hub import get_session
 from msgspec import Meta
 
 from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
-from meshmoe.model.hub.names import LIBRARY_HOST, HubName, short_name_of
-from meshmoe.model.hub.ollama import MODELFILE_LAYERS, REGISTRY_VARIABLE, SMALL_BYTES_MAX, is_registry_off, runner_rank
-from meshmoe.model.hub.remote import HubFile, HubModel
+from meshmoe.library.hub.remote import HubFile, HubModel
+from meshmoe.model.files.names import LIBRARY_HOST, HubName, short_name_of
+from meshmoe.model.files.ollama import (
+    MODELFILE_LAYERS,
+    REGISTRY_VARIABLE,
+    SMALL_BYTES_MAX,
+    is_registry_off,
+    runner_rank,
+)
 
 _DEFAULT_URL = "https://registry.ollama.ai"
 _MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"

@@ -19,12 +19,12 @@ from numpy.typing import NDArray
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.system import system
+from meshmoe.library.hub.client import RangeReader
+from meshmoe.library.hub.reuse import Stock
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.names import HubName
 from meshmoe.model.formats.tensors import TensorFiles, aligned_buffer, bytes_of
 from meshmoe.model.gguf.files import GgufFiles
-from meshmoe.model.hub.client import RangeReader
-from meshmoe.model.hub.names import HubName
-from meshmoe.model.hub.reuse import Stock
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES
 
 ReadRange = Callable[[str, int, memoryview], None]

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.system import system
-from meshmoe.model.hub.local import read_record, snapshot_of
-from meshmoe.model.hub.names import HubName
-from meshmoe.model.hub.ownership import adopt, file_digest, is_ours, put, written_digests
+from meshmoe.model.files.local import read_record, snapshot_of
+from meshmoe.model.files.names import HubName
+from meshmoe.model.files.ownership import adopt, file_digest, is_ours, put, written_digests
 
 _BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")
 """Matches the names that Hugging Face's cache and Ollama give to large files, which are their digests."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Mapping
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.events import CustodyEvent, Need, Planned, SetCapacity, Want
-from meshmoe.custody.machine import CustodyMachine
-from meshmoe.custody.records import Memory
+from meshmoe.mesh.custody.events import CustodyEvent, Need, Planned, SetCapacity, Want
+from meshmoe.mesh.custody.machine import CustodyMachine
+from meshmoe.mesh.custody.records import Memory
 
 _NEED_S = 30.0
 """How long an expert that a request had to wait for is kept without a plan. By then its holder is back or dead."""

@@ -13,19 +13,19 @@ import msgspec
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
 from meshmoe.core.rendezvous import rendezvous_scores
-from meshmoe.custody.events import CustodyEffect
-from meshmoe.custody.records import CustodyRecords, Memory
-from meshmoe.custody.rule import SLOTS_MAX, Claim, claim_of
-from meshmoe.gossip.store import NodeView, flipped_bits
-from meshmoe.membership.context import Timers
-from meshmoe.membership.events import Send
+from meshmoe.mesh.custody.events import CustodyEffect
+from meshmoe.mesh.custody.records import CustodyRecords, Memory
+from meshmoe.mesh.custody.rule import SLOTS_MAX, Claim, claim_of
+from meshmoe.mesh.gossip.store import NodeView, flipped_bits
+from meshmoe.mesh.membership.context import Timers
+from meshmoe.mesh.membership.events import Send
 
 NEVER_S = float("inf")
 
 
 @dataclass(frozen=True, slots=True)
 class CustodyConfig:
-    """The parameters of `meshmoe.custody.machine.CustodyMachine`. They must be the same on all nodes.
+    """The parameters of `meshmoe.mesh.custody.machine.CustodyMachine`. They must be the same on all nodes.
 
     Safety rests on ``ask_timeout_s`` alone: it is the suspicion timeout of the custody rule, and thereby the least
     length of a repair window (docs/decisions/custody-rule.md).

@@ -31,12 +31,12 @@ from functools import partial
 from itertools import chain
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.context import NEVER_S, Context, succession
-from meshmoe.custody.events import Adopted, Drop, Found, HandOverEnded, HandOverProgress, Lost, Released
-from meshmoe.custody.intake import RATE_MIN_BYTES_PER_S, Intakes
-from meshmoe.custody.messages import BATCH_MAX, ClaimAnswers, ClaimQuestions, Question, Standing
-from meshmoe.custody.rule import AskId, Claim
-from meshmoe.gossip.messages import STRANDED_MAX
+from meshmoe.mesh.custody.context import NEVER_S, Context, succession
+from meshmoe.mesh.custody.events import Adopted, Drop, Found, HandOverEnded, HandOverProgress, Lost, Released
+from meshmoe.mesh.custody.intake import RATE_MIN_BYTES_PER_S, Intakes
+from meshmoe.mesh.custody.messages import BATCH_MAX, ClaimAnswers, ClaimQuestions, Question, Standing
+from meshmoe.mesh.custody.rule import AskId, Claim
+from meshmoe.mesh.gossip.messages import STRANDED_MAX
 
 Claims = list[tuple[int, Claim]]
 """The claims on one expert, with their slots."""

@@ -12,10 +12,10 @@ from collections.abc import Mapping
 import msgspec
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.records import CustodyState
-from meshmoe.gossip.messages import Claims
-from meshmoe.gossip.store import NodeView
-from meshmoe.membership.events import Received, Send, Tick
+from meshmoe.mesh.custody.records import CustodyState
+from meshmoe.mesh.gossip.messages import Claims
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.membership.events import Received, Send, Tick
 
 
 class ViewChanged(msgspec.Struct, frozen=True):
@@ -122,7 +122,7 @@ class SetCapacity(msgspec.Struct, frozen=True):
 
 
 class SetRate(msgspec.Struct, frozen=True):
-    """Sets the rate limit of incoming weights (`meshmoe.node.drivers.custody.driver.Pacer`)."""
+    """Sets the rate limit of incoming weights."""
 
     bytes_per_s: float
 

@@ -32,8 +32,8 @@ from enum import Enum, auto
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.token_bucket import TokenBucket
-from meshmoe.custody.context import NEVER_S, Context, succession
-from meshmoe.custody.events import (
+from meshmoe.mesh.custody.context import NEVER_S, Context, succession
+from meshmoe.mesh.custody.events import (
     AbandonUnit,
     LoadUnit,
     OpenUnit,

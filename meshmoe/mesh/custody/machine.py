@@ -9,8 +9,8 @@ intakes start, questions are sent, and changed records are persisted before all 
     run(custody.handle(Received(peer, generation, message), now))     # messages of CUSTODY_MESSAGES
     run(custody.handle(Tick(), now))                                  # at custody.next_deadline()
 
-Here `run` executes the effects of `meshmoe.custody.events` in order, and completes `Persist` before what follows it.
-``now`` must be a monotonic clock that keeps running while the machine sleeps (CLOCK_BOOTTIME on Linux), or answers
+Here `run` executes the effects of `meshmoe.mesh.custody.events` in order, and completes `Persist` before what follows
+it. ``now`` must be a monotonic clock that keeps running while the machine sleeps (CLOCK_BOOTTIME on Linux), or answers
 could look more recent than they are.
 """
 
@@ -22,9 +22,9 @@ from typing import Literal, NamedTuple
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
-from meshmoe.custody.context import Context, CustodyConfig, Survey, planned_slots
-from meshmoe.custody.custodian import Custodian, HandingOver, Questions
-from meshmoe.custody.events import (
+from meshmoe.mesh.custody.context import Context, CustodyConfig, Survey, planned_slots
+from meshmoe.mesh.custody.custodian import Custodian, HandingOver, Questions
+from meshmoe.mesh.custody.events import (
     CustodyEffect,
     CustodyEvent,
     Drop,
@@ -47,11 +47,11 @@ from meshmoe.custody.events import (
     ViewChanged,
     Want,
 )
-from meshmoe.custody.intake import Intakes
-from meshmoe.custody.messages import ClaimAnswers, ClaimQuestions
-from meshmoe.custody.records import CustodyRecords, CustodyState, Memory
-from meshmoe.custody.rule import CustodyRule, NodeRun
-from meshmoe.membership.events import Received, Tick
+from meshmoe.mesh.custody.intake import Intakes
+from meshmoe.mesh.custody.messages import ClaimAnswers, ClaimQuestions
+from meshmoe.mesh.custody.records import CustodyRecords, CustodyState, Memory
+from meshmoe.mesh.custody.rule import CustodyRule, NodeRun
+from meshmoe.mesh.membership.events import Received, Tick
 
 
 class Move(NamedTuple):
@@ -84,7 +84,7 @@ class CustodyMachine:
 
         Args:
             config: The protocol's parameters, which are the same on all nodes.
-            node_run: This node's name and generation (`meshmoe.custody.records.next_generation`).
+            node_run: This node's name and generation (`meshmoe.mesh.custody.records.next_generation`).
             model_digest: The digest of the model that the mesh serves.
             expert_bytes: The memory that each expert takes when resident.
             capacity_bytes: This node's budget for experts.

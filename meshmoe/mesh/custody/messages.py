@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from meshmoe.core.messages import ByteCount, CallMessage, ExpertIndex, Generation, LayerIndex, Message
-from meshmoe.custody.rule import Epoch, Slot
+from meshmoe.mesh.custody.rule import Epoch, Slot
 
 BATCH_MAX = 256
 """Maximum number of queries or answers in one message, which is about 3 kB."""

@@ -25,8 +25,8 @@ from msgspec import Meta
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Digest, ExpertIndex, Generation, LayerIndex, NodeName
-from meshmoe.custody.rule import SLOTS_MAX, AskId, Claim, Custody, CustodyRule, Epoch, NodeRun, Slot, stamp_of
-from meshmoe.gossip.messages import Claims
+from meshmoe.mesh.custody.rule import SLOTS_MAX, AskId, Claim, Custody, CustodyRule, Epoch, NodeRun, Slot, stamp_of
+from meshmoe.mesh.gossip.messages import Claims
 
 _MAGIC = b"meshmoe custody 1\n"
 _DIGEST_BYTES = 20

@@ -16,8 +16,8 @@ slots are never compared. A claim *stands* from the moment its minter made it un
 a greater one, or crashes; nobody but the minter can know whether it stands.
 
 docs/decisions/custody-rule.md has the proof. The functions below are pure; the custodian calls them, and so does the
-exhaustive check (tests/custody/exhaustive), which tries every order of events. They are methods of an object only so
-that the check can be handed broken ones.
+exhaustive check (tests/mesh/custody/exhaustive), which tries every order of events. They are methods of an object only
+so that the check can be handed broken ones.
 """
 
 from __future__ import annotations

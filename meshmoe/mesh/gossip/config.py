@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class GossipConfig:
-    """The parameters of `meshmoe.gossip.machine.Gossip`.
+    """The parameters of `meshmoe.mesh.gossip.machine.Gossip`.
 
     Attributes:
         interval_s: The longest that a change waits before it is pushed. A lower value spreads changes sooner, and

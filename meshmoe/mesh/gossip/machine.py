@@ -7,8 +7,8 @@ Updates travel in three ways (epidemics after Demers et al. 1987, digests after 
 2. *Ask*: a push that leaves a gap, because an earlier one was lost, is answered with a request for the missing entries.
 3. *Sync*: each node regularly compares digests with one random peer, and both repair what they lack.
 
-Everything except urgent pushes stays within a byte budget (`meshmoe.gossip.config`). The runtime forwards membership's
-changes, each after the `Connect` that preceded it::
+Everything except urgent pushes stays within a byte budget (`meshmoe.mesh.gossip.config`). The runtime forwards
+membership's changes, each after the `Connect` that preceded it::
 
     gossip = Gossip(DEFAULT, node, generation, random.Random(), now)
     gossip.handle(Publish((NodeInfo(...), Holdings.of(3, {1, 5}))), now)
@@ -29,8 +29,8 @@ import msgspec
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Message
 from meshmoe.core.token_bucket import TokenBucket
-from meshmoe.gossip.config import GossipConfig
-from meshmoe.gossip.messages import (
+from meshmoe.mesh.gossip.config import GossipConfig
+from meshmoe.mesh.gossip.messages import (
     MESSAGE_OVERHEAD_BYTES,
     NODES_MAX,
     Agreement,
@@ -50,8 +50,8 @@ from meshmoe.gossip.messages import (
     message_bytes,
     pack,
 )
-from meshmoe.gossip.store import Replica, Store, View
-from meshmoe.membership.events import MemberAlive, MemberChange, MemberDead, MemberSuspect, Received, Send, Tick
+from meshmoe.mesh.gossip.store import Replica, Store, View
+from meshmoe.mesh.membership.events import MemberAlive, MemberChange, MemberDead, MemberSuspect, Received, Send, Tick
 
 _PART_BYTES_MIN = 1024
 """With less budget than this, a message is postponed instead of being split into tiny ones."""

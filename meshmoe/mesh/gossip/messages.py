@@ -32,11 +32,11 @@ from meshmoe.core.messages import (
     NodeName,
     ShortText,
 )
-from meshmoe.gossip.reach import Reach
-from meshmoe.gossip.whereabouts import Absent, Stored
-from meshmoe.memory.needs import MemoryOffer
-from meshmoe.switching.records import Ledger, SwitchReport
-from meshmoe.switching.sleep import SleepReport
+from meshmoe.mesh.gossip.reach import Reach
+from meshmoe.mesh.gossip.whereabouts import Absent, Stored
+from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.mesh.switching.records import Ledger, SwitchReport
+from meshmoe.mesh.switching.sleep import SleepReport
 
 VALUE_BYTES_MAX = 8192
 """Maximum size of one entry's value. It fits a bitmap of 65,536 experts, the most that a layer may have."""
@@ -65,7 +65,7 @@ class Hardware(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ApiAccess(msgspec.Struct, frozen=True, array_like=True):
-    """Where a node serves its API, and to whom (`meshmoe.node.status.fallbacks`). ``port`` is 0 without ``--http``."""
+    """Where a node serves its API, and to whom (`meshmoe.status.fallbacks`). ``port`` is 0 without ``--http``."""
 
     socket_path: ShortText = ""
     host: ShortText = ""
@@ -108,7 +108,7 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     memory_bytes_per_s: PerSecond = 0
     """For a node with a GPU, the read rate for experts in RAM, or 0 if not yet measured."""
     arithmetic: ShortText = ""
-    """The id of its arithmetic (`meshmoe.node.cluster.compatibility`). It is empty until the model is loaded."""
+    """The id of its arithmetic (`meshmoe.network.compatibility`). It is empty until the model is loaded."""
     relays: bool = False
     """Whether its C library can send and receive decode steps (`meshmoe.engine.backends.native.relay`)."""
     stranded: Annotated[tuple[tuple[LayerIndex, ExpertIndex], ...], Meta(max_length=STRANDED_MAX)] = ()
@@ -120,7 +120,7 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     compact_percent: Annotated[int, Meta(ge=1, le=100)] = 100
     """How small it can keep experts if its memory is short, in percent of the size that plans count."""
     answers_probes: bool = False
-    """Whether it confirms the messages with which peers measure their links (`meshmoe.node.cluster.link_probes`)."""
+    """Whether it confirms the messages with which peers measure their links (`meshmoe.network.link_probes`)."""
     api: ApiAccess | None = None
     """Its API, for clients that move on from another node."""
     disk_bytes_per_s: PerSecond = 0
@@ -305,7 +305,7 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
 
     version: Annotated[int, Meta(ge=0, lt=1 << 62)]
     held: Bitmap
-    """A compressed bitmap over all experts; see `meshmoe.placement.messages.pack_held`."""
+    """A compressed bitmap over all experts; see `meshmoe.mesh.placement.messages.pack_held`."""
 
 
 class ModelOffer(msgspec.Struct, frozen=True, array_like=True):
@@ -321,7 +321,7 @@ class ModelOffer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LocalModelInfo(msgspec.Struct, frozen=True, array_like=True):
-    """A model that one node runs by itself. `meshmoe.node.status.schema.LocalModelStatus` describes the fields."""
+    """A model that one node runs by itself. `meshmoe.status.schema.LocalModelStatus` describes the fields."""
 
     name: ShortText
     kind: Literal["generate", "embed", "rerank"]

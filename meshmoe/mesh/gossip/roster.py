@@ -15,10 +15,10 @@ import msgspec
 from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.messages import VALUE_BYTES_MAX
-from meshmoe.gossip.reach import are_linked, connected_parts
-from meshmoe.gossip.store import NodeView, reaches_of
-from meshmoe.gossip.whereabouts import UNLINKED_MAX, Absent, LayerBitmaps, MemberRecord, Standing
+from meshmoe.mesh.gossip.messages import VALUE_BYTES_MAX
+from meshmoe.mesh.gossip.reach import are_linked, connected_parts
+from meshmoe.mesh.gossip.store import NodeView, reaches_of
+from meshmoe.mesh.gossip.whereabouts import UNLINKED_MAX, Absent, LayerBitmaps, MemberRecord, Standing
 
 FORGET_AFTER_S = 30 * 24 * 3600
 

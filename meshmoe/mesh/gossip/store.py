@@ -20,8 +20,8 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.gossip.config import GossipConfig
-from meshmoe.gossip.messages import (
+from meshmoe.mesh.gossip.config import GossipConfig
+from meshmoe.mesh.gossip.messages import (
     ENTRIES_MAX,
     NODES_MAX,
     Agreement,
@@ -46,10 +46,10 @@ from meshmoe.gossip.messages import (
     unpack,
     unpack_bitmap,
 )
-from meshmoe.gossip.reach import Reach, Reaches
-from meshmoe.gossip.whereabouts import Absent, Stored
-from meshmoe.switching.records import Ledger, SwitchReport
-from meshmoe.switching.sleep import SleepReport
+from meshmoe.mesh.gossip.reach import Reach, Reaches
+from meshmoe.mesh.gossip.whereabouts import Absent, Stored
+from meshmoe.mesh.switching.records import Ledger, SwitchReport
+from meshmoe.mesh.switching.sleep import SleepReport
 
 V = TypeVar("V")
 

@@ -1,6 +1,6 @@
 """Failure detection: SWIM with Lifeguard's local health. A state machine without I/O.
 
-`Membership` takes events and the time, and returns effects. `meshmoe.membership.config` has its parameters.
+`Membership` takes events and the time, and returns effects. `meshmoe.mesh.membership.config` has its parameters.
 
 These rules for the table of members differ from memberlist's:
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class MembershipConfig:
-    """The parameters of `meshmoe.membership.machine.Membership`. The defaults are the ``lan`` preset.
+    """The parameters of `meshmoe.mesh.membership.machine.Membership`. The defaults are the ``lan`` preset.
 
     Attributes:
         probe_interval_s: A probe of the next member begins each ``probe_interval_s * (1 + health score)``, in a

@@ -11,9 +11,9 @@ from typing import Generic, NamedTuple, TypeVar
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.membership.config import MembershipConfig
-from meshmoe.membership.events import MembershipEffect
-from meshmoe.membership.messages import UPDATES_MAX, MemberState, MemberUpdate, update_bytes
+from meshmoe.mesh.membership.config import MembershipConfig
+from meshmoe.mesh.membership.events import MembershipEffect
+from meshmoe.mesh.membership.messages import UPDATES_MAX, MemberState, MemberUpdate, update_bytes
 
 K = TypeVar("K")
 

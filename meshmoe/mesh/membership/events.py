@@ -13,7 +13,7 @@ import msgspec
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Message
-from meshmoe.membership.messages import Member
+from meshmoe.mesh.membership.messages import Member
 
 
 class Tick(msgspec.Struct, frozen=True):

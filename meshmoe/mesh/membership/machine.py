@@ -8,7 +8,7 @@ The runtime drives it like this::
     effects = membership.handle(Tick(), now)
 
 Sources: SWIM (Das, Gupta, Motivala 2002), Lifeguard (arXiv 1707.00788), memberlist (states, buddy system, push-pull).
-`meshmoe.membership` lists the differences from them.
+`meshmoe.mesh.membership` lists the differences from them.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from types import MappingProxyType
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Message
-from meshmoe.membership.config import MembershipConfig
-from meshmoe.membership.context import Awareness, Local, Timer, TimerKind
-from meshmoe.membership.events import (
+from meshmoe.mesh.membership.config import MembershipConfig
+from meshmoe.mesh.membership.context import Awareness, Local, Timer, TimerKind
+from meshmoe.mesh.membership.events import (
     Doubted,
     Farewell,
     FarewellFinished,
@@ -36,7 +36,7 @@ from meshmoe.membership.events import (
     Received,
     Tick,
 )
-from meshmoe.membership.messages import (
+from meshmoe.mesh.membership.messages import (
     Member,
     MemberNews,
     MemberState,
@@ -47,8 +47,8 @@ from meshmoe.membership.messages import (
     ProbeNack,
     ProbeRequest,
 )
-from meshmoe.membership.prober import Prober
-from meshmoe.membership.table import MemberTable, RttEstimate
+from meshmoe.mesh.membership.prober import Prober
+from meshmoe.mesh.membership.table import MemberTable, RttEstimate
 
 _SYNCS_AFTER_PAUSE = 2
 

@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Message
-from meshmoe.membership.context import Local, Timer, TimerKind
-from meshmoe.membership.events import Send
-from meshmoe.membership.messages import (
+from meshmoe.mesh.membership.context import Local, Timer, TimerKind
+from meshmoe.mesh.membership.events import Send
+from meshmoe.mesh.membership.messages import (
     Member,
     MemberNews,
     MemberState,
@@ -28,7 +28,7 @@ from meshmoe.membership.messages import (
     ProbeNack,
     ProbeRequest,
 )
-from meshmoe.membership.table import MemberTable
+from meshmoe.mesh.membership.table import MemberTable
 
 _ATTEMPTS_MAX = 255
 _ID_LIMIT = 1 << 32

@@ -21,9 +21,9 @@ import msgspec
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.membership.config import MembershipConfig
-from meshmoe.membership.context import Local, Timer, TimerKind
-from meshmoe.membership.events import (
+from meshmoe.mesh.membership.config import MembershipConfig
+from meshmoe.mesh.membership.context import Local, Timer, TimerKind
+from meshmoe.mesh.membership.events import (
     Connect,
     Disconnect,
     MemberAlive,
@@ -35,7 +35,7 @@ from meshmoe.membership.events import (
     NameConflict,
     Send,
 )
-from meshmoe.membership.messages import (
+from meshmoe.mesh.membership.messages import (
     ACCUSERS_MAX,
     SYNC_MEMBERS_MAX,
     Member,

@@ -1,4 +1,4 @@
 """Decides how the nodes' memory is used: `division` does so from the sizes in `needs`. No I/O.
 
-`meshmoe.node.offers` measures what a node has.
+`meshmoe.state.offers` measures what a node has.
 """

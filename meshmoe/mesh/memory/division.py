@@ -31,11 +31,11 @@ from typing import NamedTuple
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.units import format_size
-from meshmoe.memory.limits import MemoryLimits, limits_of
-from meshmoe.memory.machine import CONTEXT_TOKENS_MIN, Machine, Stage, default_tokens, holds, largest, tokens_in
-from meshmoe.memory.machine import CONTEXT_TOKENS_WANTED as CONTEXT_TOKENS_WANTED
-from meshmoe.memory.machine import NodeMemory as NodeMemory
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.mesh.memory.limits import MemoryLimits, limits_of
+from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_MIN, Machine, Stage, default_tokens, holds, largest, tokens_in
+from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_WANTED as CONTEXT_TOKENS_WANTED
+from meshmoe.mesh.memory.machine import NodeMemory as NodeMemory
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 
 MEMORY_SHARE = 0.8
 """The share of its memory that a node is assumed to give to weights if it makes no offer."""

@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.settings import SETTINGS
 
 _Route = TypeVar("_Route", bound=Hashable)
 

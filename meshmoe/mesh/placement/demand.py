@@ -19,8 +19,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.gossip.messages import Demand, pack_rates
-from meshmoe.placement.cost.inputs import CALLS_MAX, PROMPT_ROWS, Floats, OwnUse
+from meshmoe.mesh.gossip.messages import Demand, pack_rates
+from meshmoe.mesh.placement.cost.inputs import CALLS_MAX, PROMPT_ROWS, Floats, OwnUse
 
 BLOCK = 256
 """Tokens per compared block. On recorded routing, blocks of one domain differ by up to 0.36 in total variation, and

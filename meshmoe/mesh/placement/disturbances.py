@@ -12,9 +12,9 @@ from typing import Any
 import networkx as nx
 
 from meshmoe.core.ids import NodeId
-from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine
-from meshmoe.placement.settings import SETTINGS
-from meshmoe.placement.view import PlannerView
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine
+from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.mesh.placement.view import PlannerView
 
 _NOTICED_S = 20.0
 """How long the end of a disturbance may take to be measured and published."""

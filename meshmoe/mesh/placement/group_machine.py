@@ -1,9 +1,10 @@
 """The state machine that decides which group a node leads. It does no I/O.
 
-Every node predicts the same groups from the links and the experts' present holders (`meshmoe.placement.cost.groups`),
-and each leader invites its followers. A group ends when a member fails, when another arrangement saves the margin, or
-when it measures slower than the alternative. Its leader then withdraws its links to those members for a growing time,
-so that placement returns to a pipeline and stays there. While weights move, a group is neither judged nor changed.
+Every node predicts the same groups from the links and the experts' present holders
+(`meshmoe.mesh.placement.cost.groups`), and each leader invites its followers. A group ends when a member fails, when
+another arrangement saves the margin, or when it measures slower than the alternative. Its leader then withdraws its
+links to those members for a growing time, so that placement returns to a pipeline and stays there. While weights move,
+a group is neither judged nor changed.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.messages import NodeInfo
-from meshmoe.placement.cost.groups import Group, groups_of, pipeline_s, saving, speedups
-from meshmoe.placement.cost.inputs import Floats, Mask, MeshCosts
-from meshmoe.placement.cost.paging import mean_miss_times, miss_times, paged_shares
-from meshmoe.placement.cost.token_time import layer_times
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.gossip.messages import NodeInfo
+from meshmoe.mesh.placement.cost.groups import Group, groups_of, pipeline_s, saving, speedups
+from meshmoe.mesh.placement.cost.inputs import Floats, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.paging import mean_miss_times, miss_times, paged_shares
+from meshmoe.mesh.placement.cost.token_time import layer_times
+from meshmoe.mesh.placement.settings import SETTINGS
 
 WAIT_S_MAX = 4 * 3600.0
 """The longest that a link is left unused or untimed."""

@@ -10,7 +10,7 @@ import numpy as np
 from msgspec import Meta
 
 from meshmoe.core.messages import CallMessage, NodeName
-from meshmoe.placement.cost.inputs import Mask, ModelBytes
+from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
 
 Held = Annotated[bytes, Meta(max_length=16_384)]
 """See `pack_held`."""

@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.gossip.messages import Grouping
-from meshmoe.gossip.store import NodeView, View
-from meshmoe.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes, OwnUse
-from meshmoe.placement.view import MovingSignal, PlannerView, planner_view_of, resident_experts
+from meshmoe.mesh.gossip.messages import Grouping
+from meshmoe.mesh.gossip.store import NodeView, View
+from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes, OwnUse
+from meshmoe.mesh.placement.view import MovingSignal, PlannerView, planner_view_of, resident_experts
 
 _PLAN_REFRESH_S = 10.0
 """Interval at which the planner gets fresh link and demand figures, which change without a notification."""

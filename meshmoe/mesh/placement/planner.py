@@ -29,16 +29,24 @@ import numpy as np
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
 from meshmoe.core.rendezvous import rendezvous_scores
-from meshmoe.gossip.messages import Plan
-from meshmoe.membership.events import Send
-from meshmoe.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes, nearest
-from meshmoe.placement.cost.request_time import Contributions, contributions, request_times
-from meshmoe.placement.cost.token_time import layers_held, worth
-from meshmoe.placement.disturbances import Disturbances
-from meshmoe.placement.messages import Answer, PlanAnswer, PlanDecision, PlanProposal, PlanRow, pack_held, unpack_held
-from meshmoe.placement.search.plan import best_plan, cost_s, first_choice, shrunk, works
-from meshmoe.placement.settings import SETTINGS
-from meshmoe.placement.view import PlannerView
+from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.membership.events import Send
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes, nearest
+from meshmoe.mesh.placement.cost.request_time import Contributions, contributions, request_times
+from meshmoe.mesh.placement.cost.token_time import layers_held, worth
+from meshmoe.mesh.placement.disturbances import Disturbances
+from meshmoe.mesh.placement.messages import (
+    Answer,
+    PlanAnswer,
+    PlanDecision,
+    PlanProposal,
+    PlanRow,
+    pack_held,
+    unpack_held,
+)
+from meshmoe.mesh.placement.search.plan import best_plan, cost_s, first_choice, shrunk, works
+from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.mesh.placement.view import PlannerView
 
 _FOLLOW_S = 0.5
 """The minimum interval between two `Follow` effects for changes in other nodes' plans."""
@@ -137,7 +145,7 @@ class PlanReport:
 
     @cached_property
     def worth_s(self) -> dict[NodeId, float | None]:
-        """Each node's contribution to the time per token; see `meshmoe.placement.cost.token_time.worth`."""
+        """Each node's contribution to the time per token; see `meshmoe.mesh.placement.cost.token_time.worth`."""
         if self.mesh is None or self.held is None:
             return {}
         return dict(zip(self.mesh.nodes, worth(self.mesh, self.held), strict=True))

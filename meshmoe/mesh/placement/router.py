@@ -1,8 +1,8 @@
 """Chooses the routes of one node's requests. It does no I/O.
 
 There is one route for decode steps, one for long prompts, and spare ones for the requests of a burst
-(`meshmoe.placement.balance`). A group suits the decode steps of a few requests. So its leader also gets routes that
-bypass the group: a pipeline through the members for long prompts, and each member by itself for bursts.
+(`meshmoe.mesh.placement.balance`). A group suits the decode steps of a few requests. So its leader also gets routes
+that bypass the group: a pipeline through the members for long prompts, and each member by itself for bursts.
 
 Layers and hops are priced as for a plan, but with the experts where they are now. A route replaces the present one only
 if it saves the margin, because running requests then have to move their KV cache.
@@ -16,16 +16,16 @@ from typing import NamedTuple
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.messages import Grouping
-from meshmoe.placement.balance import RouteSpeed
-from meshmoe.placement.cost.chunks import ChunkPace, PromptCosts, best_pace, stage_order
-from meshmoe.placement.cost.groups import Group, exchanges_s
-from meshmoe.placement.cost.inputs import CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
-from meshmoe.placement.cost.paging import miss_times
-from meshmoe.placement.cost.request_time import REPORTED_PROMPT_TOKENS
-from meshmoe.placement.cost.routing import choose_route, time_of
-from meshmoe.placement.cost.token_time import LayerCosts, layer_costs
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.gossip.messages import Grouping
+from meshmoe.mesh.placement.balance import RouteSpeed
+from meshmoe.mesh.placement.cost.chunks import ChunkPace, PromptCosts, best_pace, stage_order
+from meshmoe.mesh.placement.cost.groups import Group, exchanges_s
+from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.paging import miss_times
+from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
+from meshmoe.mesh.placement.cost.routing import choose_route, time_of
+from meshmoe.mesh.placement.cost.token_time import LayerCosts, layer_costs
+from meshmoe.mesh.placement.settings import SETTINGS
 
 _SPARE_ROUTES_MAX = 7
 """The home node samples and streams every token, which limits what further routes would add."""

@@ -10,11 +10,11 @@ import networkx as nx
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.messages import RATES, Load, NodeInfo, Plan, unpack_bitmap
-from meshmoe.gossip.reach import are_linked
-from meshmoe.gossip.store import NodeView, reaches_of
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import (
+from meshmoe.mesh.gossip.messages import RATES, Load, NodeInfo, Plan, unpack_bitmap
+from meshmoe.mesh.gossip.reach import are_linked
+from meshmoe.mesh.gossip.store import NodeView, reaches_of
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import (
     DISK_BYTES_PER_S,
     MACHINE_KEY,
     READ_BYTES_PER_S,
@@ -28,8 +28,8 @@ from meshmoe.placement.cost.inputs import (
     ModelBytes,
     OwnUse,
 )
-from meshmoe.placement.cost.routing_sample import sample_of
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.cost.routing_sample import sample_of
+from meshmoe.mesh.placement.settings import SETTINGS
 
 _UNMEASURED_SLOWER = 20.0
 """About how much slower the weakest machine of a home is than the strongest."""

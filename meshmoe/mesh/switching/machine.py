@@ -24,8 +24,8 @@ from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
-from meshmoe.memory.division import missing_bytes
-from meshmoe.switching.records import TEXT_CHARS_MAX, Ledger, ModelRef, Preparation, Switch, SwitchId, SwitchReport
+from meshmoe.mesh.memory.division import missing_bytes
+from meshmoe.mesh.switching.records import TEXT_CHARS_MAX, Ledger, ModelRef, Preparation, Switch, SwitchId, SwitchReport
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ import msgspec
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import decode_text, gguf_files, sync_directory
 from meshmoe.core.system import system
-from meshmoe.model.hub.names import (
+from meshmoe.model.files.names import (
     INDEX_FILE,
     NO_MODEL,
     PICKLE_FILE,
@@ -48,7 +48,7 @@ RECORD_FILE = ".fetched"
 """Lists the files that were downloaded for each name, since several GGUF models may share a directory."""
 
 WRITTEN_FILE = ".written"
-"""Lists the files that meshmoe wrote, with their digests; see `meshmoe.model.hub.ownership`."""
+"""Lists the files that meshmoe wrote, with their digests; see `meshmoe.model.files.ownership`."""
 
 JOURNAL_FILE = ".commit"
 

@@ -14,14 +14,14 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
+from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import at_home, decode_text, path_setting
-from meshmoe.model.hub.local import origin_of
-from meshmoe.model.hub.names import HubName, short_name_of
+from meshmoe.model.files.local import origin_of
+from meshmoe.model.files.names import HubName, short_name_of
 
 logger = logging.getLogger(__name__)
 
@@ -68,28 +68,6 @@ class _Manifest(msgspec.Struct):
 class _Config(msgspec.Struct):
     model_family: str = ""
     renderer: str = ""
-
-
-class Modelfile(NamedTuple):
-    """The layers of a model other than its weights. Each is empty if the model lacks it.
-
-    Attributes:
-        name: The model's name.
-        family: The architecture of its GGUF file.
-        renderer: The name of the code in Ollama that formats its chats.
-        template: The Go template that does so otherwise.
-        system: The default system prompt.
-        parameters: The default options, as a JSON object.
-        messages: The messages that begin every chat, as a JSON array.
-    """
-
-    name: str
-    family: str = ""
-    renderer: str = ""
-    template: str = ""
-    system: str = ""
-    parameters: str = ""
-    messages: str = ""
 
 
 def is_registry_off() -> bool:

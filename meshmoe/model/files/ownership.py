@@ -21,15 +21,15 @@ import msgspec
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import write_whole
 from meshmoe.core.system import system
-from meshmoe.model.hub import local
-from meshmoe.model.hub.local import JOURNAL_FILE, RECORD_FILE, STAGING, WRITTEN_FILE
-from meshmoe.model.hub.names import INDEX_FILE, NO_MODEL, SINGLE_FILE, HubName, gguf_models, is_mmproj, is_optional
+from meshmoe.model.files import local
+from meshmoe.model.files.local import JOURNAL_FILE, RECORD_FILE, STAGING, WRITTEN_FILE
+from meshmoe.model.files.names import INDEX_FILE, NO_MODEL, SINGLE_FILE, HubName, gguf_models, is_mmproj, is_optional
 from meshmoe.model.store.unit_names import MANIFEST_NAME, MODEL_FILES, ORIGIN_FILE, PROCESSOR_FILES, digest_of
 
 if TYPE_CHECKING:
     from meshmoe.model.store.manifest import Manifest
 
-logger = logging.getLogger("meshmoe.model.hub.local")
+logger = logging.getLogger(__name__)
 
 FOUND_FILE = ".found"
 """In downloads of earlier releases: the files that were in the directory first, and are the user's own."""

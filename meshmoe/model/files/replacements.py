@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from meshmoe.model.hub.ollama import ollama_models
+from meshmoe.model.files.ollama import ollama_models
 
 _SIZES = {
     "gemma4": ("unsloth/gemma-4-{}-it-GGUF", ("E4B", "E2B", "26B-A4B", "31B")),

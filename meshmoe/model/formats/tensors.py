@@ -35,8 +35,8 @@ from meshmoe.core.files import close_with, require_whole
 from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.model.hub import names
-from meshmoe.model.hub.local import entry_in, read_index, require_one_revision, safetensors_in
+from meshmoe.model.files import names
+from meshmoe.model.files.local import entry_in, read_index, require_one_revision, safetensors_in
 from meshmoe.native.matrix import GGUF_BLOCKS
 
 ALIGNMENT_BYTES = 64

@@ -20,19 +20,13 @@ from typing import Any, BinaryIO
 
 import transformers
 
+from meshmoe.chat.defaults import Modelfile
+from meshmoe.chat.formats.modelfile import keep_modelfile
 from meshmoe.core.checksums import generated_directory
-from meshmoe.core.errors import CheckpointError
+from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.files import gguf_files, is_gguf, raise_write_error
 from meshmoe.core.units import format_size
-from meshmoe.model.chat_formats.modelfile import keep_modelfile
-from meshmoe.model.config_file import brief
-from meshmoe.model.formats.tensors import BLOCKS, GGUF_FP8, TensorFiles, TensorPlace, TensorSpec, refuse_pointer
-from meshmoe.model.gguf import inkling, ollama
-from meshmoe.model.gguf.config import config_of
-from meshmoe.model.gguf.header import Header
-from meshmoe.model.gguf.metadata import Metadata
-from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_of
-from meshmoe.model.hub.names import (
+from meshmoe.model.files.names import (
     NO_MODEL,
     AmbiguousModelError,
     gguf_models,
@@ -41,8 +35,14 @@ from meshmoe.model.hub.names import (
     shards_of,
     stem_of,
 )
-from meshmoe.model.hub.ollama import Modelfile, modelfile_beside
-from meshmoe.model.hub.replacements import replacement_for
+from meshmoe.model.files.ollama import modelfile_beside
+from meshmoe.model.files.replacements import replacement_for
+from meshmoe.model.formats.tensors import BLOCKS, GGUF_FP8, TensorFiles, TensorPlace, TensorSpec, refuse_pointer
+from meshmoe.model.gguf import inkling, ollama
+from meshmoe.model.gguf.config import config_of
+from meshmoe.model.gguf.header import Header
+from meshmoe.model.gguf.metadata import Metadata
+from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_of
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import digest_of
 from meshmoe.native.matrix import GGUF_BLOCKS

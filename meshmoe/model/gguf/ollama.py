@@ -5,8 +5,9 @@ and spells some architectures, tensors and keys differently. This module gives t
 `meshmoe.model.gguf.ollama_encoder` the vision encoder. The audio encoder and the MTP layer are not used.
 
 The cases are those of Ollama's own loader (``llama/compat`` in its repository). Llama 3's missing pre-tokenizer is
-repaired in `meshmoe.model.tokenizer`, and embedding models in `meshmoe.model.embedding.gguf`. Gemma 3n, DeepSeek-OCR
-and GLM-OCR are not translated, because their families are not supported. This module does not import torch.
+repaired in `meshmoe.model.tokenizer`, and embedding models in `meshmoe.encoders.embedding_files.gguf`. Gemma 3n,
+DeepSeek-OCR and GLM-OCR are not translated, because their families are not supported. This module does not import
+torch.
 """
 
 from __future__ import annotations

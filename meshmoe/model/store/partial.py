@@ -30,6 +30,8 @@ from meshmoe.core.system import system
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import load_config
+from meshmoe.model.files.local import is_store as is_store
+from meshmoe.model.files.ownership import edited_in_store
 from meshmoe.model.formats.tensors import (
     TensorSpec,
     mapped_tensor,
@@ -37,8 +39,6 @@ from meshmoe.model.formats.tensors import (
     tensor_of,
     view_as,
 )
-from meshmoe.model.hub.local import is_store as is_store
-from meshmoe.model.hub.ownership import edited_in_store
 from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store.checks import UnitChecks
 from meshmoe.model.store.durability import Unsynced

@@ -30,8 +30,8 @@ from meshmoe.core.errors import OverloadedError, PeerError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.backends.native.relay import RelayAnswer
 from meshmoe.engine.remote_interface import LayerCall
-from meshmoe.remote.holder_choice import choose_holders
-from meshmoe.remote.peer_times import DEADLINE_S_MIN, PeerTimes
+from meshmoe.network.transfers.holder_choice import choose_holders
+from meshmoe.network.transfers.peer_times import DEADLINE_S_MIN, PeerTimes
 from meshmoe.transport.base import run_soon
 from meshmoe.transport.codec import PARCEL_BYTES_MAX, Decoded, Frame, TensorDtype, TensorFrame, TensorHeader
 from meshmoe.transport.messages import ExpertCall, ExpertRows
@@ -120,7 +120,7 @@ _DTYPE_OF_CODE: dict[TensorDtype, torch.dtype] = {"f32": torch.float32, "f16": t
 _CODE_OF_DTYPE: dict[torch.dtype, TensorDtype] = {dtype: code for code, dtype in _DTYPE_OF_CODE.items()}
 
 if sys.byteorder != "little":
-    raise ImportError("meshmoe.remote.calls: tensors travel little-endian, and this machine is big-endian")
+    raise ImportError("meshmoe.network.transfers.calls: tensors travel little-endian, and this machine is big-endian")
 
 
 def pack_tensor(tensor: torch.Tensor) -> TensorFrame:
@@ -219,7 +219,8 @@ class CallTimeouts:
     Attributes:
         attempt_s: How long to wait for one holder to answer a decode call, or four times the expected time if that is
             more. It is well above the pauses of a busy but healthy machine. If another holder exists, the peer's
-            measured times give a shorter deadline (`meshmoe.remote.peer_times`). Calls to a dead peer fail at once.
+            measured times give a shorter deadline (`meshmoe.network.transfers.peer_times`). Calls to a dead peer fail
+            at once.
         prefill_attempt_s: The same for a prefill chunk, which has hundreds of rows.
         total_s: How long one request may spend, over all its layers, on retries and on waiting for experts without a
             holder. It covers detecting a failure and the repair that follows.

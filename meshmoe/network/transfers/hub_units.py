@@ -89,8 +89,8 @@ def open_hub_units(origin: str, store: PartialStore) -> HubUnits:
     Raises:
         MeshmoeError: The hub is unreachable or does not have this model.
     """
-    from meshmoe.model.hub.download import look_up
-    from meshmoe.model.hub.parts import fetch_headers, work_dir
+    from meshmoe.library.hub.download import look_up
+    from meshmoe.library.hub.parts import fetch_headers, work_dir
 
     name, _, commit = origin.rpartition("@")
     work = work_dir(store.directory, commit)

@@ -1,8 +1,8 @@
-"""Fetches weights and files in pieces, from the hub or from a peer (`meshmoe.node.weights.unit_server`).
+"""Fetches weights and files in pieces, from the hub or from a peer (`meshmoe.sharing.weights.unit_server`).
 
 A few requests are in flight at once (the *credit*), enough to keep the link busy over a round trip. Pieces are stored
 in order, so a transfer can be resumed from another peer or after a restart. `UnitClient.fetch` gets the units that a
-node needs before it can serve, and custody drives all other transfers (`meshmoe.node.weights.unit_intake`).
+node needs before it can serve, and custody drives all other transfers (`meshmoe.sharing.weights.unit_intake`).
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.side_unit import SIDE_UNIT_BYTES_MAX
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.weights.hub_units import HubUnits, TransferTimes, open_hub_units
-from meshmoe.node.weights.pacing import WeightPacer
-from meshmoe.remote.calls import CallTable, PeerGoneError
+from meshmoe.network.transfers.calls import CallTable, PeerGoneError
+from meshmoe.network.transfers.hub_units import HubUnits, TransferTimes, open_hub_units
+from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.transport.base import Parcel, UnreachableError
 from meshmoe.transport.codec import Decoded, Frame
 from meshmoe.transport.messages import CHUNK_BYTES, Unit, UnitChunk, UnitLacking, UnitRequest

@@ -14,16 +14,16 @@ from typing import Any
 import msgspec
 
 from meshmoe.core.files import model_path
-from meshmoe.model.embedding.description import ModelKind
-from meshmoe.model.embedding.files import kind_of
-from meshmoe.model.hub import cache
-from meshmoe.model.hub.local import weight_files
+from meshmoe.encoders.embedding_files.files import kind_of
+from meshmoe.library import hub_cache
+from meshmoe.library.finding import Copy
+from meshmoe.library.matching import NAME_CHARS_MAX, best_match
+from meshmoe.library.places import copies_in
+from meshmoe.model.files.local import weight_files
+from meshmoe.model.kinds import ModelKind
 from meshmoe.model.store.unit_names import MANIFEST_NAME
-from meshmoe.node.models.finding import Copy
-from meshmoe.node.models.matching import NAME_CHARS_MAX, best_match
-from meshmoe.node.models.places import copies_in
-from meshmoe.node.paths import model_name
-from meshmoe.node.settings import NodeSettings
+from meshmoe.state.paths import model_name
+from meshmoe.state.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ class Catalog:
 
     def scan(self) -> dict[str, CatalogEntry]:
         """Return the models by name. Blocks on the disk, and leaves out what cannot be read."""
-        cached = cache.folders() if self._has_hub_cache else ()
+        cached = hub_cache.folders() if self._has_hub_cache else ()
         copies = copies_in(self._models_dir, (), cached, self._ollama_dirs, self._lm_studio_dirs)
         copies = [copy for copy in copies if copy.is_complete]
         self.pulled_as = {copy.name: copy.pulled_as for copy in copies if copy.pulled_as}

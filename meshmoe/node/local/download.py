@@ -17,9 +17,9 @@ import msgspec
 import trio
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
-from meshmoe.model.hub.names import HubName
-from meshmoe.node.models.matching import NAME_CHARS_MAX, without_host
-from meshmoe.node.models.recommended import name_to_pull
+from meshmoe.library.matching import NAME_CHARS_MAX, without_host
+from meshmoe.library.recommended import name_to_pull
+from meshmoe.model.files.names import HubName
 
 _NAME = re.compile(r"(?!.*(?:\.\.|//))(?:[\w.-]+/){0,2}[\w.-]+(?:[:@][\w./:@-]+)?", re.ASCII)
 

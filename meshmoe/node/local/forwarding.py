@@ -22,7 +22,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError, PeerError, WireError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.remote.calls import CallTable
+from meshmoe.network.transfers.calls import CallTable
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import CHUNK_BYTES, ForwardCall, ForwardCancel, ForwardReply, RequestHead, ResponseHead

@@ -10,10 +10,10 @@ from meshmoe.core.checksums import checksum_of
 from meshmoe.core.system import system
 from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.ollama import read_modelfile
+from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.model.store.manifest import cached_digest, fingerprint
 from meshmoe.node.local.catalog import CatalogEntry, model_files
-from meshmoe.node.settings import NodeSettings
+from meshmoe.state.settings import NodeSettings
 
 _CACHED_BYTES_MIN = 32 << 20
 """The checksum of a larger file, which holds an encoder, is cached. Reading it would slow the first request."""

@@ -12,40 +12,41 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 import trio
 
+from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
+from meshmoe.encoders.embedding import Embedder, memory_needed
+from meshmoe.encoders.embedding_files.files import open_embedding_model
+from meshmoe.encoders.vision.encoder import unsupported_reason
+from meshmoe.encoders.vision.mmproj import find_mmproj
 from meshmoe.engine.backends.native.families import FAMILIES
-from meshmoe.engine.embedding import Embedder, memory_needed
 from meshmoe.engine.encoder_gpus import encoder_gpus
 from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.runtime.thread import ComputeError
-from meshmoe.memory.division import context_loss, divide_memory, usable_offer
-from meshmoe.memory.lone import resident_bytes, small_cache_bytes, wanted_ram_bytes
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.library.modelfile_defaults import add_modelfile, pulled_defaults
+from meshmoe.library.needs import needs_of
+from meshmoe.library.removal import mark_in_use, note_custody
+from meshmoe.mesh.memory.division import context_loss, divide_memory, usable_offer
+from meshmoe.mesh.memory.lone import resident_bytes, small_cache_bytes, wanted_ram_bytes
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.embedding.files import open_embedding_model
-from meshmoe.model.hub.ollama import Modelfile, read_modelfile
+from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.model.store.forms import Conditions, may_write_files
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
-from meshmoe.model.vision.encoder import unsupported_reason
-from meshmoe.model.vision.mmproj import find_mmproj
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
-from meshmoe.node.drivers.memory import release_pinned_memory
 from meshmoe.node.engine_plan import EnginePlan, plan_engine
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.measure.warm_up import warm_up
-from meshmoe.node.models.modelfile_defaults import add_modelfile, pulled_defaults
-from meshmoe.node.models.needs import needs_of
-from meshmoe.node.models.removal import mark_in_use, note_custody
-from meshmoe.node.models.source import load_for_node, open_checkpoint
-from meshmoe.node.offers import gpus_of, offer_with
 from meshmoe.node.served_model import ServedModel, fingerprint_of
 from meshmoe.node.serving.requests import Meters, Serving
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.weights.loading_ahead import ExpertsAhead
-from meshmoe.node.weights.rechecks import FileChecks
-from meshmoe.node.weights.reloader import Reloader
+from meshmoe.sharing.drivers.memory import release_pinned_memory
+from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
+from meshmoe.sharing.weights.rechecks import FileChecks
+from meshmoe.sharing.weights.reloader import Reloader
+from meshmoe.sharing.weights.source import load_for_node, open_checkpoint
+from meshmoe.state.offers import gpus_of, offer_with
+from meshmoe.state.settings import NodeSettings
 
 OVERHEAD_BYTES = 64 << 20
 """Counted for every model beside its weights and KV cache: the tokenizer, activations and a compute thread."""

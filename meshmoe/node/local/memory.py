@@ -10,17 +10,17 @@ import msgspec
 import trio
 
 from meshmoe.core.resources import memory
-from meshmoe.memory.division import usable_offer
-from meshmoe.memory.lone import wanted_ram_bytes
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.library.needs import needs_of
+from meshmoe.mesh.memory.division import usable_offer
+from meshmoe.mesh.memory.lone import wanted_ram_bytes
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.node.local.loading import OVERHEAD_BYTES, make_room, unshared_settings
 from meshmoe.node.local.residency import Residency, SharedPart
-from meshmoe.node.models.needs import needs_of
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.offers import idle_offer
 from meshmoe.node.served_model import MeshModel, unused_kv_bytes, vram_bytes
 from meshmoe.node.switch.sleeping import SleepDriver
 from meshmoe.node.worker import Worker, nodes_here
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.offers import idle_offer
 
 
 class ModelMemory:

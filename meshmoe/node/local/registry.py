@@ -16,15 +16,18 @@ from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_age
-from meshmoe.gossip.messages import LocalModelInfo, LocalModels
-from meshmoe.gossip.store import NodeView
-from meshmoe.gossip.whereabouts import MemberRecord
+from meshmoe.encoders.embedding_files.files import kind_of
+from meshmoe.library.history import ModelHistory
+from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, not_found
+from meshmoe.library.places import listed_library_name
+from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.whereabouts import MemberRecord
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.embedding.description import ModelKind
-from meshmoe.model.embedding.files import kind_of
-from meshmoe.model.hub.names import LIBRARY_HOST, HubName, listed, parse_hub_name
-from meshmoe.node.cluster.network import Network
+from meshmoe.model.files.names import LIBRARY_HOST, HubName, listed, parse_hub_name
+from meshmoe.model.kinds import ModelKind
+from meshmoe.network.network import Network
 from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
 from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
 from meshmoe.node.local.loading import ModelCard, Reserve, card_of, open_local_model, read_card
@@ -34,20 +37,17 @@ from meshmoe.node.local.references import References
 from meshmoe.node.local.residency import Residency
 from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
 from meshmoe.node.local.usage import PATHS_MAX, Usage, read_usage, write_usage
-from meshmoe.node.models.history import ModelHistory
-from meshmoe.node.models.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, not_found
-from meshmoe.node.models.places import listed_library_name
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.paths import REFERENCES_FILE, model_name
 from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, leaving_error, switching_error
 from meshmoe.node.serving.requests import Meters
 from meshmoe.node.serving.waiting import POLL_S, WaitQueue
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.status.availability import last_seen, start_advice
-from meshmoe.node.status.schema import LocalModelStatus
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.sleeping import SleepDriver
 from meshmoe.node.worker import Worker
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.paths import REFERENCES_FILE, model_name
+from meshmoe.state.settings import NodeSettings
+from meshmoe.status.availability import last_seen, start_advice
+from meshmoe.status.schema import LocalModelStatus
 from meshmoe.transport.base import next_beat
 from meshmoe.transport.messages import Patience, RequestHead
 

@@ -21,10 +21,10 @@ from msgspec.structs import replace
 
 from meshmoe.core.errors import NotReadyError, PeerError
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.messages import LocalModelInfo, ModelOffer
-from meshmoe.model.embedding.description import ModelKind
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S
+from meshmoe.mesh.gossip.messages import LocalModelInfo, ModelOffer
+from meshmoe.model.kinds import ModelKind
+from meshmoe.network.network import Network
+from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
 from meshmoe.node.local.assignments import Assignments, Copy, Prompt
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.forwarding import Forwarding
@@ -32,8 +32,8 @@ from meshmoe.node.local.identity import identity_of, revision_of
 from meshmoe.node.local.ranking import Attempt, Failure, Failures, Holder, Reference, rank
 from meshmoe.node.local.references import References
 from meshmoe.node.local.residency import Residency
-from meshmoe.node.settings import NodeSettings
 from meshmoe.node.worker import Worker
+from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.messages import CONTEXT_UNKNOWN, ExpectedModel, RequestHead
 
 logger = logging.getLogger(__name__)

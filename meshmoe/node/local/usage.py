@@ -10,7 +10,7 @@ import msgspec
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
-from meshmoe.node.settings import NodeSettings
+from meshmoe.state.settings import NodeSettings
 
 if TYPE_CHECKING:
     from meshmoe.node.local.catalog import CatalogEntry

@@ -31,11 +31,11 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import NoBlocksError, Row
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
-from meshmoe.node.cluster.peers import Peers
-from meshmoe.placement.cost.inputs import COMPACT_SLOWER
-from meshmoe.remote.client import Client
+from meshmoe.mesh.placement.cost.inputs import COMPACT_SLOWER
+from meshmoe.network.peers import Peers
+from meshmoe.sharing.remote.client import Client
 
-logger = logging.getLogger("meshmoe.node.instance.calibration")
+logger = logging.getLogger(__name__)
 
 TRIES = 7
 MOMENTS = 3

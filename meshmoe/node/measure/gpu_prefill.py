@@ -20,8 +20,8 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, NoBlocksError, Row
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
+from meshmoe.mesh.placement.cost.inputs import ModelBytes
 from meshmoe.node.measure.calibration import whole_run
-from meshmoe.placement.cost.inputs import ModelBytes
 
 _SIZES = (64, 256, 1024, 4096)
 

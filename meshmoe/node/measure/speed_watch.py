@@ -26,7 +26,7 @@ from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.node.measure.calibration import ExpertTimes, measure_experts
 from meshmoe.transport.base import next_beat
 
-_logger = logging.getLogger("meshmoe.node.instance.speed_watch")
+_logger = logging.getLogger(__name__)
 
 _PROBE_S = 0.1
 """A shorter probe would end within its time slice, however busy the machine is."""

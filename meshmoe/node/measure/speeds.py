@@ -10,15 +10,15 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.slowdown import Slowdown
 from meshmoe.core.system import system
 from meshmoe.engine.engine import Engine
-from meshmoe.gossip.store import View
-from meshmoe.membership.machine import Membership
-from meshmoe.node.cluster.peers import Changes, Peers
+from meshmoe.mesh.gossip.store import View
+from meshmoe.mesh.membership.machine import Membership
+from meshmoe.mesh.placement.cost.inputs import ModelBytes
+from meshmoe.network.peers import Changes, Peers
 from meshmoe.node.measure.calibration import ExpertTimes, measure_ram_rows, measurements
 from meshmoe.node.measure.cpu_contention import CpuTimes, read_cpu_times
 from meshmoe.node.measure.gpu_prefill import GpuPrefill, measure_gpu_prefill
 from meshmoe.node.measure.speed_watch import later_measurements, watch_speed
-from meshmoe.placement.cost.inputs import ModelBytes
-from meshmoe.remote.client import Client
+from meshmoe.sharing.remote.client import Client
 
 _CPU_NAME_CHARS_MAX = 100
 

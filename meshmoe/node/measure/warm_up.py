@@ -23,7 +23,7 @@ from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.node.measure.calibration import whole_run
 
-_log = logging.getLogger("meshmoe.node.instance.warm_up")
+_log = logging.getLogger(__name__)
 
 _PROMPT_ROWS = 100
 """Rows of the first pass, which compiles the prefill kernels and reveals how many rows fit in GPU memory."""

@@ -21,18 +21,17 @@ import torch
 import trio
 from torch import Tensor
 
-from meshmoe.core.errors import MeshmoeError, PeerError, WireError
+from meshmoe.chat.images import PreparedImage
+from meshmoe.core.errors import MeshmoeError, PeerError, WireError, brief
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.gossip.messages import ImageOffer
-from meshmoe.model.config_file import brief
+from meshmoe.encoders.vision.images import IMAGE_BYTES_MAX
+from meshmoe.mesh.gossip.messages import ImageOffer
 from meshmoe.model.layout import Layout
-from meshmoe.model.vision.encoder import PreparedImage
-from meshmoe.model.vision.images import IMAGE_BYTES_MAX
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S
+from meshmoe.network.network import Network
+from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
+from meshmoe.network.transfers.calls import is_finite
 from meshmoe.node.serving.vision import VisionService
-from meshmoe.remote.calls import is_finite
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded, Frame
 from meshmoe.transport.image_messages import ImageCancel, ImageFile, ImageRefused, ImageRows

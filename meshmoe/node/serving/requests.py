@@ -23,13 +23,13 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.draft_loading import draft_warning
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
-from meshmoe.gossip.messages import unpack_bitmap
-from meshmoe.node.cluster.peers import Peers
+from meshmoe.mesh.gossip.messages import unpack_bitmap
+from meshmoe.mesh.placement.cost.inputs import PROMPT_ROWS, RESPONSE_TOKENS
+from meshmoe.network.peers import Peers
 from meshmoe.node.serving.vision import VisionService
-from meshmoe.node.status.availability import Availability, OwnState
-from meshmoe.node.status.schema import CoverageStatus, DraftSourceStatus, LatencyStatus, ServingStatus
-from meshmoe.placement.cost.inputs import PROMPT_ROWS, RESPONSE_TOKENS
-from meshmoe.remote.client import Client
+from meshmoe.sharing.remote.client import Client
+from meshmoe.status.availability import Availability, OwnState
+from meshmoe.status.schema import CoverageStatus, DraftSourceStatus, LatencyStatus, ServingStatus
 
 BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
 """Histogram bounds. A decode step of a small model takes 0.4 ms, and a prefill over a slow link can take a minute."""

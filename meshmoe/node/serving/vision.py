@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from safetensors import SafetensorError
 from safetensors.torch import load, save
 
+from meshmoe.chat.images import PreparedImage
 from meshmoe.core.checksums import checked, with_checksum
 from meshmoe.core.errors import (
     CapacityError,
@@ -31,15 +32,14 @@ from meshmoe.core.errors import (
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
+from meshmoe.encoders.vision.encoder import VisionEncoder, unsupported_reason
+from meshmoe.encoders.vision.mmproj import Mmproj, encoder_directory, find_mmproj
 from meshmoe.engine.generation import GenerationRequest, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.tensors import SINGLE_FILE, TensorFiles
-from meshmoe.model.store.source import WeightSource
-from meshmoe.model.store.unit_names import UnitName
-from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder, unsupported_reason
-from meshmoe.model.vision.encoder_unit import (
+from meshmoe.model.store.encoder_unit import (
     ENCODER,
     EncoderUnit,
     expected_digest,
@@ -47,11 +47,12 @@ from meshmoe.model.vision.encoder_unit import (
     unpack_encoder,
     verify_encoder,
 )
-from meshmoe.model.vision.mmproj import Mmproj, encoder_directory, find_mmproj
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.encoder.gpu import GpuSource
-from meshmoe.node.cluster.network import Network
+from meshmoe.network.network import Network
 
-logger = logging.getLogger("meshmoe.node.instance.vision")
+logger = logging.getLogger(__name__)
 
 _KEPT = "pictures"
 """The directory of encoded images, beside that of the disk KV cache."""

@@ -1,4 +1,4 @@
-"""Carries out model switches on a node. `meshmoe.switching` has the protocol, and `sleeping` drives that of sleep.
+"""Carries out model switches on a node. `meshmoe.mesh.switching` has the protocol, and `sleeping` drives that of sleep.
 
 The stages, which the command and the status show:
 

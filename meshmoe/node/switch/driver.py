@@ -27,21 +27,12 @@ from meshmoe.core.errors import (
     RequestError,
 )
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.memory.needs import MemoryOffer
-from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.models.finding import candidates_for
-from meshmoe.node.models.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
-from meshmoe.node.models.places import list_copies
-from meshmoe.node.models.removal import note_custody
-from meshmoe.node.models.source import ModelSource, open_last_model, open_model
-from meshmoe.node.served_model import MeshModel, RequestGate
-from meshmoe.node.serving.waiting import WAIT_S_MAX
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.status.schema import SwitchStatus
-from meshmoe.node.switch.preparing import Candidate, Preparer, describe, failure, try_model
-from meshmoe.node.weights.unit_server import UnitServer
-from meshmoe.switching.machine import (
+from meshmoe.library.finding import candidates_for
+from meshmoe.library.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
+from meshmoe.library.places import list_copies
+from meshmoe.library.removal import note_custody
+from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.mesh.switching.machine import (
     DEFAULT,
     Admit,
     Coverage,
@@ -61,7 +52,16 @@ from meshmoe.switching.machine import (
     SwitchMachine,
     Wake,
 )
-from meshmoe.switching.records import EXPERTS_MAX, NO_MODEL, Ledger, ModelRef, Switch, SwitchId
+from meshmoe.mesh.switching.records import EXPERTS_MAX, NO_MODEL, Ledger, ModelRef, Switch, SwitchId
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.network.network import Network
+from meshmoe.node.served_model import MeshModel, RequestGate
+from meshmoe.node.serving.waiting import WAIT_S_MAX
+from meshmoe.node.switch.preparing import Candidate, Preparer, describe, failure, try_model
+from meshmoe.sharing.weights.source import ModelSource, open_last_model, open_model
+from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.state.settings import NodeSettings
+from meshmoe.status.schema import SwitchStatus
 
 logger = logging.getLogger(__name__)
 

@@ -12,29 +12,30 @@ from pathlib import Path
 import msgspec
 import trio
 
+from meshmoe.chat.tokenizers import template_problem
 from meshmoe.core.errors import CapacityError, CheckpointError, JoinError, MeshmoeError, PeerError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import memory
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.gossip.messages import pack_bitmap
-from meshmoe.memory.division import holdable_bytes
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.library.needs import needs_of, needs_of_loaded, stored_needs
+from meshmoe.mesh.gossip.messages import pack_bitmap
+from meshmoe.mesh.memory.division import holdable_bytes
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.mesh.switching.machine import Failed, Prepared, SwitchEvent, SwitchMachine
+from meshmoe.mesh.switching.records import NAME_CHARS_MAX, TEXT_CHARS_MAX, ModelRef, Preparation, Switch
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.model.tokenizer import load_tokenizer, template_problem
-from meshmoe.node.cluster.compatibility import arithmetic_of
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.peers import Peers
-from meshmoe.node.models.needs import needs_of, needs_of_loaded, stored_needs
-from meshmoe.node.models.source import ModelSource, fetch_model, load_for_node
-from meshmoe.node.offers import idle_offer
-from meshmoe.node.paths import store_for
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.weights.transfer import UnitClient
-from meshmoe.node.weights.unit_server import UnitServer
+from meshmoe.model.tokenizer import load_tokenizer
+from meshmoe.network.compatibility import arithmetic_of
+from meshmoe.network.network import Network
+from meshmoe.network.peers import Peers
+from meshmoe.network.transfers.transfer import UnitClient
 from meshmoe.node.worker import Worker
-from meshmoe.switching.machine import Failed, Prepared, SwitchEvent, SwitchMachine
-from meshmoe.switching.records import NAME_CHARS_MAX, TEXT_CHARS_MAX, ModelRef, Preparation, Switch
+from meshmoe.sharing.weights.source import ModelSource, fetch_model, load_for_node
+from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.state.offers import idle_offer
+from meshmoe.state.paths import store_for
+from meshmoe.state.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
 

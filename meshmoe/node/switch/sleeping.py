@@ -1,4 +1,4 @@
-"""Drives `meshmoe.switching.sleep`: feeds it requests and gossip, and makes requests wait while the model wakes."""
+"""Drives `meshmoe.mesh.switching.sleep`: feeds it requests and gossip, and holds requests while the model wakes."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ import trio
 
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.store import NodeView
-from meshmoe.node.cluster.network import Network
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.switching.sleep import SleepMachine, SleepStage, Use
+from meshmoe.network.network import Network
 from meshmoe.node.served_model import MeshModel
 from meshmoe.node.serving.waiting import POLL_S, WaitQueue
-from meshmoe.node.settings import NodeSettings
 from meshmoe.node.switch.driver import SwitchDriver
-from meshmoe.switching.sleep import SleepMachine, SleepStage, Use
+from meshmoe.state.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
 

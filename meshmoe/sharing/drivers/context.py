@@ -16,7 +16,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
 from meshmoe.engine.backends.base import Backend
-from meshmoe.node.drivers.placement import PlacementDriver
+from meshmoe.sharing.drivers.placement import PlacementDriver
 
 _FILE = "mesh-context"
 """The file in the state directory with the context that this node owes to its peers, and what that applies to."""

@@ -1,4 +1,4 @@
-"""Sizes this node's KV cache by `meshmoe.memory.division.divide_memory`, whose answer changes as nodes come and go.
+"""Sizes this node's KV cache by `divide_memory`, whose answer changes as nodes come and go.
 
 The planner asks the same function for the experts' part of the memory. This driver decides only when to resize.
 """
@@ -16,10 +16,10 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.remote import local_layers
-from meshmoe.memory.division import NodeMemory, divide_memory, memory_limits, memory_on_routes, pipeline_tokens
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
-from meshmoe.node.cluster.peers import Peers
-from meshmoe.node.status.schema import MemoryStatus
+from meshmoe.mesh.memory.division import NodeMemory, divide_memory, memory_limits, memory_on_routes, pipeline_tokens
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.network.peers import Peers
+from meshmoe.status.schema import MemoryStatus
 
 _INTERVAL_S = 0.5
 """The shortest interval between two divisions."""

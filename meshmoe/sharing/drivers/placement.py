@@ -17,20 +17,14 @@ import trio
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.units import format_duration
-from meshmoe.custody.rule import NodeRun
-from meshmoe.membership.events import Send
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S
-from meshmoe.node.drivers.pass_budget import PassBudget
-from meshmoe.node.drivers.plan_file import PlanFile
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.status.schema import ExchangeStatus
-from meshmoe.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes
-from meshmoe.placement.cost.request_time import Contributions
-from meshmoe.placement.demand import DemandKeeper, Routed
-from meshmoe.placement.messages import PLAN_MESSAGES
-from meshmoe.placement.observer import MeshObserver
-from meshmoe.placement.planner import (
+from meshmoe.mesh.custody.rule import NodeRun
+from meshmoe.mesh.membership.events import Send
+from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes
+from meshmoe.mesh.placement.cost.request_time import Contributions
+from meshmoe.mesh.placement.demand import DemandKeeper, Routed
+from meshmoe.mesh.placement.messages import PLAN_MESSAGES
+from meshmoe.mesh.placement.observer import MeshObserver
+from meshmoe.mesh.placement.planner import (
     Changed,
     Follow,
     MessageReceived,
@@ -40,11 +34,17 @@ from meshmoe.placement.planner import (
     PublishPlan,
     Wake,
 )
-from meshmoe.placement.view import PlannerView
+from meshmoe.mesh.placement.view import PlannerView
+from meshmoe.network.network import Network
+from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
+from meshmoe.sharing.drivers.pass_budget import PassBudget
+from meshmoe.sharing.drivers.plan_file import PlanFile
+from meshmoe.state.settings import NodeSettings
+from meshmoe.status.schema import ExchangeStatus
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded
 
-logger = logging.getLogger("meshmoe.node.instance.placement_driver")
+logger = logging.getLogger(__name__)
 
 _INBOX_MAX = 256
 """The most messages from peers that may be queued. Further ones are dropped and counted; the protocol retries."""

@@ -13,9 +13,9 @@ from meshmoe.core.checksums import checked, with_checksum
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId
-from meshmoe.gossip.messages import Plan
-from meshmoe.placement.cost.inputs import Mask, ModelBytes
-from meshmoe.placement.messages import unpack_held
+from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
+from meshmoe.mesh.placement.messages import unpack_held
 
 _PLAN_FILE = "plan.msgpack"
 

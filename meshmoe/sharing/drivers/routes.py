@@ -1,4 +1,4 @@
-"""Drives the router (`meshmoe.placement.router`), and compares its predictions with the decode steps' real times."""
+"""Drives `meshmoe.mesh.placement.router`, and compares its predictions with the decode steps' real times."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.gossip.messages import MISS_PERCENT_MAX, ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
-from meshmoe.node.drivers.pass_budget import PassBudget
-from meshmoe.node.drivers.placement import PlacementDriver
-from meshmoe.placement.balance import RouteLoad, RouteOffer, RouteSpeed
-from meshmoe.placement.cost.inputs import MeshCosts
-from meshmoe.placement.observer import ROUTE_REFRESH_S
-from meshmoe.placement.router import Router, Routes
+from meshmoe.mesh.gossip.messages import MISS_PERCENT_MAX, ROUTE_STAGES_MAX, LongestRoute, NodeInfo, RoutedWork
+from meshmoe.mesh.placement.balance import RouteLoad, RouteOffer, RouteSpeed
+from meshmoe.mesh.placement.cost.inputs import MeshCosts
+from meshmoe.mesh.placement.observer import ROUTE_REFRESH_S
+from meshmoe.mesh.placement.router import Router, Routes
+from meshmoe.sharing.drivers.pass_budget import PassBudget
+from meshmoe.sharing.drivers.placement import PlacementDriver
 from meshmoe.transport.messages import LayerRange
 
-logger = logging.getLogger("meshmoe.node.instance.pipeline_routes")
+logger = logging.getLogger(__name__)
 
 _INTERVAL_S_MIN = 0.5
 """The shortest interval between two route computations."""

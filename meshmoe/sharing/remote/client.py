@@ -8,10 +8,11 @@ with an error that names the expert.
 
 *Layer ranges* (`Client.run_pipeline`, pipeline parallelism): a call goes to the first node of a pipeline, which passes
 it to the next, and the last node replies. The call fails when one of the nodes dies, when this node's connection to one
-breaks, or when none reports progress on it (`meshmoe.remote.progress`). A slow node alone does not fail it. After a
-failure the node is avoided for a while, and the sequences are prefilled again on another route.
+breaks, or when none reports progress on it (`meshmoe.sharing.remote.progress`). A slow node alone does not fail it.
+After a failure the node is avoided for a while, and the sequences are prefilled again on another route.
 
-Ordinary decode steps bypass this module; see `meshmoe.remote.direct`. Results never depend on which node computed them.
+Ordinary decode steps bypass this module; see `meshmoe.sharing.remote.direct`. Results never depend on which node
+computed them.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import LayerCall, PassRows, Pipeline, PipelineError, RangeOutput
 from meshmoe.engine.routing.health import RouteHealth
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.remote.calls import (
+from meshmoe.network.transfers.calls import (
     REPLY_HEADER_BYTES,
     CallLatency,
     CallTable,
@@ -54,8 +55,8 @@ from meshmoe.remote.calls import (
     split_call,
     unpack_tensor,
 )
-from meshmoe.remote.peer_times import PeerTimes, SpotChecks
-from meshmoe.remote.progress import ProgressWatch
+from meshmoe.network.transfers.peer_times import PeerTimes, SpotChecks
+from meshmoe.sharing.remote.progress import ProgressWatch
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded, Frame
 from meshmoe.transport.messages import (

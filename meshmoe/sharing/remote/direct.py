@@ -4,7 +4,7 @@ A token waits for each of these calls, and trio's loop or torch's dispatcher wou
 the C library builds the call from the batch's workspace, computes it on the peer, and writes the answer into the
 workspace (`meshmoe.engine.backends.native.relay`). This module only decides which peer to ask and how long to wait. In
 any unusual case, from an expert without a holder to a late peer, it gives up, and the batch falls back to
-`meshmoe.remote.client.Client`.
+`meshmoe.sharing.remote.client.Client`.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
 from meshmoe.engine.remote_interface import PassRows, Pipeline, PipelineError
 from meshmoe.engine.runtime.job import Call
 from meshmoe.native.library import TAKEN_BACK
-from meshmoe.remote.calls import CallTable, LateError, MeshKnowledge, PeerGoneError, Question, plan_calls
-from meshmoe.remote.peer_times import PeerTimes
+from meshmoe.network.transfers.calls import CallTable, LateError, MeshKnowledge, PeerGoneError, Question, plan_calls
+from meshmoe.network.transfers.peer_times import PeerTimes
 from meshmoe.transport.messenger import Messenger
 
 if TYPE_CHECKING:
-    from meshmoe.remote.client import Client
+    from meshmoe.sharing.remote.client import Client
 
 STEP_BUDGET_S = 5.0
 """The longest timeout per row of a pipeline step, and the one used until the pipeline has been timed."""

@@ -22,7 +22,7 @@ from meshmoe.core.errors import PeerError, WireError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.native.exchange import Exchange, build_digest, derive, has_fast_aegis
-from meshmoe.remote.calls import CallTable
+from meshmoe.network.transfers.calls import CallTable
 from meshmoe.transport.base import Parcel, start_unless_closed
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GroupAnswer, GroupConnect, GroupInvite

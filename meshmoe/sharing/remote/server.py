@@ -27,8 +27,8 @@ from meshmoe.engine.kvcache.blocks import NoBlocksError
 from meshmoe.engine.remote_interface import PassRows, PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.scheduler.layer_server import check_sequences
-from meshmoe.remote.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
-from meshmoe.remote.progress import ProgressReporter
+from meshmoe.network.transfers.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
+from meshmoe.sharing.remote.progress import ProgressReporter
 from meshmoe.transport.base import Parcel, QueueFullError, start_unless_closed
 from meshmoe.transport.codec import Decoded, TensorFrame
 from meshmoe.transport.messages import (

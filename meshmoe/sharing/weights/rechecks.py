@@ -1,8 +1,8 @@
 """Checks a running node's weight files again, to find what has changed since they were loaded.
 
 The kernels read mapped files directly, so whatever changes such a file changes the tokens. Sizes and times are compared
-every few seconds. Content is read slowly, and only while the node is idle. `meshmoe.node.weights.reloader` replaces an
-expert whose mapping is damaged. Custody fetches a lost expert again, and this module a lost trunk. A node whose
+every few seconds. Content is read slowly, and only while the node is idle. `meshmoe.sharing.weights.reloader` replaces
+an expert whose mapping is damaged. Custody fetches a lost expert again, and this module a lost trunk. A node whose
 mapped trunk is damaged stops, and packs that file again at its next start.
 
 With thousands of experts on a busy node, comparing sizes and times takes up to two minutes. Content is read at 16
@@ -27,7 +27,7 @@ from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_format import MappedFile
-from meshmoe.node.weights.unit_intake import ExpertIntake
+from meshmoe.sharing.weights.unit_intake import ExpertIntake
 
 logger = logging.getLogger(__name__)
 

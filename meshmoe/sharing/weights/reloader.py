@@ -17,8 +17,8 @@ from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.forms import Conditions, Form, form_of
-from meshmoe.node.weights.loading_ahead import ExpertsAhead
-from meshmoe.node.weights.unit_intake import ExpertIntake
+from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
+from meshmoe.sharing.weights.unit_intake import ExpertIntake
 
 logger = logging.getLogger(__name__)
 

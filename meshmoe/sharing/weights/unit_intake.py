@@ -12,7 +12,8 @@ import trio
 
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, PeerError, should_log
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.events import (
+from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
+from meshmoe.mesh.custody.events import (
     CustodyEvent,
     OnDisk,
     PieceArrived,
@@ -24,12 +25,11 @@ from meshmoe.custody.events import (
     UnitOpened,
     UnitsSynced,
 )
-from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.weights.load_queue import LoadQueue
-from meshmoe.node.weights.transfer import Transfer, UnitClient
+from meshmoe.network.transfers.transfer import Transfer, UnitClient
+from meshmoe.sharing.weights.load_queue import LoadQueue
 from meshmoe.transport.base import start_unless_closed
 from meshmoe.transport.codec import Frame
 
@@ -50,9 +50,9 @@ _PROBLEM_SHOWN_S = 30.0
 class ExpertIntake:
     """Performs the I/O that custody requests for incoming experts: open, fetch a piece, append, load, abandon.
 
-    `meshmoe.custody.intake` makes the decisions and receives the outcomes as events. Pieces are fetched concurrently
-    and may arrive out of order, but custody only accepts the next piece. Outcomes are therefore reported in request
-    order, and the disk operations for one expert run in that order too. All disk access happens in threads.
+    `meshmoe.mesh.custody.intake` makes the decisions and receives the outcomes as events. Pieces are fetched
+    concurrently and may arrive out of order, but custody only accepts the next piece. Outcomes are therefore reported
+    in request order, and the disk operations for one expert run in that order too. All disk access happens in threads.
     """
 
     def __init__(

@@ -17,8 +17,8 @@ from meshmoe.core.messages import Lane
 from meshmoe.model.store.side_unit import SideUnit
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.weights.pacing import WeightPacer
-from meshmoe.node.weights.transfer import unit_name
+from meshmoe.network.transfers.pacing import WeightPacer
+from meshmoe.network.transfers.transfer import unit_name
 from meshmoe.transport.base import Parcel, start_unless_closed
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import UnitChunk, UnitLacking, UnitRequest

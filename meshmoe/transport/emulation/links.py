@@ -25,8 +25,6 @@ import zmq
 from meshmoe.core.config import LinkShape
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
-from meshmoe.lab.emulation.link_model import Arrival, LinkModel
-from meshmoe.lab.emulation.precise_timer import PreciseTimer, open_precise_timer
 from meshmoe.transport.base import (
     LANE_LIMITS,
     LinkStats,
@@ -42,6 +40,8 @@ from meshmoe.transport.base import (
     open_service_nursery,
 )
 from meshmoe.transport.codec import Frame
+from meshmoe.transport.emulation.link_model import Arrival, LinkModel
+from meshmoe.transport.emulation.precise_timer import PreciseTimer, open_precise_timer
 from meshmoe.transport.keyring import Keyring
 from meshmoe.transport.zmq.socket import ZmqSocket
 from meshmoe.transport.zmq.transport import RelaySocket, ZmqTransport

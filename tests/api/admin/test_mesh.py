@@ -7,7 +7,7 @@ import time
 import msgspec
 
 from meshmoe.core.errors import CapacityError
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 from tests.api.serving import Served
 
 

@@ -5,8 +5,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from meshmoe import __version__
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.node.status.groups import GroupsStatus, GroupStatus
-from meshmoe.node.status.schema import GpuStatus
+from meshmoe.status.groups import GroupsStatus, GroupStatus
+from meshmoe.status.schema import GpuStatus
 from tests.api.serving import Served
 
 

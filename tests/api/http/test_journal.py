@@ -22,8 +22,8 @@ from meshmoe.api.openai.chat import chat_completions
 from meshmoe.api.openai.completions import completions
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.responses import responses
-from meshmoe.api.prompt.origin import originating
 from meshmoe.api.request_state import STATE_KEY, RequestState
+from meshmoe.chat.origin import originating
 from meshmoe.core.errors import NotReadyError, PeerError
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.transport.messages import ResponseOrigin

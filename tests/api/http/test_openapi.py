@@ -19,8 +19,8 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from meshmoe.admission.status import TokenStatus
 from meshmoe.api.http.app import description
+from meshmoe.mesh.admission.status import TokenStatus
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 

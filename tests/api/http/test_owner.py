@@ -16,7 +16,7 @@ from starlette.datastructures import Headers
 from meshmoe.api.http import owner, page_address
 from meshmoe.api.http.app import _ROUTES
 from meshmoe.cli.main import cli
-from meshmoe.node.paths import MESH_FILE, state_dir
+from meshmoe.state.paths import MESH_FILE, state_dir
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 

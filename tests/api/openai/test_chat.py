@@ -7,10 +7,10 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
-from meshmoe.api.prompt.chat_body import ChatBody
-from meshmoe.api.prompt.chat_template import render_chat
-from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.request_body import schema_of
+from meshmoe.chat.chat_body import ChatBody
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.control_tokens import encode_escaped
 from meshmoe.core.errors import RequestError
 from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.api.scripted import TEXT, tokenizer

@@ -16,7 +16,7 @@ import torch
 import trio
 
 from meshmoe.lab.local_mesh import open_local_mesh
-from tests.mesh.published_models import fetched
+from tests.processes.published_models import fetched
 
 pytestmark = [pytest.mark.mesh, pytest.mark.soak]
 

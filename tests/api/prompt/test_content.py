@@ -12,11 +12,11 @@ from typing import Any
 import httpx
 import pytest
 
-from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
-from meshmoe.api.prompt.chat_template import ChatImages, render_chat
-from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.chat_body import ChatBody, ChatMessage
+from meshmoe.chat.chat_template import ChatImages, render_chat
+from meshmoe.chat.images import PreparedImage
+from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
 from meshmoe.lab.models.tiny import byte_tokenizer
-from meshmoe.model.vision.encoder import PreparedImage
 from tests.api.chatting import ChattingService, chat_tokenizer
 from tests.api.serving import Served
 

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, trainers
 from transformers import PreTrainedTokenizerFast
 
-from meshmoe.api.prompt.chat_body import ChatBody
-from meshmoe.api.prompt.chat_template import render_chat
-from meshmoe.api.prompt.control_tokens import encode_escaped, without_escapes
-from meshmoe.api.tools.model_formats import MessageReader, structural_tokens, tool_format_of
+from meshmoe.chat.chat_body import ChatBody
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.control_tokens import encode_escaped, without_escapes
+from meshmoe.chat.tools.model_formats import MessageReader, structural_tokens, tool_format_of
 from meshmoe.engine.sampling.detokenizer import Detokenizer, special_tokens
 from meshmoe.lab.models.tiny import byte_tokenizer
 

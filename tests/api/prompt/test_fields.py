@@ -12,8 +12,8 @@ from openai.types.responses import response_create_params as responses
 
 from meshmoe.api.openai.completions import CompletionBody
 from meshmoe.api.openai.response_input import ResponsesBody, as_chat
-from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.api.prompt.unsupported_fields import _REFUSED
+from meshmoe.chat.chat_body import ChatBody
 from meshmoe.core.errors import RequestError
 
 DOCS = Path(__file__).parents[3] / "docs"

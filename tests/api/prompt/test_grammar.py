@@ -14,12 +14,12 @@ from llguidance import LLMatcher
 from llguidance.hf import from_tokenizer
 from transformers import AddedToken
 
-from meshmoe.api.prompt.chat_body import FunctionTool
-from meshmoe.api.prompt.grammar import grammar, without_calls
-from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
-from meshmoe.api.tools.schemas import closed, typed, without_annotations
+from meshmoe.chat.chat_body import FunctionTool
+from meshmoe.chat.grammar import grammar, without_calls
+from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.schemas import closed, typed, without_annotations
 from meshmoe.lab.models.tiny import byte_tokenizer
-from tests.api.tools.format_samples import MARKS, together
+from tests.chat.tools.format_samples import MARKS, together
 
 SPECIAL = {
     "harmony": ["<|start|>", "<|end|>", "<|message|>", "<|channel|>", "<|constrain|>", "<|call|>", "<|return|>"],

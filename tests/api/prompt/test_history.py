@@ -7,10 +7,10 @@ from datetime import date
 
 import pytest
 
-from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage
-from meshmoe.api.prompt.chat_template import render_chat
-from meshmoe.api.prompt.reasoning import reasoning_variables
-from meshmoe.api.prompt.request_body import Extensions
+from meshmoe.chat.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.fields import Extensions
+from meshmoe.chat.reasoning import reasoning_variables
 from meshmoe.lab.models.tiny import byte_tokenizer
 
 CHAT = [

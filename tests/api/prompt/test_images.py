@@ -19,17 +19,18 @@ import torch
 from PIL import Image
 
 from meshmoe.api.streaming import report
+from meshmoe.chat.images import PreparedImage
 from meshmoe.client.answer import NO_TLS
+from meshmoe.encoders.vision.encoder import VisionEncoder
 from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder
 from meshmoe.node.serving.vision import VisionService
-from meshmoe.node.status.schema import GpuStatus
-from tests.api.documents.writing import scan
+from meshmoe.status.schema import GpuStatus
 from tests.api.engine_service import EngineService
 from tests.api.serving import Served
+from tests.documents.writing import scan
 from tests.engine.support import pool_of
 from tests.vision_models import continued, noise, prompted, seeing
 

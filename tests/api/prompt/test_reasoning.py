@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshmoe.api.prompt.reasoning import ON, reasoning_variables
+from meshmoe.chat.reasoning import ON, reasoning_variables
 
 TEMPLATES = {
     "gpt-oss": "{% if reasoning_effort is not defined %}{% set reasoning_effort = 'medium' %}{% endif %}"

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from meshmoe.engine.backends.native.backend import ResidentExperts
-from meshmoe.engine.kvcache import pool
+from meshmoe.engine.kvcache import memory as kv_memory
 from meshmoe.lab.bench.cpu.decode import llama_table, measure_llama
 from meshmoe.native.library import ROW, Mixer
 from tests.benchmarks.engine.many_threads import models
@@ -50,12 +50,12 @@ def skipping_prefill(context):
 def main(directory, program, threads=2, context=16_000):
     torch.set_num_threads(1)
     os.environ["SKIP_PREFILL"] = "1"
-    lazy_buffer = pool.lazy_buffer
+    lazy_buffer = kv_memory.lazy_buffer
     cases = {"contexts": [int(context)], "options": ["-fa", "0,1"]}
     with (
         patch.object(ResidentExperts, "run", skipping_prefill(int(context))),
         # Pages that were never written would all be the same page, which stays in the CPU's cache.
-        patch.object(pool, "lazy_buffer", lambda size_bytes: lazy_buffer(size_bytes).zero_()),
+        patch.object(kv_memory, "lazy_buffer", lambda size_bytes: lazy_buffer(size_bytes).zero_()),
     ):
         for file in models(Path(directory)):
             figures = measure_llama(file, Path(program), int(threads), (), TURNS, lambda _: None, **cases)

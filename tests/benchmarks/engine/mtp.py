@@ -30,10 +30,10 @@ from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.models.tiny import byte_tokenizer
-from meshmoe.lab.topology import LINK_PRESETS
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.packed_files import PackedFiles
+from meshmoe.planning.topology import LINK_PRESETS
 
 LAYERS, ALL_LAYERS = 8, 40
 HIDDEN = 2048

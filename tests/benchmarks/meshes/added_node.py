@@ -17,7 +17,7 @@ import trio
 
 from meshmoe.lab.bench.turns import short_prompt
 from meshmoe.lab.local_mesh import Use, adapt, open_local_mesh
-from meshmoe.lab.topology import parse_topology
+from meshmoe.planning.topology import parse_topology
 
 TOKENS, ADAPT_S = 48, 60.0
 NOISE = 1.15

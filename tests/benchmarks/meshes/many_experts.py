@@ -19,9 +19,9 @@ import psutil
 import trio
 
 from meshmoe.core.system import system
-from meshmoe.gossip.machine import Gossip
 from meshmoe.lab.local_mesh import open_local_mesh
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
+from meshmoe.mesh.gossip.machine import Gossip
 
 LAYERS = 60
 HIDDEN = 512

@@ -15,8 +15,8 @@ import trio
 from meshmoe.lab.bench.turns import short_prompt
 from meshmoe.lab.emulation.wires.wires import open_wires
 from meshmoe.lab.local_mesh import open_local_mesh
-from meshmoe.lab.topology import parse_topology
-from meshmoe.node.paths import read_data_file
+from meshmoe.planning.topology import parse_topology
+from meshmoe.state.paths import read_data_file
 
 TEXTS, TOKENS = 4, 64
 LOOKS_S = 6.0

@@ -26,9 +26,9 @@ from meshmoe.core.files import cache_dir
 from meshmoe.lab.bench.meshes.chain import ROUTES_S, chain_parts, start_chain, warm_up
 from meshmoe.lab.bench.openai_stream import ServerError, ask, node_server
 from meshmoe.lab.local_mesh import open_local_mesh
+from meshmoe.library.needs import placement_sizes
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.models.needs import placement_sizes
 
 FLAGS = "--drafts", "off", "--kv-cache-disk", "off", "--groups", "off"
 

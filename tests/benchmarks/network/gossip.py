@@ -16,14 +16,14 @@ from typing import NamedTuple
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.gossip.config import DEFAULT
-from meshmoe.gossip.machine import Gossip, Publish
-from meshmoe.gossip.messages import Holdings, Load, NodeInfo
 from meshmoe.lab.sim.process import Weather
-from meshmoe.membership.events import MemberAlive, Received, Send, Tick
-from meshmoe.membership.messages import Member, MemberState
-from tests.gossip.workload import BENCH, Model, Workload
-from tests.membership.virtual import VirtualNet, VirtualNode, bytes_per_s, sent_by
+from meshmoe.mesh.gossip.config import DEFAULT
+from meshmoe.mesh.gossip.machine import Gossip, Publish
+from meshmoe.mesh.gossip.messages import Holdings, Load, NodeInfo
+from meshmoe.mesh.membership.events import MemberAlive, Received, Send, Tick
+from meshmoe.mesh.membership.messages import Member, MemberState
+from tests.mesh.gossip.workload import BENCH, Model, Workload
+from tests.mesh.membership.virtual import VirtualNet, VirtualNode, bytes_per_s, sent_by
 
 SIZES = (10, 100)
 RUNS = ((2, 0.0, 30), (10, 0.0, 60), (10, 0.5, 60), (40, 0.0, 20), (100, 0.0, 10), (100, 0.5, 10))

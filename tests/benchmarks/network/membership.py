@@ -12,10 +12,10 @@ import time
 from typing import NamedTuple
 
 from meshmoe.lab.sim.process import Weather
-from meshmoe.membership.config import LAN, WAN, MembershipConfig
-from meshmoe.membership.events import MemberDead, MemberSuspect
-from meshmoe.membership.messages import MemberState
-from tests.membership.virtual import VirtualNet, bytes_per_s, sent_by
+from meshmoe.mesh.membership.config import LAN, WAN, MembershipConfig
+from meshmoe.mesh.membership.events import MemberDead, MemberSuspect
+from meshmoe.mesh.membership.messages import MemberState
+from tests.mesh.membership.virtual import VirtualNet, bytes_per_s, sent_by
 
 WATCH_S = 30.0
 LAN_SIZES = (2, 3, 10, 20, 40, 100)

@@ -15,12 +15,12 @@ import networkx as nx
 import numpy as np
 
 from meshmoe.core.config import parse_profile
-from meshmoe.lab.plan.agreed import PlannedMesh
-from meshmoe.lab.plan.forecast import allow_groups, machine_of
-from meshmoe.lab.topology import LINK_PRESETS
-from meshmoe.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse, count_calls
-from meshmoe.placement.cost.request_time import request_times
-from meshmoe.placement.view import PlannerView
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse, count_calls
+from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.view import PlannerView
+from meshmoe.planning.agreed import PlannedMesh
+from meshmoe.planning.forecast import allow_groups, machine_of
+from meshmoe.planning.topology import LINK_PRESETS
 
 TOLERANCE = 1.05
 FILES = [path for path in sorted((Path(__file__).parents[3] / "nodes").glob("*.toml")) if path.stem != "third"]

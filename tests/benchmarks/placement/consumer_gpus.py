@@ -9,12 +9,12 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES
-from meshmoe.lab.plan.forecast import setting_of
-from meshmoe.lab.plan.recorded import even_use
-from meshmoe.lab.topology import parse_topology
+from meshmoe.library.needs import needs_of, placement_sizes
+from meshmoe.mesh.placement.cost.request_time import request_times
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.models.needs import needs_of, placement_sizes
-from meshmoe.placement.cost.request_time import request_times
+from meshmoe.planning.forecast import setting_of
+from meshmoe.planning.recorded import even_use
+from meshmoe.planning.topology import parse_topology
 from tests.model.sparse_models import gpt_oss_120b_gguf, write_gguf
 
 PROMPT_TOKENS = 2048

@@ -8,7 +8,7 @@ from time import perf_counter
 import numpy as np
 
 from meshmoe.engine.backends.native.offload.policy import ExpertPolicy
-from meshmoe.lab.plan.responses import NARROW_BUS, RECORDED_EXPERTS, WIDE_BUS, SimulatedGpu, load_exchanges
+from meshmoe.planning.responses import NARROW_BUS, RECORDED_EXPERTS, WIDE_BUS, SimulatedGpu, load_exchanges
 
 BUSES = {"PCIe 4.0 x16": WIDE_BUS, "the same, dear uploads": WIDE_BUS._replace(upload_cost=3.0), "3.0 x4": NARROW_BUS}
 

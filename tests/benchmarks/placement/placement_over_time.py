@@ -11,11 +11,11 @@ import time
 
 import numpy as np
 
-from meshmoe.lab.plan.agreed import PlannedMesh
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import OwnUse
-from meshmoe.placement.cost.token_time import token_times
-from tests.placement.meshes import graph_of, model_of
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import OwnUse
+from meshmoe.mesh.placement.cost.token_time import token_times
+from meshmoe.planning.agreed import PlannedMesh
+from tests.mesh.placement.meshes import graph_of, model_of
 
 MODEL = model_of()
 

@@ -20,15 +20,15 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from meshmoe.lab.bench.placement.compare import annealed
-from meshmoe.lab.plan.forecast import OURS, allow_groups, placements, profiles_of, setting_of
-from meshmoe.lab.plan.recorded import even_use
-from meshmoe.lab.topology import parse_topology
+from meshmoe.library.needs import needs_of, placement_sizes
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY
+from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.search.plan import filled, works
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.models.needs import needs_of, placement_sizes
-from meshmoe.node.paths import read_data_file
-from meshmoe.placement.cost.inputs import MACHINE_KEY
-from meshmoe.placement.cost.request_time import request_times
-from meshmoe.placement.search.plan import filled, works
+from meshmoe.planning.forecast import OURS, allow_groups, placements, profiles_of, setting_of
+from meshmoe.planning.recorded import even_use
+from meshmoe.planning.topology import parse_topology
+from meshmoe.state.paths import read_data_file
 from tests.model.sparse_models import gpt_oss_120b_gguf, minimax_m2_gguf, qwen36_35b_gguf
 
 TOLERANCE = 1.1

@@ -6,11 +6,11 @@ import json
 from random import Random
 from typing import Any
 
-from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool, offered
-from meshmoe.api.prompt.chat_template import render_chat
-from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
-from meshmoe.api.tools.partial_calls import arguments_object
-from meshmoe.api.tools.schemas import json_type
+from meshmoe.chat.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool, offered
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.partial_calls import arguments_object
+from meshmoe.chat.tools.schemas import json_type
 
 KEYS = ["path", "-n", "a.b", "$ref", "@type", "größe", "two words", "a/b", "xml:lang", "filter[name]", "1st", "name"]
 TEXTS = [

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from random import Random
 from typing import Any
 
-from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool
-from meshmoe.api.prompt.chat_template import render_chat
-from meshmoe.api.tools.model_formats import tool_format_of
+from meshmoe.chat.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.tools.model_formats import tool_format_of
 
 SCHEMA = {"type": "object", "properties": {"path": {"type": "string", "description": "A file."}}, "required": ["path"]}
 TOOLS = [Tool(FunctionTool(name, "Works on a file.", SCHEMA)) for name in ("read", "write")]

@@ -1,7 +1,7 @@
 """The chat templates in llama.cpp's tree."""
 
 from meshmoe.lab.models.tiny import byte_tokenizer
-from tests.api.templates.calls import canonical
+from tests.chat.templates.calls import canonical
 from tests.replicas.tools import downloaded
 
 UNUSABLE = (

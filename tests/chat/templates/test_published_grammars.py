@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from meshmoe.api.tools.model_formats import tool_format_of
-from tests.api.templates.published import can_write, tokenizers
-from tests.api.templates.turns import Talk, damaged
+from meshmoe.chat.tools.model_formats import tool_format_of
+from tests.chat.templates.published import can_write, tokenizers
+from tests.chat.templates.turns import Talk, damaged
 
 pytestmark = pytest.mark.agents
 

@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from meshmoe.api.tools.model_formats import tool_format_of
+from meshmoe.chat.formats import own_template
+from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.lab.models.tiny import byte_tokenizer
-from meshmoe.model.chat_formats import own_template
-from tests.api.templates.calls import canonical, random_call, round_trip
-from tests.api.templates.conversations import faults_of
-from tests.api.templates.published import can_write, tokenizers
+from tests.chat.templates.calls import canonical, random_call, round_trip
+from tests.chat.templates.conversations import faults_of
+from tests.chat.templates.published import can_write, tokenizers
 from tests.replicas.tools import downloaded
 
 pytestmark = pytest.mark.agents

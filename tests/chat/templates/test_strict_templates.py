@@ -5,13 +5,13 @@ from itertools import permutations
 
 import pytest
 
-from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage
-from meshmoe.api.prompt.chat_template import render_chat
-from meshmoe.api.prompt.chat_variants import paired
-from meshmoe.api.prompt.content import IMAGE
+from meshmoe.chat.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.chat_variants import paired
+from meshmoe.chat.content import IMAGE
 from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.api.chatting import CHATML
-from tests.api.templates.conversations import TOOLS, faults_of
+from tests.chat.templates.conversations import TOOLS, faults_of
 
 ALTERNATES = (
     "{% set turn = namespace(user=true) %}{% for m in messages if not m.tool_calls and m.role != 'tool' %}"

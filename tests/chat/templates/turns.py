@@ -12,11 +12,11 @@ import jsonschema_rs
 from llguidance import LLMatcher
 from llguidance.hf import from_tokenizer
 
-from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool, offered
-from meshmoe.api.prompt.chat_template import render_chat
-from meshmoe.api.prompt.grammar import grammar, without_calls
-from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
-from tests.api.templates.calls import KEYS, TEXTS
+from meshmoe.chat.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, FunctionTool, Tool, offered
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.grammar import grammar, without_calls
+from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from tests.chat.templates.calls import KEYS, TEXTS
 
 _ENDS = ["</s>", "<turn|>", "<｜end▁of▁sentence｜>", "<seed:eos>", "[e~[", "<SPECIAL_12>", "<end_of_sentence>"]
 _ENDS += [f"<|{name}|>" for name in ("im_end", "eot_id", "eom_id", "eot", "call", "return", "end_of_text")]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from meshmoe.api.tools.model_formats import Part
-from meshmoe.api.tools.schemas import typed
+from meshmoe.chat.tools.model_formats import Part
+from meshmoe.chat.tools.schemas import typed
 
 ARGUMENTS = '{"city": "Oslo", "days": 3}'
 THOUGHT, SAID = "Let me look:\n  Oslo?", "One moment."

@@ -16,15 +16,15 @@ from meshmoe.api.openai.chat import ChatShape
 from meshmoe.api.openai.completions import ChoicesDialect
 from meshmoe.api.openai.response_dialect import ResponsesDialect
 from meshmoe.api.openai.response_store import ResponseStore
-from meshmoe.api.prompt.chat_body import ChatBody
-from meshmoe.api.prompt.chat_template import render_chat
 from meshmoe.api.prompt.request_body import decode_body
 from meshmoe.api.streaming import ChoiceEvent
-from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.chat_body import ChatBody
+from meshmoe.chat.chat_template import render_chat
+from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
 from meshmoe.engine.generation import FinishEvent, GenerationStats, TokenEvent
 from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.api.chatting import chat_tokenizer
-from tests.api.tools.format_samples import MARKS, model
+from tests.chat.tools.format_samples import MARKS, model
 from tests.variants import slow_except
 
 TYPES = {"path": "string", "text": "string", "append": "boolean", "lines": "array"}

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
-from meshmoe.api.tools.partial_calls import arguments_object
-from tests.api.tools.format_samples import MARKS
+from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.partial_calls import arguments_object
+from tests.chat.tools.format_samples import MARKS
 
 XML_FORMATS = ["qwen-coder", "glm", "minimax", "seed", "minicpm"]
 

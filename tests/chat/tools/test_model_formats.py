@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from meshmoe.api.tools import model_formats
-from meshmoe.api.tools.model_formats import MessageReader
-from tests.api.tools.format_samples import ARGUMENTS, MARKS, OWN, SAID, TEXTS, THOUGHT, TOOLS, model, together
+from meshmoe.chat.tools import model_formats
+from meshmoe.chat.tools.model_formats import MessageReader
+from tests.chat.tools.format_samples import ARGUMENTS, MARKS, OWN, SAID, TEXTS, THOUGHT, TOOLS, model, together
 from tests.variants import slow_except
 
 CALLS = [("get_weather", json.loads(ARGUMENTS))] * 2

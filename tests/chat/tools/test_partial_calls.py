@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
-from meshmoe.api.tools.partial_calls import arguments_object
-from tests.api.tools.format_samples import MARKS, OWN, TEXTS, TOOLS, model
+from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.chat.tools.partial_calls import arguments_object
+from tests.chat.tools.format_samples import MARKS, OWN, TEXTS, TOOLS, model
 
 NOT_STREAMED = {"lfm", "llama, python", "olmo", "minimax, tagged"}
 FILE = '\n  print("a\\b", {1: "é😀"})\n' * 4

@@ -1,9 +1,9 @@
-"""``python -m tests.lab.check.inexact_gpu python -m meshmoe.cli.main ...``: a node whose GPU decodes wrongly."""
+"""``python -m tests.cli.check.inexact_gpu python -m meshmoe.cli.main ...``: a node whose GPU decodes wrongly."""
 
 import ctypes
 
 from meshmoe.native.gpu_model import GpuModel
-from tests.mesh import with_gpu
+from tests.processes import with_gpu
 
 _exact_run = GpuModel.run
 

@@ -10,11 +10,11 @@ import pytest
 import trio
 from click.testing import CliRunner
 
+from meshmoe.cli.check.command import _read_text
 from meshmoe.cli.main import cli
-from meshmoe.lab.check.command import _read_text
 from meshmoe.lab.local_mesh import open_local_mesh
-from tests.lab.check.faults import FAULTS, with_fault
-from tests.mesh.published_models import fetched
+from tests.cli.check.faults import FAULTS, with_fault
+from tests.processes.published_models import fetched
 
 SMOLLM = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -86,9 +86,9 @@ def test_a_check_without_time_is_incomplete(check, tiny):
 @pytest.mark.parametrize(
     ("wrapper", "self_test", "expected"),
     [
-        pytest.param("tests.lab.check.inexact_gpu", "off", {"bits": "fail"}, marks=pytest.mark.slow),
-        pytest.param("tests.lab.check.inexact_gpu", "on", {"nodes": "fail", "bits": "note"}, marks=pytest.mark.soak),
-        pytest.param("tests.mesh.with_gpu", "off", {"bits": "ok"}, marks=pytest.mark.soak),
+        pytest.param("tests.cli.check.inexact_gpu", "off", {"bits": "fail"}, marks=pytest.mark.slow),
+        pytest.param("tests.cli.check.inexact_gpu", "on", {"nodes": "fail", "bits": "note"}, marks=pytest.mark.soak),
+        pytest.param("tests.processes.with_gpu", "off", {"bits": "ok"}, marks=pytest.mark.soak),
     ],
 )
 def test_a_running_nodes_gpu_is_compared_with_the_cpu(check, tiny, tmp_path, wrapper, self_test, expected):

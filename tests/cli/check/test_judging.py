@@ -8,11 +8,11 @@ import torch
 import trio
 from transformers import AutoModelForCausalLM
 
+from meshmoe.cli.check import answers, hardware, perplexity
+from meshmoe.cli.check.report import Report
+from meshmoe.cli.check.subject import Subject
 from meshmoe.cli.doctor import Finding
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.check import answers, hardware, perplexity
-from meshmoe.lab.check.report import Report
-from meshmoe.lab.check.subject import Subject
 from tests.api.engine_service import engine_service
 from tests.api.serving import Served
 from tests.engine.support import EDGE_12M, edge

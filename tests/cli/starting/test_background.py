@@ -16,13 +16,13 @@ import trio
 
 from meshmoe.lab.local_mesh import open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.node.models.recommended import RECOMMENDED
-from meshmoe.node.paths import state_dir
-from meshmoe.node.settings import default_node_name
+from meshmoe.library.recommended import RECOMMENDED
+from meshmoe.state.paths import state_dir
+from meshmoe.state.settings import default_node_name
 from tests.cli.conftest import start
 from tests.cli.terminal import Terminal
-from tests.model.hub.hub_support import open_hub
-from tests.model.hub.registry_support import LLAMA, TEMPLATE, open_registry
+from tests.library.hub.hub_support import open_hub
+from tests.library.hub.registry_support import LLAMA, TEMPLATE, open_registry
 
 pytestmark = [pytest.mark.slow, pytest.mark.mesh]
 

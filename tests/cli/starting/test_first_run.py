@@ -14,7 +14,7 @@ from meshmoe.cli.starting.background import _settings_of
 from meshmoe.cli.starting.records import required_http
 from meshmoe.core.files import forget_settings
 from meshmoe.core.system import system
-from meshmoe.node.paths import state_dir
+from meshmoe.state.paths import state_dir
 
 
 @pytest.fixture

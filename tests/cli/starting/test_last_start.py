@@ -8,7 +8,7 @@ import pytest
 from meshmoe.cli.join import join
 from meshmoe.cli.starting.last_start import dropped_flags
 from meshmoe.core.files import forget_settings
-from meshmoe.node.paths import state_dir
+from meshmoe.state.paths import state_dir
 
 
 @pytest.fixture

@@ -17,11 +17,11 @@ from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.cli.starting import model_offers
 from meshmoe.core.system import system
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.memory.needs import MemoryOffer
-from meshmoe.node.models.recommended import RECOMMENDED, full_name
+from meshmoe.library.recommended import RECOMMENDED, full_name
+from meshmoe.mesh.memory.needs import MemoryOffer
 from tests.api.scripted import ScriptedService
 from tests.cli.terminal import Terminal
-from tests.model.hub.hub_support import open_hub
+from tests.library.hub.hub_support import open_hub
 from tests.node.support import settings as node_settings
 
 GIB = 1 << 30
@@ -136,7 +136,7 @@ def test_a_short_name_is_pulled_planned_found_and_deleted(hub, invoke):
 def first_model(tmp_path, monkeypatch, free_gib, typed, disk_gb=1000, device="cpu"):
     """Return the model that a first start chooses if the user types this, or types nothing for None."""
     monkeypatch.setattr(model_offers, "can_ask", lambda: True)
-    monkeypatch.setattr("meshmoe.node.offers.memory", lambda: SimpleNamespace(available_bytes=free_gib * GIB))
+    monkeypatch.setattr("meshmoe.state.offers.memory", lambda: SimpleNamespace(available_bytes=free_gib * GIB))
     monkeypatch.setattr(model_offers.shutil, "disk_usage", lambda _: SimpleNamespace(free=disk_gb * 1e9))
     monkeypatch.setattr(model_offers, "fetched", lambda model, *_, **__: model)
     monkeypatch.setattr(system, "wait_readable", lambda *_: typed is not None)
@@ -187,7 +187,7 @@ def test_a_first_start_counts_the_memory_of_gpus(tmp_path, monkeypatch, free_gib
     gpus = [idle_gpu(size * GIB) for size in vram_gib]
     monkeypatch.setattr("meshmoe.engine.loaded_model._open_gpus", lambda _: gpus)
     monkeypatch.setenv("MESHMOE_GPU_SELF_TEST", "off")
-    monkeypatch.setattr("meshmoe.node.offers.load_probe", lambda _: 0)  # These GPUs have only sizes.
+    monkeypatch.setattr("meshmoe.state.offers.load_probe", lambda _: 0)  # These GPUs have only sizes.
     assert first_model(tmp_path, monkeypatch, free_gib, "\n", device="auto") == full_name(chosen)
     assert first_model(tmp_path, monkeypatch, 12, "\n", device="cpu") == full_name("qwen3.5:9b")
 

@@ -15,8 +15,8 @@ from meshmoe.cli.starting import own_mesh
 from meshmoe.core.errors import ConfigError, JoinError
 from meshmoe.core.files import forget_settings
 from meshmoe.core.token import Contact
-from meshmoe.gossip.whereabouts import MemberRecord, Standing
-from meshmoe.node.paths import MESH_FILE, ROSTER_FILE, own_state, state_dir
+from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
+from meshmoe.state.paths import MESH_FILE, ROSTER_FILE, own_state, state_dir
 
 
 @pytest.fixture

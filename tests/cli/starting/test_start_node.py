@@ -9,7 +9,7 @@ from meshmoe.cli.starting import background
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import forget_settings
 from meshmoe.node.local.usage import Usage, write_usage
-from meshmoe.node.paths import state_dir
+from meshmoe.state.paths import state_dir
 from tests.api.scripted import ScriptedService
 
 

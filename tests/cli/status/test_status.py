@@ -17,8 +17,8 @@ from meshmoe.cli.views import status_view
 from meshmoe.cli.views.status_summary import summary_lines
 from meshmoe.cli.views.status_view import format_long_duration, show_status
 from meshmoe.core.ids import in_runs
-from meshmoe.node.status.groups import GroupsStatus, GroupStatus
-from meshmoe.node.status.schema import (
+from meshmoe.status.groups import GroupsStatus, GroupStatus
+from meshmoe.status.schema import (
     AgreementStatus,
     ExchangeStatus,
     GpuStatus,
@@ -28,7 +28,7 @@ from meshmoe.node.status.schema import (
     ServingStatus,
     WaitStatus,
 )
-from meshmoe.node.status.weights import RequestRoutes, RouteStatus
+from meshmoe.status.weights import RequestRoutes, RouteStatus
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 

@@ -18,7 +18,7 @@ from click.testing import Result
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.views.status_view import watched
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 from tests.api.serving import Served
 from tests.cli.conftest import start
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshmoe.model.embedding.gguf import _encoder_tokenizer
+from meshmoe.encoders.embedding_files.gguf import _encoder_tokenizer
 from meshmoe.model.gguf.metadata import Metadata
 
 EMPTY_MAP = struct.pack("<I", 1024) + bytes(1025)

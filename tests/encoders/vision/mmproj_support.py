@@ -8,11 +8,11 @@ from typing import Any
 import gguf
 import numpy as np
 
-from meshmoe.model.vision.encoder_unit import ENCODER_KEY
+from meshmoe.model.store.encoder_unit import ENCODER_KEY
 from tests.model.gguf.gguf_rewriting import rewrite_gguf
 from tests.vision_models import FAMILIES
 
-FIXTURES = Path(__file__).parents[1] / "tower_fixtures"
+FIXTURES = Path(__file__).parents[2] / "model" / "tower_fixtures"
 KNOWN = ("qwen3_vl_moe", "qwen3_5_moe", "gemma4", "mistral3")
 
 

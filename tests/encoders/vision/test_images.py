@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 from meshmoe.core.errors import RequestError
-from meshmoe.model.vision.images import IMAGE_BYTES_MAX, open_image
+from meshmoe.encoders.vision.images import IMAGE_BYTES_MAX, open_image
 
 RED, BLUE, GREY, WHITE = (255, 0, 0), (0, 0, 255), (128, 128, 128), (255, 255, 255)
 

@@ -17,14 +17,14 @@ from safetensors.torch import load_file
 from transformers import AutoModelForImageTextToText
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.encoders.vision.encoder import VisionEncoder
+from meshmoe.encoders.vision.mmproj import Mmproj, encoder_directory, find_mmproj
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.tensors import TensorFiles
-from meshmoe.model.vision.encoder import VisionEncoder
-from meshmoe.model.vision.encoder_unit import ENCODER_KEY
-from meshmoe.model.vision.mmproj import Mmproj, encoder_directory, find_mmproj
+from meshmoe.model.store.encoder_unit import ENCODER_KEY
+from tests.encoders.vision.mmproj_support import FIXTURES, KNOWN, MMPROJ, SMOLVLM, config_of, write_glm_mmproj
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
 from tests.model.gguf_fixtures.known import known_weight
-from tests.model.vision.mmproj_support import FIXTURES, KNOWN, MMPROJ, SMOLVLM, config_of, write_glm_mmproj
 from tests.vision_models import noise, seeing
 
 

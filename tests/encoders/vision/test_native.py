@@ -7,8 +7,8 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.encoders.vision.encoder import VisionEncoder
 from meshmoe.model.formats.tensors import TensorFiles
-from meshmoe.model.vision.encoder import VisionEncoder
 from tests import vision_models
 from tests.vision_models import noise, seeing
 

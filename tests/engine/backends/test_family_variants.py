@@ -25,7 +25,7 @@ from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny
 from meshmoe.model.architecture import text_model
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.cluster.compatibility import arithmetic_of
+from meshmoe.network.compatibility import arithmetic_of
 from tests.changed_models import make
 from tests.engine.backends.dense_support import TOKENS, greedy
 from tests.engine.backends.gpu.gpu_outputs import outputs

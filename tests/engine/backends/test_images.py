@@ -18,9 +18,9 @@ from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import Device
 from meshmoe.node.serving.vision import VisionService
+from tests.encoders.vision.mmproj_support import FIXTURES, write_glm_mmproj
 from tests.engine.support import pool_of
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
-from tests.model.vision.mmproj_support import FIXTURES, write_glm_mmproj
 from tests.node.support import GREEDY
 from tests.variants import slow_except
 from tests.vision_models import FAMILIES, continued, noise, prompted, seeing

@@ -1,6 +1,6 @@
 import numpy as np
 
-from meshmoe.placement.demand import ROUTED_TOKENS_MAX, RoutingLog
+from meshmoe.mesh.placement.demand import ROUTED_TOKENS_MAX, RoutingLog
 
 
 def test_passes_are_taken_once_in_order():

@@ -12,8 +12,8 @@ from meshmoe.engine.routing.choice import Choice, History, Loads, Reason, choose
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.placement.balance import RouteLoad, RouteOffer, RouteSpeed
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.balance import RouteLoad, RouteOffer, RouteSpeed
+from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.transport.messages import LayerRange
 
 HERE = ()

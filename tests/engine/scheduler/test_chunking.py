@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, GPU_ROWS_MAX, ROWS_MAX, BlockPool, KvSequence
 from meshmoe.engine.kvcache.layout import BlockLayout, Windows
 from meshmoe.engine.scheduler.block_account import BlockAccount
-from meshmoe.engine.scheduler.chunking import ChunkRows, step_budget
-from meshmoe.engine.scheduler.scheduler import ROWS_MIN, ROWS_MIN_ALONE
+from meshmoe.engine.scheduler.chunking import _ROWS_MIN, _ROWS_MIN_ALONE, ChunkRows, step_budget
 
 
 def read(chunks, cost, target_s, beside, tokens, position=0):
@@ -46,7 +45,7 @@ def test_a_prompt_whose_later_rows_attend_to_more():
 def test_what_takes_long_whatever_is_done_gets_as_few_rows_as_are_worth_a_step():
     chunks = ChunkRows()
     read(chunks, lambda rows, _: 0.01 + 0.001 * rows, 4e-3, True, 200)
-    assert chunks.within(4e-3, True) == ROWS_MIN
+    assert chunks.within(4e-3, True) == _ROWS_MIN
 
 
 def test_a_prompts_short_end_says_little_of_whole_pieces():
@@ -57,8 +56,8 @@ def test_a_prompts_short_end_says_little_of_whole_pieces():
         chunks.took(1, before, 1.1e-3, True)
     assert chunks.within(4e-3, True) > 0.5 * before
     first = ChunkRows()
-    first.took(1, ROWS_MIN_ALONE, 5e-3, False)
-    assert first.within(0.1, False) == ROWS_MIN_ALONE
+    first.took(1, _ROWS_MIN_ALONE, 5e-3, False)
+    assert first.within(0.1, False) == _ROWS_MIN_ALONE
 
 
 def test_one_stall_does_not_make_chunks_short_and_slowness_that_lasts_does():

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.node.drivers.routes import pipelines_of
+from meshmoe.sharing.drivers.routes import pipelines_of
 from tests.engine.scheduler.virtual_mesh import tokens
 from tests.engine.support import complete
 

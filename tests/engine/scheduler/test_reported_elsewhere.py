@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
-from meshmoe.node.drivers.routes import pipelines_of
+from meshmoe.sharing.drivers.routes import pipelines_of
 from tests.engine.scheduler.virtual_mesh import FAST_CPU, burst_of, note_tokens, tokens
 from tests.engine.support import complete
 

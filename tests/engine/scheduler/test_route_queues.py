@@ -16,9 +16,9 @@ from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEv
 from meshmoe.engine.runtime import job as job_module
 from meshmoe.engine.scheduler import kv_transfers, route_queues, step_planner
 from meshmoe.engine.scheduler.scheduler import Scheduler
-from meshmoe.node.drivers.routes import pipelines_of
-from meshmoe.remote.kv.exchange import KvExchange
-from meshmoe.remote.server import Server
+from meshmoe.sharing.drivers.routes import pipelines_of
+from meshmoe.sharing.remote.kv.exchange import KvExchange
+from meshmoe.sharing.remote.server import Server
 from tests.engine.scheduler.virtual_mesh import CPU, FAST_CPU, GPU, burst_of, note_tokens, tokens
 from tests.engine.support import complete
 

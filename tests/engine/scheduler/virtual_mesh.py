@@ -17,10 +17,10 @@ from meshmoe.lab.sim.engine import nodes as simulated
 from meshmoe.lab.sim.engine.models import load_kind
 from meshmoe.lab.sim.engine.network import Network
 from meshmoe.lab.sim.engine.threads import Simulation
-from meshmoe.node.drivers.routes import pipelines_of, route_offers
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes
-from meshmoe.placement.router import Router
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes
+from meshmoe.mesh.placement.router import Router
+from meshmoe.sharing.drivers.routes import pipelines_of, route_offers
 from tests.engine.support import complete
 
 CPU = 0.02, 1 / 8

@@ -8,8 +8,8 @@ import torch
 import trio
 from click.testing import CliRunner
 
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.cpu.calls import _SHAPE, _two_nodes, call_table, measure_calls
 from meshmoe.lab.bench.cpu.decode import token_bytes
 from meshmoe.lab.bench.turns import in_turns
@@ -87,7 +87,7 @@ def test_the_caller_goes_on_lacking_experts_where_it_would_rather_page_them(tmp_
                     await trio.sleep(0.2)
             return planner.held
 
-    monkeypatch.setattr("meshmoe.placement.planner.best_plan", page_everything)
+    monkeypatch.setattr("meshmoe.mesh.placement.planner.best_plan", page_everything)
     assert not trio.run(settled_plan).all()
 
 

@@ -9,12 +9,12 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from meshmoe.lab.bench.command import bench
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.lab.bench.meshes import contest
 from meshmoe.lab.bench.meshes.contest import Wanted, open_contestants
 from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalMesh, LocalNode, NodeFailedError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.lab.topology import parse_topology
+from meshmoe.planning.topology import parse_topology
 from tests.namespaces import skip_without_namespaces
 
 pytestmark = pytest.mark.mesh

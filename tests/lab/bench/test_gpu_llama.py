@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.gpu.llama import LlamaBench, llama_directory
 from meshmoe.lab.bench.gpu.measure import GpuFigure, GpuReport, GpuTrial, _parts, decode_rate, parse_row
 

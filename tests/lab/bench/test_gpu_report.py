@@ -14,7 +14,7 @@ import trio
 import trio.testing
 from click.testing import CliRunner
 
-from meshmoe.lab.bench.command import bench
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.lab.bench.gpu import report_steps as gpu_report
 from meshmoe.lab.bench.gpu.report_steps import PARTS, Report, ReportPlan, Step
 

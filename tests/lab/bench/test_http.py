@@ -9,8 +9,8 @@ import psutil
 import pytest
 from click.testing import CliRunner
 
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.meshes import http_servers
 from meshmoe.lab.bench.openai_stream import ServerError
 from meshmoe.model.bundled import bundled_model_dir

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshmoe.lab.bench.command import bench
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.lab.bench.gpu.report_steps import MESHMOE
 from tests.benchmarks.large_machine import PARTS, Plan, ratios, remaining
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.cpu.llama_bench import LlamaRunner
 
 IK_LLAMA = """

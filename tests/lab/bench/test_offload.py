@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.gpu.offload import _fitted
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny_configs
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.lab.plan.responses import load_exchanges
+from meshmoe.planning.responses import load_exchanges
 
 
 def _run(tmp_path, monkeypatch, *flags):

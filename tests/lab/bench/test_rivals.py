@@ -8,12 +8,12 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from meshmoe.lab.bench.command import bench
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.lab.bench.meshes import contest
 from meshmoe.lab.bench.meshes.contest import Rivals, fill_in, open_rival
 from meshmoe.lab.bench.openai_stream import ServerError, ask
 from meshmoe.lab.emulation.wires.wires import open_wires
-from meshmoe.lab.topology import parse_topology
+from meshmoe.planning.topology import parse_topology
 from tests.namespaces import skip_without_namespaces
 
 TOPOLOGY = """

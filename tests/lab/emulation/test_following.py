@@ -9,7 +9,7 @@ import trio
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.meshes.serving import write_placements
 from meshmoe.lab.local_mesh import open_local_mesh
-from meshmoe.lab.topology import parse_topology
+from meshmoe.planning.topology import parse_topology
 
 FILE = Path(__file__).parents[2] / "mesh" / "three-domains.toml"
 

@@ -6,9 +6,9 @@ import shutil
 import pytest
 from click.testing import CliRunner
 
+from meshmoe.cli.lab.bench.command import bench
 from meshmoe.core.errors import CapacityError
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.command import bench
 from meshmoe.lab.models import random_checkpoint
 from meshmoe.lab.models.random_checkpoint import BENCH_SHAPES, BenchShape, FamilyShape, make_bench_checkpoint
 from meshmoe.lab.models.tiny import tiny_config

@@ -24,8 +24,8 @@ _TESTS = Path(__file__).parents[2]
 _PATTERNS = (
     "placement/**/test_*.py",
     "core/test_slowdown.py",
-    "node/weights/test_weight_pacer.py",
-    "custody/test_policy.py",
+    "sharing/weights/test_weight_pacer.py",
+    "mesh/custody/test_policy.py",
     "lab/sim/test_*.py",
 )
 

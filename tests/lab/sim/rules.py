@@ -17,164 +17,199 @@ class Rule(NamedTuple):
 
 RULES = {
     "plan-after-drift": Rule(
-        "placement/planner.py",
+        "mesh/placement/planner.py",
         "SETTINGS.is_faster(*sorted([cost_s(mesh, current, current), self._planned_cost_s]))",
         "False",
         "a_drift_away",
     ),
     "plan-on-a-timer": Rule(
-        "placement/planner.py", "now >= self._planned_s + SETTINGS.review_s", "False", "costs_the_same"
+        "mesh/placement/planner.py", "now >= self._planned_s + SETTINGS.review_s", "False", "costs_the_same"
     ),
-    "no-drift-while-moving": Rule("placement/planner.py", "if view.moving:", "if False:", "disturbed_speeds"),
-    "no-plan-while-moving": Rule("placement/planner.py", "(view.moving or is_unsure)", "is_unsure", "is_left_alone"),
+    "no-drift-while-moving": Rule("mesh/placement/planner.py", "if view.moving:", "if False:", "disturbed_speeds"),
+    "no-plan-while-moving": Rule(
+        "mesh/placement/planner.py", "(view.moving or is_unsure)", "is_unsure", "is_left_alone"
+    ),
     "no-plan-while-unmeasured": Rule(
-        "placement/planner.py", "(view.moving or is_unsure)", "view.moving", "is_left_alone"
+        "mesh/placement/planner.py", "(view.moving or is_unsure)", "view.moving", "is_left_alone"
     ),
     "no-shrinking-while-unmeasured": Rule(
-        "placement/planner.py", "is_over and not (is_unsure and works(mesh, current))", "is_over", "keeps_paging"
+        "mesh/placement/planner.py", "is_over and not (is_unsure and works(mesh, current))", "is_over", "keeps_paging"
     ),
-    "resume-last-plan": Rule("placement/planner.py", "self._last = last", "self._last = None", "power_cut"),
+    "resume-last-plan": Rule("mesh/placement/planner.py", "self._last = last", "self._last = None", "power_cut"),
     "resume-after-late-peers": Rule(
-        "placement/planner.py", "(is_over and self._may_resume(mesh, current, self._last))", "False", "comes_back_late"
+        "mesh/placement/planner.py",
+        "(is_over and self._may_resume(mesh, current, self._last))",
+        "False",
+        "comes_back_late",
     ),
     "first-plan-awaits-properties": Rule(
-        "placement/planner.py", "0.0 if view.whole else", "0.0 if True else", "hears_of_the_others"
+        "mesh/placement/planner.py", "0.0 if view.whole else", "0.0 if True else", "hears_of_the_others"
     ),
-    "first-plan-awaits-links": Rule("placement/planner.py", "if view.timing:", "if False:", "first_plan_waits"),
+    "first-plan-awaits-links": Rule("mesh/placement/planner.py", "if view.timing:", "if False:", "first_plan_waits"),
     "first-plans-take-turns": Rule(
-        "placement/planner.py", "return hears_s + SETTINGS.first_choice_s *", "return hears_s + 0 *", "start_together"
+        "mesh/placement/planner.py",
+        "return hears_s + SETTINGS.first_choice_s *",
+        "return hears_s + 0 *",
+        "start_together",
     ),
-    "missing-expert-is-urgent": Rule("placement/planner.py", "if urgent:", "if False:", "within_seconds"),
-    "wait-for-a-reboot": Rule("placement/planner.py", "elif gone:", "elif False:", "a_rebooting_peer"),
-    "wait-for-calm": Rule("placement/planner.py", "wait_s = SETTINGS.calm_s", "wait_s = 0.0", "half_of_an_exchange"),
-    "wait-after-power-cut": Rule("placement/planner.py", "if self._last is not None:", "if False:", "power_cut"),
-    "wait-for-starting-nodes": Rule("placement/planner.py", "if view.starting else", "if False else", "still_loading"),
+    "missing-expert-is-urgent": Rule("mesh/placement/planner.py", "if urgent:", "if False:", "within_seconds"),
+    "wait-for-a-reboot": Rule("mesh/placement/planner.py", "elif gone:", "elif False:", "a_rebooting_peer"),
+    "wait-for-calm": Rule(
+        "mesh/placement/planner.py", "wait_s = SETTINGS.calm_s", "wait_s = 0.0", "half_of_an_exchange"
+    ),
+    "wait-after-power-cut": Rule("mesh/placement/planner.py", "if self._last is not None:", "if False:", "power_cut"),
+    "wait-for-starting-nodes": Rule(
+        "mesh/placement/planner.py", "if view.starting else", "if False else", "still_loading"
+    ),
     "passes-take-turns": Rule(
-        "placement/planner.py", "wait_s + SETTINGS.turn_s * names.index(self._node)", "wait_s", "both_page_everything"
+        "mesh/placement/planner.py",
+        "wait_s + SETTINGS.turn_s * names.index(self._node)",
+        "wait_s",
+        "both_page_everything",
     ),
-    "plan-saves-margin": Rule("placement/planner.py", "gain < SETTINGS.margin", "gain <= 0", "may_be_noise"),
+    "plan-saves-margin": Rule("mesh/placement/planner.py", "gain < SETTINGS.margin", "gain <= 0", "may_be_noise"),
     "peers-must-see-a-gain": Rule(
-        "placement/planner.py",
+        "mesh/placement/planner.py",
         "cost_s(mesh, proposed, current) >= cost_s(mesh, current, current)",
         "False",
         "sees_no_gain",
     ),
     "no-plan-that-is-undone": Rule(
-        "placement/planner.py", "if _would_undo(mesh, current, proposed, me):", "if False:", "only_to_drop_it"
+        "mesh/placement/planner.py", "if _would_undo(mesh, current, proposed, me):", "if False:", "only_to_drop_it"
     ),
     "old-answers-end-proposals": Rule(
-        "placement/planner.py", "self._old_answers >= _OLD_ANSWERS_MAX", "False", "always_answers_old"
+        "mesh/placement/planner.py", "self._old_answers >= _OLD_ANSWERS_MAX", "False", "always_answers_old"
     ),
-    "second-copy-has-worth": Rule("placement/search/plan.py", "SETTINGS.second_copy_worth * once", "0", "sees_no_gain"),
+    "second-copy-has-worth": Rule(
+        "mesh/placement/search/plan.py", "SETTINGS.second_copy_worth * once", "0", "sees_no_gain"
+    ),
     "plan-repays-transfer": Rule(
-        "placement/search/plan.py", "* float(lacking) + move_s", "* float(lacking)", "their_kv_cache_too"
+        "mesh/placement/search/plan.py", "* float(lacking) + move_s", "* float(lacking)", "their_kv_cache_too"
     ),
     "plan-does-no-harm": Rule(
-        "placement/search/plan.py", "if _does_no_harm(mesh, plan, unchanged) and", "if", "no_node_slower"
+        "mesh/placement/search/plan.py", "if _does_no_harm(mesh, plan, unchanged) and", "if", "no_node_slower"
     ),
-    "plan-outlasts-slowdown": Rule("placement/search/plan.py", "not mesh.slowed or", "True or", "slow_for_now"),
+    "plan-outlasts-slowdown": Rule("mesh/placement/search/plan.py", "not mesh.slowed or", "True or", "slow_for_now"),
     "fetching-saves-margin": Rule(
-        "placement/search/plan.py", "not SETTINGS.is_faster(best.cost_s, local.cost_s)", "False", "with_less_memory"
+        "mesh/placement/search/plan.py",
+        "not SETTINGS.is_faster(best.cost_s, local.cost_s)",
+        "False",
+        "with_less_memory",
     ),
     "candidate-group-with-copies": Rule(
-        "placement/search/plan.py", "if grouped.has_group:", "if False:", "modest_wired"
+        "mesh/placement/search/plan.py", "if grouped.has_group:", "if False:", "modest_wired"
     ),
     "candidate-by-locality": Rule(
-        "placement/search/plan.py", "mesh.demand is not None and len(mesh.nodes) > 1", "False", "stay_at_home"
+        "mesh/placement/search/plan.py", "mesh.demand is not None and len(mesh.nodes) > 1", "False", "stay_at_home"
     ),
-    "candidate-that-pages": Rule("placement/search/plan.py", "if mesh.disks is None:", "if True:", "stays_slow"),
-    "candidate-fills-empty-nodes": Rule("placement/search/plan.py", "if empty:", "if False:", "fetches_only"),
+    "candidate-that-pages": Rule("mesh/placement/search/plan.py", "if mesh.disks is None:", "if True:", "stays_slow"),
+    "candidate-fills-empty-nodes": Rule("mesh/placement/search/plan.py", "if empty:", "if False:", "fetches_only"),
     "candidate-refills-storing-nodes": Rule(
-        "placement/search/plan.py", "if storing:", "if False:", "join_a_group_together"
+        "mesh/placement/search/plan.py", "if storing:", "if False:", "join_a_group_together"
     ),
-    "first-plan-joins-group": Rule("placement/search/plan.py", "if fits and any(", "if False and any(", "fetches_only"),
+    "first-plan-joins-group": Rule(
+        "mesh/placement/search/plan.py", "if fits and any(", "if False and any(", "fetches_only"
+    ),
     "shrinking-prepares-group": Rule(
-        "placement/search/plan.py", "plans.append(_refilled(mesh, current, [node]))", "pass", "its_group_lacks"
+        "mesh/placement/search/plan.py", "plans.append(_refilled(mesh, current, [node]))", "pass", "its_group_lacks"
     ),
     "shrinking-costs-no-more": Rule(
-        "placement/search/plan.py", "if SETTINGS.is_no_slower(plan.cost_s, unchanged.cost_s)]", "]", "have_one_holder"
+        "mesh/placement/search/plan.py",
+        "if SETTINGS.is_no_slower(plan.cost_s, unchanged.cost_s)]",
+        "]",
+        "have_one_holder",
     ),
     "shrinking-does-no-harm": Rule(
-        "placement/search/plan.py", "allowed if _does_no_harm(mesh, plan, unchanged)]", "allowed]", "only_a_slower_peer"
+        "mesh/placement/search/plan.py",
+        "allowed if _does_no_harm(mesh, plan, unchanged)]",
+        "allowed]",
+        "only_a_slower_peer",
     ),
-    "experts-stay-with-holder": Rule("placement/search/plan.py", "STAYS, 1.0)", "1.0, 1.0)", "another_sample"),
+    "experts-stay-with-holder": Rule("mesh/placement/search/plan.py", "STAYS, 1.0)", "1.0, 1.0)", "another_sample"),
     "signal-outlasts-move": Rule(
-        "placement/view.py",
+        "mesh/placement/view.py",
         "min(SETTINGS.settle_s, max(_SETTLE_S_MIN, now - self._began_s))",
         "_SETTLE_S_MIN",
         "after_a_long_move",
     ),
     "signal-ends-if-stuck": Rule(
-        "placement/view.py", "min(self._until_s, self._began_s + SETTINGS.moving_s_max)", "self._until_s", "never_ends"
+        "mesh/placement/view.py",
+        "min(self._until_s, self._began_s + SETTINGS.moving_s_max)",
+        "self._until_s",
+        "never_ends",
     ),
     "unmeasured-nodes-are-avoided": Rule(
-        "placement/view.py", "if self.unmeasured >= set(self.graph):", "if True:", "an_unmeasured_node"
+        "mesh/placement/view.py", "if self.unmeasured >= set(self.graph):", "if True:", "an_unmeasured_node"
     ),
     "peer-must-be-clearly-faster": Rule(
-        "placement/cost/routing.py", "(1 - SETTINGS.peer_speed_trust) * own", "0 * own", "a_little_faster"
+        "mesh/placement/cost/routing.py", "(1 - SETTINGS.peer_speed_trust) * own", "0 * own", "a_little_faster"
     ),
-    "expert-calls-count-slower": Rule("placement/cost/routing.py", "(CALLS_SLOWER - 1) * asks", "0 * asks", "_chain"),
+    "expert-calls-count-slower": Rule(
+        "mesh/placement/cost/routing.py", "(CALLS_SLOWER - 1) * asks", "0 * asks", "_chain"
+    ),
     "route-saves-margin": Rule(
-        "placement/cost/routing.py", "route if is_faster else present", "route", "noise_does_not"
+        "mesh/placement/cost/routing.py", "route if is_faster else present", "route", "noise_does_not"
     ),
     "decode-takes-prefill-route": Rule(
-        "placement/router.py", "self._decodes_as_fast(mesh, usual, shared)", "False", "as_fast_there"
+        "mesh/placement/router.py", "self._decodes_as_fast(mesh, usual, shared)", "False", "as_fast_there"
     ),
     "prefill-route-stays": Rule(
-        "placement/router.py",
+        "mesh/placement/router.py",
         "route if SETTINGS.is_faster(prompt_token_s(route), prompt_token_s(now)) else now",
         "route",
         "route_of_long_prompts",
     ),
     "prefill-route-saves-margin": Rule(
-        "placement/router.py",
+        "mesh/placement/router.py",
         "not SETTINGS.is_faster(token_s, usual_token_s)",
         "token_s >= usual_token_s",
         "their_own_route",
     ),
     "short-disturbances-are-hidden": Rule(
-        "placement/planner.py", "self._disturbances.hide(event, now)", "event", "a_short_disturbance"
+        "mesh/placement/planner.py", "self._disturbances.hide(event, now)", "event", "a_short_disturbance"
     ),
     "slow-group-gets-a-second-chance": Rule(
-        "placement/group_machine.py", "min(least_s, SETTINGS.disturbance_s)", "least_s", "was_slow_once"
+        "mesh/placement/group_machine.py", "min(least_s, SETTINGS.disturbance_s)", "least_s", "was_slow_once"
     ),
     "saturated-nodes-avoid-queues": Rule(
-        "placement/cost/contention.py", "len(saturated) > 1 and not has_groups", "False", "only_saturated"
+        "mesh/placement/cost/contention.py", "len(saturated) > 1 and not has_groups", "False", "only_saturated"
     ),
-    "member-saves-margin": Rule("placement/cost/groups.py", "(1 - SETTINGS.margin) ** added *", "", "leaves_out"),
-    "leader-stays": Rule("placement/cost/groups.py", "2 if node in leaders else 1", "1", "leader_changes"),
+    "member-saves-margin": Rule("mesh/placement/cost/groups.py", "(1 - SETTINGS.margin) ** added *", "", "leaves_out"),
+    "leader-stays": Rule("mesh/placement/cost/groups.py", "2 if node in leaders else 1", "1", "leader_changes"),
     "members-are-alike": Rule(
-        "placement/cost/groups.py", " and _are_alike(mesh, [*team, node])", "", "far_slower_node"
+        "mesh/placement/cost/groups.py", " and _are_alike(mesh, [*team, node])", "", "far_slower_node"
     ),
     "group-replaces-expert-calls": Rule(
-        "placement/cost/groups.py", "np.where(is_whole, 1.0, CALLS_SLOWER)", "1.0", "barely_beats"
+        "mesh/placement/cost/groups.py", "np.where(is_whole, 1.0, CALLS_SLOWER)", "1.0", "barely_beats"
     ),
-    "no-verdict-while-moving": Rule("placement/group_machine.py", "if seen.moving:", "if False:", "a_third_machine"),
+    "no-verdict-while-moving": Rule(
+        "mesh/placement/group_machine.py", "if seen.moving:", "if False:", "a_third_machine"
+    ),
     "no-regrouping-while-moving": Rule(
-        "placement/group_machine.py", "if placed.moving:", "if False:", "each_layer_that"
+        "mesh/placement/group_machine.py", "if placed.moving:", "if False:", "each_layer_that"
     ),
     "group-takes-all-layers": Rule(
-        "placement/group_machine.py", "len(moe) < len(best.layers) == total and", "False and", "takes_all_layers"
+        "mesh/placement/group_machine.py", "len(moe) < len(best.layers) == total and", "False and", "takes_all_layers"
     ),
     "regrouping-saves-margin": Rule(
-        "placement/group_machine.py",
+        "mesh/placement/group_machine.py",
         "not SETTINGS.is_faster(total - best_saved, total - saved)",
         "best_saved <= saved",
         "rebuilt_only",
     ),
     "slow-group-ends": Rule(
-        "placement/group_machine.py", "elif seen.slow_speedup is not None and", "elif False and", "measures_slow"
+        "mesh/placement/group_machine.py", "elif seen.slow_speedup is not None and", "elif False and", "measures_slow"
     ),
     "new-member-is-on-trial": Rule(
-        "placement/group_machine.py", "if seen.trial_speed is not None and", "if False and", "further_member"
+        "mesh/placement/group_machine.py", "if seen.trial_speed is not None and", "if False and", "further_member"
     ),
     "slow-group-pauses": Rule(
-        "placement/group_machine.py", "max(SETTINGS.group_slow_s, wait_s)", "wait_s", "always_slow"
+        "mesh/placement/group_machine.py", "max(SETTINGS.group_slow_s, wait_s)", "wait_s", "always_slow"
     ),
     "pause-repays-moves": Rule(
-        "placement/group_machine.py", "SETTINGS.group_retry_moves * seen.move_s[member]", "0.0", "measures_slow"
+        "mesh/placement/group_machine.py", "SETTINGS.group_retry_moves * seen.move_s[member]", "0.0", "measures_slow"
     ),
-    "pauses-grow": Rule("placement/group_machine.py", "4 * last_wait_s", "0.0", "always_slow"),
+    "pauses-grow": Rule("mesh/placement/group_machine.py", "4 * last_wait_s", "0.0", "always_slow"),
     "weights-yield-to-decode": Rule(
         "core/pace.py", "if is_needed or not (decodes or source_readers):", "if True:", "its_source_decodes"
     ),
@@ -190,13 +225,13 @@ RULES = {
         "short_burst",
     ),
     "needed-experts-are-fetched": Rule(
-        "custody/budget.py", "[Need(tuple(until_s))] if has_changed else []", "[]", "crashed_machine_first"
+        "mesh/custody/budget.py", "[Need(tuple(until_s))] if has_changed else []", "[]", "crashed_machine_first"
     ),
-    "silent-source-is-asked-last": Rule("custody/intake.py", "is_silent or survey", "survey", "does_not_answer"),
+    "silent-source-is-asked-last": Rule("mesh/custody/intake.py", "is_silent or survey", "survey", "does_not_answer"),
     "refused-weights-are-not-moving": Rule(
-        "custody/intake.py", "bool(intakes) and not is_refused", "bool(intakes)", "full_disk"
+        "mesh/custody/intake.py", "bool(intakes) and not is_refused", "bool(intakes)", "full_disk"
     ),
     "newcomer-keeps-first-experts": Rule(
-        "placement/search/plan.py", "_fetched_first(mesh, others)", "others", "join_a_pipeline"
+        "mesh/placement/search/plan.py", "_fetched_first(mesh, others)", "others", "join_a_pipeline"
     ),
 }

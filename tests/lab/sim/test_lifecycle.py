@@ -13,7 +13,7 @@ import pytest
 import meshmoe
 from meshmoe.lab.sim.lifecycle import MODEL, Household, machine, run_lifecycle_seed
 from meshmoe.lab.sim.serving import Truth
-from meshmoe.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.cost.request_time import request_times
 from tests.lab.sim.rules import RULES
 
 RECEIVED_MAX = 1.1

@@ -5,8 +5,9 @@ from random import Random
 import pytest
 
 from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.virtual_clock import STILL_MAX, Clock, StandstillError
 from meshmoe.lab.sim.parts import Disk
-from meshmoe.lab.sim.process import STILL_MAX, Alarm, Clock, Network, Process, StandstillError, Weather
+from meshmoe.lab.sim.process import Alarm, Network, Process, Weather
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 EXPERT = ExpertId(0, 1)

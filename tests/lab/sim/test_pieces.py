@@ -1,8 +1,8 @@
 """Pieces are told in the order in which they were asked for, whatever order they come in."""
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.events import PieceArrived, RequestPiece
 from meshmoe.lab.sim.parts import PiecesInOrder
+from meshmoe.mesh.custody.events import PieceArrived, RequestPiece
 
 EXPERT, PEER = ExpertId(0, 1), NodeId("a")
 

@@ -10,11 +10,11 @@ import pytest
 
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.roster import Roster
-from meshmoe.gossip.whereabouts import Stored, layer_bitmaps
 from meshmoe.lab.sim.lifecycle import Household, machine
 from meshmoe.lab.sim.serving import Truth
-from meshmoe.node.status.availability import Availability, OwnState
+from meshmoe.mesh.gossip.roster import Roster
+from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.status.availability import Availability, OwnState
 
 DETECTED_S = 16
 """A failure is detected and has spread within this time. Until then, no node can know better."""

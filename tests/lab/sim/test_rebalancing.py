@@ -5,9 +5,9 @@
 
 import pytest
 
-from meshmoe.custody.events import UnitFailed
 from meshmoe.lab.sim.lifecycle import MODEL, Household, machine
 from meshmoe.lab.sim.serving import Truth
+from meshmoe.mesh.custody.events import UnitFailed
 
 pytestmark = pytest.mark.slow
 

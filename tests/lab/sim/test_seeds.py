@@ -9,15 +9,15 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
-from meshmoe.custody import machine as custody_machine
-from meshmoe.custody.context import planned_slots
-from meshmoe.custody.records import Memory
-from meshmoe.custody.rule import CustodyRule
-from meshmoe.gossip.store import Replica, Store
-from meshmoe.lab.commands import sim
+from meshmoe.cli.lab.commands import sim
 from meshmoe.lab.sim import InvariantError, run_seed
-from meshmoe.membership.table import MemberTable
-from tests.custody.exhaustive.mutants import ForgetMinted
+from meshmoe.mesh.custody import machine as custody_machine
+from meshmoe.mesh.custody.context import planned_slots
+from meshmoe.mesh.custody.records import Memory
+from meshmoe.mesh.custody.rule import CustodyRule
+from meshmoe.mesh.gossip.store import Replica, Store
+from meshmoe.mesh.membership.table import MemberTable
+from tests.mesh.custody.exhaustive.mutants import ForgetMinted
 from tests.variants import slow_except
 
 

@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from meshmoe.cli.model_fetch import fetch
-from tests.model.hub.hub_in_process import in_this_process
-from tests.model.hub.hub_support import Hub, open_hub
+from tests.library.hub.hub_in_process import in_this_process
+from tests.library.hub.hub_support import Hub, open_hub
 
 
 @pytest.fixture

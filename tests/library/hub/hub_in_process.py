@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.model.hub.hub_support import Hub
+from tests.library.hub.hub_support import Hub
 
 
 def in_this_process(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,18 +20,18 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import cache_dir, forget_settings
 from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
-from meshmoe.custody.records import CustodyState, decode_state
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.model.hub import local
+from meshmoe.library.finding import Flags, choose_model
+from meshmoe.library.history import read_history
+from meshmoe.library.places import find_model, list_copies, needs_download
+from meshmoe.mesh.custody.records import CustodyState, decode_state
+from meshmoe.model.files import local
 from meshmoe.node.arrival import Arrival
-from meshmoe.node.cluster.security import Security
-from meshmoe.node.models.finding import Flags, choose_model
-from meshmoe.node.models.history import read_history
-from meshmoe.node.models.places import find_model, list_copies, needs_download
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.paths import CUSTODY_FILE, data_dir, state_dir
 from meshmoe.node.switch.driver import SwitchDriver
-from tests.model.hub.hub_support import REPO, Hub
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.paths import CUSTODY_FILE, data_dir, state_dir
+from meshmoe.state.security import Security
+from tests.library.hub.hub_support import REPO, Hub
 from tests.model.store.stores import small_gguf
 from tests.node.support import settings
 

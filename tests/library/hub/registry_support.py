@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-_FIXTURE = Path(__file__).parents[1] / "gguf_fixtures/llama-Q8_0.gguf"
+_FIXTURE = Path(__file__).parents[2] / "model" / "gguf_fixtures/llama-Q8_0.gguf"
 
 LLAMA = _FIXTURE.read_bytes().replace(b"tokenizer.chat_template", b"tokenizer.unused_string")
 """A tiny model without a chat template."""

@@ -19,10 +19,10 @@ import pytest
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.library.hub.client import PatientClient, RangeReader
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.client import PatientClient, RangeReader
-from tests.model.hub.hub_in_process import in_this_process
-from tests.model.hub.hub_support import COMMIT, REPO, Hub, fetch, fetching, open_hub, wait_for_bytes
+from tests.library.hub.hub_in_process import in_this_process
+from tests.library.hub.hub_support import COMMIT, REPO, Hub, fetch, fetching, open_hub, wait_for_bytes
 
 LARGE = "vocab.txt"
 
@@ -299,7 +299,7 @@ def test_a_hub_that_has_to_get_a_file_itself_is_given_more_time_with_each_try(
 
 
 def test_a_hub_that_never_answers_is_given_up(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshmoe.model.hub.client.FIRST_BYTE_S_MAX", 0.3)
+    monkeypatch.setattr("meshmoe.library.hub.client.FIRST_BYTE_S_MAX", 0.3)
     hub.silent_s = [60.0, 60.0]
     with PatientClient(threading.Event()) as client, pytest.raises(CheckpointError, match="has not answered"):
         client.get(f"{hub.url}/api/models/{REPO}", timeout=0.1)
@@ -309,7 +309,7 @@ def test_no_answer_is_longer_than_what_hubs_send_at_once(
     hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     in_this_process(hub, monkeypatch)
-    monkeypatch.setattr("meshmoe.model.hub.client.RANGE_BYTES_MAX", 5 << 20)
+    monkeypatch.setattr("meshmoe.library.hub.client.RANGE_BYTES_MAX", 5 << 20)
     with (tmp_path / "file").open("ab") as out:
         RangeReader(REPO, COMMIT).append_to(out, LARGE, lambda _: None)
     assert (tmp_path / "file").read_bytes() == (hub.directory / LARGE).read_bytes()

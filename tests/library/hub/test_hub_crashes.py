@@ -18,14 +18,14 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.system import system
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.library.hub import digests, download, remote
+from meshmoe.library.places import find_model, needs_download, place_for
 from meshmoe.model import checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub import digests, download, remote
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.models.places import find_model, needs_download, place_for
-from tests.model.hub.hub_commands import hub as hub
-from tests.model.hub.hub_commands import run
-from tests.model.hub.hub_support import REPO, Hub
+from tests.library.hub.hub_commands import hub as hub
+from tests.library.hub.hub_commands import run
+from tests.library.hub.hub_support import REPO, Hub
 from tests.model.store.stores import small_gguf
 from tests.variants import slow_except
 

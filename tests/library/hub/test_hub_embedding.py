@@ -11,10 +11,9 @@ from click.testing import CliRunner
 
 from meshmoe.cli.model import info
 from meshmoe.core.errors import CheckpointError
+from meshmoe.library.places import find_model, needs_download
 from meshmoe.node.local.catalog import Catalog
-from meshmoe.node.models.places import find_model, needs_download
-from tests.engine.embedding_support import embed, rerank
-from tests.model.embedding.embedding_models import (
+from tests.encoders.embedding_files.embedding_models import (
     TEXTS,
     as_pickle,
     make_language_reranker,
@@ -22,9 +21,10 @@ from tests.model.embedding.embedding_models import (
     write_gguf,
     write_json,
 )
-from tests.model.hub.hub_commands import hub as hub
-from tests.model.hub.hub_commands import run
-from tests.model.hub.hub_support import REPO
+from tests.encoders.embedding_support import embed, rerank
+from tests.library.hub.hub_commands import hub as hub
+from tests.library.hub.hub_commands import run
+from tests.library.hub.hub_support import REPO
 
 VECTORS = [0.016608, 0.052779, 0.000613, -0.022076, 0.003739, 0.027484]
 SCORES = [10.1939, -11.0923]

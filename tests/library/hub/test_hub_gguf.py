@@ -10,12 +10,12 @@ import pytest
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.library.hub.download import choose_gguf
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.download import choose_gguf
 from meshmoe.model.mtp_files import find_mtp, open_mtp_files
 from meshmoe.model.store.partial import PartialStore
+from tests.library.hub.hub_support import REPO, fetch, open_hub
 from tests.model.gguf.gguf_support import plain_tensors, write_gguf
-from tests.model.hub.hub_support import REPO, fetch, open_hub
 from tests.model.mtp_layers import make_assistant, split_off_mtp
 
 FILES = [
@@ -68,7 +68,7 @@ def test_one_of_several_is_fetched_and_opened(tiny, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_mtp_file_comes_with_a_model_that_needs_it(tmp_path: Path) -> None:
-    whole = Path(__file__).parents[1] / "gguf_fixtures" / "qwen35moe-Q4_0.gguf"
+    whole = Path(__file__).parents[2] / "model" / "gguf_fixtures" / "qwen35moe-Q4_0.gguf"
     model, layer = split_off_mtp(whole, tmp_path / "repository", Checkpoint.open(whole).config.num_hidden_layers)
     with open_hub(model.parent) as hub:
         hub.spoiled = (layer.name, 100)

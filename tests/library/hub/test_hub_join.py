@@ -17,10 +17,10 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.weights.hub_units import TransferTimes, open_hub_units
+from meshmoe.network.transfers.hub_units import TransferTimes, open_hub_units
 from tests.forked import fork
-from tests.model.hub.hub_in_process import in_this_process
-from tests.model.hub.hub_support import COMMIT, REPO, Hub, environment, open_hub, wait_for_bytes
+from tests.library.hub.hub_in_process import in_this_process
+from tests.library.hub.hub_support import COMMIT, REPO, Hub, environment, open_hub, wait_for_bytes
 
 
 def join(hub: Hub, root: Path, name: str = REPO, *others: str) -> tuple[Running, Path]:

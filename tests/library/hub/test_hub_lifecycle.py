@@ -10,15 +10,15 @@ import pytest
 
 from meshmoe.cli.join import join
 from meshmoe.cli.join_options import dry_run
-from meshmoe.gossip.whereabouts import MemberRecord, Standing
-from meshmoe.model.hub import local
-from meshmoe.node.models.places import find_model, needs_download
-from meshmoe.node.paths import MESH_FILE, ROSTER_FILE, model_name, state_dir
-from tests.model.hub.hub_commands import hub as hub
-from tests.model.hub.hub_support import COMMIT, REPO
-from tests.model.hub.hub_user import GGUF, User, write
-from tests.model.hub.hub_user import published as published
-from tests.model.hub.hub_user import user as user
+from meshmoe.library.places import find_model, needs_download
+from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
+from meshmoe.model.files import local
+from meshmoe.state.paths import MESH_FILE, ROSTER_FILE, model_name, state_dir
+from tests.library.hub.hub_commands import hub as hub
+from tests.library.hub.hub_support import COMMIT, REPO
+from tests.library.hub.hub_user import GGUF, User, write
+from tests.library.hub.hub_user import published as published
+from tests.library.hub.hub_user import user as user
 from tests.variants import slow_except
 
 ACTIONS = [
@@ -201,7 +201,7 @@ def test_an_earlier_snapshot_serves_only_without_the_hub(user, caplog, monkeypat
     snapshot = one.hf_download("main")
     write(folder / "refs/main", b"b" * 40)
     assert needs_download(f"{REPO}@bbbbbbbb")
-    monkeypatch.setattr("meshmoe.model.hub.cache.is_offline", lambda: is_offline)
+    monkeypatch.setattr("meshmoe.library.hub_cache.is_offline", lambda: is_offline)
     one.hub.refusals = [(404, "")]
     assert fetched(MODEL_OR_NAME.convert(REPO, None, None), Console()) == snapshot
     assert caplog.text.count("the changes of a newer revision") == 1

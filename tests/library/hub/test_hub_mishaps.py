@@ -16,11 +16,11 @@ from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.units import format_size
 from meshmoe.model.checkpoint import Checkpoint
-from tests.model.hub.hub_commands import hub as hub
-from tests.model.hub.hub_support import REPO
-from tests.model.hub.hub_user import GGUF, User, weights_of, write
-from tests.model.hub.hub_user import published as published
-from tests.model.hub.hub_user import user as user
+from tests.library.hub.hub_commands import hub as hub
+from tests.library.hub.hub_support import REPO
+from tests.library.hub.hub_user import GGUF, User, weights_of, write
+from tests.library.hub.hub_user import published as published
+from tests.library.hub.hub_user import user as user
 from tests.variants import slow_except
 
 NewUser = Callable[[str], User]

@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.hub.names import AmbiguousModelError, choose_gguf, choose_mmproj, choose_safetensors, parse_hub_name
+from meshmoe.model.files.names import (
+    AmbiguousModelError,
+    choose_gguf,
+    choose_mmproj,
+    choose_safetensors,
+    parse_hub_name,
+)
 
 HUB = "https://huggingface.co/a/b"
 

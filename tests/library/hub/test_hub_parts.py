@@ -13,12 +13,12 @@ import pytest
 import torch
 
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.library.hub.client import RangeReader
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.tensors import TensorFiles
-from meshmoe.model.hub.client import RangeReader
 from meshmoe.model.store.partial import PartialStore
 from tests.forked import run
-from tests.model.hub.hub_support import COMMIT, REPO, Hub, command, environment, fetch, fetching, open_hub
+from tests.library.hub.hub_support import COMMIT, REPO, Hub, command, environment, fetch, fetching, open_hub
 
 HALF = ("--part", "1/2")
 OTHER_HALF = ("--part", "2/2")
@@ -254,7 +254,7 @@ def test_a_server_that_sends_other_bytes_than_asked_for_is_refused(hub: Hub, mon
     """The size that the hub told at first is part of what is compared."""
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.url)
     from meshmoe.core.errors import CheckpointError
-    from meshmoe.model.hub import client as client_module
+    from meshmoe.library.hub import client as client_module
 
     reader = RangeReader(REPO, COMMIT)
     name = sorted(hub.directory.glob("*.safetensors"))[0].name

@@ -13,15 +13,15 @@ from rich.console import Console
 from meshmoe.cli.main import cli
 from meshmoe.cli.model_fetch import fetched
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.hub import local
-from meshmoe.model.hub.client import RangeReader
+from meshmoe.library.hub.client import RangeReader
+from meshmoe.library.places import find_model, needs_download
+from meshmoe.model.files import local
 from meshmoe.model.store.unit_names import ORIGIN_FILE
-from meshmoe.node.models.places import find_model, needs_download
-from tests.model.hub.hub_commands import hub as hub
-from tests.model.hub.hub_support import REPO
-from tests.model.hub.hub_user import GGUF, Killed, User, weights_of, write
-from tests.model.hub.hub_user import published as published
-from tests.model.hub.hub_user import user as user
+from tests.library.hub.hub_commands import hub as hub
+from tests.library.hub.hub_support import REPO
+from tests.library.hub.hub_user import GGUF, Killed, User, weights_of, write
+from tests.library.hub.hub_user import published as published
+from tests.library.hub.hub_user import user as user
 from tests.variants import slow_except
 
 KINDS = slow_except(["gguf", "safetensors"], "gguf")

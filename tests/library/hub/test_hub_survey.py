@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from meshmoe.library.hub import parts as parts_module
+from meshmoe.library.hub.parts import survey
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub import parts as parts_module
-from meshmoe.model.hub.parts import survey
 from meshmoe.model.store.unit_names import UnitName
 
 TRUNK = UnitName("trunk")

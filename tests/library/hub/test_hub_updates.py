@@ -13,19 +13,19 @@ import pytest
 from click.testing import CliRunner
 
 from meshmoe.cli.model import info
+from meshmoe.cli.plan.commands import plan
 from meshmoe.core.errors import CheckpointError
-from meshmoe.lab.commands import plan
+from meshmoe.encoders.vision.mmproj import find_mmproj
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.library.places import find_model, needs_download, remember
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub import local
+from meshmoe.model.files import local
 from meshmoe.model.store.partial import open_model
-from meshmoe.model.vision.mmproj import find_mmproj
-from meshmoe.node.models.places import find_model, needs_download, remember
+from tests.encoders.vision.mmproj_support import MMPROJ, SMOLVLM
+from tests.library.hub.hub_commands import hub as hub
+from tests.library.hub.hub_commands import run
+from tests.library.hub.hub_support import REPO, Hub
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
-from tests.model.hub.hub_commands import hub as hub
-from tests.model.hub.hub_commands import run
-from tests.model.hub.hub_support import REPO, Hub
-from tests.model.vision.mmproj_support import MMPROJ, SMOLVLM
 
 
 @pytest.fixture(scope="module")
@@ -216,7 +216,7 @@ def test_rope_factors_that_come_after_the_head_of_a_file(
     metadata, tensors = read_gguf(SMOLVLM)
     factors = np.arange(1, metadata["llama.rope.dimension_count"] // 2 + 1, dtype=np.float32)
     file = rewrite_gguf(hub.directory / "m.gguf", metadata, tensors | {"rope_freqs.weight": factors})
-    monkeypatch.setattr("meshmoe.model.hub.remote.HEAD_BYTES", file.stat().st_size - 1000)
+    monkeypatch.setattr("meshmoe.library.hub.remote.HEAD_BYTES", file.stat().st_size - 1000)
     run(REPO, *options)
     assert open_model(find_model(REPO)).config.rope_parameters["long_factor"] == factors.tolist()
 

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.encoders.vision.mmproj import find_mmproj
+from meshmoe.library.finding import find
+from meshmoe.library.places import copies_in
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.ollama import ollama_models, read_modelfile
-from meshmoe.model.vision.mmproj import find_mmproj
-from meshmoe.node.models.finding import find
-from meshmoe.node.models.places import copies_in
-from tests.model.vision.mmproj_support import MMPROJ, SMOLVLM
+from meshmoe.model.files.ollama import ollama_models, read_modelfile
+from tests.encoders.vision.mmproj_support import MMPROJ, SMOLVLM
 
-GPT_OSS = (Path(__file__).parents[1] / "gguf_fixtures/gpt-oss-MXFP4.gguf").read_bytes()
+GPT_OSS = (Path(__file__).parents[2] / "model" / "gguf_fixtures/gpt-oss-MXFP4.gguf").read_bytes()
 UNSERVABLE = {"cut off": GPT_OSS[: len(GPT_OSS) // 2], "unknown": GPT_OSS.replace(b"gpt-oss", b"gpt-new")}
 
 ABSENT = {"digest": "sha256:" + "0" * 64, "runner": "mlx"}

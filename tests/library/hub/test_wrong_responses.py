@@ -12,9 +12,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.hub import client, download
-from meshmoe.model.hub.download import _part, fetch_one
-from meshmoe.model.hub.remote import HubFile, HubModel
+from meshmoe.library.hub import client, download
+from meshmoe.library.hub.download import _part, fetch_one
+from meshmoe.library.hub.remote import HubFile, HubModel
 
 CONTENT = random.Random(0).randbytes(5000)
 FILE = HubFile("a.gguf", len(CONTENT), hashlib.sha256(CONTENT).hexdigest())

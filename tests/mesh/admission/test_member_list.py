@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshmoe.admission.member_list import (
+from meshmoe.core.ids import NodeId
+from meshmoe.mesh.admission.member_list import (
     AdmissionRecord,
     MemberList,
     MemberListState,
@@ -20,7 +21,6 @@ from meshmoe.admission.member_list import (
     new_secret,
     ticket_of,
 )
-from meshmoe.core.ids import NodeId
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 SECRET = MeshSecret(1, bytes(32))

@@ -2,8 +2,8 @@
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.custody.context import DEFAULT
-from meshmoe.custody.events import (
+from meshmoe.mesh.custody.context import DEFAULT
+from meshmoe.mesh.custody.events import (
     Drop,
     Dropped,
     LoadUnit,
@@ -14,11 +14,11 @@ from meshmoe.custody.events import (
     UnitOpened,
     ViewChanged,
 )
-from meshmoe.custody.machine import CustodyMachine
-from meshmoe.custody.rule import Claim, NodeRun, stamp_of
-from meshmoe.gossip.messages import Holdings, Load, NodeInfo
-from meshmoe.gossip.store import NodeView
-from meshmoe.membership.events import Received, Send, Tick
+from meshmoe.mesh.custody.machine import CustodyMachine
+from meshmoe.mesh.custody.rule import Claim, NodeRun, stamp_of
+from meshmoe.mesh.gossip.messages import Holdings, Load, NodeInfo
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.membership.events import Received, Send, Tick
 
 ME = NodeId("me")
 SIZE = 1000

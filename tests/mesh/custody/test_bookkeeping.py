@@ -4,10 +4,10 @@ from random import Random
 
 import msgspec
 
-from meshmoe.custody.context import Survey
-from meshmoe.custody.events import Persist
-from meshmoe.custody.records import decode_state
-from tests.custody.support import ME, SIZE, Alone, experts, view
+from meshmoe.mesh.custody.context import Survey
+from meshmoe.mesh.custody.events import Persist
+from meshmoe.mesh.custody.records import decode_state
+from tests.mesh.custody.support import ME, SIZE, Alone, experts, view
 
 
 def test_a_survey_that_follows_changes_equals_a_new_one():

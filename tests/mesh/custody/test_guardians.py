@@ -5,10 +5,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.context import DEFAULT, planned_slots
-from meshmoe.custody.events import Drop, Planned, Want
-from meshmoe.custody.messages import ClaimAnswers, ClaimQuestions, Standing
-from tests.custody.support import ME, SIZE, Alone, experts, view
+from meshmoe.mesh.custody.context import DEFAULT, planned_slots
+from meshmoe.mesh.custody.events import Drop, Planned, Want
+from meshmoe.mesh.custody.messages import ClaimAnswers, ClaimQuestions, Standing
+from tests.mesh.custody.support import ME, SIZE, Alone, experts, view
 
 E0, E1, E2, E3 = (ExpertId(0, index) for index in range(4))
 A, B, C = map(NodeId, "abc")

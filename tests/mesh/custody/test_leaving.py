@@ -1,10 +1,10 @@
 """A leave among views that differ: what the one who goes may promise, and how long it waits for others."""
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.custody.context import DEFAULT
-from meshmoe.custody.events import HandOver, HandOverEnded, LoadUnit, OnDisk, Want
-from meshmoe.custody.messages import ClaimAnswers, ClaimQuestions, Question, Standing
-from tests.custody.support import Alone, view
+from meshmoe.mesh.custody.context import DEFAULT
+from meshmoe.mesh.custody.events import HandOver, HandOverEnded, LoadUnit, OnDisk, Want
+from meshmoe.mesh.custody.messages import ClaimAnswers, ClaimQuestions, Question, Standing
+from tests.mesh.custody.support import Alone, view
 
 E0 = ExpertId(0, 0)
 

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.context import DEFAULT
-from meshmoe.custody.events import (
+from meshmoe.mesh.custody.context import DEFAULT
+from meshmoe.mesh.custody.events import (
     Found,
     Lost,
     Need,
@@ -21,9 +21,9 @@ from meshmoe.custody.events import (
     UnitsSynced,
     Want,
 )
-from meshmoe.custody.messages import ClaimAnswers, ClaimQuestions, Standing
-from meshmoe.custody.records import CustodyRecords
-from tests.custody.support import ME, SIZE, Alone, view
+from meshmoe.mesh.custody.messages import ClaimAnswers, ClaimQuestions, Standing
+from meshmoe.mesh.custody.records import CustodyRecords
+from tests.mesh.custody.support import ME, SIZE, Alone, view
 
 E0, E1, E2 = (ExpertId(0, index) for index in range(3))
 

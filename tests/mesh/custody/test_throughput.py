@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshmoe.custody.context import DEFAULT
-from meshmoe.custody.events import (
+from meshmoe.mesh.custody.context import DEFAULT
+from meshmoe.mesh.custody.events import (
     Drop,
     Dropped,
     LoadUnit,
@@ -21,8 +21,8 @@ from meshmoe.custody.events import (
     UnitOpened,
     Want,
 )
-from meshmoe.membership.events import Tick
-from tests.custody.support import Alone, view
+from meshmoe.mesh.membership.events import Tick
+from tests.mesh.custody.support import Alone, view
 
 EXPERTS = 100
 EXPERT_BYTES = 3_000_000

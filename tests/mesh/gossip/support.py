@@ -4,11 +4,11 @@ from random import Random
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.gossip.config import DEFAULT
-from meshmoe.gossip.machine import Gossip
-from meshmoe.gossip.messages import Entry, GossipPush, Holdings, NodeDelta, pack
-from meshmoe.membership.events import MemberAlive, Received, Send, Tick
-from meshmoe.membership.messages import Member, MemberState
+from meshmoe.mesh.gossip.config import DEFAULT
+from meshmoe.mesh.gossip.machine import Gossip
+from meshmoe.mesh.gossip.messages import Entry, GossipPush, Holdings, NodeDelta, pack
+from meshmoe.mesh.membership.events import MemberAlive, Received, Send, Tick
+from meshmoe.mesh.membership.messages import Member, MemberState
 
 HERE = Endpoints("10.0.0.1", 7000)
 

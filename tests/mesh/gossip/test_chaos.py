@@ -10,12 +10,12 @@ import sys
 import pytest
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.gossip.config import DEFAULT
-from meshmoe.gossip.machine import Publish
-from meshmoe.gossip.messages import Holdings, Load
 from meshmoe.lab.sim.process import Weather
-from meshmoe.membership.events import Doubted, NameConflict
-from tests.membership.virtual import VirtualNet
+from meshmoe.mesh.gossip.config import DEFAULT
+from meshmoe.mesh.gossip.machine import Publish
+from meshmoe.mesh.gossip.messages import Holdings, Load
+from meshmoe.mesh.membership.events import Doubted, NameConflict
+from tests.mesh.membership.virtual import VirtualNet
 from tests.variants import slow_except
 
 FAULTS_S = 60.0
@@ -175,7 +175,7 @@ def test_faults_then_quiet_then_all_agree(seed):
 
 
 def main():
-    """Many more seeds: ``.venv/bin/python -m tests.gossip.test_chaos 1000``."""
+    """Many more seeds: ``.venv/bin/python -m tests.mesh.gossip.test_chaos 1000``."""
     for seed in range(int(sys.argv[1])):
         try:
             test_faults_then_quiet_then_all_agree(seed)

@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.gossip.config import DEFAULT
-from meshmoe.gossip.machine import Publish
-from meshmoe.gossip.messages import Holdings, Load, NodeInfo
 from meshmoe.lab.sim.process import Weather
+from meshmoe.mesh.gossip.config import DEFAULT
+from meshmoe.mesh.gossip.machine import Publish
+from meshmoe.mesh.gossip.messages import Holdings, Load, NodeInfo
 from tests.benchmarks.network.gossip import rounds_to_converge, spread, talking_mesh, traffic
-from tests.gossip.workload import EDGE, Model
-from tests.membership.virtual import VirtualNet
+from tests.mesh.gossip.workload import EDGE, Model
+from tests.mesh.membership.virtual import VirtualNet
 from tests.variants import slow_except
 
 seeds = pytest.mark.parametrize("seed", range(3))

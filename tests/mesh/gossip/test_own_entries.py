@@ -3,11 +3,21 @@
 from itertools import pairwise
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.gossip.config import DEFAULT
-from meshmoe.gossip.machine import Publish
-from meshmoe.gossip.messages import Claims, GossipDigest, GossipPush, Holdings, Links, Load, NodeDigest, NodeInfo, pack
-from meshmoe.membership.events import Tick
-from tests.gossip.support import GENERATION, HERE, ME, A, B, Bench, holdings, keys, sent
+from meshmoe.mesh.gossip.config import DEFAULT
+from meshmoe.mesh.gossip.machine import Publish
+from meshmoe.mesh.gossip.messages import (
+    Claims,
+    GossipDigest,
+    GossipPush,
+    Holdings,
+    Links,
+    Load,
+    NodeDigest,
+    NodeInfo,
+    pack,
+)
+from meshmoe.mesh.membership.events import Tick
+from tests.mesh.gossip.support import GENERATION, HERE, ME, A, B, Bench, holdings, keys, sent
 
 
 def test_own_entries_are_in_the_own_view_at_once():

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, rule
 
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.messages import Entry, NodeDelta, delta_bytes
-from meshmoe.gossip.store import Replica, newer
+from meshmoe.mesh.gossip.messages import Entry, NodeDelta, delta_bytes
+from meshmoe.mesh.gossip.store import Replica, newer
 
 OWNER = NodeId("owner")
 

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import Endpoints
-from meshmoe.gossip.messages import LocalModelInfo, NodeInfo, pack, unpack
-from meshmoe.gossip.roster import FORGET_AFTER_S, Roster
-from meshmoe.gossip.store import NodeView
-from meshmoe.gossip.whereabouts import Absent, Stored, layer_bitmaps
+from meshmoe.mesh.gossip.messages import LocalModelInfo, NodeInfo, pack, unpack
+from meshmoe.mesh.gossip.roster import FORGET_AFTER_S, Roster
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.whereabouts import Absent, Stored, layer_bitmaps
 
 SOME = layer_bitmaps([ExpertId(0, 1), ExpertId(2, 9)])
 

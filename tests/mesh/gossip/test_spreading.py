@@ -3,13 +3,21 @@
 from dataclasses import replace
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.gossip.config import DEFAULT
-from meshmoe.gossip.machine import Publish
-from meshmoe.gossip.messages import GossipDelta, GossipDigest, GossipPush, Holdings, Load, NodeDigest, message_bytes
-from meshmoe.membership.events import MemberDead, Send
-from meshmoe.membership.messages import MemberState
-from tests.gossip.support import GENERATION, ME, A, B, Bench, C, holdings, keys, member, sent
-from tests.membership.virtual import wire_bytes
+from meshmoe.mesh.gossip.config import DEFAULT
+from meshmoe.mesh.gossip.machine import Publish
+from meshmoe.mesh.gossip.messages import (
+    GossipDelta,
+    GossipDigest,
+    GossipPush,
+    Holdings,
+    Load,
+    NodeDigest,
+    message_bytes,
+)
+from meshmoe.mesh.membership.events import MemberDead, Send
+from meshmoe.mesh.membership.messages import MemberState
+from tests.mesh.gossip.support import GENERATION, ME, A, B, Bench, C, holdings, keys, member, sent
+from tests.mesh.membership.virtual import wire_bytes
 
 
 def test_a_gap_is_asked_for_once_an_interval():

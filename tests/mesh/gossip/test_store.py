@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.gossip.config import DEFAULT
-from meshmoe.gossip.messages import Entry, GossipDelta, GossipDigest, GossipPush, NodeDelta, NodeDigest
-from meshmoe.membership.events import MemberAlive, MemberDead, MemberForgotten, MemberLeft, MemberSuspect
-from meshmoe.membership.messages import MemberState
-from tests.gossip.support import A, B, Bench, holdings, member, sent
+from meshmoe.mesh.gossip.config import DEFAULT
+from meshmoe.mesh.gossip.messages import Entry, GossipDelta, GossipDigest, GossipPush, NodeDelta, NodeDigest
+from meshmoe.mesh.membership.events import MemberAlive, MemberDead, MemberForgotten, MemberLeft, MemberSuspect
+from meshmoe.mesh.membership.messages import MemberState
+from tests.mesh.gossip.support import A, B, Bench, holdings, member, sent
 
 
 def test_only_who_membership_holds_for_present_is_seen():

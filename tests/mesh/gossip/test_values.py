@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import Endpoints
-from meshmoe.gossip.messages import (
+from meshmoe.mesh.gossip.messages import (
     RATE_UNIT,
     RATES,
     VALUE_BYTES_MAX,

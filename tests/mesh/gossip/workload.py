@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from meshmoe.gossip.machine import Publish
-from meshmoe.gossip.messages import Claims, Demand, Holdings, Link, Links, Load, NodeInfo
-from tests.membership.virtual import VirtualNet, VirtualNode
+from meshmoe.mesh.gossip.machine import Publish
+from meshmoe.mesh.gossip.messages import Claims, Demand, Holdings, Link, Links, Load, NodeInfo
+from tests.mesh.membership.virtual import VirtualNet, VirtualNode
 
 
 @dataclass(frozen=True)

@@ -4,10 +4,10 @@ from random import Random
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.membership.config import LAN
-from meshmoe.membership.events import Learned, Received, Send, Tick
-from meshmoe.membership.machine import Membership
-from meshmoe.membership.messages import MemberNews, MemberState, MemberUpdate, Probe, ProbeAck
+from meshmoe.mesh.membership.config import LAN
+from meshmoe.mesh.membership.events import Learned, Received, Send, Tick
+from meshmoe.mesh.membership.machine import Membership
+from meshmoe.mesh.membership.messages import MemberNews, MemberState, MemberUpdate, Probe, ProbeAck
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 

@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from meshmoe.membership.config import LAN
-from meshmoe.membership.events import (
+from meshmoe.mesh.membership.config import LAN
+from meshmoe.mesh.membership.events import (
     Connect,
     Disconnect,
     LocalHealth,
@@ -15,8 +15,8 @@ from meshmoe.membership.events import (
     Send,
     Tick,
 )
-from meshmoe.membership.messages import MemberNews, MemberSync, MemberUpdate, Probe, ProbeAck
-from tests.membership.support import (
+from meshmoe.mesh.membership.messages import MemberNews, MemberSync, MemberUpdate, Probe, ProbeAck
+from tests.mesh.membership.support import (
     ALIVE,
     DEAD,
     GENERATION,

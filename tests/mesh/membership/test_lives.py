@@ -2,8 +2,8 @@
 
 import math
 
-from meshmoe.membership.config import LAN
-from meshmoe.membership.events import (
+from meshmoe.mesh.membership.config import LAN
+from meshmoe.mesh.membership.events import (
     Connect,
     Disconnect,
     Farewell,
@@ -13,8 +13,8 @@ from meshmoe.membership.events import (
     MemberLeft,
     NameConflict,
 )
-from meshmoe.membership.messages import MemberNews, MemberState, Probe
-from tests.membership.support import (
+from meshmoe.mesh.membership.messages import MemberNews, MemberState, Probe
+from tests.mesh.membership.support import (
     ALIVE,
     DEAD,
     GENERATION,

@@ -2,10 +2,10 @@
 
 import dataclasses
 
-from meshmoe.membership.config import LAN
-from meshmoe.membership.events import Connect, MemberAlive, MemberForgotten
-from meshmoe.membership.messages import MemberNews, MemberSync, Probe, ProbeAck, ProbeRequest
-from tests.membership.support import (
+from meshmoe.mesh.membership.config import LAN
+from meshmoe.mesh.membership.events import Connect, MemberAlive, MemberForgotten
+from meshmoe.mesh.membership.messages import MemberNews, MemberSync, Probe, ProbeAck, ProbeRequest
+from tests.mesh.membership.support import (
     GENERATION,
     LEFT,
     ME,

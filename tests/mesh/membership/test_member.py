@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshmoe.membership.messages import MemberReport, MemberState, hear, merge
+from meshmoe.mesh.membership.messages import MemberReport, MemberState, hear, merge
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 

@@ -6,8 +6,8 @@ from itertools import pairwise
 import pytest
 
 from meshmoe.lab.sim.process import Weather
-from meshmoe.membership.config import LAN, WAN
-from meshmoe.membership.events import (
+from meshmoe.mesh.membership.config import LAN, WAN
+from meshmoe.mesh.membership.events import (
     FarewellFinished,
     Learned,
     LocalHealth,
@@ -19,8 +19,8 @@ from meshmoe.membership.events import (
     NameConflict,
     Received,
 )
-from meshmoe.membership.messages import MemberNews, MemberState, MemberUpdate
-from tests.membership.virtual import VirtualNet
+from meshmoe.mesh.membership.messages import MemberNews, MemberState, MemberUpdate
+from tests.mesh.membership.virtual import VirtualNet
 from tests.variants import slow_except
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.membership.config import LAN, WAN, MembershipConfig
-from meshmoe.membership.context import Awareness, BroadcastQueue, Timers
-from meshmoe.membership.messages import (
+from meshmoe.mesh.membership.config import LAN, WAN, MembershipConfig
+from meshmoe.mesh.membership.context import Awareness, BroadcastQueue, Timers
+from meshmoe.mesh.membership.messages import (
     MEMBERSHIP_MESSAGES,
     MemberNews,
     MemberState,
@@ -24,8 +24,8 @@ from meshmoe.membership.messages import (
     ProbeRequest,
     update_bytes,
 )
-from meshmoe.membership.table import Rotation, RttMeter
-from tests.membership.virtual import through_the_wire
+from meshmoe.mesh.membership.table import Rotation, RttMeter
+from tests.mesh.membership.virtual import through_the_wire
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 HERE = Endpoints("10.0.0.1", 7000, 7001, 7002)

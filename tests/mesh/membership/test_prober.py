@@ -2,10 +2,10 @@
 
 import pytest
 
-from meshmoe.membership.config import LAN
-from meshmoe.membership.events import Doubted, LocalHealth, MemberSuspect, Tick
-from meshmoe.membership.messages import Probe, ProbeAck, ProbeNack, ProbeRequest
-from tests.membership.support import ALIVE, SUSPECT, A, B, C, D, DrivenMachine, E, acks_of, kinds, sent
+from meshmoe.mesh.membership.config import LAN
+from meshmoe.mesh.membership.events import Doubted, LocalHealth, MemberSuspect, Tick
+from meshmoe.mesh.membership.messages import Probe, ProbeAck, ProbeNack, ProbeRequest
+from tests.mesh.membership.support import ALIVE, SUSPECT, A, B, C, D, DrivenMachine, E, acks_of, kinds, sent
 
 
 def test_answered_probes_disturb_nobody_and_measure():

@@ -3,8 +3,8 @@
 import pytest
 
 from meshmoe.core.ids import NodeId
-from meshmoe.membership.config import LAN
-from meshmoe.membership.table import Suspicion, least_s, timeout_s
+from meshmoe.mesh.membership.config import LAN
+from meshmoe.mesh.membership.table import Suspicion, least_s, timeout_s
 
 A, B, C, D, E = (NodeId(name) for name in "abcde")
 

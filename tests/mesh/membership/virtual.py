@@ -20,12 +20,13 @@ import msgspec
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Message
-from meshmoe.gossip.config import GossipConfig
-from meshmoe.gossip.machine import Gossip
-from meshmoe.gossip.messages import GOSSIP_MESSAGES
-from meshmoe.lab.sim.process import Alarm, Clock, Network, Process, Weather
-from meshmoe.membership.config import LAN, MembershipConfig
-from meshmoe.membership.events import (
+from meshmoe.core.virtual_clock import Clock
+from meshmoe.lab.sim.process import Alarm, Network, Process, Weather
+from meshmoe.mesh.gossip.config import GossipConfig
+from meshmoe.mesh.gossip.machine import Gossip
+from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES
+from meshmoe.mesh.membership.config import LAN, MembershipConfig
+from meshmoe.mesh.membership.events import (
     Connect,
     Disconnect,
     Farewell,
@@ -41,8 +42,8 @@ from meshmoe.membership.events import (
     Send,
     Tick,
 )
-from meshmoe.membership.machine import Membership
-from meshmoe.membership.messages import MemberState
+from meshmoe.mesh.membership.machine import Membership
+from meshmoe.mesh.membership.messages import MemberState
 
 NOTICES = (MemberAlive, MemberSuspect, MemberDead, MemberLeft, MemberForgotten)
 VERSION_BYTES = 3

@@ -16,9 +16,9 @@ from meshmoe.core.config import Capacity, Profile
 from meshmoe.core.errors import CapacityError, ConfigError
 from meshmoe.core.system import Memory, system
 from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, gpu_room, lone_memory
-from meshmoe.lab.plan.machines import offer_of
-from meshmoe.lab.topology import TopologyNode
-from meshmoe.memory.division import (
+from meshmoe.library.choosing import outline_of
+from meshmoe.library.recommended import RECOMMENDED
+from meshmoe.mesh.memory.division import (
     CONTEXT_TOKENS_WANTED,
     context_loss,
     divide_memory,
@@ -28,14 +28,14 @@ from meshmoe.memory.division import (
     missing_bytes,
     usable_offer,
 )
-from meshmoe.memory.limits import Limit
-from meshmoe.memory.machine import holds
-from meshmoe.memory.needs import MemoryOffer
+from meshmoe.mesh.memory.limits import Limit
+from meshmoe.mesh.memory.machine import holds
+from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.native.gpu import GpuError
-from meshmoe.node import offers
-from meshmoe.node.models.choosing import outline_of
-from meshmoe.node.models.recommended import RECOMMENDED
-from meshmoe.node.settings import NodeSettings
+from meshmoe.planning.machines import offer_of
+from meshmoe.planning.topology import TopologyNode
+from meshmoe.state import offers
+from meshmoe.state.settings import NodeSettings
 
 GB = 10**9
 GIB = 1 << 30

@@ -5,7 +5,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshmoe.memory.division import (
+from meshmoe.library.choosing import outline_of
+from meshmoe.library.recommended import recommended_model
+from meshmoe.mesh.memory.division import (
     CONTEXT_TOKENS_WANTED,
     divide_memory,
     expert_memory_bytes,
@@ -13,9 +15,7 @@ from meshmoe.memory.division import (
     kv_bytes_reserved,
     missing_bytes,
 )
-from meshmoe.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
-from meshmoe.node.models.choosing import outline_of
-from meshmoe.node.models.recommended import recommended_model
+from meshmoe.mesh.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
 
 GIB = 1 << 30
 

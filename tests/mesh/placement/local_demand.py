@@ -2,9 +2,9 @@
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import ModelBytes, count_calls
-from meshmoe.placement.demand import smoothed, unseen_share
-from tests.placement.meshes import graph_of
+from meshmoe.mesh.placement.cost.inputs import ModelBytes, count_calls
+from meshmoe.mesh.placement.demand import smoothed, unseen_share
+from tests.mesh.placement.meshes import graph_of
 
 MODEL = ModelBytes(np.full((6, 48), 1_000_000), 1_000_000, 1000, 2)
 

@@ -6,8 +6,8 @@ import networkx as nx
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.lab.plan.agreed import PlannedMesh
-from meshmoe.placement.cost.inputs import Machine, ModelBytes
+from meshmoe.mesh.placement.cost.inputs import Machine, ModelBytes
+from meshmoe.planning.agreed import PlannedMesh
 
 MODELS = {  # layers, experts, top-k, bytes an expert, bytes of trunk a layer, bytes of a hidden state
     "Qwen3-30B": (48, 128, 8, 2.65e6, 10.6e6, 4096),

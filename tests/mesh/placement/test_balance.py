@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshmoe.gossip.messages import Grouping
-from meshmoe.placement.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
-from meshmoe.placement.router import Router
-from tests.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
+from meshmoe.mesh.gossip.messages import Grouping
+from meshmoe.mesh.placement.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
+from meshmoe.mesh.placement.router import Router
+from tests.mesh.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
 
 SPEED = RouteSpeed(prefill_s=0.01, token_s=0.1, further_s=0.05)
 TWO = {"usual": RouteOffer(SPEED), "spare": RouteOffer(SPEED)}

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from meshmoe.placement.demand import DemandKeeper
+from meshmoe.mesh.placement.demand import DemandKeeper
 
 
 def keeper(half_life_s=60.0):

@@ -6,15 +6,15 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from meshmoe.gossip.messages import Plan
-from meshmoe.placement.cost.inputs import MACHINE_KEY, OwnUse
-from meshmoe.placement.disturbances import Disturbances
-from meshmoe.placement.group_machine import next_wait_s
-from meshmoe.placement.messages import pack_held
-from meshmoe.placement.planner import Changed, Planner, Wake
-from meshmoe.placement.settings import SETTINGS
-from meshmoe.placement.view import PlannerView
-from tests.placement.unequal_meshes import FRONT, MODEL, holding, machine
+from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, OwnUse
+from meshmoe.mesh.placement.disturbances import Disturbances
+from meshmoe.mesh.placement.group_machine import next_wait_s
+from meshmoe.mesh.placement.messages import pack_held
+from meshmoe.mesh.placement.planner import Changed, Planner, Wake
+from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.mesh.placement.view import PlannerView
+from tests.mesh.placement.unequal_meshes import FRONT, MODEL, holding, machine
 
 HELD = holding(FRONT, range(4, 8))
 

@@ -5,9 +5,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.group_machine import Dissolve, GroupMachine, Lead, Observed, Placed, next_wait_s
-from tests.placement.wired_meshes import GBE, MOE, graph_of
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.group_machine import Dissolve, GroupMachine, Lead, Observed, Placed, next_wait_s
+from tests.mesh.placement.wired_meshes import GBE, MOE, graph_of
 
 LAYERS = range(48)
 PAIR = "n00", "n01"

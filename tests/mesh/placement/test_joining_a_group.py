@@ -5,18 +5,18 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from meshmoe.gossip.messages import Plan
-from meshmoe.lab.plan.agreed import PlannedMesh
-from meshmoe.membership.events import Send
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse
-from meshmoe.placement.cost.token_time import token_times
-from meshmoe.placement.messages import pack_held
-from meshmoe.placement.planner import Planner, Wake
-from meshmoe.placement.search.plan import first_choice, shrunk
-from meshmoe.placement.settings import SETTINGS
-from meshmoe.placement.view import PlannerView
-from tests.placement.wired_meshes import GBE, graph_of, skewed_calls
+from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.membership.events import Send
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse
+from meshmoe.mesh.placement.cost.token_time import token_times
+from meshmoe.mesh.placement.messages import pack_held
+from meshmoe.mesh.placement.planner import Planner, Wake
+from meshmoe.mesh.placement.search.plan import first_choice, shrunk
+from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.mesh.placement.view import PlannerView
+from meshmoe.planning.agreed import PlannedMesh
+from tests.mesh.placement.wired_meshes import GBE, graph_of, skewed_calls
 
 MODEL = ModelBytes(np.full((8, 128), 2_654_208), 11_665_408, 4096, 8, 255_252_480, 1, 151_936)
 

@@ -9,18 +9,18 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshmoe.lab.plan.agreed import agreed
-from meshmoe.lab.plan.forecast import OURS, judged, placements, setting_of
-from meshmoe.lab.plan.gpu_speeds import with_gpu
-from meshmoe.lab.plan.recorded import even_use
-from meshmoe.lab.topology import parse_topology
-from meshmoe.memory.division import CONTEXT_TOKENS_WANTED
-from meshmoe.node.models.choosing import outline_of
-from meshmoe.node.models.recommended import recommended_model
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes, OwnUse
-from meshmoe.placement.cost.request_time import request_times
-from meshmoe.placement.router import Router
+from meshmoe.library.choosing import outline_of
+from meshmoe.library.recommended import recommended_model
+from meshmoe.mesh.memory.division import CONTEXT_TOKENS_WANTED
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes, OwnUse
+from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.router import Router
+from meshmoe.planning.agreed import agreed
+from meshmoe.planning.forecast import OURS, judged, placements, setting_of
+from meshmoe.planning.gpu_speeds import with_gpu
+from meshmoe.planning.recorded import even_use
+from meshmoe.planning.topology import parse_topology
 
 MODEL = ModelBytes(
     np.full((12, 32), 53_000_000), 40_000_000, 4096, 2, 255_000_000, kv_bytes=98_304, attention_bytes=2e4

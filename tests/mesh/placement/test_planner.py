@@ -5,14 +5,14 @@ import numpy as np
 import pytest
 
 from meshmoe.core.ids import NodeId
-from meshmoe.lab.plan.agreed import PlannedMesh
-from meshmoe.membership.events import Send
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.token_time import token_times
-from meshmoe.placement.messages import PlanAnswer, PlanDecision, PlanProposal, PlanRow, pack_held
-from meshmoe.placement.planner import Changed, MessageReceived, Planner, Wake
-from meshmoe.placement.settings import SETTINGS
-from tests.placement.meshes import MESHES, agreed_on, graph_of, model_of
+from meshmoe.mesh.membership.events import Send
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.token_time import token_times
+from meshmoe.mesh.placement.messages import PlanAnswer, PlanDecision, PlanProposal, PlanRow, pack_held
+from meshmoe.mesh.placement.planner import Changed, MessageReceived, Planner, Wake
+from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.planning.agreed import PlannedMesh
+from tests.mesh.placement.meshes import MESHES, agreed_on, graph_of, model_of
 
 MODEL = model_of()
 

@@ -9,13 +9,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from meshmoe.gossip.messages import Hardware, Link
-from meshmoe.gossip.store import NodeView
-from meshmoe.placement.cost.inputs import ROW_SHARE, UNKNOWN, ModelBytes, OwnUse
-from meshmoe.placement.messages import pack_held, unpack_held
-from meshmoe.placement.router import Router
-from meshmoe.placement.view import planner_view_of
-from tests.placement.views import MODEL, A, B, C, see, view
+from meshmoe.mesh.gossip.messages import Hardware, Link
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.placement.cost.inputs import ROW_SHARE, UNKNOWN, ModelBytes, OwnUse
+from meshmoe.mesh.placement.messages import pack_held, unpack_held
+from meshmoe.mesh.placement.router import Router
+from meshmoe.mesh.placement.view import planner_view_of
+from tests.mesh.placement.views import MODEL, A, B, C, see, view
 
 
 def test_links_and_machines():

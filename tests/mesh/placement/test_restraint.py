@@ -6,22 +6,22 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from meshmoe.gossip.messages import Load, Plan
-from meshmoe.gossip.store import NodeView
-from meshmoe.lab.plan.agreed import PlannedMesh, agreed
-from meshmoe.membership.events import Send
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import MACHINE_KEY, OwnUse
-from meshmoe.placement.cost.request_time import request_times
-from meshmoe.placement.messages import PlanDecision, PlanProposal, PlanRow, pack_held
-from meshmoe.placement.planner import Changed, MessageReceived, Planner, Wake
-from meshmoe.placement.router import Router
-from meshmoe.placement.search.plan import assign_experts, best_plan, shrunk
-from meshmoe.placement.view import MovingSignal, PlannerView
-from tests.placement import local_demand as locality
-from tests.placement import unequal_meshes as timed
-from tests.placement.meshes import agreed_on, graph_of, model_of
-from tests.placement.wired_meshes import skewed_calls
+from meshmoe.mesh.gossip.messages import Load, Plan
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.membership.events import Send
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, OwnUse
+from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.messages import PlanDecision, PlanProposal, PlanRow, pack_held
+from meshmoe.mesh.placement.planner import Changed, MessageReceived, Planner, Wake
+from meshmoe.mesh.placement.router import Router
+from meshmoe.mesh.placement.search.plan import assign_experts, best_plan, shrunk
+from meshmoe.mesh.placement.view import MovingSignal, PlannerView
+from meshmoe.planning.agreed import PlannedMesh, agreed
+from tests.mesh.placement import local_demand as locality
+from tests.mesh.placement import unequal_meshes as timed
+from tests.mesh.placement.meshes import agreed_on, graph_of, model_of
+from tests.mesh.placement.wired_meshes import skewed_calls
 
 MODEL = model_of()
 SCATTERED = np.indices(MODEL.expert_bytes.shape).sum(axis=0) % 2 == 0

@@ -3,8 +3,8 @@
 import networkx as nx
 import numpy as np
 
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import Machine, ModelBytes
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import Machine, ModelBytes
 
 MODEL = ModelBytes(np.full((8, 32), 10_000_000), 10_000_000, 4096, 2, kv_bytes=16_384)
 

@@ -4,10 +4,10 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.gossip.messages import Demand, NodeInfo, Plan
-from meshmoe.gossip.store import NodeView
-from meshmoe.placement.cost.inputs import ModelBytes, OwnUse
-from meshmoe.placement.view import planner_view_of
+from meshmoe.mesh.gossip.messages import Demand, NodeInfo, Plan
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.placement.cost.inputs import ModelBytes, OwnUse
+from meshmoe.mesh.placement.view import planner_view_of
 
 MODEL = ModelBytes(np.full((3, 8), 1000), 5000, 64, 2)
 A, B, C = map(NodeId, "abc")

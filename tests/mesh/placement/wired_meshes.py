@@ -3,8 +3,8 @@
 import networkx as nx
 import numpy as np
 
-from meshmoe.lab.plan.forecast import allow_groups
-from meshmoe.placement.cost.inputs import Machine, ModelBytes
+from meshmoe.mesh.placement.cost.inputs import Machine, ModelBytes
+from meshmoe.planning.forecast import allow_groups
 
 MOE = ModelBytes(np.full((48, 128), 2_654_208), 11_665_408, 4096, 8, 255_252_480, 1, 151_936)  # Qwen3-30B-A3B
 

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.messages import pack, unpack
-from meshmoe.switching.machine import (
+from meshmoe.mesh.gossip.messages import pack, unpack
+from meshmoe.mesh.switching.machine import (
     DEFAULT,
     Admit,
     Coverage,
@@ -25,7 +25,7 @@ from meshmoe.switching.machine import (
     Wake,
     share_of,
 )
-from meshmoe.switching.records import (
+from meshmoe.mesh.switching.records import (
     EXPERTS_MAX,
     NAME_CHARS_MAX,
     TEXT_CHARS_MAX,

@@ -8,7 +8,7 @@ import pytest
 
 from meshmoe.lab.sim import InvariantError
 from meshmoe.lab.sim.switching import run_switch_seed
-from meshmoe.switching.machine import SwitchMachine
+from meshmoe.mesh.switching.machine import SwitchMachine
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -9,7 +9,7 @@ import pytest
 
 from meshmoe.lab.sim import InvariantError
 from meshmoe.lab.sim.sleeping import run_sleep_seed
-from meshmoe.switching.sleep import DRAINED_S_MAX, SleepMachine, SleepReport, SleepStage, Use
+from meshmoe.mesh.switching.sleep import DRAINED_S_MAX, SleepMachine, SleepReport, SleepStage, Use
 
 
 def awake(keep_alive_s=None):

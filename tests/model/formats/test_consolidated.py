@@ -11,11 +11,11 @@ from transformers import AutoConfig, AutoModelForImageTextToText
 from meshmoe.core.errors import CheckpointError
 from meshmoe.lab.models import packers
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub.local import is_unfinished
+from meshmoe.model.files.local import is_unfinished
 from meshmoe.model.store.partial import PartialStore
 from tests.engine.backends.multimodal_models import SIGHT, WHOLES, saved
 from tests.engine.backends.variant_support import generated
-from tests.model.hub.hub_support import REPO, fetch, open_hub
+from tests.library.hub.hub_support import REPO, fetch, open_hub
 
 INDEX = "consolidated.safetensors.index.json"
 SHARD = "consolidated-00001-of-00001.safetensors"

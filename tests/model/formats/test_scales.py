@@ -13,6 +13,7 @@ import trio
 from safetensors.torch import load_file, save_file
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.encoders.vision.mmproj import Mmproj
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models import packers
@@ -20,7 +21,6 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp import open_mtp
 from meshmoe.model.mtp_files import find_mtp, open_mtp_files
-from meshmoe.model.vision.mmproj import Mmproj
 from meshmoe.native.matrix import dequantize
 from tests.engine.support import complete, pool_of
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf

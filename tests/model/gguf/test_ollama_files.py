@@ -10,8 +10,8 @@ import pytest
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.replacements import replacement_of
 from meshmoe.model.gguf.files import GgufFiles
-from meshmoe.model.hub.replacements import replacement_of
 from meshmoe.model.tokenizer import load_tokenizer
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
 from tests.variants import slow_except

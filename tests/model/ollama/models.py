@@ -20,12 +20,12 @@ from transformers.core_model_loading import revert_weight_conversion
 
 from meshmoe.lab.models.tiny import randomize, tiny_config
 from meshmoe.model.architecture import text_model
-from meshmoe.model.vision.encoder_unit import ENCODER_KEY
+from meshmoe.model.store.encoder_unit import ENCODER_KEY
+from tests.encoders.vision.mmproj_support import config_of
 from tests.model.ollama import library_templates as go
 from tests.model.ollama import vocabularies
 from tests.model.ollama.templates import GEMMA_3
 from tests.model.ollama.vocabularies import byte_level, sentence_piece
-from tests.model.vision.mmproj_support import config_of
 
 
 @dataclass(frozen=True)

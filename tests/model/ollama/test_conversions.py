@@ -17,25 +17,25 @@ import torch
 import trio
 from safetensors.torch import load_file
 
-from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
 from meshmoe.api.prompt.chat_encoder import encode_chat
-from meshmoe.api.prompt.chat_template import ChatImages, render_chat
-from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.request_body import decode_body
+from meshmoe.chat.chat_body import ChatBody, ChatMessage
+from meshmoe.chat.chat_template import ChatImages, render_chat
+from meshmoe.chat.control_tokens import encode_escaped
+from meshmoe.chat.defaults import RequestDefaults
+from meshmoe.chat.formats.modelfile import apply_template, messages_of
+from meshmoe.encoders.vision.encoder import VisionEncoder
+from meshmoe.encoders.vision.mmproj import encoder_directory, find_mmproj
 from meshmoe.engine.loaded_model import LoadedModel, load_model
-from meshmoe.model.chat_formats.modelfile import apply_template, messages_of
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.ollama import ollama_models, read_modelfile
 from meshmoe.model.formats.tensors import TensorFiles
-from meshmoe.model.hub.ollama import ollama_models, read_modelfile
+from meshmoe.model.store.encoder_unit import ENCODER_KEY
 from meshmoe.model.tokenizer import load_tokenizer
-from meshmoe.model.vision.encoder import VisionEncoder
-from meshmoe.model.vision.encoder_unit import ENCODER_KEY
-from meshmoe.model.vision.mmproj import encoder_directory, find_mmproj
-from meshmoe.node.settings import RequestDefaults
-from tests.engine.embedding_support import embed, unit
+from tests.encoders.embedding_files.embedding_models import make_model, write_gguf
+from tests.encoders.embedding_support import embed, unit
 from tests.engine.support import likeliest_tokens
-from tests.model.embedding.embedding_models import make_model, write_gguf
 from tests.model.ollama.models import SERVED, vision_model
 from tests.model.ollama.server import open_ollama
 from tests.model.ollama.templates import TEMPLATES

@@ -4,9 +4,9 @@ import pytest
 from click.testing import CliRunner
 
 from meshmoe.cli.main import cli
-from meshmoe.model.hub.ollama import modelfile_beside, ollama_models, read_modelfile
-from meshmoe.node.models.places import find_model
-from tests.model.hub.registry_support import LLAMA, TEMPLATE, open_registry
+from meshmoe.library.places import find_model
+from meshmoe.model.files.ollama import modelfile_beside, ollama_models, read_modelfile
+from tests.library.hub.registry_support import LLAMA, TEMPLATE, open_registry
 from tests.model.ollama.server import open_ollama
 from tests.replicas.tools import TOOLS
 

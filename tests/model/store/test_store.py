@@ -17,8 +17,7 @@ from meshmoe.core.system import system
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert
 from meshmoe.model.store import incoming
-from meshmoe.model.store import partial as store_module
-from meshmoe.model.store.manifest import Manifest
+from meshmoe.model.store.manifest import Manifest, has_manifest
 from meshmoe.model.store.partial import SPARE_BYTES, PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.trunk import load_trunk
@@ -400,8 +399,8 @@ def test_a_store_whose_manifest_is_damaged_keeps_its_weights(checkpoint, tmp_pat
     manifest = checkpoint.manifest()
     directory = tmp_path / manifest.model_digest
     fill(checkpoint, PartialStore(directory, manifest), [EXPERT])
-    assert store_module.has_manifest(directory)
+    assert has_manifest(directory)
     (directory / "manifest.msgpack").write_bytes(bytes(len(manifest.encode())))
-    assert not store_module.has_manifest(directory)
+    assert not has_manifest(directory)
     store = PartialStore(directory, manifest)
     assert (store.missing(), store.stored_experts()) == ([], {EXPERT.expert_id})

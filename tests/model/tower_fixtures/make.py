@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from transformers import AutoModelForImageTextToText
 
+from tests.encoders.vision.mmproj_support import KNOWN, config_of
 from tests.model.gguf_fixtures.known import known_weight
-from tests.model.vision.mmproj_support import KNOWN, config_of
 from tests.vision_models import seeing
 
 

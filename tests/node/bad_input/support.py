@@ -18,7 +18,7 @@ from meshmoe.api.http.server import serve_api
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import JoinToken, Ticket, parse_peer
 from meshmoe.node.node import Node
-from meshmoe.node.settings import NodeSettings
+from meshmoe.state.settings import NodeSettings
 from tests.node.support import is_on_its_way, make_node
 
 BOUND_S = 90.0

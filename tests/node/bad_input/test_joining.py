@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from meshmoe.core.errors import PeerError
+from meshmoe.network import membership_driver, reachability
+from meshmoe.network.transfers.transfer import UnitClient
 from meshmoe.node import handshake
-from meshmoe.node.cluster import membership_driver, reachability
-from meshmoe.node.weights.transfer import UnitClient
 from tests.node.bad_input.support import BOUND_S, Fails, Mesh, Models, three_free_ports, word_for
 
 

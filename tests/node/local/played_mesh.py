@@ -16,11 +16,12 @@ from unittest.mock import patch
 import trio
 import trio.testing
 
-from meshmoe.api.errors import JsonResponse, context_exceeded, error_response
+from meshmoe.api.errors import JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
 from meshmoe.api.models import use_model
+from meshmoe.chat.errors import context_exceeded
 from meshmoe.core.errors import CheckpointError, MeshmoeError, PeerError, RequestError
-from meshmoe.gossip.roster import Roster
+from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.node.local import registry, residency, spreading
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.registry import ModelRegistry

@@ -6,9 +6,9 @@ import shutil
 
 import pytest
 
+from meshmoe.library.places import find_model
 from meshmoe.node.local import identity
 from meshmoe.node.local.catalog import Catalog, CatalogEntry
-from meshmoe.node.models.places import find_model
 from tests.model.gguf.gguf_variants import FIXTURES
 from tests.node.local.serving_support import expected_tokens
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of

@@ -11,12 +11,12 @@ import trio
 
 from meshmoe.api.http import vector_queue
 from meshmoe.cli.views.status_summary import summary_lines
-from meshmoe.engine.embedding import Embedder
+from meshmoe.encoders.embedding import Embedder
 from meshmoe.engine.generation import TokenEvent
 from meshmoe.node.local import forwarding
 from meshmoe.node.serving.requests import Serving
 from meshmoe.transport.messages import ForwardCancel
-from tests.model.embedding.embedding_models import make_model
+from tests.encoders.embedding_files.embedding_models import make_model
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, in_trio, install
 from tests.node.support import open_test_mesh

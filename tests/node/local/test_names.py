@@ -6,9 +6,9 @@ import pytest
 
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
-from meshmoe.gossip.messages import LocalModelInfo, LocalModels, pack, unpack
+from meshmoe.library.matching import best_match
+from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels, pack, unpack
 from meshmoe.node.local.download import pullable_name
-from meshmoe.node.models.matching import best_match
 
 MESH = ["Big", "gpt-4", "Org/Big"]
 OWN = ["Org/Chat-GGUF:Q4_K_M", "Org/Chat-GGUF:Q8_0", "Org/Small", "Other/Big", "A/Twin", "B/Twin", "Org/One:F16"]

@@ -7,7 +7,7 @@ import pytest
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.node import node as node_module
 from meshmoe.node.handshake import RefusedError
-from meshmoe.node.paths import download_dirs
+from meshmoe.state.paths import download_dirs
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh

@@ -10,7 +10,7 @@ import trio
 
 from meshmoe.api.http.server import serve_api
 from meshmoe.client.answer import NO_TLS
-from tests.model.hub.hub_support import REPO, environment, open_hub
+from tests.library.hub.hub_support import REPO, environment, open_hub
 from tests.node.local.support import client_of, complete, in_trio, install
 from tests.node.support import open_test_mesh
 

@@ -12,7 +12,7 @@ from meshmoe.cli.views.status_summary import summary_lines
 from meshmoe.node.local import forwarding
 from meshmoe.node.local.loading import OVERHEAD_BYTES
 from meshmoe.transport.messages import ForwardCall
-from tests.model.embedding.embedding_models import make_model
+from tests.encoders.embedding_files.embedding_models import make_model
 from tests.node.local.serving_support import expected_tokens, loaded, until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh

@@ -11,7 +11,7 @@ from meshmoe.node.local.assignments import Assignments
 from meshmoe.node.local.catalog import Catalog
 from meshmoe.node.local.identity import identity_of
 from meshmoe.transport.messages import ForwardCall
-from tests.model.embedding.embedding_models import make_model
+from tests.encoders.embedding_files.embedding_models import make_model
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh, settings

@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from meshmoe.api.http import precheck, vector_queue
-from meshmoe.engine.embedding import Embedder
+from meshmoe.chat.defaults import RequestDefaults
+from meshmoe.encoders.embedding import Embedder
 from meshmoe.node.local import forwarding, registry
 from meshmoe.node.serving import waiting
-from meshmoe.node.settings import RequestDefaults
-from tests.model.embedding.embedding_models import make_model
+from tests.encoders.embedding_files.embedding_models import make_model
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, in_trio, install
 from tests.node.support import open_test_mesh
@@ -104,7 +104,7 @@ async def test_a_peer_takes_the_askers_defaults_and_a_flood_of_embedding_request
 async def test_a_forwarded_query_passes_a_book_in_every_queue(tiny, tmp_path, monkeypatch):
     released = hold_loading(monkeypatch)
     monkeypatch.setattr(vector_queue, "_RUNNING_MAX", 16)
-    monkeypatch.setattr("meshmoe.engine.embedding.embedder.BATCH_TOKENS", 1)  # so that no requests share a pass
+    monkeypatch.setattr("meshmoe.encoders.embedding.embedder.BATCH_TOKENS", 1)  # so that no requests share a pass
     lengths = []
     forward = Embedder._forward
 

@@ -8,9 +8,9 @@ import math
 import pytest
 
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES
+from meshmoe.library.needs import placement_sizes
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure.gpu_prefill import fitted
-from meshmoe.node.models.needs import placement_sizes
 from tests.model.sparse_models import write_gguf
 
 LAYERS = 48

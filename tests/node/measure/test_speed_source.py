@@ -7,7 +7,7 @@ from meshmoe.core.config import LinkShape
 from meshmoe.node.measure.speeds import SpeedSource
 from tests.node.speeds import FixedSpeeds
 from tests.node.support import open_test_mesh
-from tests.remote.kv.support import until
+from tests.sharing.remote.kv.support import until
 
 
 def published(node, name):

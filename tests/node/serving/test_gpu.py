@@ -27,7 +27,7 @@ from meshmoe.node.measure import calibration
 from meshmoe.transport.messages import LayerRange
 from tests.engine.support import pool_of
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote.pipelines import run_pipelines
 from tests.variants import slow_except
 
 PROMPT = (5, 17, 40, 8, 91, 23)
@@ -146,9 +146,9 @@ def test_an_idle_node_unpins_its_experts_when_other_programs_need_the_ram(tmp_pa
     monkeypatch.setattr("meshmoe.engine.loaded_model.SIZE_BYTES_MIN", 0)
     monkeypatch.setattr("meshmoe.native.packed_files.SIZE_BYTES_MIN", 0)
     monkeypatch.setattr("meshmoe.engine.backends.native.gpu.LOOK_S", 0.0)
-    monkeypatch.setattr("meshmoe.node.drivers.memory._PINNED_CHECK_S", 0.01)
+    monkeypatch.setattr("meshmoe.sharing.drivers.memory._PINNED_CHECK_S", 0.01)
     # News of the mesh would wake the node too.
-    monkeypatch.setattr("meshmoe.node.serving.relay_links.RelayLinks.run", staticmethod(trio.sleep_forever))
+    monkeypatch.setattr("meshmoe.sharing.relay_links.RelayLinks.run", staticmethod(trio.sleep_forever))
     monkeypatch.setattr(GpuLayers, "_expert_room_bytes", lambda _: 0)
     monkeypatch.setattr(pinning, "memory", lambda: Memory(32 << 30, 16 << 30))
 

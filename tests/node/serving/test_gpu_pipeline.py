@@ -10,12 +10,12 @@ import trio
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.emulation.gpu import EmulatedGpu
-from meshmoe.placement import view
+from meshmoe.mesh.placement import view
 from meshmoe.transport.messages import LayerRange
 from tests.node.speeds import FixedLinks
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
-from tests.remote.kv.support import long_model, until
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote.kv.support import long_model, until
+from tests.sharing.remote.pipelines import run_pipelines
 
 CHUNK_ROWS = 512
 PROMPTS = [tuple(random.Random(seed).choices(range(3, 200), k=2 * CHUNK_ROWS + 40)) for seed in range(2)]

@@ -11,10 +11,10 @@ import trio
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from meshmoe.encoders.vision.encoder import VisionEncoder
 from meshmoe.engine.generation import PromptImage
-from meshmoe.gossip.messages import ImageOffer
+from meshmoe.mesh.gossip.messages import ImageOffer
 from meshmoe.model.formats.tensors import TensorFiles
-from meshmoe.model.vision.encoder import VisionEncoder
 from meshmoe.node.serving import image_sharing
 from meshmoe.node.serving.image_sharing import Candidate, soonest_peer
 from tests.engine.support import until

@@ -11,7 +11,7 @@ from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.transport.messages import LayerRange
 from tests.model.inkling_models import LOOP, inkling_model, save_inkling
 from tests.node.support import SEEDED, open_test_mesh, written, written_alone
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote.pipelines import run_pipelines
 
 pytestmark = pytest.mark.slow
 

@@ -26,20 +26,21 @@ from hypothesis import strategies as st
 from PIL import Image
 from safetensors.torch import load_file, save_file
 
+from meshmoe.chat.images import PreparedImage
 from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError, RequestError, WireError
+from meshmoe.encoders.vision.encoder import VisionEncoder, unsupported_reason
+from meshmoe.encoders.vision.images import fitting_size
 from meshmoe.engine.generation import GenerationRequest, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.store.encoder_unit import ENCODER_KEY
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder, unsupported_reason
-from meshmoe.model.vision.encoder_unit import ENCODER_KEY
-from meshmoe.model.vision.images import fitting_size
-from meshmoe.node.models.source import fetch_model, open_checkpoint
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
-from tests.model.vision.mmproj_support import SMOLVLM
+from meshmoe.sharing.weights.source import fetch_model, open_checkpoint
+from tests.encoders.vision.mmproj_support import SMOLVLM
 from tests.variants import slow_except
 from tests.vision_models import noise, seeing
 

@@ -27,14 +27,14 @@ from meshmoe.core.errors import (
 from meshmoe.core.token import parse_peer
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.library.history import HISTORY_FILE
+from meshmoe.mesh.switching.machine import DEFAULT
+from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.node import node as node_module
-from meshmoe.node.models.history import HISTORY_FILE
 from meshmoe.node.node import Node
-from meshmoe.node.settings import NodeSettings
 from meshmoe.node.switch import driver
 from meshmoe.node.switch.preparing import capacity_for
-from meshmoe.switching.machine import DEFAULT
-from meshmoe.switching.records import ModelRef
+from meshmoe.state.settings import NodeSettings
 from tests.node.support import GREEDY, READY_TIMEOUT_S, make_node, open_test_mesh, settings, written, written_alone
 
 PROMPT = (5, 90, 17, 44, 201, 8)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import trio
 from trio.testing import MockClock
 
-from meshmoe.node.drivers.context import ContextDriver
+from meshmoe.sharing.drivers.context import ContextDriver
 
 ALONE = 2000
 TOGETHER = 4000

@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.gossip.messages import Holdings
-from meshmoe.gossip.store import View
-from meshmoe.node.cluster.peers import Peers
+from meshmoe.mesh.gossip.messages import Holdings
+from meshmoe.mesh.gossip.store import View
+from meshmoe.network.peers import Peers
 from meshmoe.node.serving.requests import Coverage
 
 ME, OTHER = NodeId("a"), NodeId("b")

@@ -4,7 +4,7 @@ import threading
 
 import trio
 
-from meshmoe.custody.machine import CustodyMachine
+from meshmoe.mesh.custody.machine import CustodyMachine
 from meshmoe.model.bundled import bundled_model_dir
 from tests.node.support import open_test_mesh
 

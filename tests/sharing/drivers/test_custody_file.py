@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from meshmoe.core.ids import NodeId
-from meshmoe.custody.records import CustodyState
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.node.drivers.custody.file import CustodyFile
+from meshmoe.mesh.custody.records import CustodyState
+from meshmoe.sharing.drivers.custody.file import CustodyFile
 from tests.node.support import GREEDY, open_test_mesh, written
 
 ME = NodeId("me")

@@ -7,7 +7,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_threads_completed
 
-from meshmoe.node.drivers.expert_scores import ExpertScoresFile
+from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
 
 SCORES = np.arange(12.0).reshape(3, 4) / 16
 

@@ -10,7 +10,7 @@ import trio
 
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.node import readiness
-from meshmoe.node.drivers.custody import driver
+from meshmoe.sharing.drivers.custody import driver
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 

@@ -5,11 +5,11 @@ from msgspec.structs import replace
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.gossip.messages import NodeInfo, Plan
-from meshmoe.gossip.store import NodeView
-from meshmoe.node.drivers.group.timing import Link, _combined
-from meshmoe.placement.observer import _may_group
-from meshmoe.remote.group_links import ExchangeTimes
+from meshmoe.mesh.gossip.messages import NodeInfo, Plan
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.placement.observer import _may_group
+from meshmoe.sharing.drivers.group.timing import Link, _combined
+from meshmoe.sharing.remote.group_links import ExchangeTimes
 
 GOOD = ExchangeTimes(25e-6, 8e-9)
 STALLED = ExchangeTimes(3.8e-3, 1.5e-11)

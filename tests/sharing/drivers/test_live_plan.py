@@ -6,9 +6,9 @@ import itertools
 import pytest
 import trio
 
-from meshmoe.lab.emulation.links import open_impaired_transport
-from meshmoe.lab.topology import LINK_PRESETS
 from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.planning.topology import LINK_PRESETS
+from meshmoe.transport.emulation.links import open_impaired_transport
 from tests.model.store.stores import map_small_experts
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
 

@@ -15,8 +15,8 @@ from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
-from meshmoe.node.drivers.memory import MemoryDriver, release_buffers
+from meshmoe.mesh.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
+from meshmoe.sharing.drivers.memory import MemoryDriver, release_buffers
 from meshmoe.transport.messages import LayerRange
 from tests.node.support import open_test_mesh
 

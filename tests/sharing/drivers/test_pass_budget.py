@@ -6,8 +6,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshmoe.node.drivers import pass_budget
-from meshmoe.node.drivers.pass_budget import PassBudget
+from meshmoe.sharing.drivers import pass_budget
+from meshmoe.sharing.drivers.pass_budget import PassBudget
 
 
 @pytest.mark.parametrize(("cpu_s", "postponed_s"), [(0.01, 4.0), (0.1, 40.0), (5.0, 60.0)])

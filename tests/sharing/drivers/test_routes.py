@@ -17,11 +17,11 @@ from meshmoe.engine.routing.choice import History, Loads, choose
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.routing.needs import Needs
 from meshmoe.engine.routing.table import RouteTable
-from meshmoe.gossip.messages import Load, LongestRoute
-from meshmoe.node.drivers import routes
-from meshmoe.node.drivers.routes import PipelineRoutes
+from meshmoe.mesh.gossip.messages import Load, LongestRoute
+from meshmoe.sharing.drivers import routes
+from meshmoe.sharing.drivers.routes import PipelineRoutes
 from meshmoe.transport.messages import LayerRange
-from tests.placement.unequal_meshes import WHOLE, holding, machine, mesh_with
+from tests.mesh.placement.unequal_meshes import WHOLE, holding, machine, mesh_with
 
 LAYOUT = BlockLayout(range(len(WHOLE) + 1))
 """A page takes one byte."""

@@ -6,8 +6,8 @@ import trio
 
 from meshmoe.engine.speculative import OFF
 from tests.node.support import open_test_mesh
-from tests.remote.kv.conftest import patient  # noqa: F401
-from tests.remote.kv.support import until
+from tests.sharing.remote.kv.conftest import patient  # noqa: F401
+from tests.sharing.remote.kv.support import until
 
 
 def run(directory, model, case, names="ab", share=1.0, **settings):

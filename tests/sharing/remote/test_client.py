@@ -15,9 +15,9 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.remote_interface import LayerCall
-from meshmoe.remote.calls import CallTable, pack_tensor, split_call, unpack_tensor
-from meshmoe.remote.client import CallTimeouts, Client
-from meshmoe.remote.peer_times import DEADLINE_S_MIN
+from meshmoe.network.transfers.calls import CallTable, pack_tensor, split_call, unpack_tensor
+from meshmoe.network.transfers.peer_times import DEADLINE_S_MIN
+from meshmoe.sharing.remote.client import CallTimeouts, Client
 from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
 from meshmoe.transport.messages import CallCancel, CallFailed, ExpertCall, ExpertReply
 from meshmoe.transport.messenger import Messenger

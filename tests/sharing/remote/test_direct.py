@@ -12,9 +12,9 @@ from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.remote_interface import PassRows
 from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.runtime.thread import open_compute
-from meshmoe.remote.calls import CallTable, CallTimeouts
-from meshmoe.remote.direct import Chain, DirectCalls
-from meshmoe.remote.peer_times import PeerTimes
+from meshmoe.network.transfers.calls import CallTable, CallTimeouts
+from meshmoe.network.transfers.peer_times import PeerTimes
+from meshmoe.sharing.remote.direct import Chain, DirectCalls
 from meshmoe.transport.messages import LayerRange, SequenceRows
 
 

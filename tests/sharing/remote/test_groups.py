@@ -20,24 +20,22 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.routing.choice import Reason
 from meshmoe.engine.scheduler.kv_transfers import TAIL_TOKENS
 from meshmoe.engine.speculative import OFF, DraftMode
+from meshmoe.mesh.placement.balance import RouteOffer, RouteSpeed
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.drivers.group import driver as group_driver
-from meshmoe.node.drivers.group import timing
-from meshmoe.node.drivers.group.leading import Leading
-from meshmoe.placement.balance import RouteOffer, RouteSpeed
-from meshmoe.remote import group_links
+from meshmoe.sharing.drivers.group import timing
+from meshmoe.sharing.drivers.group.leading import Leading
+from meshmoe.sharing.remote import group_links
 from meshmoe.transport.messages import LayerRange
-from tests.remote.groups import formed, led, passes, run
-from tests.remote.kv.conftest import patient  # noqa: F401
-from tests.remote.kv.support import ENDLESS, LONG, SHORT, ask, expected, full_blocks, long_model, until
-from tests.remote.pipelines import fix_routes, run_pipelines
+from tests.sharing.remote.groups import formed, led, passes, run
+from tests.sharing.remote.kv.conftest import patient  # noqa: F401
+from tests.sharing.remote.kv.support import ENDLESS, LONG, SHORT, ask, expected, full_blocks, long_model, until
+from tests.sharing.remote.pipelines import fix_routes, run_pipelines
 
 slow = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
-def _quick(monkeypatch):
-    monkeypatch.setattr(group_driver, "LOOK_S", 0.05)
+def _patient(monkeypatch):
     monkeypatch.setattr("meshmoe.native.exchange.PATIENCE_S", 60.0)  # A loaded machine must not end a group.
 
 
@@ -278,7 +276,6 @@ def test_a_blocked_port_is_named_and_one_open_direction_is_enough(tmp_path, mode
     monkeypatch.setattr(trio, "open_tcp_stream", through_firewall)
     monkeypatch.setattr(group_links, "CONNECT_S", 1.0)
     monkeypatch.setattr(timing, "PROBE_S", 0.5)
-    monkeypatch.setattr(group_driver, "LOOK_ANYHOW_S", 0.5)
 
     async def case(_, a, b):
         await until(lambda: "no connection to b: open TCP port" in a.status().groups.reasons["b"])

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.core.ids import NodeId
-from meshmoe.remote.holder_choice import SLACK, choose_holders
+from meshmoe.network.transfers.holder_choice import SLACK, choose_holders
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 

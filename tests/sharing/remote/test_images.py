@@ -11,7 +11,7 @@ import trio
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.transport.messages import LayerRange
 from tests.node.support import open_test_mesh
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote.pipelines import run_pipelines
 from tests.variants import slow_except
 from tests.vision_models import continued, noise, prompted, seeing
 

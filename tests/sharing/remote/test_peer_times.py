@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshmoe.core.ids import NodeId
-from meshmoe.remote.peer_times import DEADLINE_S_MIN, DISTRUST_S_MAX, DISTRUST_S_MIN, PeerTimes
+from meshmoe.network.transfers.peer_times import DEADLINE_S_MIN, DISTRUST_S_MAX, DISTRUST_S_MIN, PeerTimes
 
 A, B = NodeId("a"), NodeId("b")
 

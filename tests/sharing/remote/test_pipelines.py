@@ -16,13 +16,13 @@ from meshmoe.core.messages import Lane
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.routing.health import RouteHealth
 from meshmoe.engine.speculative import parse_draft_mode
-from meshmoe.lab.emulation.links import open_impaired_transport
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.remote.calls import CallTable, pack_tensor
+from meshmoe.network.transfers.calls import CallTable, pack_tensor
+from meshmoe.transport.emulation.links import open_impaired_transport
 from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineFailed, PipelineReply, SequenceRows
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
-from tests.remote.pipelines import fix_routes, run_pipelines, slow
+from tests.sharing.remote.pipelines import fix_routes, run_pipelines, slow
 
 PROMPT = tuple(random.Random(4).choices(range(3, 200), k=300))
 
@@ -109,7 +109,7 @@ def test_steps_that_cannot_be_relayed_go_by_python(tmp_path, model, fault, monke
         if fault == "refused":
             holder.worker.engine.backend.relay.prepare = lambda *_: None
         elif fault == "lost on the way":
-            monkeypatch.setattr("meshmoe.remote.direct.STEP_BUDGET_S", 0.2)
+            monkeypatch.setattr("meshmoe.sharing.remote.direct.STEP_BUDGET_S", 0.2)
             relay.ask_layers = lambda *_: 1
         else:
             relay.take_layers = lambda *_: None
@@ -179,14 +179,14 @@ def test_who_asks_before_it_can_be_answered_gets_its_answer(tmp_path, model):
 
 def test_a_request_survives_a_message_lost_on_any_hop(tmp_path, model, monkeypatch):
     """Every node stays alive and connected to the home node, so only the silence can reveal the loss."""
-    monkeypatch.setattr("meshmoe.remote.progress.REPORT_INTERVAL_S", 0.02)
-    monkeypatch.setattr("meshmoe.remote.client.TRANSIT_FACTOR", 0)
+    monkeypatch.setattr("meshmoe.sharing.remote.progress.REPORT_INTERVAL_S", 0.02)
+    monkeypatch.setattr("meshmoe.sharing.remote.client.TRANSIT_FACTOR", 0)
     monkeypatch.setattr("meshmoe.engine.routing.health._NODE_S_MIN", 600.0)  # or a stall allows a second attempt
     prompt, lost = PROMPT[:9], []
 
     def lose(_, decoded):
         lost.append(decoded)
-        monkeypatch.setattr("meshmoe.remote.progress.SILENCE_S", 0.0)  # instead of waiting it out
+        monkeypatch.setattr("meshmoe.sharing.remote.progress.SILENCE_S", 0.0)  # instead of waiting it out
 
     async def main():
         (expected,) = await written_alone(model, [prompt], [GREEDY])
@@ -197,7 +197,7 @@ def test_a_request_survives_a_message_lost_on_any_hop(tmp_path, model, monkeypat
             for receiver, kind in ((second, PipelineCall), (third, PipelineCall), (home, PipelineReply)):
                 handlers = receiver.network.messenger._handlers
                 handler, handlers[kind] = handlers[kind], lose
-                monkeypatch.setattr("meshmoe.remote.progress.SILENCE_S", 600.0)
+                monkeypatch.setattr("meshmoe.sharing.remote.progress.SILENCE_S", 600.0)
                 home.worker.engine.backend.health = RouteHealth()
                 with trio.fail_after(30):
                     assert await written(home, prompt, GREEDY) == expected
@@ -209,7 +209,7 @@ def test_a_request_survives_a_message_lost_on_any_hop(tmp_path, model, monkeypat
 
 @pytest.mark.slow
 def test_a_slow_node_reports_progress_until_it_answers(tmp_path, model, monkeypatch):
-    monkeypatch.setattr("meshmoe.remote.progress.REPORT_INTERVAL_S", 0.02)
+    monkeypatch.setattr("meshmoe.sharing.remote.progress.REPORT_INTERVAL_S", 0.02)
     monkeypatch.setattr("meshmoe.node.reporting.WAIT_SHOWN_S", 0.0)
     prompt = PROMPT[:9]
 

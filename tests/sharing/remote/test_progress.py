@@ -6,8 +6,8 @@ import msgspec
 import pytest
 import trio
 
-from meshmoe.remote.calls import CallTable, LateError, Question
-from meshmoe.remote.progress import REMEMBER_S, SILENCE_S, ProgressReporter, ProgressWatch
+from meshmoe.network.transfers.calls import CallTable, LateError, Question
+from meshmoe.sharing.remote.progress import REMEMBER_S, SILENCE_S, ProgressReporter, ProgressWatch
 from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineProgress, SequenceRows
 from meshmoe.transport.messenger import Messenger
 from tests.lab.mock_clock import mock_clock_test

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from meshmoe.remote.calls import rows_to_send, unpack_tensor
+from meshmoe.network.transfers.calls import rows_to_send, unpack_tensor
 
 CALLS = [
     {4: [0]},

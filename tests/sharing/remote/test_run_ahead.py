@@ -30,10 +30,10 @@ from meshmoe.transport.messages import LayerRange, SequenceRows
 from tests.engine.support import pool_of
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import SEEDED
-from tests.remote import groups
-from tests.remote.kv.conftest import patient  # noqa: F401
-from tests.remote.kv.support import LONG, SHORT, ask, expected, is_protected, long_model, run_mesh, until
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote import groups
+from tests.sharing.remote.kv.conftest import patient  # noqa: F401
+from tests.sharing.remote.kv.support import LONG, SHORT, ask, expected, is_protected, long_model, run_mesh, until
+from tests.sharing.remote.pipelines import run_pipelines
 
 HOME, PEER = NodeId("home"), NodeId("peer")
 PROMPT, SAMPLING = SHORT[:27], msgspec.structs.replace(SEEDED, max_tokens=75)

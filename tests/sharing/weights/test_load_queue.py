@@ -8,8 +8,8 @@ import trio.testing
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
-from meshmoe.node.weights import load_queue
-from meshmoe.node.weights.load_queue import LoadQueue
+from meshmoe.sharing.weights import load_queue
+from meshmoe.sharing.weights.load_queue import LoadQueue
 
 EXPERTS = [ExpertId(0, index) for index in range(3 * load_queue._THREADS)]
 

@@ -17,7 +17,7 @@ from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.native.packed_files import PackedFiles
-from meshmoe.node.weights.loading_ahead import ExpertsAhead
+from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 
@@ -30,7 +30,7 @@ def mapped(mapped_range=(1, 1)):
 
 
 def ahead_of(load, monkeypatch):
-    monkeypatch.setattr("meshmoe.node.weights.loading_ahead.cores", lambda: 1)
+    monkeypatch.setattr("meshmoe.sharing.weights.loading_ahead.cores", lambda: 1)
     model = SimpleNamespace(experts=EXPERTS, load_expert=lambda _, expert: load(expert))
     return ExpertsAhead(model, SimpleNamespace(source=None))
 

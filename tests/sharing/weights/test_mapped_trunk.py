@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.node.weights import rechecks
+from meshmoe.sharing.weights import rechecks
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
-from tests.node.weights.one_copy_support import PROMPT
+from tests.sharing.weights.one_copy_support import PROMPT
 
 pytestmark = pytest.mark.slow
 

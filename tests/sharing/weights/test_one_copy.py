@@ -10,16 +10,16 @@ import pytest
 import trio
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.model.hub.local import RECORD_FILE, is_download
+from meshmoe.model.files.local import RECORD_FILE, is_download
 from meshmoe.model.store import expert_store
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import ORIGIN_FILE
-from meshmoe.node.drivers.custody import spare_experts
-from meshmoe.node.drivers.custody.spare_experts import surplus
-from meshmoe.node.weights import reloader
+from meshmoe.sharing.drivers.custody import spare_experts
+from meshmoe.sharing.drivers.custody.spare_experts import surplus
+from meshmoe.sharing.weights import reloader
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
-from tests.node.weights.one_copy_support import PROMPT, until
+from tests.sharing.weights.one_copy_support import PROMPT, until
 
 
 def test_spares_with_the_most_copies_go_first_and_the_last_copy_never():
@@ -34,7 +34,7 @@ def test_spares_with_the_most_copies_go_first_and_the_last_copy_never():
 def test_a_released_store_is_packed_and_only_its_damaged_expert_is_fetched(tmp_path, monkeypatch, caplog):
     map_small_experts(monkeypatch)
     for name in ("model", "state"):
-        with tarfile.open(Path(__file__).parents[1] / "release_1" / f"{name}.tar.xz") as archive:
+        with tarfile.open(Path(__file__).parents[2] / "node" / "release_1" / f"{name}.tar.xz") as archive:
             archive.extractall(tmp_path, filter="data")
     model = tmp_path / "t-qwen3"
     (directory,) = (tmp_path / "st-b" / "models").iterdir()

@@ -14,10 +14,10 @@ import trio
 from meshmoe.model.store import incoming
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_format import MappedFile
-from meshmoe.node.weights import rechecks, unit_intake
+from meshmoe.sharing.weights import rechecks, unit_intake
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
-from tests.node.weights.one_copy_support import PROMPT, until
+from tests.sharing.weights.one_copy_support import PROMPT, until
 
 
 def flip_silently(path) -> None:

@@ -19,7 +19,12 @@ import trio.testing
 from meshmoe.core.errors import CheckpointError, MeshmoeError, cause
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.system.base import System
-from meshmoe.custody.events import (
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models import packers
+from meshmoe.lab.models import tiny as tiny_models
+from meshmoe.lab.models.packers import gptq, pack_checkpoint
+from meshmoe.mesh.custody.events import (
     PieceArrived,
     RequestPiece,
     UnitDamaged,
@@ -28,11 +33,6 @@ from meshmoe.custody.events import (
     UnitOpened,
     UnitsSynced,
 )
-from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.models import packers
-from meshmoe.lab.models import tiny as tiny_models
-from meshmoe.lab.models.packers import gptq, pack_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.durability import Unsynced
 from meshmoe.model.store.expert_store import open_expert_store
@@ -41,10 +41,10 @@ from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.matrix import LAYOUT
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.native.packed_format import arrays_of
-from meshmoe.node.weights.pacing import WeightPacer
-from meshmoe.node.weights.unit_intake import ExpertIntake
+from meshmoe.network.transfers.pacing import WeightPacer
+from meshmoe.sharing.weights.unit_intake import ExpertIntake
 from tests.model.store.stores import as_format_2, fill, map_small_experts, small_gguf
-from tests.node.weights.faulty_disk import FaultyDisk
+from tests.sharing.weights.faulty_disk import FaultyDisk
 
 EXPERTS = [ExpertId(0, 0), ExpertId(0, 1), ExpertId(1, 2), ExpertId(1, 3)]
 SEEDS = int(os.environ.get("MESHMOE_STORE_SEEDS", "6"))

@@ -9,10 +9,10 @@ import trio.testing
 
 from meshmoe.core.errors import CapacityError, PeerError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.custody.events import PieceArrived, PieceFailed, RequestPiece, UnitLoaded
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.node.weights.pacing import WeightPacer
-from meshmoe.node.weights.unit_intake import UnitIntake
+from meshmoe.mesh.custody.events import PieceArrived, PieceFailed, RequestPiece, UnitLoaded
+from meshmoe.network.transfers.pacing import WeightPacer
+from meshmoe.sharing.weights.unit_intake import ExpertIntake
 
 EXPERT, OTHER, PEER = ExpertId(0, 1), ExpertId(0, 2), NodeId("peer")
 PIECE = 1 << 20
@@ -43,7 +43,7 @@ def outcomes(seed, offsets, failing=()):
     told = []
 
     async def main():
-        intake = UnitIntake(Source(), None, Client(seed, failing), None, told.append)
+        intake = ExpertIntake(Source(), None, Client(seed, failing), None, told.append)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
             await trio.testing.wait_all_tasks_blocked()
@@ -83,7 +83,7 @@ def test_a_full_disk_does_not_flood_the_log(caplog):
             return ()
 
     async def main():
-        intake = UnitIntake(Full(), None, Client(0), None, lambda event: None)
+        intake = ExpertIntake(Full(), None, Client(0), None, lambda event: None)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
             await trio.testing.wait_all_tasks_blocked()
@@ -114,7 +114,7 @@ def test_weights_are_loaded_on_a_thread_of_their_own():
     pool, threads, told, weights = ExpertPool(PIECE), [], [], Weights()
 
     async def main():
-        intake = UnitIntake(Whole(), pool, Client(0), load, told.append)
+        intake = ExpertIntake(Whole(), pool, Client(0), load, told.append)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
             await trio.testing.wait_all_tasks_blocked()
@@ -139,7 +139,7 @@ def test_custody_may_ask_in_any_moment_of_a_stop(turns):
             return True
 
     async def main():
-        intake = UnitIntake(Whole(), ExpertPool(1), Client(0), None, told.append)
+        intake = ExpertIntake(Whole(), ExpertPool(1), Client(0), None, told.append)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
             await trio.testing.wait_all_tasks_blocked()

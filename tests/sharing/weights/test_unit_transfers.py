@@ -11,11 +11,11 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.weights import transfer
-from meshmoe.node.weights.hub_units import TransferTimes
-from meshmoe.node.weights.transfer import UnitClient
-from meshmoe.node.weights.unit_server import UnitServer
-from meshmoe.remote.calls import CallTable
+from meshmoe.network.transfers import transfer
+from meshmoe.network.transfers.calls import CallTable
+from meshmoe.network.transfers.hub_units import TransferTimes
+from meshmoe.network.transfers.transfer import UnitClient
+from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.transport.messenger import Messenger
 from tests.transport.memory import MemoryHub
 from tests.transport.support import A, B, C, trio_test

@@ -9,13 +9,13 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from meshmoe.core.errors import PeerError
 from meshmoe.core.pace import RECHECK_S, SHARE, SMALL_BYTES
-from meshmoe.custody.events import RequestPiece, Want
+from meshmoe.mesh.custody.events import RequestPiece, Want
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.weights.pacing import WeightPacer
-from meshmoe.node.weights.transfer import CREDIT, PIECE_TIMEOUT_S
-from meshmoe.node.weights.unit_intake import ExpertIntake
+from meshmoe.network.transfers.pacing import WeightPacer
+from meshmoe.network.transfers.transfer import CREDIT, PIECE_TIMEOUT_S
+from meshmoe.sharing.weights.unit_intake import ExpertIntake
 from meshmoe.transport.messages import CHUNK_BYTES
-from tests.custody.support import Alone, view
+from tests.mesh.custody.support import Alone, view
 
 PIECES = 40
 TRUNK = UnitName("trunk")

@@ -8,9 +8,9 @@ import trio
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.messages import Lane
-from meshmoe.lab.emulation.links import BREAK_AFTER_S, open_impaired_transport
-from meshmoe.lab.topology import LINK_PRESETS
+from meshmoe.planning.topology import LINK_PRESETS
 from meshmoe.transport.base import QueueFullError, UnreachableError
+from meshmoe.transport.emulation.links import BREAK_AFTER_S, open_impaired_transport
 from tests.lab.mock_clock import mock_clock_test
 from tests.transport.memory import MemoryHub
 from tests.transport.support import A, B, C, contents, fill, receive_all, trio_test

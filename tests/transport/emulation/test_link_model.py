@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.messages import Lane
-from meshmoe.lab.emulation.links import LinkModel
 from meshmoe.transport.base import LaneLimits, ParcelQueue, QueuedParcel
+from meshmoe.transport.emulation.links import LinkModel
 
 SHAPE = LinkShape(rtt_s=0.010, rate_bytes_per_s=1e6)
 

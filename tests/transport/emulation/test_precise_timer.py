@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from meshmoe.lab.emulation.precise_timer import SleepTimer, TimerFd, open_precise_timer
+from meshmoe.transport.emulation.precise_timer import SleepTimer, TimerFd, open_precise_timer
 from tests.transport.support import trio_test
 
 KINDS = [SleepTimer, *([TimerFd] if sys.platform == "linux" else [])]

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from meshmoe.lab.emulation.links import RTO_MIN_S, SEGMENT_BYTES, TLP_SLACK_S, retransmission_delay_s
+from meshmoe.transport.emulation.link_model import _RTO_MIN_S, _SEGMENT_BYTES, _TLP_SLACK_S, _retransmission_delay_s
 
 RTT_S = 0.020
 LOSS = 0.001
@@ -37,7 +37,7 @@ class Dice:
 
 def delay(size_bytes, lost_from_end, followed=False, segment_s=0.0, again=0):
     dice = Dice(lost_from_end, again)
-    return retransmission_delay_s(
+    return _retransmission_delay_s(
         size_bytes, followed=followed, rtt_s=RTT_S, segment_s=segment_s, loss=LOSS, chance=dice
     )
 
@@ -46,42 +46,42 @@ def delay(size_bytes, lost_from_end, followed=False, segment_s=0.0, again=0):
     ("segments", "lost", "followed", "expected_s"),
     [
         (1, [], False, 0),
-        (1, [0], False, RTT_S + RTO_MIN_S),
+        (1, [0], False, RTT_S + _RTO_MIN_S),
         (1, [0], True, 1.25 * RTT_S),
-        (10, [0], False, 2 * RTT_S + TLP_SLACK_S),
+        (10, [0], False, 2 * RTT_S + _TLP_SLACK_S),
         (10, [0], True, 1.25 * RTT_S),
         (10, [3], False, 1.25 * RTT_S),
         (10, [3, 7], False, 1.25 * RTT_S),
-        (10, [0, 3], False, 2 * RTT_S + TLP_SLACK_S),
+        (10, [0, 3], False, 2 * RTT_S + _TLP_SLACK_S),
         (10, [10], False, 0),  # a segment before the parcel's first
     ],
 )
 def test_single_repairs(segments, lost, followed, expected_s):
-    assert delay(segments * SEGMENT_BYTES, lost, followed) == pytest.approx(expected_s)
+    assert delay(segments * _SEGMENT_BYTES, lost, followed) == pytest.approx(expected_s)
 
 
 def test_what_is_repaired_before_the_last_segment_leaves_costs_nothing():
-    assert delay(1000 * SEGMENT_BYTES, [500], segment_s=0.001) == 0
-    assert delay(1000 * SEGMENT_BYTES, [5], segment_s=0.001) == pytest.approx(1.25 * RTT_S - 0.005)
+    assert delay(1000 * _SEGMENT_BYTES, [500], segment_s=0.001) == 0
+    assert delay(1000 * _SEGMENT_BYTES, [5], segment_s=0.001) == pytest.approx(1.25 * RTT_S - 0.005)
 
 
 def test_losing_the_retransmission_costs_a_timeout_and_then_twice_that():
-    one = delay(10 * SEGMENT_BYTES, [3], again=1)
-    two = delay(10 * SEGMENT_BYTES, [3], again=2)
-    assert one == pytest.approx(1.25 * RTT_S + RTT_S + RTO_MIN_S)
-    assert two == pytest.approx(1.25 * RTT_S + 3 * (RTT_S + RTO_MIN_S))
+    one = delay(10 * _SEGMENT_BYTES, [3], again=1)
+    two = delay(10 * _SEGMENT_BYTES, [3], again=2)
+    assert one == pytest.approx(1.25 * RTT_S + RTT_S + _RTO_MIN_S)
+    assert two == pytest.approx(1.25 * RTT_S + 3 * (RTT_S + _RTO_MIN_S))
 
 
 def test_no_loss_costs_nothing():
     chance = random.Random(1)
-    assert retransmission_delay_s(1 << 30, followed=False, rtt_s=1, segment_s=0, loss=0, chance=chance) == 0
+    assert _retransmission_delay_s(1 << 30, followed=False, rtt_s=1, segment_s=0, loss=0, chance=chance) == 0
 
 
 @pytest.mark.parametrize("loss", [0.001, 0.01, 0.1])
 def test_small_parcels_are_hit_as_often_as_segments_are_lost(loss):
     chance = random.Random(4)
     hits = sum(
-        retransmission_delay_s(200, followed=False, rtt_s=RTT_S, segment_s=0, loss=loss, chance=chance) > 0
+        _retransmission_delay_s(200, followed=False, rtt_s=RTT_S, segment_s=0, loss=loss, chance=chance) > 0
         for _ in range(40_000)
     )
     assert hits / 40_000 == pytest.approx(loss, rel=0.4)
@@ -89,5 +89,5 @@ def test_small_parcels_are_hit_as_often_as_segments_are_lost(loss):
 
 def test_total_loss_ends_all_the_same():
     chance = random.Random(1)
-    delay_s = retransmission_delay_s(1 << 20, followed=False, rtt_s=RTT_S, segment_s=1e-4, loss=1.0, chance=chance)
+    delay_s = _retransmission_delay_s(1 << 20, followed=False, rtt_s=RTT_S, segment_s=1e-4, loss=1.0, chance=chance)
     assert 10 < delay_s < 100

@@ -8,12 +8,12 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from meshmoe.api.documents.document import CHARS_MAX, Document, UnreadableFileError
-from meshmoe.api.documents.extraction import read_document
-from meshmoe.api.documents.reader import is_document
-from meshmoe.api.errors import wrong
-from meshmoe.api.prompt.chat_body import ChatMessage
-from meshmoe.api.prompt.content import ContentPart, file_bytes, text_file
+from meshmoe.chat.chat_body import ChatMessage
+from meshmoe.chat.content import ContentPart, file_bytes, text_file
+from meshmoe.chat.errors import wrong
+from meshmoe.documents.document import CHARS_MAX, Document, UnreadableFileError
+from meshmoe.documents.extraction import read_document
+from meshmoe.documents.reader import is_document
 
 _FILES_MAX = 256
 _TOTAL_CHARS_MAX = 4 * CHARS_MAX

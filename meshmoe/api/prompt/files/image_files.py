@@ -29,9 +29,9 @@ from urllib.parse import unquote, urlsplit
 
 import httpx
 
-from meshmoe.api.prompt.content import ContentPart
+from meshmoe.chat.content import ContentPart
 from meshmoe.core.errors import ConfigError, RequestError
-from meshmoe.model.vision.images import IMAGE_BYTES_MAX
+from meshmoe.encoders.vision.images import IMAGE_BYTES_MAX
 
 _FETCH_TIMEOUT_S = 20.0
 """The timeout for each chunk of a download."""
@@ -66,7 +66,7 @@ def parse_image_source(text: str) -> str:
 
 
 def image_file(image: ContentPart, places: Sequence[str] = ()) -> bytes:
-    """Return the file of an image that `meshmoe.api.prompt.content.images_in` found. Blocks while it downloads.
+    """Return the file of an image that `meshmoe.chat.content.images_in` found. Blocks while it downloads.
 
     ``places`` are the URL prefixes that may be fetched; see `parse_image_source`.
 

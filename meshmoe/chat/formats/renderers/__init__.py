@@ -1,6 +1,6 @@
 """Jinja templates that write the prompts of Ollama's built-in renderers, which it prefers to a file's own template.
 
-Gemma 4's renderer follows the published template, so `meshmoe.model.chat_formats` already has its format.
+Gemma 4's renderer follows the published template, so `meshmoe.chat.formats` already has its format.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from importlib import resources
 from typing import NamedTuple
 
-from meshmoe.model.chat_formats.go_expressions import value_macros
+from meshmoe.chat.formats.go_expressions import value_macros
 
 
 class _Renderer(NamedTuple):

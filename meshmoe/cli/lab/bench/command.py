@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
+from meshmoe.cli.lab.bench.console import EXISTING, turns_option
+from meshmoe.cli.lab.bench.cpu import calls, decode, gpu, llama, make_model
+from meshmoe.cli.lab.bench.gpu_report import gpu_report, gpu_serve, gpu_split
+from meshmoe.cli.lab.bench.http import http
+from meshmoe.cli.lab.bench.lifecycle import lifecycle, rivals, start
+from meshmoe.cli.lab.bench.offload import offload
 from meshmoe.cli.options import MODEL, option
-from meshmoe.lab.bench.console import EXISTING, turns_option
-from meshmoe.lab.bench.cpu.command import calls, decode, gpu, llama, make_model
-from meshmoe.lab.bench.gpu.offload_command import offload
-from meshmoe.lab.bench.gpu.report_command import gpu_report, gpu_serve, gpu_split
-from meshmoe.lab.bench.lifecycle.command import lifecycle, rivals, start
-from meshmoe.lab.bench.meshes.http_command import http
 
 if TYPE_CHECKING:
     from meshmoe.lab.bench.placement.compare import Gap, Score
@@ -69,7 +69,7 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
     """
     from meshmoe.lab.bench.placement.compare import SHAPES, compare, gaps
     from meshmoe.lab.bench.placement.tables import gap_table, score_tables, verdicts
-    from meshmoe.lab.plan.recorded import load_recorded
+    from meshmoe.planning.recorded import load_recorded
 
     recorded = [load_recorded(name) for name in (list(SHAPES)[:1] if quick else SHAPES)]
     scores: list[Score] = []
@@ -104,7 +104,7 @@ def bound(trace: str) -> None:
     """Show how far policies are from the best placement that simulated annealing finds."""
     from meshmoe.lab.bench.placement.compare import gaps
     from meshmoe.lab.bench.placement.tables import gap_table
-    from meshmoe.lab.plan.recorded import load_recorded
+    from meshmoe.planning.recorded import load_recorded
 
     click.echo(gap_table(list(gaps(load_recorded(trace)))))
 
@@ -124,7 +124,7 @@ def paper(**options: Any) -> None:
     Other policies run at home, where a server computes all layers of its own requests as in the paper, and also with
     the routing of meshmoe.
     """
-    from meshmoe.lab.bench.placement.paper_command import run_experiment
+    from meshmoe.cli.lab.bench.paper import run_experiment
 
     run_experiment(**options)
 

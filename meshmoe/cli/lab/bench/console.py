@@ -1,4 +1,4 @@
-"""The options and the output that the benchmark commands share."""
+"""The options that the benchmark commands share."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import click
-import msgspec
-import psutil
 
 from meshmoe.cli.options import Command, option
 
@@ -19,17 +17,3 @@ def turns_option(default: int = 5) -> Callable[[Command], Command]:
     return option(
         "--turns", type=click.IntRange(1), default=default, help="Number of repetitions. The median is reported."
     )
-
-
-def show_progress(words: str) -> None:
-    """Print a progress message to standard error."""
-    click.echo(words, err=True)
-
-
-def show_figures(figures: object, table: str, as_json: bool, note: str = "", **totals: object) -> None:
-    """Print the machine's load with either the figures and totals as JSON, or their table and a note's lines."""
-    load = psutil.getloadavg()
-    if as_json:
-        click.echo(msgspec.json.encode({"load": load, "figures": figures, **totals}).decode())
-    else:
-        click.echo(f"{table}\n\n{note}load of this machine: {', '.join(f'{one:.1f}' for one in load)}")

@@ -13,10 +13,11 @@ from typing import Any
 import click
 from rich.console import Console
 
+from meshmoe.cli.lab.bench.console import EXISTING, turns_option
 from meshmoe.cli.options import MODEL_OR_NAME, PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import at_home, gguf_files
-from meshmoe.lab.bench.console import EXISTING, show_figures, show_progress, turns_option
+from meshmoe.lab.bench.output import show_figures, show_progress
 
 # Each command imports its implementation when it runs, because importing torch takes seconds.
 
@@ -271,7 +272,7 @@ def gpu(
     from meshmoe.native.cuda import open_gpus
     from meshmoe.native.gpu import Device, GpuError
     from meshmoe.native.vulkan import device as vulkan
-    from meshmoe.node.settings import auto_threads
+    from meshmoe.state.settings import auto_threads
 
     chosen = chosen_families(families)
     random = None

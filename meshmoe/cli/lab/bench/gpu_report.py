@@ -9,10 +9,10 @@ from pathlib import Path
 
 import click
 
+from meshmoe.cli.lab.bench.console import EXISTING
 from meshmoe.cli.options import PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.resources import cores
-from meshmoe.lab.bench.console import EXISTING
 
 _API = click.Choice(["cuda", "vulkan"])
 

@@ -11,10 +11,11 @@ from typing import Any
 import click
 import msgspec
 
+from meshmoe.cli.lab.bench.console import EXISTING, turns_option
 from meshmoe.cli.options import PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import cache_dir, is_usable
-from meshmoe.lab.bench.console import EXISTING, show_figures, turns_option
+from meshmoe.lab.bench.output import show_figures
 
 _ROWS = ("prefill", "decode", "burst", "restart")
 _FURTHER_ROWS = ("pause", "image", "embed")

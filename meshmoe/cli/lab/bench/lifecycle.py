@@ -11,11 +11,12 @@ from typing import Any
 
 import click
 
+from meshmoe.cli.lab.bench.console import EXISTING, turns_option
 from meshmoe.cli.options import PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import cache_dir, is_usable
 from meshmoe.core.system import system
-from meshmoe.lab.bench.console import EXISTING, show_figures, show_progress, turns_option
+from meshmoe.lab.bench.output import show_figures, show_progress
 
 _RIVALS_ROWS = (
     "start",

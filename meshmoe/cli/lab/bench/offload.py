@@ -6,10 +6,11 @@ from pathlib import Path
 
 import click
 
+from meshmoe.cli.lab.bench.console import EXISTING, turns_option
 from meshmoe.cli.options import option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.units import parse_memory_size
-from meshmoe.lab.bench.console import EXISTING, show_figures, show_progress, turns_option
+from meshmoe.lab.bench.output import show_figures, show_progress
 
 _COUNT = click.IntRange(2)
 
@@ -46,7 +47,7 @@ def offload(
     from meshmoe.native import cuda
     from meshmoe.native.gpu import Device
     from meshmoe.native.vulkan import device as vulkan
-    from meshmoe.node.settings import auto_threads
+    from meshmoe.state.settings import auto_threads
 
     try:
         vram_bytes = None if vram is None else parse_memory_size(vram)

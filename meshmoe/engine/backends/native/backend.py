@@ -46,11 +46,11 @@ from meshmoe.engine.kvcache.state import split_budget
 from meshmoe.engine.remote_interface import Pipeline, PipelineError, RemoteExperts
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import AUTO, DraftMode
+from meshmoe.mesh.placement.cost.inputs import CPU_CHUNK_ROWS_MAX
 from meshmoe.native.encoder.gpu import Loan
 from meshmoe.native.gpu import GpuError, GpuUse
 from meshmoe.native.library import ROW, ThreadPool, WorkspaceTable, library, locked_library
 from meshmoe.native.matrix import PANEL
-from meshmoe.placement.cost.inputs import CPU_CHUNK_ROWS_MAX
 from meshmoe.transport.messages import LayerRange
 
 _log = logging.getLogger(__name__)

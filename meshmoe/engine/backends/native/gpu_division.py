@@ -17,8 +17,8 @@ from typing import NamedTuple
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
-from meshmoe.memory import needs
-from meshmoe.memory.division import CONTEXT_TOKENS_WANTED, TRUNK_SHARE_MIN, NodeMemory, context_loss, divide_memory
+from meshmoe.mesh.memory import needs
+from meshmoe.mesh.memory.division import CONTEXT_TOKENS_WANTED, TRUNK_SHARE_MIN, NodeMemory, context_loss, divide_memory
 from meshmoe.native.gpu import RESERVE_BYTES_MIN as RESERVE_BYTES_MIN
 from meshmoe.native.gpu import Device, GpuError
 
@@ -66,7 +66,7 @@ class DivisionInputs(NamedTuple):
 
 
 class GpuRoom(NamedTuple):
-    """The arguments of `meshmoe.memory.needs.MemoryOffer.with_gpus`."""
+    """The arguments of `meshmoe.mesh.memory.needs.MemoryOffer.with_gpus`."""
 
     vram_bytes: int
     added_bytes: int

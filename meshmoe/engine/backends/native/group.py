@@ -30,7 +30,7 @@ from meshmoe.core.messages import LayerIndex, NodeName
 from meshmoe.engine.backends.base import Columns, Run, sequence_rows
 from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, Replica
-from meshmoe.gossip.messages import CHUNK_ROWS_MAX
+from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
 from meshmoe.native.exchange import MEMBERS_MAX, Exchange
 from meshmoe.native.library import ModelTable, WorkspaceTable, locked_library
 from meshmoe.transport.messages import STEP_ROWS_MAX, SequenceRows

@@ -49,10 +49,10 @@ from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.emulation.fixed_plan import Follower
 from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.native.library import WorkspaceTable
-from meshmoe.node.drivers import placement as placement_driver
+from meshmoe.network.transfers.calls import pack_tensor, unpack_tensor
 from meshmoe.node.node import Node
-from meshmoe.node.settings import NodeSettings
-from meshmoe.remote.calls import pack_tensor, unpack_tensor
+from meshmoe.sharing.drivers import placement as placement_driver
+from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.codec import CODEC, Frame, seal, unseal
 from meshmoe.transport.messages import ExpertCall, ExpertReply, ExpertRows, LayerRange, SequenceRows
 from meshmoe.transport.zmq.transport import open_zmq_transport

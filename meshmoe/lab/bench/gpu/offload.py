@@ -37,12 +37,12 @@ from meshmoe.engine.speculative import OFF
 from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.bench.gpu.measure import as_in_a_node, decode_rate, timed_tokens
 from meshmoe.lab.bench.turns import Progress
-from meshmoe.lab.plan.responses import RECORDED_EXPERTS, Exchange, Routing, load_exchanges
-from meshmoe.memory.division import MEMORY_SHARE
+from meshmoe.mesh.memory.division import MEMORY_SHARE
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import Device, GpuMemory
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.measure.warm_up import warm_up
+from meshmoe.planning.responses import RECORDED_EXPERTS, Exchange, Routing, load_exchanges
 
 _SHORT_PROMPT_TOKENS = 64
 _REQUESTS = 4

@@ -24,8 +24,8 @@ from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, Streamed
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, is_calm, open_local_mesh
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
+from meshmoe.library.needs import needs_of
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.models.needs import needs_of
 
 _EXPERT_SHARE = 0.55
 """The share of the experts that fits on each node's part of the GPU."""

@@ -18,7 +18,7 @@ import psutil
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.lab.bench.lifecycle.machine import START_S_MAX
 from meshmoe.lab.bench.turns import Progress
-from meshmoe.node.paths import model_name
+from meshmoe.state.paths import model_name
 
 FIRST = "first start"
 STOPPED = "node stopped"

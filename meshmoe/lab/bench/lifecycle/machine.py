@@ -22,7 +22,7 @@ from meshmoe.lab.bench.lifecycle.limits import Limits
 from meshmoe.lab.emulation.wires.namespaces import inside
 from meshmoe.lab.emulation.wires.wires import Wires
 from meshmoe.lab.local_mesh import LocalNode, Running
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 
 START_S_MAX = 900.0
 POLL_S = 0.5

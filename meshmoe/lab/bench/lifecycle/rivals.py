@@ -16,15 +16,15 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple, TypeVar
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
-from meshmoe.lab.bench.console import show_progress
 from meshmoe.lab.bench.lifecycle.llama import LlamaMachine, LlamaPrograms, LlamaWay, llama_ways
 from meshmoe.lab.bench.lifecycle.machine import POLL_S, Host, Machine, drop_from_page_cache, free_port
 from meshmoe.lab.bench.lifecycle.rival_table import ALONE, APART, LIMIT, MESHMOE, PACKING, RivalFigures
 from meshmoe.lab.bench.llama_builds import IK_LLAMA, LLAMA
+from meshmoe.lab.bench.output import show_progress
 from meshmoe.lab.emulation.wires.wires import Wires, open_gigabit
 from meshmoe.model.gguf.files import GgufFiles, find_gguf
 from meshmoe.model.store.unit_names import ORIGIN_FILE
-from meshmoe.node.status.schema import NodeStatus
+from meshmoe.status.schema import NodeStatus
 
 _AnyHost = TypeVar("_AnyHost", bound=Host)
 

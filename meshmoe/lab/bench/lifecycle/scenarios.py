@@ -12,8 +12,8 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.lab.bench.console import show_progress
 from meshmoe.lab.bench.lifecycle.machine import START_S_MAX, Machine, drop_from_page_cache, free_port
+from meshmoe.lab.bench.output import show_progress
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 
 GIB = 1 << 30

@@ -16,9 +16,9 @@ from typing import NamedTuple
 import msgspec
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.bench.console import show_progress
 from meshmoe.lab.bench.lifecycle.machine import POLL_S, START_S_MAX, Machine
 from meshmoe.lab.bench.lifecycle.scenarios import GIB, Lifecycle, Setup
+from meshmoe.lab.bench.output import show_progress
 
 SETUP = Setup("qwen3-30b", "Q4_K_M", 12, 4 * GIB)
 

@@ -28,10 +28,10 @@ from meshmoe.core.files import cache_dir
 from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask, node_server
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
+from meshmoe.library.needs import placement_sizes
+from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.models.needs import placement_sizes
-from meshmoe.placement.cost.inputs import Mask, ModelBytes
 
 HOLDING = "meshmoe.lab.emulation.fixed_experts"
 

@@ -29,7 +29,7 @@ from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, ask, nod
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.emulation.wires.wires import Wires
 from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalMesh, LocalNode, open_local_mesh
-from meshmoe.lab.topology import Topology
+from meshmoe.planning.topology import Topology
 
 START_S_MAX = 120.0
 """How long a server may take to load its model and respond."""

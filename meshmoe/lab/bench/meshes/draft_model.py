@@ -27,10 +27,10 @@ from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, Streamed
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.emulation import replay_drafter
 from meshmoe.lab.local_mesh import open_local_mesh
-from meshmoe.lab.topology import LINK_PRESETS
+from meshmoe.library.needs import placement_sizes
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.tokenizer import load_tokenizer
-from meshmoe.node.models.needs import placement_sizes
+from meshmoe.planning.topology import LINK_PRESETS
 
 PROMPTS = {
     "code": ("Write a Python function that merges two sorted lists, with tests.", "Implement a linked list in C."),

@@ -13,10 +13,10 @@ import httpx
 import msgspec
 import trio
 
-from meshmoe.lab.bench.console import show_progress
 from meshmoe.lab.bench.meshes.http_encoders import TEXTS, EncoderClient
 from meshmoe.lab.bench.meshes.http_servers import Server, client_of
 from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask
+from meshmoe.lab.bench.output import show_progress
 
 _BURST_PROMPT_TOKENS = 128
 _RESPONSE_S_MAX = 900.0

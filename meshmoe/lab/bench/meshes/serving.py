@@ -14,7 +14,6 @@ import trio
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.engine.speculative import parse_draft_mode
-from meshmoe.lab.bench.console import show_figures, show_progress
 from meshmoe.lab.bench.load import (
     LoadFigure,
     LoadResult,
@@ -35,17 +34,18 @@ from meshmoe.lab.bench.meshes.contest import (
     open_contestants,
 )
 from meshmoe.lab.bench.openai_stream import ServerAddress
+from meshmoe.lab.bench.output import show_figures, show_progress
 from meshmoe.lab.bench.turns import OPENINGS, characters_for, long_text, short_prompt
 from meshmoe.lab.emulation.wires.wires import Wires, open_wires, round_trips
 from meshmoe.lab.local_mesh import Use, adapt
-from meshmoe.lab.plan.forecast import layer_ranges, policy_placements, profiles_of, setting_of
-from meshmoe.lab.plan.policies import all_policies
-from meshmoe.lab.plan.recorded import load_recorded
-from meshmoe.lab.topology import Topology, parse_topology
+from meshmoe.library.needs import placement_sizes
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.models.needs import placement_sizes
-from meshmoe.node.paths import read_data_file
+from meshmoe.planning.forecast import layer_ranges, policy_placements, profiles_of, setting_of
+from meshmoe.planning.policies import all_policies
+from meshmoe.planning.recorded import load_recorded
+from meshmoe.planning.topology import Topology, parse_topology
+from meshmoe.state.paths import read_data_file
 
 _ADAPT_TEXTS_FROM = 1000
 """The first number of the prompts used to adapt the placement, chosen so that no measured prompt is among them."""

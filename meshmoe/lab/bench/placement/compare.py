@@ -19,13 +19,13 @@ import networkx as nx
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.lab.plan.forecast import Setting, judged, placements, without_pipelines
-from meshmoe.lab.plan.policies import all_policies
-from meshmoe.lab.plan.recorded import Recorded, halves
-from meshmoe.lab.topology import LINK_PRESETS
-from meshmoe.placement.cost.inputs import HOP_S, MACHINE_KEY, Machine, Mask, MeshCosts, ModelBytes
-from meshmoe.placement.cost.token_time import token_times
-from meshmoe.placement.search.plan import cost_s, filled
+from meshmoe.mesh.placement.cost.inputs import HOP_S, MACHINE_KEY, Machine, Mask, MeshCosts, ModelBytes
+from meshmoe.mesh.placement.cost.token_time import token_times
+from meshmoe.mesh.placement.search.plan import cost_s, filled
+from meshmoe.planning.forecast import Setting, judged, placements, without_pipelines
+from meshmoe.planning.policies import all_policies
+from meshmoe.planning.recorded import Recorded, halves
+from meshmoe.planning.topology import LINK_PRESETS
 
 REDUNDANCIES = (1.0, 1.13, 1.2, 1.4, 1.5, 2.0)
 _CAPACITIES = {"equal": (1, 1, 1), "1:1:2": (1, 1, 2)}

@@ -27,15 +27,25 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
-from meshmoe.lab.plan.forecast import OURS, Setting, placements, policy_placements, published_demand
-from meshmoe.lab.plan.policies import DanceMoE, GlobalEplb, Policy, Redundance, SmartMoE, Uniform
-from meshmoe.lab.plan.recorded import halves, load_recorded
-from meshmoe.lab.sim.process import NEVER_S, Clock
-from meshmoe.placement.cost.contention import SATURATED_FROM
-from meshmoe.placement.cost.inputs import HOP_S, MACHINE_KEY, Floats, Ints, Machine, Mask, MeshCosts, ModelBytes, OwnUse
-from meshmoe.placement.cost.routing import choose_route
-from meshmoe.placement.cost.token_time import layer_times, queue_times, token_times
-from meshmoe.placement.view import PlannerView
+from meshmoe.core.virtual_clock import NEVER_S, Clock
+from meshmoe.mesh.placement.cost.contention import SATURATED_FROM
+from meshmoe.mesh.placement.cost.inputs import (
+    HOP_S,
+    MACHINE_KEY,
+    Floats,
+    Ints,
+    Machine,
+    Mask,
+    MeshCosts,
+    ModelBytes,
+    OwnUse,
+)
+from meshmoe.mesh.placement.cost.routing import choose_route
+from meshmoe.mesh.placement.cost.token_time import layer_times, queue_times, token_times
+from meshmoe.mesh.placement.view import PlannerView
+from meshmoe.planning.forecast import OURS, Setting, placements, policy_placements, published_demand
+from meshmoe.planning.policies import DanceMoE, GlobalEplb, Policy, Redundance, SmartMoE, Uniform
+from meshmoe.planning.recorded import halves, load_recorded
 
 _SHARES = (1, 1, 2)
 _RTT_S = 1.2e-3

@@ -18,11 +18,11 @@ from meshmoe.lab.bench.placement import paper
 from meshmoe.lab.bench.placement.compare import GRANITE
 from meshmoe.lab.bench.placement.paper import MODELS, PaperModel, Servers
 from meshmoe.lab.bench.placement.tables import table
-from meshmoe.lab.plan.forecast import OURS, placements, policy_placements
-from meshmoe.lab.plan.policies import DanceMoE
-from meshmoe.lab.topology import LINK_PRESETS
-from meshmoe.placement.cost.contention import SATURATED_FROM
-from meshmoe.placement.cost.inputs import MACHINE_KEY
+from meshmoe.mesh.placement.cost.contention import SATURATED_FROM
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY
+from meshmoe.planning.forecast import OURS, placements, policy_placements
+from meshmoe.planning.policies import DanceMoE
+from meshmoe.planning.topology import LINK_PRESETS
 
 _TASKS = (
     (MODELS[0], 0.1),

@@ -15,9 +15,9 @@ import numpy as np
 from meshmoe.lab.bench.placement import paper
 from meshmoe.lab.bench.placement.plot import Chart
 from meshmoe.lab.bench.placement.tables import table
-from meshmoe.lab.plan.forecast import policy_placements
-from meshmoe.lab.plan.policies import DanceMoE
-from meshmoe.placement.cost.inputs import Floats, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.inputs import Floats, Mask, MeshCosts
+from meshmoe.planning.forecast import policy_placements
+from meshmoe.planning.policies import DanceMoE
 
 PERIOD_S = 300.0
 _ARRIVAL_S = 10.0

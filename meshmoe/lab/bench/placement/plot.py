@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 from xml.sax.saxutils import escape
 
-from meshmoe.lab.plan.prediction import COLOURS
+from meshmoe.planning.drawing import COLOURS
 
 _WIDTH = 440
 _HEIGHT = 330

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from meshmoe.lab.bench.placement.compare import Gap, Score
 from meshmoe.lab.bench.placement.paper import PaperScore
-from meshmoe.lab.plan.forecast import OURS
+from meshmoe.planning.forecast import OURS
 
 
 def score_tables(scores: Iterable[Score]) -> str:

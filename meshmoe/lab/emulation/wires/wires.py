@@ -35,8 +35,8 @@ from meshmoe.lab.emulation.wires.namespaces import (
     require_namespaces,
     space_name,
 )
-from meshmoe.lab.topology import Topology, parse_topology
 from meshmoe.native.build import NativeError
+from meshmoe.planning.topology import Topology, parse_topology
 
 START_S_MAX = 120.0
 """Enough for many nodes on a busy machine: each node takes four runs of ``ip``."""

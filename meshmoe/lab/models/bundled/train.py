@@ -38,7 +38,7 @@ from torch import Tensor, nn
 
 from meshmoe.lab.models.bundled.evaluate import DOMAINS, BatchSampler, even_windows, load_tokens
 
-logger = logging.getLogger("meshmoe.lab.bundled.train")
+logger = logging.getLogger(__name__)
 
 _CHECK_SECONDS = 60.0
 """How often validation loss is logged and a checkpoint written."""

@@ -22,9 +22,9 @@ from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.remote_sequences import RemoteSequences
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.transfer_state import Phase
-from meshmoe.remote.client import Client
-from meshmoe.remote.kv.exchange import KvExchange
-from meshmoe.remote.server import CallLimiter, Server
+from meshmoe.sharing.remote.client import Client
+from meshmoe.sharing.remote.kv.exchange import KvExchange
+from meshmoe.sharing.remote.server import CallLimiter, Server
 
 
 def running_requests(engine: Engine) -> list[Request]:

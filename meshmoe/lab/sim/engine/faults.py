@@ -22,7 +22,7 @@ from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.sim.engine import audit
 from meshmoe.lab.sim.engine.models import Model
 from meshmoe.lab.sim.engine.nodes import Machine, Mesh, Node
-from meshmoe.placement.balance import RouteOffer, RouteSpeed
+from meshmoe.mesh.placement.balance import RouteOffer, RouteSpeed
 from meshmoe.transport.codec import CODEC, Frame
 from meshmoe.transport.messages import LayerRange
 

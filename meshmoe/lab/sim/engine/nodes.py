@@ -35,12 +35,12 @@ from meshmoe.lab.sim.engine.network import Network, Port
 from meshmoe.lab.sim.engine.threads import Simulation, VirtualThread
 from meshmoe.lab.sim.engine.trunk import TrunkPages
 from meshmoe.native.library import ROW, WorkspaceTable
-from meshmoe.remote.calls import CallTable, Home
-from meshmoe.remote.client import Client
-from meshmoe.remote.kv.exchange import KvExchange
-from meshmoe.remote.kv.link import KvLink
-from meshmoe.remote.releases import SequenceReleases
-from meshmoe.remote.server import Server
+from meshmoe.network.transfers.calls import CallTable, Home
+from meshmoe.sharing.remote.client import Client
+from meshmoe.sharing.remote.kv.exchange import KvExchange
+from meshmoe.sharing.remote.kv.link import KvLink
+from meshmoe.sharing.remote.releases import SequenceReleases
+from meshmoe.sharing.remote.server import Server
 from meshmoe.transport.base import Transport
 from meshmoe.transport.messenger import Messenger
 

@@ -11,7 +11,7 @@ from unittest import mock
 SMALL_CONTEXT_TOKENS = 384
 """The longest request with small thresholds."""
 
-_PACKAGES = ("meshmoe.engine.", "meshmoe.remote.", "meshmoe.lab.workload")
+_PACKAGES = ("meshmoe.engine.", "meshmoe.sharing.remote.", "meshmoe.lab.workload")
 
 
 def draw_thresholds(rng: Random) -> dict[str, int]:

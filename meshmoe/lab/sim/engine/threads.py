@@ -34,7 +34,7 @@ _READS_MAX = 200
 _READ_S = 10e-6
 """The virtual time that a thread's Python code takes between two readings."""
 
-_TIMED_PACKAGES = ("meshmoe.engine.", "meshmoe.remote.")
+_TIMED_PACKAGES = ("meshmoe.engine.", "meshmoe.sharing.remote.")
 
 
 class Simulation:

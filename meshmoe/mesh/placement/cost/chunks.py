@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from meshmoe.placement.cost.groups import Group, group_prefill_times
-from meshmoe.placement.cost.inputs import (
+from meshmoe.mesh.placement.cost.groups import Group, group_prefill_times
+from meshmoe.mesh.placement.cost.inputs import (
     CHUNK_LAYER_S,
     CHUNK_ROWS,
     CHUNKS_IN_FLIGHT,
@@ -29,11 +29,11 @@ from meshmoe.placement.cost.inputs import (
     Mask,
     MeshCosts,
 )
-from meshmoe.placement.cost.paging import chunk_miss_times
-from meshmoe.placement.cost.prefill import ComputeTimes, chunk_times
-from meshmoe.placement.cost.routing import balanced_routes
-from meshmoe.placement.cost.token_time import LayerCosts
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.cost.paging import chunk_miss_times
+from meshmoe.mesh.placement.cost.prefill import ComputeTimes, chunk_times
+from meshmoe.mesh.placement.cost.routing import balanced_routes
+from meshmoe.mesh.placement.cost.token_time import LayerCosts
+from meshmoe.mesh.placement.settings import SETTINGS
 
 
 class ChunkPace(NamedTuple):

@@ -5,8 +5,8 @@ waits for as many layers as other nodes' steps are expected there, as in mean va
 network delays nobody. The estimate therefore changes gradually even in an overloaded mesh.
 
 A node that has requests all the time is *saturated*. Its requests avoid the work of other nodes, one by one
-(`meshmoe.placement.balance`). For a lasting load, as in ``meshmoe bench paper``, this model predicts where that ends:
-all saturated nodes choose a route in the order of their names, each with the queues that the others cause.
+(`meshmoe.mesh.placement.balance`). For a lasting load, as in ``meshmoe bench paper``, this model predicts where that
+ends: all saturated nodes choose a route in the order of their names, each with the queues that the others cause.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import Floats, Ints, MeshCosts
-from meshmoe.placement.cost.prefill import row_times
-from meshmoe.placement.cost.routing import choose_routes
+from meshmoe.mesh.placement.cost.inputs import Floats, Ints, MeshCosts
+from meshmoe.mesh.placement.cost.prefill import row_times
+from meshmoe.mesh.placement.cost.routing import choose_routes
 
 SATURATED_FROM = 0.75
 """The share of the time with running requests from which a node counts as saturated."""

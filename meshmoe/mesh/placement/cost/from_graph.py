@@ -15,9 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
-from meshmoe.memory.division import divide_memory
-from meshmoe.placement.cost.gpu_memory import expert_times
-from meshmoe.placement.cost.inputs import (
+from meshmoe.mesh.memory.division import divide_memory
+from meshmoe.mesh.placement.cost.gpu_memory import expert_times
+from meshmoe.mesh.placement.cost.inputs import (
     CALLS_MAX,
     COMPACT_SLOWER,
     HOP_S,
@@ -35,7 +35,7 @@ from meshmoe.placement.cost.inputs import (
     Prefill,
     Wires,
 )
-from meshmoe.placement.cost.routing_sample import uniform_calls
+from meshmoe.mesh.placement.cost.routing_sample import uniform_calls
 
 _DENSE_CALLS = 2
 """The sample's tokens in a dense model, where all tokens are alike. `MeshCosts.hit_shares` needs two."""

@@ -14,11 +14,11 @@ from functools import cache
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import Floats, Mask, MeshCosts, ModelBytes
-from meshmoe.placement.cost.paging import paged_shares
-from meshmoe.placement.cost.prefill import row_times
-from meshmoe.placement.cost.routing import fastest_routes
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.cost.inputs import Floats, Mask, MeshCosts, ModelBytes
+from meshmoe.mesh.placement.cost.paging import paged_shares
+from meshmoe.mesh.placement.cost.prefill import row_times
+from meshmoe.mesh.placement.cost.routing import fastest_routes
+from meshmoe.mesh.placement.settings import SETTINGS
 
 _RANKED_GPUS_MAX = 4
 """Of so many GPUs, the most harmful one leaves the pool first. Finding that order doubles the work."""
@@ -31,7 +31,7 @@ _MISS_SHARES = {
 }
 """The share of calls that miss a GPU with each share `_ON_GPU` of the experts, by the share of them that a token calls.
 
-The first two curves are recorded routing, replayed through the engine's policy (`meshmoe.lab.plan.responses`): the mean
+The first two curves are recorded routing, replayed through the engine's policy (`meshmoe.planning.responses`): the mean
 of Gemma 4 26B, Qwen3-30B-A3B and gpt-oss-120b, and Granite 3.1 1B. The last is a dense model's.
 """
 

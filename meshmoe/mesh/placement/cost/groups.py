@@ -1,7 +1,8 @@
 """The cost model of groups (tensor parallelism), and the choice of their members.
 
 Groups follow from a placement: wired nodes that hold the same layers between them form one where that is faster. So a
-plan has to say only where the experts are, and `meshmoe.placement.cost.token_time` counts the groups that would form.
+plan has to say only where the experts are, and `meshmoe.mesh.placement.cost.token_time` counts the groups that would
+form.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.placement.cost.inputs import CALLS, CALLS_SLOWER, CHUNK_ROWS, Floats, Mask, MeshCosts, ModelBytes
-from meshmoe.placement.cost.paging import mean_miss_times, miss_times, paged_shares
-from meshmoe.placement.cost.prefill import ComputeTimes, row_times
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.cost.inputs import CALLS, CALLS_SLOWER, CHUNK_ROWS, Floats, Mask, MeshCosts, ModelBytes
+from meshmoe.mesh.placement.cost.paging import mean_miss_times, miss_times, paged_shares
+from meshmoe.mesh.placement.cost.prefill import ComputeTimes, row_times
+from meshmoe.mesh.placement.settings import SETTINGS
 
 MEMBERS_MAX = 8
 

@@ -2,8 +2,8 @@
 
 Machines and links form a networkx graph, in which a node has a `Machine` and an edge has ``rtt_s`` and
 ``rate_bytes_per_s``. An edge between two machines that can be in a group also has ``exchange``, the seconds per
-exchange and per byte. `meshmoe.placement.view` builds one node's graph from gossip and its own measurements, and
-`meshmoe.placement.cost.from_graph` turns a graph into `MeshCosts`, the arrays that the cost model uses.
+exchange and per byte. `meshmoe.mesh.placement.view` builds one node's graph from gossip and its own measurements, and
+`meshmoe.mesh.placement.cost.from_graph` turns a graph into `MeshCosts`, the arrays that the cost model uses.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
-from meshmoe.gossip.messages import CHUNK_ROWS_MAX
-from meshmoe.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
+from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -208,7 +208,7 @@ class Machine:
         cpu_row_share: With a GPU, the same as ``row_share`` for the experts in RAM.
         miss_share: What paging has cost its decode steps, relative to the cost model's estimate.
         prompt_tokens, response_tokens: The mean lengths of its requests without cached prefixes; 0 if it has had none.
-        saturated: Whether it has requests of its own nearly all the time; see `meshmoe.placement.cost.contention`.
+        saturated: Whether it has requests of its own nearly all the time; see `meshmoe.mesh.placement.cost.contention`.
         slowdown: How many times as long as usual it takes for now. Its speeds include that.
         moves_kv: Whether it both offers and receives KV blocks.
         gpu_layer_s: The time of a layer on the GPU beyond ``gpu_s``. A measured ``gpu_s`` includes it.
@@ -217,8 +217,9 @@ class Machine:
         kv_tokens: The longest sequence that its KV cache can hold.
         mtp_reads_prompts: Whether its MTP layer needs the final hidden states of all tokens of its prompts.
         offer: Its memory for the whole model. With that, ``memory_bytes`` is only an upper limit, and the trunk and
-            the context of its layers come before second copies; see `meshmoe.memory.division.divide_memory`.
-        gpu_miss_factor: The calls that miss its GPU, relative to `meshmoe.placement.cost.gpu_memory.usual_miss_shares`.
+            the context of its layers come before second copies; see `meshmoe.mesh.memory.division.divide_memory`.
+        gpu_miss_factor: The calls that miss its GPU, relative to
+            `meshmoe.mesh.placement.cost.gpu_memory.usual_miss_shares`.
     """
 
     memory_bytes: int
@@ -261,7 +262,7 @@ class OwnUse:
         calls: ``[tokens, layers, k]``, the experts that its latest tokens called.
         prompt_rows: Prefill rows per generated token.
         version: A counter that increases whenever the workload changes, so that the planner gets a new view.
-        unseen: The share of future calls that its past calls do not predict; see `meshmoe.placement.demand`.
+        unseen: The share of future calls that its past calls do not predict; see `meshmoe.mesh.placement.demand`.
         response_tokens: The length of a response. This and ``prompt_rows`` count only while no node has published its
             requests' lengths.
     """
@@ -274,7 +275,7 @@ class OwnUse:
 
 
 class Wires(NamedTuple):
-    """What the cost model of groups needs (`meshmoe.placement.cost.groups`).
+    """What the cost model of groups needs (`meshmoe.mesh.placement.cost.groups`).
 
     Attributes:
         exchange_s: ``[from, to]``, the time of a small exchange; infinite if the two nodes cannot be in a group.

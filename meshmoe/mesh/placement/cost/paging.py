@@ -12,7 +12,7 @@ import math
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import DISK_BYTES_PER_S, Floats, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.inputs import DISK_BYTES_PER_S, Floats, Mask, MeshCosts
 
 
 def paged_shares(mesh: MeshCosts, held: Mask) -> Floats:

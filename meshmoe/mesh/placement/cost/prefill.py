@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import CHUNK_ROWS, Floats, MeshCosts
+from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS, Floats, MeshCosts
 
 _EXPOSED_SHARE = 0.25
 """The share of the shorter of reading and multiplying that a CPU does not hide behind the longer."""

@@ -1,7 +1,7 @@
 """Predicts the time of a whole request: the prefill of its prompt, and the decode steps. Plans minimize this.
 
-Prefill (`meshmoe.placement.cost.chunks`) is limited by arithmetic, and decode (`meshmoe.placement.cost.token_time`) by
-memory, so their best routes differ.
+Prefill (`meshmoe.mesh.placement.cost.chunks`) is limited by arithmetic, and decode
+(`meshmoe.mesh.placement.cost.token_time`) by memory, so their best routes differ.
 
 A long prompt may take a route of its own. Its KV cache is copied to the route of the decode steps meanwhile, which then
 compute the last tokens again. If decode steps are as fast on that route, they take it too, and nothing is copied.
@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from meshmoe.placement.cost.chunks import PromptCosts, stage_order
-from meshmoe.placement.cost.groups import Group
-from meshmoe.placement.cost.inputs import Floats, Ints, Mask, MeshCosts
-from meshmoe.placement.cost.routing import choose_route, choose_routes, time_of
-from meshmoe.placement.cost.token_time import LayerCosts, TokenTimes, layer_costs, token_times_of
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.cost.chunks import PromptCosts, stage_order
+from meshmoe.mesh.placement.cost.groups import Group
+from meshmoe.mesh.placement.cost.inputs import Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.routing import choose_route, choose_routes, time_of
+from meshmoe.mesh.placement.cost.token_time import LayerCosts, TokenTimes, layer_costs, token_times_of
+from meshmoe.mesh.placement.settings import SETTINGS
 
 REPORTED_PROMPT_TOKENS = 8000
 """The length of the prompt for which a node's contribution is reported. It is typical of a coding agent."""

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import CALLS_SLOWER, Floats, Ints
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.cost.inputs import CALLS_SLOWER, Floats, Ints
+from meshmoe.mesh.placement.settings import SETTINGS
 
 _BALANCING_POWERS = (2, 8)
 

@@ -7,7 +7,7 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.placement.cost.inputs import CALLS, CALLS_MAX, Floats, Ints, ModelBytes, OwnUse
+from meshmoe.mesh.placement.cost.inputs import CALLS, CALLS_MAX, Floats, Ints, ModelBytes, OwnUse
 
 
 def uniform_calls(model: ModelBytes, seed: int = 0) -> NDArray[np.int16]:

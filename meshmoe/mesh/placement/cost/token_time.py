@@ -7,8 +7,9 @@ for that layer's trunk. Alternatively, the hidden states move to another node fo
 route that its home node chooses, plus the output head there. Each home node is judged on the experts that its own
 requests call.
 
-Where wired nodes would form a group, its layers take the group's time on its leader (`meshmoe.placement.cost.groups`).
-Steps queue at a busy node (`meshmoe.placement.cost.contention`). `meshmoe.placement.cost.request_time` adds the prompt.
+Where wired nodes would form a group, its layers take the group's time on its leader
+(`meshmoe.mesh.placement.cost.groups`). Steps queue at a busy node (`meshmoe.mesh.placement.cost.contention`).
+`meshmoe.mesh.placement.cost.request_time` adds the prompt.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from meshmoe.core.ids import in_runs
-from meshmoe.placement.cost.contention import RouteChoices, queues
-from meshmoe.placement.cost.gpu_memory import expert_times, gpu_shares
-from meshmoe.placement.cost.groups import Group, groups_of, speed_up
-from meshmoe.placement.cost.inputs import CALLS, LARGE, OWN_CALLS_MIN, Floats, Ints, Mask, MeshCosts
-from meshmoe.placement.cost.paging import miss_times, paged_shares, trunk_miss_times
+from meshmoe.mesh.placement.cost.contention import RouteChoices, queues
+from meshmoe.mesh.placement.cost.gpu_memory import expert_times, gpu_shares
+from meshmoe.mesh.placement.cost.groups import Group, groups_of, speed_up
+from meshmoe.mesh.placement.cost.inputs import CALLS, LARGE, OWN_CALLS_MIN, Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.paging import miss_times, paged_shares, trunk_miss_times
 
 LACK_S = 1.0
 """The penalty for a called expert that no node holds, because it must be loaded first."""
@@ -63,9 +64,9 @@ class LayerCosts:
         readers: ``[nodes, layers, experts]``, the node that would compute each expert, or -1.
         calls: ``[nodes, layers, tokens, holders]``, how many of a token's experts each holder would compute.
         weights: ``[tokens, homes]``, the weight of each token in each home node's mean.
-        paged: ``[nodes, layers]``; see `meshmoe.placement.cost.paging.paged_shares`.
+        paged: ``[nodes, layers]``; see `meshmoe.mesh.placement.cost.paging.paged_shares`.
         choices: What the home nodes choose their routes by.
-        on_gpu: ``[nodes, layers]``; see `meshmoe.placement.cost.gpu_memory.gpu_shares`.
+        on_gpu: ``[nodes, layers]``; see `meshmoe.mesh.placement.cost.gpu_memory.gpu_shares`.
     """
 
     held: Mask

@@ -6,7 +6,7 @@ parallel (expert parallelism). If its members are wired CPUs, they also divide t
 
 The search simulates best responses. The teams take turns, and each picks the range that minimizes the mean time per
 token given the others' ranges, until none moves. The outcome depends on the teams and their order, so many random
-starts are simulated at once. `meshmoe.placement.search.plan` judges the best outcomes with the full cost model.
+starts are simulated at once. `meshmoe.mesh.placement.search.plan` judges the best outcomes with the full cost model.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from meshmoe.placement.cost.groups import divided_s, prefill_wire_s, wired_team
-from meshmoe.placement.cost.inputs import DISK_BYTES_PER_S, LARGE, Floats, Ints, Mask, MeshCosts
-from meshmoe.placement.cost.paging import mean_miss_times, trunk_read_s
-from meshmoe.placement.cost.prefill import row_times
-from meshmoe.placement.cost.token_time import LACK_S
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.cost.groups import divided_s, prefill_wire_s, wired_team
+from meshmoe.mesh.placement.cost.inputs import DISK_BYTES_PER_S, LARGE, Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.paging import mean_miss_times, trunk_read_s
+from meshmoe.mesh.placement.cost.prefill import row_times
+from meshmoe.mesh.placement.cost.token_time import LACK_S
+from meshmoe.mesh.placement.settings import SETTINGS
 
 _STARTS = 20
 """The number of starts in a small mesh. A large mesh gets fewer, because each takes longer."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.inputs import Floats, Ints, Mask, MeshCosts
 
 
 def local_placement(mesh: MeshCosts, demand: Floats, copies: int = 1) -> Mask:

@@ -1,11 +1,11 @@
 """Chooses the experts that each node should hold (`best_plan`).
 
-The candidates come from the best layer ranges (`meshmoe.placement.search.layer_ranges`). Within a shared layer, experts
-that are called together go to different nodes, so that no node computes many for one token. Spare capacity goes first
-to experts that no node holds, and then to the most called experts of the layers that the node already computes.
+The candidates come from the best layer ranges (`meshmoe.mesh.placement.search.layer_ranges`). Within a shared layer,
+experts that are called together go to different nodes, so that no node computes many for one token. Spare capacity goes
+first to experts that no node holds, and then to the most called experts of the layers that the node already computes.
 
-In further candidates, each node holds what its own requests call (`meshmoe.placement.search.locality`), or the fastest
-node that can page holds the whole model. Routes then use its disk wherever that beats a peer.
+In further candidates, each node holds what its own requests call (`meshmoe.mesh.placement.search.locality`), or the
+fastest node that can page holds the whole model. Routes then use its disk wherever that beats a peer.
 
 Candidates are ranked by `cost_s`: the time per request, a penalty for experts with only one holder, and the time to
 move the weights and their layers' KV cache. A plan that works is never replaced by a slower one, so a new node can do
@@ -19,15 +19,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from meshmoe.placement.cost.from_graph import with_capacity
-from meshmoe.placement.cost.groups import wired_team
-from meshmoe.placement.cost.inputs import Floats, Ints, Mask, MeshCosts
-from meshmoe.placement.cost.paging import in_memory_only
-from meshmoe.placement.cost.request_time import request_times
-from meshmoe.placement.cost.token_time import LACK_S, token_times
-from meshmoe.placement.search.layer_ranges import SearchResult, best_results, move_times, own_result, parts_of
-from meshmoe.placement.search.locality import local_placement
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.cost.from_graph import with_capacity
+from meshmoe.mesh.placement.cost.groups import wired_team
+from meshmoe.mesh.placement.cost.inputs import Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.paging import in_memory_only
+from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.cost.token_time import LACK_S, token_times
+from meshmoe.mesh.placement.search.layer_ranges import SearchResult, best_results, move_times, own_result, parts_of
+from meshmoe.mesh.placement.search.locality import local_placement
+from meshmoe.mesh.placement.settings import SETTINGS
 
 
 class _Priced(NamedTuple):

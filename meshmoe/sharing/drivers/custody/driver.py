@@ -1,8 +1,8 @@
 """Drives the custody state machine: feeds it gossip, messages and results, and carries out its effects in order.
 
 One task handles events in batches. It processes all queued events in a thread, writes the state to disk once if needed
-(`CustodyFile`), and only then carries out the effects, as `meshmoe.custody.events` requires. Thousands of experts or a
-slow disk therefore delay custody and nothing else on the node.
+(`CustodyFile`), and only then carries out the effects, as `meshmoe.mesh.custody.events` requires. Thousands of experts
+or a slow disk therefore delay custody and nothing else on the node.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ import trio
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.system import system
-from meshmoe.custody.budget import CustodyInputs
-from meshmoe.custody.context import DEFAULT as CUSTODY
-from meshmoe.custody.events import (
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.mesh.custody.budget import CustodyInputs
+from meshmoe.mesh.custody.context import DEFAULT as CUSTODY
+from meshmoe.mesh.custody.events import (
     AbandonUnit,
     Adopted,
     CustodyEffect,
@@ -40,32 +42,30 @@ from meshmoe.custody.events import (
     StorePiece,
     ViewChanged,
 )
-from meshmoe.custody.machine import CustodyMachine, Move
-from meshmoe.custody.messages import CUSTODY_MESSAGES
-from meshmoe.custody.rule import NodeRun
-from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.gossip.messages import Claims
-from meshmoe.gossip.store import NodeView
-from meshmoe.membership.events import Received, Send, Tick
+from meshmoe.mesh.custody.machine import CustodyMachine, Move
+from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
+from meshmoe.mesh.custody.rule import NodeRun
+from meshmoe.mesh.gossip.messages import Claims
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.membership.events import Received, Send, Tick
+from meshmoe.mesh.placement.planner import Follow
+from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.model.store.forms import Conditions
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.drivers.custody.file import CustodyFile
-from meshmoe.node.drivers.custody.history import CustodyHistory
-from meshmoe.node.drivers.custody.inventory import Inventory
-from meshmoe.node.drivers.custody.leaving import HandOverWatch
-from meshmoe.node.models.source import ModelSource
-from meshmoe.node.status.availability import Availability
-from meshmoe.node.status.schema import LeaveProgress
-from meshmoe.node.weights.reloader import Reloader, conditions_of
-from meshmoe.node.weights.unit_intake import ExpertIntake
-from meshmoe.placement.planner import Follow
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.network.network import Network
+from meshmoe.sharing.drivers.custody.file import CustodyFile
+from meshmoe.sharing.drivers.custody.history import CustodyHistory
+from meshmoe.sharing.drivers.custody.inventory import Inventory
+from meshmoe.sharing.drivers.custody.leaving import HandOverWatch
+from meshmoe.sharing.weights.reloader import Reloader, conditions_of
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.sharing.weights.unit_intake import ExpertIntake
+from meshmoe.status.availability import Availability
+from meshmoe.status.schema import LeaveProgress
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded
 
-logger = logging.getLogger("meshmoe.node.instance.custody_driver")
+logger = logging.getLogger(__name__)
 
 _INBOX_MAX = 4096
 """The most messages from peers that may be queued. Further ones are dropped and counted; the protocol retries."""

@@ -9,10 +9,10 @@ from pathlib import Path
 from meshmoe.core.errors import CheckpointError, MeshmoeError, should_log
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import NodeId
-from meshmoe.custody.records import CustodyState, check_state, decode_state
-from meshmoe.node.paths import CUSTODY_FILE, EARLIER_CUSTODY
+from meshmoe.mesh.custody.records import CustodyState, check_state, decode_state
+from meshmoe.state.paths import CUSTODY_FILE, EARLIER_CUSTODY
 
-_logger = logging.getLogger("meshmoe.node.instance.custody.file")
+_logger = logging.getLogger(__name__)
 
 
 class CustodyFile:

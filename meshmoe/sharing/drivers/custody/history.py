@@ -7,11 +7,11 @@ from collections import deque
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.system import system
-from meshmoe.custody.events import Adopted, Found, Lost, Released
-from meshmoe.node.cluster.peers import Peers
+from meshmoe.mesh.custody.events import Adopted, Found, Lost, Released
+from meshmoe.network.peers import Peers
 
 # Log filters and dashboards select these messages by this name.
-_logger = logging.getLogger("meshmoe.node.instance.custody_driver")
+_logger = logging.getLogger(__name__)
 
 _MOVES_KEPT = 32
 """Number of recent custody transfers, to or from this node, that are kept for the status."""

@@ -8,12 +8,12 @@ from contextlib import suppress
 
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
-from meshmoe.gossip.whereabouts import Stored, layer_bitmaps
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.status.availability import Availability, OwnState
+from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.network.network import Network
+from meshmoe.status.availability import Availability, OwnState
 
 # Log filters and dashboards select these messages by this name.
-_logger = logging.getLogger("meshmoe.node.instance.custody_driver")
+_logger = logging.getLogger(__name__)
 
 
 class Inventory:

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Callable
 import trio
 
 from meshmoe.core.units import format_size
-from meshmoe.custody.events import HandOverEnded, HandOverProgress
-from meshmoe.node.cluster.peers import Changes
-from meshmoe.node.status.schema import LeaveProgress
+from meshmoe.mesh.custody.events import HandOverEnded, HandOverProgress
+from meshmoe.network.peers import Changes
+from meshmoe.status.schema import LeaveProgress
 
 
 class HandOverWatch:

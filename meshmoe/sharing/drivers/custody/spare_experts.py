@@ -19,11 +19,11 @@ from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.native.packed_cache import reserved_disk_bytes
-from meshmoe.node.cluster.peers import Peers
-from meshmoe.node.drivers.custody.driver import CustodyDriver
+from meshmoe.network.peers import Peers
+from meshmoe.sharing.drivers.custody.driver import CustodyDriver
 from meshmoe.transport.base import next_beat
 
-logger = logging.getLogger("meshmoe.node.instance.spare_experts")
+logger = logging.getLogger(__name__)
 
 LOOK_S = 5.0
 

@@ -1,7 +1,7 @@
 """Forms and dissolves this node's group (tensor parallelism).
 
-A node times exchanges with its nearest peers and publishes the results. `meshmoe.placement.group_machine` decides from
-those which group it leads, and it follows a leader that invites it.
+A node times exchanges with its nearest peers and publishes the results. `meshmoe.mesh.placement.group_machine` decides
+from those which group it leads, and it follows a leader that invites it.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ import trio
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
+from meshmoe.mesh.placement.observer import GROUP_REFRESH_S
+from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.native.exchange import Exchange, cipher
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.drivers.group import timing
-from meshmoe.node.drivers.group.following import Following
-from meshmoe.node.drivers.group.leading import Leading
-from meshmoe.node.drivers.group.status import groups_status
-from meshmoe.node.drivers.group.timing import LinkTimer
-from meshmoe.node.drivers.placement import PlacementDriver
-from meshmoe.node.settings import NodeSettings
-from meshmoe.node.status.groups import GroupsStatus
-from meshmoe.placement.observer import GROUP_REFRESH_S
-from meshmoe.placement.settings import SETTINGS
-from meshmoe.remote.group_links import NOT_YET, BlockedError, GroupLinks
+from meshmoe.network.network import Network
+from meshmoe.sharing.drivers.group import timing
+from meshmoe.sharing.drivers.group.following import Following
+from meshmoe.sharing.drivers.group.leading import Leading
+from meshmoe.sharing.drivers.group.status import groups_status
+from meshmoe.sharing.drivers.group.timing import LinkTimer
+from meshmoe.sharing.drivers.placement import PlacementDriver
+from meshmoe.sharing.remote.group_links import NOT_YET, BlockedError, GroupLinks
+from meshmoe.state.settings import NodeSettings
+from meshmoe.status.groups import GroupsStatus
 from meshmoe.transport.group_messages import GroupInvite
 from meshmoe.transport.messages import LayerRange
 

@@ -9,10 +9,10 @@ from meshmoe.core.errors import MeshmoeError, PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.engine import Engine
 from meshmoe.native.exchange import Exchange
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.drivers.group.timing import LinkTimer
+from meshmoe.network.network import Network
+from meshmoe.sharing.drivers.group.timing import LinkTimer
 
-logger = logging.getLogger("meshmoe.node.instance.group.following")
+logger = logging.getLogger(__name__)
 
 
 class Following:

@@ -1,4 +1,4 @@
-"""Forms the group that this node leads, and ends it, as `meshmoe.placement.group_machine` decides."""
+"""Forms the group that this node leads, and ends it, as `meshmoe.mesh.placement.group_machine` decides."""
 
 from __future__ import annotations
 
@@ -14,15 +14,9 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.engine import Engine
-from meshmoe.gossip.messages import Grouping
-from meshmoe.native.exchange import Exchange
-from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
-from meshmoe.node.drivers.group.following import Following
-from meshmoe.node.drivers.group.timing import LinkTimer
-from meshmoe.node.drivers.pass_budget import PassBudget
-from meshmoe.node.drivers.placement import PlacementDriver
-from meshmoe.placement.cost.inputs import MeshCosts
-from meshmoe.placement.group_machine import (
+from meshmoe.mesh.gossip.messages import Grouping
+from meshmoe.mesh.placement.cost.inputs import MeshCosts
+from meshmoe.mesh.placement.group_machine import (
     Dissolve,
     ForgetSpeed,
     GroupEffect,
@@ -32,10 +26,16 @@ from meshmoe.placement.group_machine import (
     Placed,
     Withdraw,
 )
-from meshmoe.placement.settings import SETTINGS
-from meshmoe.remote.group_links import BlockedError, GroupLinks
+from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.native.exchange import Exchange
+from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
+from meshmoe.sharing.drivers.group.following import Following
+from meshmoe.sharing.drivers.group.timing import LinkTimer
+from meshmoe.sharing.drivers.pass_budget import PassBudget
+from meshmoe.sharing.drivers.placement import PlacementDriver
+from meshmoe.sharing.remote.group_links import BlockedError, GroupLinks
 
-logger = logging.getLogger("meshmoe.node.instance.group.leading")
+logger = logging.getLogger(__name__)
 
 
 class Leading:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import trio
 
 from meshmoe.core.ids import NodeId
-from meshmoe.node.cluster.peers import Peers
-from meshmoe.node.drivers.group.following import Following
-from meshmoe.node.drivers.group.leading import Leading
-from meshmoe.node.drivers.group.timing import Link, LinkTimer
-from meshmoe.node.status.groups import GroupsStatus, GroupStatus
-from meshmoe.placement.settings import SETTINGS
+from meshmoe.mesh.placement.settings import SETTINGS
+from meshmoe.network.peers import Peers
+from meshmoe.sharing.drivers.group.following import Following
+from meshmoe.sharing.drivers.group.leading import Leading
+from meshmoe.sharing.drivers.group.timing import Link, LinkTimer
+from meshmoe.status.groups import GroupsStatus, GroupStatus
 
 
 def groups_status(

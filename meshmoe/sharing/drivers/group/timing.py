@@ -11,15 +11,22 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.gossip.messages import ExchangeLink
+from meshmoe.mesh.gossip.messages import ExchangeLink
+from meshmoe.mesh.placement.cost.groups import EXCHANGES, MEMBERS_MAX
+from meshmoe.mesh.placement.cost.inputs import READ_BYTES_PER_S
+from meshmoe.mesh.placement.group_machine import WAIT_S_MAX, Withdrawal
 from meshmoe.native.exchange import Exchange
-from meshmoe.node.cluster.network import Network
-from meshmoe.node.drivers.placement import PlacementDriver
-from meshmoe.node.settings import NodeSettings
-from meshmoe.placement.cost.groups import EXCHANGES, MEMBERS_MAX
-from meshmoe.placement.cost.inputs import READ_BYTES_PER_S
-from meshmoe.placement.group_machine import WAIT_S_MAX, Withdrawal
-from meshmoe.remote.group_links import PROBE_BYTES, BlockedError, BusyError, ExchangeTimes, GroupLinks, time_exchanges
+from meshmoe.network.network import Network
+from meshmoe.sharing.drivers.placement import PlacementDriver
+from meshmoe.sharing.remote.group_links import (
+    PROBE_BYTES,
+    BlockedError,
+    BusyError,
+    ExchangeTimes,
+    GroupLinks,
+    time_exchanges,
+)
+from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.base import EmulatedTransport
 
 _LAYER_S_MIN = 400e-6

@@ -1,1 +1,1 @@
-"""Copies KV blocks between nodes. `meshmoe.remote.kv.exchange` explains how the parts work together."""
+"""Copies KV blocks between nodes. `meshmoe.sharing.remote.kv.exchange` explains how the parts work together."""

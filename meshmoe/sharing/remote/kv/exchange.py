@@ -1,9 +1,9 @@
 """Moves KV caches between nodes, so that a prefix is computed once in the whole mesh.
 
 A KV block has the same bits wherever it is computed, so it is named by its content and any copy will do. There is one
-operation: a node is asked to *pull* some layers of a prefix (`meshmoe.remote.kv.pull`), and reports how many blocks it
-then has. It finds the sources itself, by probing its peers (`meshmoe.remote.kv.source`). Everything else is a choice of
-who pulls what:
+operation: a node is asked to *pull* some layers of a prefix (`meshmoe.sharing.remote.kv.pull`), and reports how many
+blocks it then has. It finds the sources itself, by probing its peers (`meshmoe.sharing.remote.kv.source`). Everything
+else is a choice of who pulls what:
 
 - Before prefill, and before a request changes its route, every node of the route pulls the layers that it computes.
 - To survive a crash, the home node pulls the layers that its peers compute, and one peer pulls the home node's layers.
@@ -32,11 +32,11 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, Prefix, layers_in
 from meshmoe.engine.kvcache.remote import Route, RoutedPrefix, layers_by_node, local_layers
-from meshmoe.remote.kv.link import STALL_S, KvLink
-from meshmoe.remote.kv.plan import pack_mask, unpack_digests, unpack_mask
-from meshmoe.remote.kv.pull import GRACE_S_MAX, Puller, Want, is_worth_copying
-from meshmoe.remote.kv.source import KvSource
-from meshmoe.remote.releases import SequenceReleases
+from meshmoe.sharing.remote.kv.link import STALL_S, KvLink
+from meshmoe.sharing.remote.kv.plan import pack_mask, unpack_digests, unpack_mask
+from meshmoe.sharing.remote.kv.pull import GRACE_S_MAX, Puller, Want, is_worth_copying
+from meshmoe.sharing.remote.kv.source import KvSource
+from meshmoe.sharing.remote.releases import SequenceReleases
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.kv_messages import KV_BLOCKS_MAX, KvProblem, KvPull, KvPulled

@@ -13,7 +13,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import CallMessage, Lane
 from meshmoe.engine.kvcache.records import RecordFormat
 from meshmoe.engine.kvcache.store import KvStore
-from meshmoe.remote.calls import CallTable
+from meshmoe.network.transfers.calls import CallTable
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded, Frame
 from meshmoe.transport.kv_messages import KvData, KvHeld, KvPulled

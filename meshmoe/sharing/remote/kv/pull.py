@@ -25,8 +25,8 @@ from meshmoe.core.messages import Lane
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, Pages, Prefix
 from meshmoe.engine.kvcache.records import BadRecordError
 from meshmoe.engine.kvcache.store import Holdings
-from meshmoe.remote.kv.link import KvLink
-from meshmoe.remote.kv.plan import Copy, pack_mask, plan_copies, unpack_runs
+from meshmoe.sharing.remote.kv.link import KvLink
+from meshmoe.sharing.remote.kv.plan import Copy, pack_mask, plan_copies, unpack_runs
 from meshmoe.transport.codec import Frame
 from meshmoe.transport.kv_messages import KvData, KvHeld, KvProbe, KvProblem, KvRead
 from meshmoe.transport.messages import CHUNK_BYTES

@@ -11,8 +11,8 @@ from meshmoe.core.errors import MeshmoeError, WireError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.kvcache.layout import Prefix
-from meshmoe.remote.kv.link import STALL_S, KvLink
-from meshmoe.remote.kv.plan import pack_runs, unpack_digests, unpack_mask
+from meshmoe.sharing.remote.kv.link import STALL_S, KvLink
+from meshmoe.sharing.remote.kv.plan import pack_runs, unpack_digests, unpack_mask
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.kv_messages import KvData, KvHeld, KvProbe, KvRead

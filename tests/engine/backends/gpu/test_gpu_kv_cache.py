@@ -14,10 +14,10 @@ from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares, fill
 from meshmoe.lab.emulation.gpu import EmulatedGpu
-from meshmoe.memory.needs import MemoryOffer
+from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool
-from meshmoe.node.offers import with_kv_limit
+from meshmoe.state.offers import with_kv_limit
 from tests.engine.batches import NoJob
 from tests.engine.support import pool_of
 

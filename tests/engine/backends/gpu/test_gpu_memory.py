@@ -32,16 +32,16 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, equal_shares, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
-from meshmoe.memory.division import expert_memory_bytes
-from meshmoe.memory.needs import ContextNeeds, ModelNeeds
+from meshmoe.mesh.memory.division import expert_memory_bytes
+from meshmoe.mesh.memory.needs import ContextNeeds, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import gpu_probe, packed_files
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.engine_plan import pool_for
-from meshmoe.node.offers import first_offer
-from meshmoe.node.settings import NodeSettings
+from meshmoe.state.offers import first_offer
+from meshmoe.state.settings import NodeSettings
 from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_allocations import check_several_allocations
 from tests.engine.batches import IDS

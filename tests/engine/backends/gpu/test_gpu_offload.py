@@ -38,7 +38,7 @@ from tests.engine.backends.gpu.gpu_offload import (
 )
 from tests.engine.backends.gpu.gpu_outputs import small_model
 from tests.engine.support import complete
-from tests.remote.kv.support import long_model
+from tests.sharing.remote.kv.support import long_model
 from tests.variants import slow_except
 
 STEPS = [[1]] * 6

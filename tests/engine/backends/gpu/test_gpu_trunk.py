@@ -24,15 +24,15 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.gpu.measure import fill, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.random_gguf import byte_vocabulary
-from meshmoe.memory.division import divide_memory, kv_bytes_reserved
-from meshmoe.memory.needs import MemoryOffer
+from meshmoe.library.needs import needs_of_loaded
+from meshmoe.mesh.memory.division import divide_memory, kv_bytes_reserved
+from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.gpu_model import GpuModel
 from meshmoe.native.gpu_probe import SELF_TEST_VARIABLE
 from meshmoe.native.library import ThreadPool, library
 from meshmoe.native.packed_files import PackedFiles
-from meshmoe.node.models.needs import needs_of_loaded
 from tests.engine.backends.gpu.fake_gpu import GIB, fake_gpu
 from tests.engine.backends.gpu.gpu_drafts import model_with_drafter
 from tests.engine.backends.gpu.gpu_loading import loaded

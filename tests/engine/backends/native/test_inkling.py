@@ -9,10 +9,10 @@ from transformers import AutoModelForCausalLM
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.library.needs import placement_sizes
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert
 from meshmoe.native.library import TAKEN_BACK
-from meshmoe.node.models.needs import placement_sizes
 from tests.engine.batches import IDS, Bench, NoJob, digests_of
 from tests.engine.support import pool_of
 from tests.model.inkling_models import LOOP, inkling_model, save_inkling

@@ -5,9 +5,9 @@ import pytest
 
 from meshmoe.lab.bench.placement.compare import LINKS, REDUNDANCIES, Cell, cells, score_cell, setting_of_cell
 from meshmoe.lab.bench.placement.tables import score_tables, verdicts
-from meshmoe.lab.plan.policies import all_policies
-from meshmoe.lab.plan.recorded import load_recorded
-from meshmoe.placement.cost.inputs import count_calls
+from meshmoe.mesh.placement.cost.inputs import count_calls
+from meshmoe.planning.policies import all_policies
+from meshmoe.planning.recorded import load_recorded
 
 
 def test_cells_cover_every_setting():

@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
+from meshmoe.cli.lab.bench.command import bench
+from meshmoe.cli.lab.bench.paper import sweep_charts
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.placement.paper import (
     MODELS,
     POLICIES,
@@ -21,7 +22,6 @@ from meshmoe.lab.bench.placement.paper import (
     setting,
     simulate,
 )
-from meshmoe.lab.bench.placement.paper_command import sweep_charts
 from meshmoe.lab.bench.placement.paper_grid import GridCell, grid_table, score_grid_cell
 from meshmoe.lab.bench.placement.plot import charts_svg
 from meshmoe.lab.bench.placement.tables import paper_table

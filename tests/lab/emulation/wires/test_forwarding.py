@@ -7,7 +7,7 @@ import pytest
 from meshmoe.core.config import LinkShape
 from meshmoe.lab.emulation.wires.forwarding import LATE_US_MAX, Tally, WiresPlan, library, read_figures
 from meshmoe.lab.emulation.wires.process import lines_of
-from meshmoe.lab.topology import LINK_PRESETS
+from meshmoe.planning.topology import LINK_PRESETS
 
 EDGE = LINK_PRESETS["edge"]
 QUEUE_NS_MAX = 50_000_000

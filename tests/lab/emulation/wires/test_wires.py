@@ -16,7 +16,7 @@ from meshmoe.lab.emulation.wires import forwarding, namespaces
 from meshmoe.lab.emulation.wires import wires as wires_module
 from meshmoe.lab.emulation.wires.namespaces import inside, require_namespaces
 from meshmoe.lab.emulation.wires.wires import WiresError, open_wires, round_trip_s, round_trips
-from meshmoe.lab.topology import parse_topology
+from meshmoe.planning.topology import parse_topology
 from tests.namespaces import skip_without_namespaces
 
 TOPOLOGY = """
@@ -102,7 +102,7 @@ def test_delay_rate_who_is_linked_and_that_all_is_gone_afterwards(able):
 def test_nothing_is_left_where_the_starter_is_killed(able, tmp_path):
     program = f"""
 import time
-from meshmoe.lab.topology import parse_topology
+from meshmoe.planning.topology import parse_topology
 from meshmoe.lab.emulation.wires.wires import open_wires
 with open_wires(parse_topology({TOPOLOGY!r}, "pair.toml")) as wires:
     print(wires.owner, flush=True)

@@ -1,4 +1,4 @@
-"""Print state counts and the mutants' traces: ``python -m tests.custody.exhaustive [--large]``."""
+"""Print state counts and the mutants' traces: ``python -m tests.mesh.custody.exhaustive [--large]``."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import argparse
 import sys
 import time
 
-from tests.custody.exhaustive.instances import DEFAULT, LARGE
-from tests.custody.exhaustive.mutants import MUTANTS
-from tests.custody.exhaustive.search import search
+from tests.mesh.custody.exhaustive.instances import DEFAULT, LARGE
+from tests.mesh.custody.exhaustive.mutants import MUTANTS
+from tests.mesh.custody.exhaustive.search import search
 
 
 def main() -> int:

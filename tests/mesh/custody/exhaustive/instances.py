@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from meshmoe.custody.rule import CustodyRule
-from tests.custody.exhaustive.model import Bounds
-from tests.custody.exhaustive.mutants import OrderIgnored
+from meshmoe.mesh.custody.rule import CustodyRule
+from tests.mesh.custody.exhaustive.model import Bounds
+from tests.mesh.custody.exhaustive.mutants import OrderIgnored
 
 
 class Instance(NamedTuple):

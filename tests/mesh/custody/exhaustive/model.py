@@ -1,7 +1,7 @@
 """One expert, a few nodes, and everything that can happen to them: the state space of the custody rule.
 
-The transitions of a node are those of the rule that the product runs (`meshmoe.custody.rule`), or of a mutant of it.
-What stands here is only the world around them, and it is as hostile as the fault model allows:
+The transitions of a node are those of the rule that the product runs (`meshmoe.mesh.custody.rule`), or of a mutant of
+it. What stands here is only the world around them, and it is as hostile as the fault model allows:
 
 - *Network.* What was said once can arrive at any later time, any number of times, or never: claims and answers are
   grow-only sets, questions are answered at any moment while they are out. Answers to questions that are over are
@@ -31,7 +31,7 @@ from functools import cache
 from typing import Generic, NamedTuple, TypeVar
 
 from meshmoe.core.ids import NodeId
-from meshmoe.custody.rule import NO_CLAIM, AskId, Claim, Custody, CustodyRule, NodeRun
+from meshmoe.mesh.custody.rule import NO_CLAIM, AskId, Claim, Custody, CustodyRule, NodeRun
 
 SOON_S = 1.0
 """Deadline of every question; the clock stands at 0, and time passes by moving a deadline into the past."""

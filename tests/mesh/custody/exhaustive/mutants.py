@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from meshmoe.core.ids import NodeId
-from meshmoe.custody.rule import Ask, AskId, Claim, Custody, CustodyRule, NodeRun
-from tests.custody.exhaustive.model import Bounds
+from meshmoe.mesh.custody.rule import Ask, AskId, Claim, Custody, CustodyRule, NodeRun
+from tests.mesh.custody.exhaustive.model import Bounds
 
 Published = frozenset[tuple[int, Claim]]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from meshmoe.custody.rule import CustodyRule
-from tests.custody.exhaustive.model import Bounds, State, ViolationError, World
+from meshmoe.mesh.custody.rule import CustodyRule
+from tests.mesh.custody.exhaustive.model import Bounds, State, ViolationError, World
 
 
 class Result(NamedTuple):

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.custody.exhaustive.instances import DEFAULT, Instance
-from tests.custody.exhaustive.mutants import MUTANTS, Mutant
-from tests.custody.exhaustive.search import search
+from tests.mesh.custody.exhaustive.instances import DEFAULT, Instance
+from tests.mesh.custody.exhaustive.mutants import MUTANTS, Mutant
+from tests.mesh.custody.exhaustive.search import search
 
 
 @pytest.mark.parametrize(

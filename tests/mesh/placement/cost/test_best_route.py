@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshmoe.placement.cost.routing import best_route, time_of
+from meshmoe.mesh.placement.cost.routing import best_route, time_of
 
 MS = 1e-3
 

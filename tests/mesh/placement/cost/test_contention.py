@@ -5,10 +5,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.routing import choose_route
-from meshmoe.placement.cost.token_time import layer_times, queue_times, token_times
-from tests.placement.meshes import graph_of, model_of
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.routing import choose_route
+from meshmoe.mesh.placement.cost.token_time import layer_times, queue_times, token_times
+from tests.mesh.placement.meshes import graph_of, model_of
 
 MODEL = model_of()
 

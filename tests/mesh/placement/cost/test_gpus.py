@@ -5,13 +5,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from meshmoe.lab.plan.gpu_speeds import with_gpu
-from meshmoe.lab.plan.responses import SimulatedGpu, load_exchanges
+from meshmoe.mesh.placement.cost.gpu_memory import expert_times, usual_miss_shares
+from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.router import Router
 from meshmoe.node.measure.gpu_misses import GpuMisses
-from meshmoe.placement.cost.gpu_memory import expert_times, usual_miss_shares
-from meshmoe.placement.cost.request_time import request_times
-from meshmoe.placement.router import Router
-from tests.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
+from meshmoe.planning.gpu_speeds import with_gpu
+from meshmoe.planning.responses import SimulatedGpu, load_exchanges
+from tests.mesh.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
 
 BACK = range(4, 8)
 

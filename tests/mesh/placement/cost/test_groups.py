@@ -9,16 +9,16 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from meshmoe.gossip.messages import ExchangeLink, Grouping, Load
-from meshmoe.lab.plan.agreed import PlannedMesh
-from meshmoe.placement.cost.chunks import chunk_costs
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.groups import Group, group_prefill_times, pipeline_s
-from meshmoe.placement.cost.inputs import ModelBytes, OwnUse
-from meshmoe.placement.cost.prefill import row_times
-from meshmoe.placement.cost.token_time import layer_costs, token_times
-from tests.placement.views import A, B, C, see, view
-from tests.placement.wired_meshes import GBE, MOE, WIFI, graph_of, skewed_calls
+from meshmoe.mesh.gossip.messages import ExchangeLink, Grouping, Load
+from meshmoe.mesh.placement.cost.chunks import chunk_costs
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.groups import Group, group_prefill_times, pipeline_s
+from meshmoe.mesh.placement.cost.inputs import ModelBytes, OwnUse
+from meshmoe.mesh.placement.cost.prefill import row_times
+from meshmoe.mesh.placement.cost.token_time import layer_costs, token_times
+from meshmoe.planning.agreed import PlannedMesh
+from tests.mesh.placement.views import A, B, C, see, view
+from tests.mesh.placement.wired_meshes import GBE, MOE, WIFI, graph_of, skewed_calls
 
 DENSE = ModelBytes(np.full((64, 8), 27_648_000), 53_084_160, 10_240, 8, 638_131_200, 1, 151_936)  # Qwen3-32B
 

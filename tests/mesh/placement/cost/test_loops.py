@@ -5,13 +5,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from meshmoe.placement.cost.chunks import chunk_costs
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import ModelBytes
-from meshmoe.placement.cost.request_time import request_times
-from meshmoe.placement.cost.token_time import layer_costs, token_times
-from meshmoe.placement.search.plan import best_plan
-from tests.placement.meshes import graph_of
+from meshmoe.mesh.placement.cost.chunks import chunk_costs
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import ModelBytes
+from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.cost.token_time import layer_costs, token_times
+from meshmoe.mesh.placement.search.plan import best_plan
+from tests.mesh.placement.meshes import graph_of
 
 PLAIN = ModelBytes(np.full((8, 16), 4_000_000), 30_000_000, 4608, 4)
 LOOP = range(2, 6)

@@ -8,17 +8,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshmoe.placement.cost.chunks import PromptCosts
-from meshmoe.placement.cost.from_graph import capacities
-from meshmoe.placement.cost.groups import Group, group_times, wired_team
-from meshmoe.placement.cost.inputs import COMPACT_SLOWER, Wires
-from meshmoe.placement.cost.paging import miss_times, paged_shares
-from meshmoe.placement.cost.request_time import contributions, request_times
-from meshmoe.placement.cost.routing import balanced_routes
-from meshmoe.placement.cost.token_time import layer_costs
-from meshmoe.placement.router import Router
-from meshmoe.placement.search.plan import best_plan
-from tests.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
+from meshmoe.mesh.placement.cost.chunks import PromptCosts
+from meshmoe.mesh.placement.cost.from_graph import capacities
+from meshmoe.mesh.placement.cost.groups import Group, group_times, wired_team
+from meshmoe.mesh.placement.cost.inputs import COMPACT_SLOWER, Wires
+from meshmoe.mesh.placement.cost.paging import miss_times, paged_shares
+from meshmoe.mesh.placement.cost.request_time import contributions, request_times
+from meshmoe.mesh.placement.cost.routing import balanced_routes
+from meshmoe.mesh.placement.cost.token_time import layer_costs
+from meshmoe.mesh.placement.router import Router
+from meshmoe.mesh.placement.search.plan import best_plan
+from tests.mesh.placement.unequal_meshes import FRONT, MODEL, WHOLE, holding, machine, mesh_with
 
 LAYER_BYTES = 30e6
 

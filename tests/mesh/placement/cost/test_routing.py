@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from meshmoe.placement.cost.routing import choose_route
+from meshmoe.mesh.placement.cost.routing import choose_route
 
 HOP_S = np.array([[0, 0.0005], [0.0005, 0]])
 AT_HOME, CHAIN = [0] * 12, [0] * 6 + [1] * 6

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import HOP_S, Machine, ModelBytes
-from meshmoe.placement.cost.routing import best_route, fastest_routes, time_of
-from meshmoe.placement.cost.token_time import LACK_S, layers_held, token_times, worth
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import HOP_S, Machine, ModelBytes
+from meshmoe.mesh.placement.cost.routing import best_route, fastest_routes, time_of
+from meshmoe.mesh.placement.cost.token_time import LACK_S, layers_held, token_times, worth
 
 MODEL = ModelBytes(np.full((4, 6), 1_000_000), 2_000_000, 100, 2)
 READ_S = 1e-9

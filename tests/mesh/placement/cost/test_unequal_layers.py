@@ -5,13 +5,13 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshmoe.placement.cost.chunks import chunk_costs
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.groups import group_times
-from meshmoe.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse, count_calls
-from meshmoe.placement.cost.routing_sample import sample_of, uniform_calls
-from meshmoe.placement.cost.token_time import layer_costs
-from tests.placement.meshes import graph_of
+from meshmoe.mesh.placement.cost.chunks import chunk_costs
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.groups import group_times
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse, count_calls
+from meshmoe.mesh.placement.cost.routing_sample import sample_of, uniform_calls
+from meshmoe.mesh.placement.cost.token_time import layer_costs
+from tests.mesh.placement.meshes import graph_of
 
 LAYERS = st.lists(st.tuples(st.integers(1, 12), st.integers(1, 9)), min_size=1, max_size=5)
 """Each layer's number of experts, and their size in MB."""

@@ -4,12 +4,12 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from meshmoe.lab.plan.forecast import OURS, placements
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import MACHINE_KEY
-from meshmoe.placement.search.plan import own_choice
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY
+from meshmoe.mesh.placement.search.plan import own_choice
+from meshmoe.planning.forecast import OURS, placements
 from tests.benchmarks.placement.planning import TOLERANCE, best_ranges_s, request_s, setting_for
-from tests.placement.unequal_meshes import MODEL, WHOLE, holding, machine
+from tests.mesh.placement.unequal_meshes import MODEL, WHOLE, holding, machine
 
 
 @pytest.mark.parametrize(("wired", "wireless"), [([0, 1], [6, 7]), ([6, 7], [0, 1])])

@@ -3,14 +3,14 @@
 import numpy as np
 import pytest
 
-from meshmoe.lab.plan.agreed import agreed
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import OwnUse
-from meshmoe.placement.cost.token_time import token_times
-from meshmoe.placement.demand import DemandKeeper, smoothed
-from meshmoe.placement.search.locality import local_placement
-from meshmoe.placement.view import PlannerView
-from tests.placement.local_demand import MODEL, demand_of, graph_with, published, routed
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import OwnUse
+from meshmoe.mesh.placement.cost.token_time import token_times
+from meshmoe.mesh.placement.demand import DemandKeeper, smoothed
+from meshmoe.mesh.placement.search.locality import local_placement
+from meshmoe.mesh.placement.view import PlannerView
+from meshmoe.planning.agreed import agreed
+from tests.mesh.placement.local_demand import MODEL, demand_of, graph_with, published, routed
 
 
 def stays_home(demand, use=None):

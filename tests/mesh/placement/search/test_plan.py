@@ -8,13 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshmoe.lab.bench.placement.compare import annealed
-from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.inputs import Machine, ModelBytes
-from meshmoe.placement.cost.paging import miss_times, paged_shares
-from meshmoe.placement.cost.token_time import token_times
-from meshmoe.placement.search.plan import best_plan, cost_s, own_choice
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
+from meshmoe.mesh.placement.cost.inputs import Machine, ModelBytes
+from meshmoe.mesh.placement.cost.paging import miss_times, paged_shares
+from meshmoe.mesh.placement.cost.token_time import token_times
+from meshmoe.mesh.placement.search.plan import best_plan, cost_s, own_choice
 from tests.benchmarks.placement.added_node_planned import TOLERANCE, before_and_after
-from tests.placement.meshes import BOXES, MESHES, graph_of, model_of
+from tests.mesh.placement.meshes import BOXES, MESHES, graph_of, model_of
 from tests.variants import slow_except
 
 TINY = ModelBytes(np.full((5, 6), 1000), 2000, 64, 2)

@@ -1,19 +1,19 @@
 import pytest
 
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
-from tests.remote.kv.support import long_model
+from tests.sharing.remote.kv.support import long_model
 
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     """A tiny model prefills faster than anything copies, and a loaded machine must not end a transfer."""
     monkeypatch.setattr(KvTransfers, "token_s", 1.0)
-    monkeypatch.setattr("meshmoe.remote.kv.pull.GRACE_S_MIN", 60.0)
-    monkeypatch.setattr("meshmoe.remote.kv.pull.GRACE_S_MAX", 60.0)
-    monkeypatch.setattr("meshmoe.remote.kv.pull.DECODE_SHARE", 0.5)
-    monkeypatch.setattr("meshmoe.remote.kv.link.STALL_S", 60.0)
-    monkeypatch.setattr("meshmoe.remote.kv.source.STALL_S", 60.0)
-    monkeypatch.setattr("meshmoe.remote.kv.exchange.STANDBY_RETRY_S", 0.3)
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.pull.GRACE_S_MIN", 60.0)
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.pull.GRACE_S_MAX", 60.0)
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.pull.DECODE_SHARE", 0.5)
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.link.STALL_S", 60.0)
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.source.STALL_S", 60.0)
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.exchange.STANDBY_RETRY_S", 0.3)
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.models import tiny
 from tests.node.support import SEEDED, open_test_mesh, written_alone
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote.pipelines import run_pipelines
 
 SHORT = tuple(random.Random(4).choices(range(3, 200), k=300))
 """Too short for a standby copy, so its blocks move only on demand."""

@@ -19,8 +19,8 @@ from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from tests.node.support import SEEDED
-from tests.remote.kv.prefixes import at, tail_tokens
-from tests.remote.kv.support import (
+from tests.sharing.remote.kv.prefixes import at, tail_tokens
+from tests.sharing.remote.kv.support import (
     ENDLESS,
     LONG,
     SHORT,
@@ -33,7 +33,7 @@ from tests.remote.kv.support import (
     run_mesh,
     until,
 )
-from tests.remote.pipelines import run_pipelines, slow
+from tests.sharing.remote.pipelines import run_pipelines, slow
 from tests.vision_models import noise, prompted, seeing
 
 
@@ -270,7 +270,7 @@ def test_concurrent_requests_fetch_a_common_prefix_once(tmp_path, model):
 
 @pytest.mark.slow
 def test_queued_requests_reuse_a_common_prefix_that_the_first_one_prefills(tmp_path, model, monkeypatch):
-    monkeypatch.setattr("meshmoe.remote.kv.pull.WORTH_S", 0.0)
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.pull.WORTH_S", 0.0)
     monkeypatch.setattr("meshmoe.engine.scheduler.chunking.ChunkRows.within", lambda *_: BLOCK_TOKENS)
 
     async def case(mesh, a, b):

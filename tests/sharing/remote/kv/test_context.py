@@ -18,9 +18,9 @@ from meshmoe.engine.scheduler.remote_sequences import RemoteSequences
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.model.checkpoint import Checkpoint
 from tests.node.support import SEEDED, open_test_mesh, written_alone
-from tests.remote.kv.prefixes import at
-from tests.remote.kv.support import ENDLESS, LONG, ask, expected, is_protected, long_model, run_mesh, until
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote.kv.prefixes import at
+from tests.sharing.remote.kv.support import ENDLESS, LONG, ask, expected, is_protected, long_model, run_mesh, until
+from tests.sharing.remote.pipelines import run_pipelines
 
 
 def kv_bytes_for(model, tokens):
@@ -76,7 +76,7 @@ def test_two_nodes_hold_twice_the_context_and_one_says_that_it_cannot(tmp_path, 
             nursery.cancel_scope.cancel()
         assert a.status().model.context_tokens == alone
 
-        monkeypatch.setattr("meshmoe.node.drivers.context._SHRUNK_S", 0.0)
+        monkeypatch.setattr("meshmoe.sharing.drivers.context._SHRUNK_S", 0.0)
         await until(lambda: a.context_tokens == alone)
         with pytest.raises(RequestError, match="shorten the prompt"):
             await ask(a, LONG)

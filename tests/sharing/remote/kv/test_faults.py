@@ -11,12 +11,12 @@ from meshmoe.core.messages import Lane
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, Prefix
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import block_digests
-from meshmoe.remote.kv.pull import Want
+from meshmoe.sharing.remote.kv.pull import Want
 from meshmoe.transport.kv_messages import KvData, KvProbe, KvRead
 from meshmoe.transport.link_rates import LinkRates
 from meshmoe.transport.messages import LayerRange
-from tests.remote.kv.support import ENDLESS, LONG, SHORT, ask, contexts, expected, full_blocks, run_mesh, until
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote.kv.support import ENDLESS, LONG, SHORT, ask, contexts, expected, full_blocks, run_mesh, until
+from tests.sharing.remote.pipelines import run_pipelines
 
 BLOCK_BYTES = 3 * 2 * 2 * 16 * 4 * BLOCK_TOKENS  # layers, keys and values, heads, width, bytes
 
@@ -57,8 +57,8 @@ def test_a_source_that_misbehaves_costs_only_the_recomputation(tmp_path, model, 
         assert b.worker.kv.status().rejected == 3
 
         # Silence ends with the grace period, long before the timeout of a call.
-        monkeypatch.setattr("meshmoe.remote.kv.link.STALL_S", 600.0)
-        monkeypatch.setattr("meshmoe.remote.kv.pull.GRACE_S_MAX", 0.3)
+        monkeypatch.setattr("meshmoe.sharing.remote.kv.link.STALL_S", 600.0)
+        monkeypatch.setattr("meshmoe.sharing.remote.kv.pull.GRACE_S_MAX", 0.3)
         for kind in (KvRead, KvProbe):
             a.network.messenger.on(kind, lambda *_: None)
             await recomputed()
@@ -129,7 +129,7 @@ def test_blocks_go_only_to_who_presents_their_digest_and_only_if_that_is_faster(
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["the source", "the node that fetches"])
 def test_a_node_dies_during_a_transfer(tmp_path, model, lost, monkeypatch):
-    monkeypatch.setattr("meshmoe.remote.kv.plan.KV_READ_BLOCKS_MAX", 1)
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.plan.KV_READ_BLOCKS_MAX", 1)
 
     async def case(mesh, a, b, c):
         first, source = await ask(b, SHORT), b.worker.kv.exchange._source

@@ -5,12 +5,12 @@ from unittest import mock
 import pytest
 import trio
 
-from meshmoe.remote.kv.link import KvLink
+from meshmoe.sharing.remote.kv.link import KvLink
 
 
 @pytest.mark.parametrize("steps", range(6))
 def test_a_task_may_be_started_at_any_step_of_the_shutdown(steps, monkeypatch):
-    monkeypatch.setattr("meshmoe.remote.kv.link.RecordFormat", mock.Mock())
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.link.RecordFormat", mock.Mock())
 
     async def stop_and_start():
         link = KvLink(mock.Mock(), mock.Mock(), mock.Mock(), mock.Mock(), bool)

@@ -4,9 +4,9 @@ import pytest
 
 from meshmoe.engine.kvcache.blocks import KvSequence
 from meshmoe.engine.scheduler.layer_server import LayerServer
-from tests.remote.kv.prefixes import at
-from tests.remote.kv.support import ENDLESS, SHORT, ask, expected, run_mesh, until
-from tests.remote.pipelines import run_pipelines
+from tests.sharing.remote.kv.prefixes import at
+from tests.sharing.remote.kv.support import ENDLESS, SHORT, ask, expected, run_mesh, until
+from tests.sharing.remote.pipelines import run_pipelines
 
 
 @pytest.mark.slow

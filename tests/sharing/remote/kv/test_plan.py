@@ -1,15 +1,12 @@
 """Which blocks come from where, and how standby copies are paced."""
 
 import pytest
-import trio
 from hypothesis import given
 from hypothesis import strategies as st
-from trio.testing import MockClock
 
 from meshmoe.core.errors import WireError
 from meshmoe.engine.kvcache.store import Holdings, Layers
-from meshmoe.remote.kv import pull
-from meshmoe.remote.kv.plan import pack_runs, plan_copies, unpack_digests, unpack_runs
+from meshmoe.sharing.remote.kv.plan import pack_runs, plan_copies, unpack_digests, unpack_runs
 from meshmoe.transport.messages import CHUNK_BYTES
 
 BLOCKS = 6
@@ -48,26 +45,3 @@ def test_holdings_survive_the_wire(held):
 def test_a_malformed_list_of_blocks_is_refused(payload):
     with pytest.raises(WireError):
         unpack_digests(payload)
-
-
-@pytest.mark.parametrize(("decoding", "share"), [(True, 0.03), (False, 0.5)])
-def test_standby_copies_together_take_their_share_of_the_time(decoding, share, monkeypatch):
-    monkeypatch.setattr(pull, "DECODE_SHARE", 0.03)
-
-    async def main():
-        pacer, busy_s = pull.Pacer(lambda: decoding), 0.0
-
-        async def copy():
-            nonlocal busy_s
-            while True:
-                async with pacer.piece("a", CHUNK_BYTES, 0.0):
-                    await trio.sleep(0.01)
-                    busy_s += 0.01
-
-        with trio.move_on_after(10):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(copy)
-                nursery.start_soon(copy)
-        return busy_s / 10
-
-    assert trio.run(main, clock=MockClock(autojump_threshold=0)) == pytest.approx(share, rel=0.05)

@@ -3,9 +3,19 @@
 import pytest
 
 from meshmoe.engine.kvcache.remote import PrefillRoute
-from tests.remote.kv.prefixes import at, tail_tokens
-from tests.remote.kv.support import ENDLESS, LONG, SHORT, ask, expected, full_blocks, long_model, run_mesh, until
-from tests.remote.pipelines import run_pipelines, run_prefill_route, slow
+from tests.sharing.remote.kv.prefixes import at, tail_tokens
+from tests.sharing.remote.kv.support import (
+    ENDLESS,
+    LONG,
+    SHORT,
+    ask,
+    expected,
+    full_blocks,
+    long_model,
+    run_mesh,
+    until,
+)
+from tests.sharing.remote.pipelines import run_pipelines, run_prefill_route, slow
 
 
 def prefill_on(node, pipelines):
@@ -62,7 +72,7 @@ def test_a_node_prefills_alone_and_decodes_with_a_peer(tmp_path, model):
 
 @pytest.mark.slow
 def test_a_prefill_route_that_fails_costs_only_time(tmp_path, model, monkeypatch):
-    monkeypatch.setattr("meshmoe.remote.kv.link.STALL_S", 1.0)
+    monkeypatch.setattr("meshmoe.sharing.remote.kv.link.STALL_S", 1.0)
 
     async def case(mesh, a, b):
         prefill_on(a, at(b, 0, 3))

@@ -1,0 +1,67 @@
+"""An image as a part of a prompt."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from hashlib import sha256
+
+import torch
+from torch import Tensor
+
+BLIND = "this model reads text"
+
+
+class PreparedImage:
+    """A preprocessed image, ready for the vision encoder.
+
+    Attributes:
+        digest: SHA-256 of the encoder's digest, the scaling and the image file. It keys the caches, so they never
+            return what another encoder computed.
+        text: The image's placeholder in a prompt.
+        row_count: The number of embedding rows that the image takes.
+        grid: int64 ``[1, 3]``: frames, patch rows and patch columns, for families that derive positions from them.
+        rows: The encoder's output, ``[n, H]``, or None until it is computed. DeepStack features, which are added after
+            the first layers, are concatenated along the second axis.
+        inputs: The image processor's output, about 50 MB for a screenshot. It may be emptied at any time to save
+            memory, because `VisionEncoder.read` can compute it again from ``file``.
+        file: The image file, until ``rows`` are computed.
+        identity: SHA-256 of ``digest`` and the preprocessed pixels. Nodes that find the same one compute the same rows.
+        work: The multiply-adds of the encoder's layers.
+        row_floats: The width of ``rows``. These three are empty or 0 if transformers encodes the image.
+    """
+
+    def __init__(
+        self, digest: bytes, text: str, row_count: int, inputs: Mapping[str, Tensor], file: bytes = b""
+    ) -> None:
+        self.file = file
+        self.digest = digest
+        self.text = text
+        self.row_count = row_count
+        self.inputs = inputs
+        self.grid = inputs.get("image_grid_thw")
+        self.rows: Tensor | None = None
+        self.identity = b""
+        self.work = 0
+        self.row_floats = 0
+        self._rows_digest = b""
+
+    def complete(self, rows: Tensor) -> None:
+        """Keep the encoder's output, and free what it was computed from."""
+        self.rows = rows
+        self.inputs = {}
+        self.file = b""
+
+    @property
+    def rows_digest(self) -> bytes:
+        """Identifies the image together with its ``rows``, whose last bits can differ between machines in torch."""
+        if not self._rows_digest and self.rows is not None:
+            checksum = zlib.crc32(self.rows.contiguous().view(torch.uint8).numpy().data)
+            self._rows_digest = sha256(self.digest + checksum.to_bytes(4, "little")).digest()
+        return self._rows_digest or self.digest
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory that it occupies."""
+        inputs_bytes = sum(one.nbytes for one in self.inputs.values())
+        return len(self.file) + len(self.text) + inputs_bytes + (0 if self.rows is None else self.rows.nbytes)

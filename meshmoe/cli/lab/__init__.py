@@ -1,0 +1,1 @@
+"""The commands for developers. They import `meshmoe.lab` only when they run."""

@@ -1,0 +1,1 @@
+"""``meshmoe bench``: flags and help. `meshmoe.lab.bench` measures."""

@@ -1,0 +1,1 @@
+"""``meshmoe plan`` and ``meshmoe trace``: the commands of `meshmoe.planning`."""

@@ -1,0 +1,1 @@
+"""Networks that turn an input into vectors: vision encoders, and embedding and reranking models."""

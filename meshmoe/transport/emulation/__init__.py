@@ -1,0 +1,1 @@
+"""Slow and lossy links in a real transport, for ``meshmoe join --links``."""
