@@ -61,6 +61,7 @@ class RequestState:
         lease: Set once its model has been selected.
         model: Set while it holds that model: a `ServedModel` or an `Embedder`.
         has_waited: Whether it has waited for its model, after which a full queue does not refuse it.
+        is_transient: Whether it has ``store: false``.
     """
 
     forwarded: RequestHead | None = None
@@ -73,6 +74,7 @@ class RequestState:
     lease: Lease | None = None
     model: Any = None
     has_waited: bool = False
+    is_transient: bool = False
 
 
 def state_of(request: Request) -> RequestState:

@@ -111,7 +111,8 @@ async def respond(
     request: Request, generations: Sequence[GenerationRequest], dialect: Dialect, *, stream: bool
 ) -> ASGIApp:
     """Run the generations of a request, one per choice, and return the response."""
-    generations = [replace(generation, client=client_of(request)) for generation in generations]
+    is_transient = state_of(request).is_transient
+    generations = [replace(one, client=client_of(request), is_transient=is_transient) for one in generations]
     if state_of(request).has_waited:
         generations = [replace(generation, is_accepted=True) for generation in generations]
     if stream:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import ipaddress
 import logging
+import os
 import re
 import sys
 from collections.abc import Callable
@@ -29,6 +30,7 @@ from meshmoe.api.http.listeners import (
 from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
+from meshmoe.cli.starting.api_key import keep_api_key, kept_api_key, kept_key_path
 from meshmoe.cli.starting.crashes import recording_crashes
 from meshmoe.cli.starting.own_mesh import (
     leaving_warnings,
@@ -46,6 +48,7 @@ from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit
 from meshmoe.core.starting import remove_background_note, starting_note
 from meshmoe.core.system import system
+from meshmoe.core.system.base import BACKGROUND_VARIABLE
 from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
 from meshmoe.core.units import parse_keep_alive_s, parse_memory_size, parse_size, parse_tokens
@@ -150,12 +153,14 @@ def join(  # noqa: D103 - the help text stands above
     node = node_id(name) if name is not None else _kept_name(state) or _name_of(resumed) or default_node_name()
     machine = parse_profile(*read_data_file("nodes", profile, "--profile")) if profile is not None else None
     api_key = read_api_key(api_key_file) if http is not None or api_key_file is not None else None
+    warnings = list[str]()
+    if http is not None and _outlasts_this_start():
+        api_key = _lasting_key(api_key, api_key_file, warnings)
     networks = tuple(map(parse_network, trusted_networks))
     if http is None and (networks or tls_cert is not None):
         raise ConfigError(f"{'--trust-network' if networks else '--tls-cert'} needs a port: add --http 0.0.0.0:11434")
     flag = parse_capacity(capacity) if capacity is not None else None
     state = state or state_dir(node)
-    warnings = list[str]()
     if draft_model is not None and parse_draft_mode(drafts).kind in ("off", "lookup"):
         raise ConfigError(f"--drafts {drafts} does not use a --draft-model: give only one of them")
     if socket_path == private_dir() / SOCKET_NAME and not is_usable(socket_path.parent):
@@ -273,6 +278,25 @@ def join(  # noqa: D103 - the help text stands above
             remove_background_note(socket_path)
             system.restart()
     return None
+
+
+def _outlasts_this_start() -> bool:
+    """Return whether the API's port is one that a start at login opens: that of the settings, or of the service."""
+    context = click.get_current_context(silent=True)
+    if context is None or context.default_map is None:
+        return False
+    return "http" in context.default_map or BACKGROUND_VARIABLE in os.environ
+
+
+def _lasting_key(given: str | None, file: Path | None, warnings: list[str]) -> str | None:
+    """Keep the API key for later starts, or use that of an earlier one. Raises `ConfigError`."""
+    if given is not None:
+        if not is_dry_run():
+            keep_api_key(file)
+        return given
+    if (kept := kept_api_key()) is not None:
+        warnings.append(f"--http needs the API key of an earlier start: to do without one, delete {kept_key_path()}")
+    return kept
 
 
 def _start(model: str, settings: NodeSettings, *, new_mesh: bool) -> Start:

@@ -242,8 +242,11 @@ def print_join_command(console: Console, status: NodeStatus, settings: NodeSetti
     """Print the command that joins another node, on a line of its own so that it is easy to copy.
 
     With ``settings``, it includes the options that all nodes should share. If only this machine can reach the node, it
-    also gives the new node its own name, socket and ports.
+    also gives the new node its own name, socket and ports. Only a terminal gets a token.
     """
+    if status.secured and not console.is_terminal:  # logs end up in bug reports
+        console.print(f"  add a machine: {command('token new')}", markup=False, soft_wrap=True)
+        return
     own = next((peer.address for peer in status.peers if peer.is_self), "")
     host = own.rpartition(":")[0]
     is_local = is_here_only(host.strip("[]"))

@@ -49,6 +49,7 @@ from meshmoe.network.returning import is_returning
 from meshmoe.network.stay_awake import stay_awake
 from meshmoe.node.read_ahead import reading_ahead
 from meshmoe.state.paths import was_member
+from meshmoe.state.saved_prompts import keep_expiring
 from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
 from meshmoe.status.context import context_note
 from meshmoe.status.slowdowns import paging_note
@@ -186,6 +187,7 @@ async def _live_announced(
             with suppress(ConfigError):  # `meshmoe open` reports it
                 owner.page_url()
         nursery.start_soon(end_reading)
+        nursery.start_soon(keep_expiring, settings.state_dir)
         nursery.start_soon(_handle_signals, node, console, nursery)
         if settings.links_file is not None and system.hangup_signal is not None:
             nursery.start_soon(_reload_links_on_hangup, node, settings.links_file, system.hangup_signal)
@@ -270,8 +272,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
             await trio.sleep_forever()
         if beacon is not None and node.network is not None:  # others may have to join before this one can serve
             port = node.network.endpoints.control_port
-            shared = status.model or NO_MODEL
-            await beacon.announce(port, shared.name, shared.digest, needs_token=status.secured)
+            await beacon.announce(port, partial(_mesh_id, node), needs_token=status.secured)
         await wait_until_served(node, console)
         nursery.cancel_scope.cancel()
     _freeze_gc()
@@ -314,6 +315,13 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
     console.print(f"  check it: {command('status')}", markup=False, soft_wrap=True)
     if console.is_terminal and len(status.peers) == 1 and (hint := better_model(status.model.name, status)):
         console.print(f"  {hint}", markup=False, soft_wrap=True)
+
+
+def _mesh_id(node: Node) -> str:
+    """Identify a node's mesh to discovery. An insecure one has no secret, and shows its model to anybody anyway."""
+    if node.security is None:
+        return (node.switcher.ledger.model or NO_MODEL).digest
+    return "" if node.security.member_list is None else node.security.member_list.secret.public_id
 
 
 async def _reload_links_on_hangup(node: Node, topology: str, hangup: signal.Signals) -> None:
@@ -399,9 +407,7 @@ async def find_peer(beacon: Beacon, console: Console, *, member: bool) -> Contac
         found = await beacon.find_mesh()
     if found is None:
         return None
-    console.print(
-        f"found a mesh that serves {found.model}: {found.node} at {found.address}", markup=False, highlight=False
-    )
+    console.print(f"found a mesh: {found.node} at {found.address}", markup=False, highlight=False)
     if member or not found.needs_token:
         return found.contact
     if not sys.stdin.isatty():

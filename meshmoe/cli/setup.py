@@ -14,6 +14,7 @@ from click.shell_completion import get_completion_class
 
 from meshmoe import __version__
 from meshmoe.cli.advice import addressed
+from meshmoe.cli.starting.api_key import keep_api_key
 from meshmoe.cli.starting.records import last_start_s, recorded_flags
 from meshmoe.cli.starting.terminal import node_runs
 from meshmoe.cli.starting.variables import login_variables
@@ -41,7 +42,8 @@ def setup(context: click.Context, remove: bool = False) -> None:
 
     Autostart is a systemd unit on Linux, a launchd agent on macOS, and a script in the Startup folder on Windows.
     Completions are written for bash, fish and zsh. Existing files are replaced, and each path is printed.
-    The node takes its options from `meshmoe settings`. On Linux:
+    The node takes its options from `meshmoe settings`, and keeps this shell's API key and its variables for
+    directories, proxies and GPUs. On Linux:
 
     \b
       meshmoe setup
@@ -50,7 +52,7 @@ def setup(context: click.Context, remove: bool = False) -> None:
       loginctl enable-linger                  start it at boot, before any login
     """
     share = data_dir().parent
-    item = _login_item(login_variables(), "--no-model") if _had_no_model() else _login_item({})
+    item = _login_item(login_variables(), *(["--no-model"] if _had_no_model() else []))
     files = {item.path: item.content}
     advice = item.advice
     if system.name != "Linux":
@@ -64,8 +66,9 @@ def setup(context: click.Context, remove: bool = False) -> None:
     if remove:
         _remove(files, has_systemd=system.name == "Linux")
         return
+    keep_api_key(None)
     for path, content in files.items():
-        _write(path, content)
+        _write(path, content, is_private=path == item.path)
         click.echo(path)
     click.echo(advice, err=True)
 
@@ -91,7 +94,7 @@ def enable_at_login(variables: Mapping[str, str]) -> None:
     """
     try:
         item = _login_item(variables, "--no-model")
-        _write(item.path, item.content)
+        _write(item.path, item.content, is_private=True)
         if system.name != "Linux":
             return
         # This is all that `systemctl --user enable` does, and that needs a session which SSH and su may lack.
@@ -106,11 +109,10 @@ def enable_at_login(variables: Mapping[str, str]) -> None:
 
 
 def _login_item(variables: Mapping[str, str], *flags: str) -> LoginItem:
-    """Return this system's file that starts a node. On Windows, a login has the user's variables anyway."""
-    assignments = [f"{name}={value}" for name, value in variables.items()]
-    prefix = ["/usr/bin/env", *assignments] if assignments and system.name == "macOS" else []
-    if (item := system.login_item([*prefix, sys.executable, "-m", "meshmoe", "join", *flags])) is not None:
+    """Return this system's file that starts a node. Only its user may read it, because variables can be secret."""
+    if (item := system.login_item([sys.executable, "-m", "meshmoe", "join", *flags], variables)) is not None:
         return item
+    assignments = [f"{name}={value}" for name, value in variables.items()]
     lines = "".join(f"Environment={json.dumps(one, ensure_ascii=False)}\n".replace("%", "%%") for one in assignments)
     unit = unit_for(Path(sys.argv[0])).replace("EnvironmentFile=", f"{lines}EnvironmentFile=", 1)
     unit = unit.replace(" join $", " ".join([" join", *flags, "$"]), 1)
@@ -118,10 +120,12 @@ def _login_item(variables: Mapping[str, str], *flags: str) -> LoginItem:
     return LoginItem(data_dir().parent / "systemd/user/meshmoe.service", os.fsencode(unit), advice)
 
 
-def _write(path: Path, content: bytes) -> None:
+def _write(path: Path, content: bytes, *, is_private: bool) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(content)
+        system.remove(path)  # an existing file would keep its mode
+        with os.fdopen(system.open_to_write(path, 0o600 if is_private else 0o666), "wb") as file:
+            file.write(content)
     except OSError as error:
         is_shared = path.is_relative_to(data_dir().parent)
         fix = "set $XDG_DATA_HOME to use another directory" if is_shared else "fix its permissions"

@@ -88,6 +88,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
         sampling: The sampling parameters.
         progress: Whether to report prefill progress with `PromptProgressEvent`.
         cache_salt: Requests share a cached prefix only if their salts are equal, on any node and on disk.
+        is_transient: Whether no node may save its KV cache or its images to disk.
         is_accepted: Whether the request has waited in another bounded queue, so that a full one must not refuse it now.
         client: Equal for the requests of one program. Programs take turns in the engine's queue.
         scores_prompt: Whether the first `TokenEvent` or `FinishEvent` has ``prompt_scores``, with as many alternatives
@@ -100,6 +101,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     sampling: SamplingParams = SamplingParams()
     progress: bool = False
     cache_salt: str = ""
+    is_transient: bool = False
     is_accepted: bool = False
     client: str = ""
     scores_prompt: bool = False

@@ -35,6 +35,7 @@ from meshmoe.model.store.unit_names import (
 )
 from meshmoe.native.packed_cache import packed_models
 from meshmoe.state.paths import NAME_FILE, cache_dirs, download_dirs
+from meshmoe.state.saved_prompts import forget_prompts
 
 _LOCK_FILE = "lock"
 
@@ -98,7 +99,7 @@ def _users_of(path: Path) -> Path | None:
 
 
 def remove_model(name: str, node_state: Path | None = None, *, force: bool = False) -> list[Removed]:
-    """Delete a model's download, the copies that nodes received from peers, and its packed copies. Blocks.
+    """Delete a model's download, the copies that nodes received from peers, its packed copies and its saved prompts.
 
     Args:
         name: Its name on the hub, its name or directory in ``meshmoe model list``, or the start of its digest.
@@ -114,14 +115,16 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
     try:
         with ExitStack() as locks:
             _require_removable(copies, locks, force=force)
-            digests = {note.digest for copy in copies for note in notes_of(copy)}
+            notes = [note for copy in copies for note in notes_of(copy)]
             doomed = [(copy, _files_of(copy)) for copy in copies]
             removed = [_delete(copy, *files) for copy, files in doomed]
         for copy in copies:
             _tidy(copy)
     except OSError as error:
         raise CheckpointError(f"cannot delete {error.filename or name}: {error.strerror}") from error
-    return removed + _remove_packed(digests)
+    for note in notes:
+        forget_prompts(Path(note.state_dir), note.digest)
+    return removed + _remove_packed({note.digest for note in notes})
 
 
 def removal_obstacle(directory: str) -> str:

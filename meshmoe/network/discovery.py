@@ -6,6 +6,8 @@ machines were switched on together: the earliest candidate starts the mesh (ties
 it. If it finds nobody, it starts a mesh. A node that has decided to start one announces that, and then takes precedence
 regardless of the other nodes' clocks.
 
+An announcement has the node's name and addresses, and an opaque id of its mesh, but neither a model nor a version.
+
 Anybody on the network can send announcements, so they are never trusted: they only supply addresses to try, and
 admission decides the rest. A node keeps listening and announcing its current addresses while it serves, so members find
 each other again even if all of them have moved. Where multicast does not work (across subnets, in many container
@@ -38,7 +40,6 @@ import trio
 from zeroconf import Error as ZeroconfError
 from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceListener, Zeroconf
 
-from meshmoe import __version__
 from meshmoe.core.errors import ConfigError, JoinError
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.messages import OTHERS_MAX, Endpoints, is_address
@@ -73,9 +74,7 @@ class DiscoveredNode:
     Attributes:
         node: The name that it announces.
         hosts, port: The address of its control lane. The port is 0 for a candidate.
-        model: The name of the model that its mesh serves; empty for a candidate.
         mesh: Identifies its mesh; empty for a candidate.
-        software: Its version.
         needs_token: Whether joining requires a token.
         began_ms: Wall-clock time at which it started looking for a mesh.
         begins: Whether it is about to start a mesh.
@@ -84,9 +83,7 @@ class DiscoveredNode:
     node: NodeId
     hosts: tuple[str, ...]
     port: int
-    model: str
     mesh: str
-    software: str
     needs_token: bool
     began_ms: int
     begins: bool = False
@@ -131,6 +128,7 @@ class Beacon(ServiceListener):
         self._moving = trio.Lock()
         self._port = 0
         self._said: dict[str, str] = {}
+        self._mesh: Callable[[], str] = str
         # One label of a domain name: at most 63 bytes, and no dots. The node's own name is among the properties.
         label = re.sub(r"[^a-z0-9-]", "-", node)[:40]
         self._instance = f"{label}-{began_ms:x}-{secrets.token_hex(3)}.{SERVICE}"
@@ -149,6 +147,9 @@ class Beacon(ServiceListener):
         while True:
             await trio.sleep(_FOLLOW_S)
             await self._move()
+            if self._port and (mesh := self._mesh()) != self._said.get("mesh"):
+                self._said["mesh"] = mesh
+                await self._update()
 
     async def _move(self) -> None:
         """Restart discovery if this machine's addresses have changed."""
@@ -169,11 +170,11 @@ class Beacon(ServiceListener):
         except (OSError, ZeroconfError, trio.TooSlowError) as error:
             logger.warning("no discovery on this network (%s): use --peer", error or type(error).__name__)
 
-    async def announce(self, port: int, model: str, mesh: str, *, needs_token: bool) -> None:
-        """Announce this node as a member through which others can join."""
-        name = model.encode("utf-8", "replace")[:_TEXT_CHARS_MAX].decode("utf-8", "ignore")
+    async def announce(self, port: int, mesh: Callable[[], str], *, needs_token: bool) -> None:
+        """Announce this node as a member through which others can join. ``mesh`` returns its mesh's current id."""
         self._port = port
-        self._said = {"model": name, "mesh": mesh, "token": str(int(needs_token))}
+        self._mesh = mesh
+        self._said = {"mesh": mesh(), "token": str(int(needs_token))}
         await self._update()
 
     async def _update(self) -> None:
@@ -252,7 +253,7 @@ class Beacon(ServiceListener):
         self._heard.pop(name, None)
 
     def _info(self) -> ServiceInfo:
-        properties = {"node": self._node, "v": __version__, "began": str(self._began_ms), **self._said}
+        properties = {"node": self._node, "began": str(self._began_ms), **self._said}
         addresses = [ipaddress.ip_address(host).packed for host in self._places.told]
         server = f"{self._instance.removesuffix('.' + SERVICE)}.local."
         return ServiceInfo(
@@ -272,9 +273,7 @@ def read_sighting(info: ServiceInfo) -> DiscoveredNode | None:
             node=node_id(said["node"]),
             hosts=tuple(hosts[: 1 + OTHERS_MAX]),
             port=info.port or 0,
-            model=said.get("model", ""),
             mesh=said.get("mesh", ""),
-            software=said.get("v", ""),
             needs_token=said.get("token") == "1",
             began_ms=int(said["began"]),
             begins=said.get("begins") == "1",
@@ -291,7 +290,7 @@ def _only_mesh(members: list[DiscoveredNode]) -> DiscoveredNode:
     """Return the earliest member. Raises `JoinError` if the members belong to different meshes."""
     by_mesh = {one.mesh: one for one in sorted(members, key=_seniority, reverse=True)}
     if len(by_mesh) > 1:
-        found = "; ".join(f"{one.model} (--peer {one.address})" for one in by_mesh.values())
+        found = "; ".join(f"that of {one.node} (--peer {one.address})" for one in by_mesh.values())
         raise JoinError(f"there are {len(by_mesh)} meshes on this network: {found}: choose one with --peer")
     return next(iter(by_mesh.values()))
 

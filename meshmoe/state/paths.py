@@ -49,6 +49,9 @@ NAME_FILE = "name"
 KV_FILES = "read"
 """The subdirectory of the state directory for the disk KV cache (`meshmoe.engine.kvcache.disk`)."""
 
+IMAGE_FILES = "pictures"
+"""The subdirectory of the state directory for encoded images (`meshmoe.node.serving.vision`)."""
+
 
 def state_dir(node: str) -> Path:
     """Return ``$XDG_STATE_HOME/meshmoe/NODE``, for a node's key, its mesh's secret and the weights from its peers.

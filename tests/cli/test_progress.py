@@ -53,7 +53,8 @@ def test_it_serves_when_a_request_would_be_and_says_before_what_it_waits_for(tmp
                     await trio.sleep(0.01)
             before = said.getvalue()
             assert "cannot hold the whole model" in before
-            assert "\n    meshmoe join x\n" in before
+            assert re.search("add a machine: .*meshmoe token new", before)
+            assert "meshmoe join x" not in before
             assert " serves " not in before
             node.status = lambda: serves
 
@@ -69,7 +70,7 @@ def test_the_join_command_has_all_that_a_second_node_needs(host, tmp_path):
     socket = tmp_path / "my nodes" / "a.sock"
     settings = NodeSettings(node="a", socket_path=socket, state_dir=Path(), cache_dir=Path(), weights="8bit")
     said = io.StringIO()
-    print_join_command(Console(file=said), status, settings)
+    print_join_command(Console(file=said, force_terminal=True, color_system=None), status, settings)
     given = join.make_context("join", shlex.split(said.getvalue().splitlines()[-1])[2:]).params
     assert (given["peers"], given["weights"], given["kv_cache_type"]) == (("mm1-x",), "8bit", "auto")
     if host == "192.0.2.7":

@@ -45,13 +45,14 @@ def test_a_mesh_is_found_and_forgotten() -> None:
             newcomer = await beacon_of(outer, "b")
             async with AsyncExitStack() as inner:
                 member = await beacon_of(inner, "a")
-                await member.announce(7337, "edge-12m", "d" * 40, needs_token=True)
+                await member.announce(7337, lambda: "d" * 40, needs_token=True)
                 with trio.fail_after(60):
                     while not newcomer.members():
                         await trio.sleep(0.02)
                 found = await newcomer.find_mesh()
                 assert found is not None
-                assert (found.node, found.address, found.model) == ("a", "127.0.0.1:7337", "edge-12m")
+                assert (found.node, found.address) == ("a", "127.0.0.1:7337")
+                assert set(member._info().properties) == {b"node", b"began", b"mesh", b"token"}
                 assert found.needs_token
             with trio.fail_after(60):
                 while newcomer._heard:
@@ -71,7 +72,7 @@ def test_machines_switched_on_together_make_one_mesh() -> None:
             found[name] = None if sighting is None else sighting.node
             if sighting is None:
                 await trio.sleep(0.5)
-                await beacon.announce(7000, "m", "d" * 40, needs_token=False)
+                await beacon.announce(7000, lambda: "d" * 40, needs_token=False)
 
         async with AsyncExitStack() as stack:
             async with trio.open_nursery() as nursery:
@@ -89,7 +90,7 @@ def test_several_meshes_are_not_guessed_between() -> None:
         async with AsyncExitStack() as stack:
             for name, mesh in (("a", "1" * 40), ("b", "2" * 40)):
                 member = await beacon_of(stack, name)
-                await member.announce(7000, f"model-{name}", mesh, needs_token=False)
+                await member.announce(7000, lambda mesh=mesh: mesh, needs_token=False)
             newcomer = await beacon_of(stack, "c")
             with pytest.raises(JoinError, match=r"there are 2 meshes on this network: .*choose one with --peer"):
                 await newcomer.find_mesh()
@@ -139,16 +140,15 @@ def test_where_a_node_is_announced(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 def test_names_that_dns_cannot_hold_are_found() -> None:
-    name, model = "a-very.long_name-" + "x" * 46, "模型" * 100
+    name = "a-very.long_name-" + "x" * 46
 
     async def main() -> None:
         async with AsyncExitStack() as stack:
             member = await beacon_of(stack, name)
-            await member.announce(7337, model, "d" * 40, needs_token=False)
+            await member.announce(7337, lambda: "d" * 40, needs_token=False)
             found = await (await beacon_of(stack, "b")).find_mesh()
             assert found is not None
             assert found.node == name
-            assert model.startswith(found.model) and len(found.model) == 40
             assert found.contact == Contact((("127.0.0.1", 7337),), node=NodeId(name))
 
     assert len(name) == 63
@@ -179,7 +179,7 @@ def test_a_beacon_moves_with_its_machine() -> None:
     async def main() -> None:
         async with AsyncExitStack() as stack:
             member = await stack.enter_async_context(open_beacon(NodeId("a"), lambda: places[-1]))
-            await member.announce(7337, "m", "d" * 40, needs_token=False)
+            await member.announce(7337, lambda: "d" * 40, needs_token=False)
             listener = await beacon_of(stack, "b")
             nursery = await stack.enter_async_context(trio.open_nursery())
             nursery.start_soon(member.follow)

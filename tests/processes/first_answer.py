@@ -6,13 +6,15 @@ second and third are typed together. Prints the seconds, from the first key to t
 
 from __future__ import annotations
 
+import json
 import os
-import re
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+
+from meshmoe.cli.client import NodeClient
 
 WAIT_S_MAX = 200.0
 
@@ -46,12 +48,12 @@ def main() -> None:
         try:
             begun = time.monotonic()
             nodes.append(start(directory, "a"))
-            line = wait_for(directory, "a", "meshmoe join --peer")
-            peer = re.findall(r"mm1-[\w-]+", line)[0]  # logs without a terminal are JSON
+            wait_for(directory, "a", "add a machine")
+            peer = json.loads(NodeClient(directory / "a.sock").get("/mesh/status"))["join_command"].split()[-1]
             first = time.monotonic() - begun
             nodes += [start(directory, name, "--peer", peer) for name in ("b", "c")]
             for name in ("b", "c"):
-                wait_for(directory, name, "meshmoe join --peer")
+                wait_for(directory, name, "add a machine")
             joined = time.monotonic() - begun
             tries = 0
             while True:

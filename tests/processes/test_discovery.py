@@ -69,7 +69,7 @@ def test_a_mesh_is_found_asks_for_its_token_and_knows_its_members_again(tmp_path
             # Nobody can be asked for a token: one line that says what to do.
             stranger.start()
             assert await stranger.wait(120) not in (0, None)
-            assert "found a mesh that serves model: a at 127.0.0.1:" in stranger.log_path.read_text()
+            assert "found a mesh: a at 127.0.0.1:" in stranger.log_path.read_text()
             assert "needs a join token: run `meshmoe token new` there" in stranger.last_words()
 
             # Somebody can: a person types it at the terminal, first a wrong one.

@@ -60,6 +60,7 @@ class ModelFields(msgspec.Struct):
     """Ollama's older spelling of ``model``, which its command line still sends."""
     keep_alive: Any = None
     stream: Any = None
+    store: bool | None = None
 
 
 def model_route(path: str, handler: Handler, *, is_queued: bool = False) -> Route:
@@ -83,6 +84,7 @@ class _ModelRoute:
         fields = decode_json(await request.body(), ModelFields)
         preamble = preamble_of(scope["path"], fields.stream, fields.model or DEFAULT_NAME)
         state = state_of(request)
+        state.is_transient = fields.store is False
         with registry_of(request).accepted():
             if preamble is None or state.forwarded is not None:
                 turn = request.app.state.vector_queue.turn(request, fields.model or "") if self._is_queued else None

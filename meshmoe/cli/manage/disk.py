@@ -16,6 +16,7 @@ from meshmoe.cli.chat.files import chats_dir
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_admin import directory_bytes, folders, folders_bytes, remove, remove_packed
 from meshmoe.cli.options import socket_option
+from meshmoe.cli.starting.api_key import kept_key_path
 from meshmoe.cli.starting.own_mesh import chosen_state_note
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import PACKED, settings_path, storage_dir, storage_note, user_dir
@@ -126,12 +127,13 @@ def _other_files() -> Iterator[_Kept]:
         found.append(_Kept("cache: compiled code and digests", cache, paths, is_cache=True))
     for state in filter(_is_state, state_dirs()):
         for prompts in (place / KV_FILES for place in weight_dirs(state)):
-            paths = list(prompts.glob(_KV_FOLDER))
+            paths = list(prompts.glob(f"{_KV_FOLDER}*"))
             found.append(_Kept(f"cache: long prompts of node {state.name}", prompts, paths, is_cache=True))
         found.append(_Kept(f"keys and membership of node {state.name}", state, _children(state, MODELS, KV_FILES)))
     found.append(_Kept("saved chats and input history", chats_dir(), [chats_dir()]))
     if settings_path().is_file():
         found.append(_Kept("settings", settings_path(), [settings_path()]))
+    found.append(_Kept("API key", kept_key_path(), [kept_key_path()]))
     return (one for one in found if any(path.exists() for path in one.paths))
 
 

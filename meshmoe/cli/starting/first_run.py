@@ -37,7 +37,7 @@ def offer_autostart(settings: NodeSettings, variables: dict[str, str]) -> None:
     offers = [] if starts_at_login() else ["start meshmoe at every login"]
     address = _free_address() if settings.http is None else ""
     if address:
-        offers.append(f"open its API to this machine's programs at {address}")
+        offers.append(f"open its API to all users and programs of this machine at {address}")
     if not offers:
         return
     question = ", and ".join(offers)

@@ -482,7 +482,7 @@ class System(ABC):
     def prepare_child(self) -> None:
         """Give a process that was forked in another way the properties that `start_child` gives."""
 
-    def login_item(self, command: Sequence[str]) -> LoginItem | None:
+    def login_item(self, command: Sequence[str], variables: Mapping[str, str]) -> LoginItem | None:
         """Return the file that runs a command, followed by ``$MESHMOE_FLAGS``, at login. None where systemd does."""
         return None
 

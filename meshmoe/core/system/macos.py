@@ -9,7 +9,7 @@ import os
 import re
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 
@@ -175,16 +175,16 @@ class MacOS(Posix):
         # The hard limit is infinite, but the kernel enforces this one (bsd/kern/kern_resource.c).
         return super().descriptor_limit(min(wanted, self._number("kern.maxfilesperproc") or _OPEN_MAX))
 
-    def login_item(self, command: Sequence[str]) -> LoginItem | None:
+    def login_item(self, command: Sequence[str], variables: Mapping[str, str]) -> LoginItem | None:
         import plistlib
 
         path = Path.home() / "Library/LaunchAgents/meshmoe.plist"
         log = Path.home() / "Library/Logs/meshmoe.log"
-        script = 'if [ -f ~/.config/meshmoe.env ]; then . ~/.config/meshmoe.env; fi; exec "$@" $MESHMOE_FLAGS'
+        script = 'set -a; if [ -f ~/.config/meshmoe.env ]; then . ~/.config/meshmoe.env; fi; exec "$@" $MESHMOE_FLAGS'
         agent = {  # launchd.plist(5)
             "Label": "meshmoe",
             "ProgramArguments": ["/bin/sh", "-c", script, "meshmoe", *command],
-            "EnvironmentVariables": {BACKGROUND_VARIABLE: "1"},
+            "EnvironmentVariables": {**variables, BACKGROUND_VARIABLE: "1"},
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
             "ThrottleInterval": 30,

@@ -430,12 +430,13 @@ class Windows(System):
     def prepare_child(self) -> None:
         """Do nothing, because Windows cannot fork."""
 
-    def login_item(self, command: Sequence[str]) -> LoginItem | None:
+    def login_item(self, command: Sequence[str], variables: Mapping[str, str]) -> LoginItem | None:
         # The Startup folder needs no administrator, unlike a service. The script switches to UTF-8 for its own paths.
         roaming = Path(os.environ.get("APPDATA") or Path.home() / "AppData/Roaming")
         path = roaming / "Microsoft/Windows/Start Menu/Programs/Startup/meshmoe.cmd"
         words = " ".join(map(self.shell_word, command)).replace("%", "%%")
         lines = ["@echo off", "chcp 65001 >nul", "setlocal", f"set {BACKGROUND_VARIABLE}=1"]
+        lines += [f'set "{name}={value}"'.replace("%", "%%") for name, value in variables.items()]
         lines += [f'start "meshmoe" /min {words} %MESHMOE_FLAGS%', ""]
         advice = "run that file to start it now. Set options with `meshmoe settings set KEY VALUE`"
         return LoginItem(path, "\r\n".join(lines).encode(), advice)

@@ -29,7 +29,15 @@ from numpy.typing import NDArray
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.eviction import WindowUse
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LONG_BLOCKS, ROWS_MAX, Prefix, block_name
+from meshmoe.engine.kvcache.layout import (
+    ALL_LAYERS,
+    BLOCK_TOKENS,
+    LONG_BLOCKS,
+    ROWS_MAX,
+    TRANSIENT_MARK,
+    Prefix,
+    block_name,
+)
 from meshmoe.engine.kvcache.pages import Table
 from meshmoe.engine.kvcache.pool import BlockPool, HostMemory, Memory
 from meshmoe.engine.kvcache.state import LASTING_TOKENS, SNAPSHOT_TOKENS, STATES_MAX, NoBlocksError, State
@@ -421,7 +429,7 @@ class KvSequence:
         prefix = Prefix(self.long, self.digests[: self.published])
         names = prefix.names()
         self._pool.lease(names)
-        if self._pool.files is not None:
+        if self._pool.files is not None and names and not self.digests[0].startswith(TRANSIENT_MARK):
             self._pool.files.note(names)
         if self.published >= LONG_BLOCKS:
             self._pool.remember(self.name, prefix)

@@ -8,6 +8,7 @@ that were received from other nodes are never written. Sliding windows are writt
 
 A file is renamed into place once complete. An unreadable or damaged file counts as a cache miss. Above the size limit,
 or on a nearly full disk, the least recently used sequences are deleted first, each from its end.
+`meshmoe.state.saved_prompts` deletes old files, and finds those of a model by the empty file ``FOLDER.DIGEST``.
 """
 
 from __future__ import annotations
@@ -63,13 +64,18 @@ class KvDisk(NamedTuple):
 
     Attributes:
         directory: A directory used only for this cache. It is created with the first file.
-        model: Identifies the model's weights.
+        model: Identifies the model's weights: its digest, and after a space their precision.
         bytes_max: The size limit for all files in the directory, including those of other models.
     """
 
     directory: Path
     model: str
     bytes_max: int
+
+    @property
+    def model_digest(self) -> str:
+        """The first word of ``model``."""
+        return self.model.partition(" ")[0]
 
 
 class KvFiles:
@@ -303,6 +309,7 @@ class KvFiles:
         size_bytes = records.size_bytes(layers)
         path = self._disk.directory / file
         system.make_private_directory(path.parent)
+        (self._disk.directory / f"{self._folder}.{self._disk.model_digest}").touch(0o600)
         if not self._make_room(size_bytes, used_ns):
             return False
         partial = path.with_suffix(_PARTIAL)

@@ -18,6 +18,9 @@ BLOCK_TOKENS = 32
 DIGEST_BYTES = 16
 """The size of a block's digest, and of its name."""
 
+TRANSIENT_MARK = b"\xffRAM"
+"""Begins the first digest of a sequence that must not be saved to disk. Every node that computes for it has that."""
+
 LONG_BLOCKS = 32
 """A sequence of at least this many blocks (1,024 tokens) is worth saving to disk or copying ahead of need."""
 

@@ -16,7 +16,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats, PromptProgressEvent
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, Row
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, TRANSIENT_MARK, Prefix
 from meshmoe.engine.kvcache.remote import RoutedPrefix, layers_by_node
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import Pipeline
@@ -230,7 +230,7 @@ class Request:
 
     def digests(self) -> list[bytes]:
         """Return the digests of the full blocks of its prompt and its output so far."""
-        return block_digests(self.emitter.ids, self._digests, self._asked.cache_salt)
+        return block_digests(self.emitter.ids, self._digests, self._asked.cache_salt, self._asked.is_transient)
 
     def wanted(self, stages: Stages | None = None) -> RoutedPrefix:
         """Return the longest prefix that the request could start from, on some stages or else on its route."""
@@ -500,7 +500,7 @@ class Request:
             self._publish()
 
 
-def block_digests(ids: Sequence[int], known: list[bytes], salt: str = "") -> list[bytes]:
+def block_digests(ids: Sequence[int], known: list[bytes], salt: str = "", is_transient: bool = False) -> list[bytes]:
     """Append the missing digests of a sequence's full blocks to ``known``, and return it.
 
     Each covers `GenerationRequest.cache_salt` and all tokens up to the end of its block, so it identifies a prefix.
@@ -510,4 +510,6 @@ def block_digests(ids: Sequence[int], known: list[bytes], salt: str = "") -> lis
         key = hashlib.sha256(salt.encode()).digest() if salt and not known else b""
         chained = (known[-1] if known else b"") + tokens.tobytes()
         known.append(hashlib.blake2b(chained, digest_size=16, key=key).digest())
+        if is_transient and not at:
+            known[0] = TRANSIENT_MARK + known[0][len(TRANSIENT_MARK) :]
     return known

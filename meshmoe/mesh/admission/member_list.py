@@ -66,6 +66,11 @@ class MeshSecret(msgspec.Struct, frozen=True, array_like=True):
     secret: Annotated[bytes, Meta(min_length=32, max_length=32)]
 
     @property
+    def public_id(self) -> str:
+        """Tells this mesh from others in announcements, and reveals nothing else."""
+        return hashlib.sha256(b"meshmoe public id" + self.secret).hexdigest()[:32]
+
+    @property
     def rank(self) -> tuple[int, bytes]:
         """A sort key that is the same on all nodes, even when two members rotate to the same epoch at once."""
         return self.epoch, hashlib.sha256(b"meshmoe rank" + self.secret).digest()

@@ -175,7 +175,7 @@ class Serving:
             self._idle = trio.Event()
         self._open += 1
         try:
-            await self.vision.read(request.images)
+            await self.vision.read(request.images, is_transient=request.is_transient)
             images_s = perf_counter() - arrived_s if request.images else 0.0
             async with self._engine.generate(request) as events:
 

@@ -51,11 +51,9 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.encoder.gpu import GpuSource
 from meshmoe.network.network import Network
+from meshmoe.state.paths import IMAGE_FILES
 
 logger = logging.getLogger(__name__)
-
-_KEPT = "pictures"
-"""The directory of encoded images, beside that of the disk KV cache."""
 
 _REMEMBERED_BYTES = 256 << 20
 """The size of the image cache, in memory and on disk. The latest image is kept whatever its size."""
@@ -220,8 +218,10 @@ class VisionService:
         turned = None if positions is None else positions.to(torch.int32).numpy()
         return replace(request, pictures=images, positions=turned)
 
-    async def read(self, images: Sequence[PromptImage]) -> None:
+    async def read(self, images: Sequence[PromptImage], *, is_transient: bool = False) -> None:
         """Encode the images that are not encoded yet. Cancellation stops the encoder at its next layer.
+
+        They are saved to disk, unless their request ``is_transient``.
 
         Raises:
             MeshmoeError: The encoder's weights cannot be loaded again, or are no longer the same, or memory ran out.
@@ -229,11 +229,14 @@ class VisionService:
         for look in (image.look for image in images):
             if look.rows is None and self._kept is not None:
                 await trio.to_thread.run_sync(_restore_rows, self._kept, look)
+            is_new = look.rows is None
             while (sent := self._sent.get(look.digest)) is not None:
                 await sent.wait()
             if look.rows is None and look.digest not in self._queued and self.encode_elsewhere is not None:
                 await self._send(look, self.encode_elsewhere)
-            await self.encode_here(look)
+            rows = await self.encode_here(look)
+            if is_new and self._kept is not None and not is_transient:
+                await trio.to_thread.run_sync(_save_rows, _rows_file(self._kept, look), rows)
 
     async def encode_here(self, look: PreparedImage) -> torch.Tensor:
         """Return an image's rows, and encode it on this node unless that has been done. Raises as `read`."""
@@ -257,8 +260,6 @@ class VisionService:
             if (found := await encode(look, self._loaded_bytes)) is not None:
                 self._latest_peer, rows = found
                 look.complete(rows)
-                if self._kept is not None:
-                    await trio.to_thread.run_sync(_save_rows, _rows_file(self._kept, look), rows)
         finally:
             del self._sent[look.digest]
             sent.set()
@@ -276,8 +277,6 @@ class VisionService:
         self._latest_peer = None
         if was_on_gpu or not vision_encoder.is_on_gpu:  # a GPU's first image includes compiling and uploading
             self._recent.append((look.work, perf_counter() - began_s))
-        if self._kept is not None:
-            _save_rows(_rows_file(self._kept, look), rows)
         return rows
 
     async def _open(self, *, needs_weights: bool = False) -> VisionEncoder:
@@ -333,7 +332,7 @@ class VisionService:
 
 def _rows_file(kept: KvDisk, look: PreparedImage) -> Path:
     name = sha256(kept.model.encode() + look.digest).hexdigest()
-    return kept.directory.parent / _KEPT / f"{name}.rows"
+    return kept.directory.parent / IMAGE_FILES / f"{kept.model_digest}-{name}.rows"
 
 
 def _restore_rows(kept: KvDisk, look: PreparedImage) -> None:

@@ -104,4 +104,4 @@ def test_setup_starts_the_kind_of_node_that_ran_last(answer, invoke, monkeypatch
     (state_dir("a") / "flags.json").write_text(flags)
     item = Path(invoke("setup").stdout.splitlines()[0]).read_text()
     assert ("--no-model" in item) == has_no_model
-    assert ("HF_ENDPOINT=http://mirror.invalid" in item) == (has_no_model and sys.platform != "win32")
+    assert "http://mirror.invalid" in item

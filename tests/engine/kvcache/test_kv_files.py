@@ -13,6 +13,7 @@ import torch
 import trio
 
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
+from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.kvcache import disk as disk_module
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
 from meshmoe.engine.kvcache.disk import KvDisk
@@ -207,3 +208,22 @@ def test_an_older_text_loses_its_end_and_keeps_its_beginning(tmp_path):
     # The 24th file finds no room, so the disk is cleared to nine tenths of the bound: four files go.
     live(tmp_path, IDS[::-1], bytes_max=23 * file_bytes, files=12)
     assert live(tmp_path, IDS)[0][1] >= 8 * BLOCK_TOKENS
+
+
+def test_a_transient_request_is_cached_in_memory_only(tmp_path):
+    async def main():
+        limits = EngineLimits(kv_disk=KvDisk(tmp_path, "digest published", 1 << 30))
+        async with open_engine(edge()[1], edge_pool(), limits=limits) as engine:
+            shared = []
+            for ids, is_transient in ((IDS, True), (IDS, True), (IDS[::-1], False)):
+                sampling = SamplingParams(max_tokens=1)
+                request = GenerationRequest(prompt_ids=ids, sampling=sampling, is_transient=is_transient)
+                async with engine.generate(request) as events:
+                    shared.append([event async for event in events][-1].stats.shared_tokens)
+                assert bool(engine.backend.blocks.files._queue or written(tmp_path)) <= (not is_transient)
+            await until(lambda: len(written(tmp_path)) >= BLOCKS)
+            return shared
+
+    assert trio.run(main) == [0, BLOCKS * BLOCK_TOKENS, 0]
+    assert len(written(tmp_path)) == BLOCKS
+    assert [file.suffix for file in tmp_path.iterdir() if file.is_file()] == [".digest"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import signal
 import time
@@ -11,6 +12,7 @@ import pytest
 import trio
 import trio.testing
 
+from meshmoe.cli.client import NodeClient
 from meshmoe.core.ids import ExpertId
 from meshmoe.lab.local_mesh import Running
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -31,6 +33,10 @@ def join(hub: Hub, root: Path, name: str = REPO, *others: str) -> tuple[Running,
     flags = ["--listen", "127.0.0.1:0", "--socket", str(root / "s.sock"), "--log-format", "human", "--threads", "1"]
     command = ["join", *(others or ("--model", name)), "--name", root.name, *flags]
     return fork(command, {**environment(hub, root / "model"), **places}, [said, said]), said
+
+
+def token_of(root: Path) -> str:
+    return json.loads(NodeClient(root / "s.sock").get("/mesh/status"))["join_command"].split()[-1]
 
 
 def wait_for(words: str, process: Running, said: Path) -> str:
@@ -81,7 +87,8 @@ def test_a_member_starts_without_any_of_the_files_that_its_flags_name(tmp_path: 
     shutil.copytree(repository, drive / "model")
     with open_hub(repository) as hub:
         first, said = join(hub, tmp_path / "first", str(repository))
-        token = next(word for word in wait_for("check it: ", first, said).split() if word.startswith("mm1-"))
+        wait_for("check it: ", first, said)
+        token = token_of(tmp_path / "first")
         flags = ["--peer", token, "--model", str(drive / "model")]
         second, said = join(hub, tmp_path / "second", "", *flags)
         wait_for(" serves ", second, said)
@@ -119,7 +126,8 @@ def test_another_machine_finds_the_model_on_the_hub_too(tmp_path: Path) -> None:
     make_tiny_checkpoint("qwen3_moe", repository)
     with open_hub(repository) as hub:
         first, said = join(hub, tmp_path / "first")
-        token = next(word for word in wait_for("check it: ", first, said).split() if word.startswith("mm1-"))
+        wait_for("check it: ", first, said)
+        token = token_of(tmp_path / "first")
         before = len(hub.gets("model.safetensors"))
         second, told = join(hub, tmp_path / "second", REPO, "--peer", token)
         wait_for("check it: ", second, told)

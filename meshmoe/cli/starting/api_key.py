@@ -1,0 +1,62 @@
+"""Keeps the API key with the settings, so that a start at login does not open their port without it.
+
+A key from the shell's ``$MESHMOE_API_KEY`` or from a flag would otherwise last for one start, while the port stays.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import msgspec
+
+from meshmoe.api.http.listeners import read_api_key
+from meshmoe.cli.settings.command import stored_value
+from meshmoe.core.errors import ConfigError, MeshmoeError
+from meshmoe.core.files import settings_path, write_whole
+from meshmoe.core.system import system
+
+
+class _Kept(msgspec.Struct, omit_defaults=True):
+    """Either the key of the variable, or the path of the flag's file."""
+
+    key: str = ""
+    file: str = ""
+
+
+def kept_key_path() -> Path:
+    """Return the private file that holds the key. It need not exist."""
+    return settings_path().with_name("api-key.json")
+
+
+def keep_api_key(file: Path | None) -> None:
+    """Keep the key of a flag's ``file``, or else of the environment, if there is one. A setting replaces it.
+
+    Raises:
+        ConfigError: The key is invalid, or it cannot be kept.
+    """
+    key = read_api_key(file)
+    if key is None:
+        return
+    path = kept_key_path()
+    content = msgspec.json.encode(_Kept(key=key) if file is None else _Kept(file=str(file.absolute())))
+    try:
+        if stored_value("api-key-file"):
+            system.remove(path)
+        else:
+            write_whole(path, content, 0o600)
+    except (MeshmoeError, OSError) as error:
+        raise ConfigError(f"the API key cannot be kept for later starts: {error}") from None
+
+
+def kept_api_key() -> str | None:
+    """Return the key that `keep_api_key` has kept, or None. Raises `ConfigError` if it is unusable."""
+    path = kept_key_path()
+    if not os.path.lexists(path):
+        return None
+    try:
+        kept = msgspec.json.decode(path.read_bytes(), type=_Kept)
+        return kept.key or read_api_key(Path(kept.file))
+    except (OSError, ValueError, ConfigError) as error:
+        advice = f"give a key with --api-key-file, or delete {path} to do without one"
+        raise ConfigError(f"the API key of an earlier start is unusable ({error}): {advice}") from None
