@@ -4,6 +4,7 @@
 import { DIALECT } from "./dialect.js";
 import ENTITIES from "./entities.js"; // the node makes it from the table of the HTML standard
 import { button, copyText, element } from "./format.js";
+import { LITERALS } from "./literals.js";
 import { MATH, formula } from "./math.js";
 import hljs from "./vendor/highlight.min.js";
 import cjkFriendly from "./vendor/marked-cjk-friendly.js";
@@ -11,7 +12,7 @@ import { Marked } from "./vendor/marked.esm.js";
 
 const DEPTH_MAX = 30;
 const COLORED_CHARS_MAX = 30_000; // longer code would take too long, because it is colored again at each frame while it grows
-const marked = new Marked(cjkFriendly(), MATH, DIALECT);
+const marked = new Marked(cjkFriendly(), LITERALS, MATH, DIALECT); // later options are asked first
 
 /** Streamed Markdown in `container`. Only its end is parsed again, which preserves the scroll position and selection. */
 export class Markdown {
@@ -51,7 +52,7 @@ export class Markdown {
   }
 }
 
-const isShown = ({ type }) => type !== "space" && type !== "def";
+const isShown = ({ type }) => type !== "space";
 
 /** Let a block of Arabic or Hebrew run from right to left. Code and formulas keep their own direction. */
 function directed(made) {
@@ -76,10 +77,8 @@ function block(token, depth = 0) {
     case "displayedMath": return formula(token);
     case "blockquote": return element("blockquote", { children: blocks(token.tokens, depth) });
     case "hr": return element("hr");
-    case "list": return element(token.ordered ? "ol" : "ul", {
-      attributes: token.ordered && token.start !== 1 ? { start: token.start } : {},
-      children: token.items.map((item) => element("li", { className: item.task ? "task" : "", children: blocks(item.tokens, depth) })),
-    });
+    case "html": case "verbatim": case "def": return element("p", { text: token.raw.replace(/^\n+/, "").trimEnd() });
+    case "list": return element(token.ordered ? "ol" : "ul", { children: token.items.map((item) => listItem(item, depth)) });
     case "table": return element("div", {
       className: "scroll",
       attributes: { tabindex: "0", role: "region", "aria-label": "Table" },
@@ -100,30 +99,40 @@ function blocks(tokens, depth) {
   });
 }
 
+/** An item keeps the number that the model has written, where a browser would count on. A plus sign stays one too. */
+function listItem(item, depth) {
+  const [, number, plus] = /^\s*(?:(\d+)|(\+))?/.exec(item.raw);
+  const className = item.task ? "task" : plus && "plus";
+  return element("li", { className, attributes: number ? { value: number } : {}, children: blocks(item.tokens, depth) });
+}
+
+/** Only in a cell is <br> a line break, because Markdown has no other way to write one there. */
 function row(name, cells) {
+  const withBreaks = (tokens) => tokens.map((token) => (/^<br\s*\/?>$/i.test(token.raw) ? { type: "br", raw: "\n" } : token));
   return element("tr", { children: cells.map((cell) => element(name, {
-    attributes: cell.align ? { class: cell.align } : {}, children: inline(cell.tokens),
+    attributes: cell.align ? { class: cell.align } : {}, children: inline(withBreaks(cell.tokens)),
   })) });
 }
 
 function inline(tokens) {
-  return tokens.map((token) => {
+  return tokens.flatMap((token) => {
     switch (token.type) {
       case "strong": case "em": case "del": return element(token.type, { children: inline(token.tokens) });
       case "codespan": return element("code", { text: token.text, attributes: { dir: "ltr" } });
       case "math": return formula(token);
-      case "br": return element("br");
-      case "link": return link(token.href, inline(token.tokens));
-      case "image": return link(token.href, [token.text || token.href]);
+      case "br": return [token.raw.trim(), element("br")]; // a backslash continues a line of a shell
+      case "link": return link(token, inline(token.tokens));
+      case "image": return link(token, [token.text || token.href]);
       case "checkbox": return token.checked ? "☑ " : "☐ ";
-      case "html": return /^<br\s*\/?>$/i.test(token.text) ? element("br") : token.text;
+      case "html": case "verbatim": return element("span", { text: token.raw, className: "unset" });
       default: return token.tokens ? element("span", { children: inline(token.tokens) }) : characters(token.text ?? token.raw);
     }
   });
 }
 
-function link(address, children) {
-  if (!/^(https?:\/\/|mailto:)/i.test(address)) return element("span", { children: [...children, ` (${address})`] });
+/** Anything but a web or mail address stays as it was written: it may be code, as in handlers[i](event). */
+function link({ href: address, raw }, children) {
+  if (!/^(https?:\/\/|mailto:)/i.test(address)) return raw;
   return element("a", { attributes: { href: address, target: "_blank", rel: "noopener noreferrer", title: address }, children });
 }
 
@@ -140,7 +149,7 @@ function code({ lang, text }) {
   const language = lang?.split(/\s/)[0] ?? "";
   const copy = button("Copy", () => copyText(text, copy));
   return element("div", { className: "code", attributes: { dir: "ltr" }, children: [
-    element("div", { className: "caption", children: [element("span", { text: language || "code" }), copy] }),
+    element("div", { className: "caption", children: [element("span", { text: lang || "code" }), copy] }),
     element("pre", { attributes: { tabindex: "0", role: "group", "aria-label": "Code" }, children: [colored(text, language)] }),
   ] });
 }

@@ -67,7 +67,8 @@ export const MATH = {
 export function formula({ raw, text, isDisplayed }) {
   const made = element("span", { className: isDisplayed ? "formula displayed" : "formula", attributes: { dir: "ltr" } });
   try {
-    temml.render(text, made, { displayMode: isDisplayed, throwOnError: true, trust: false, maxSize: [20, 200] });
+    const tex = text.replace(/\\[^]|%/g, (found) => (found === "%" ? "\\%" : found)); // TeX would drop the rest of "5% + 3"
+    temml.render(tex, made, { displayMode: isDisplayed, throwOnError: true, trust: false, maxSize: [20, 200] });
   } catch {
     return element("span", { text: raw, className: "unset" });
   }

@@ -1,0 +1,101 @@
+"""Rendering never changes a value: what a model writes outside a code fence keeps every digit and operator."""
+
+import random
+import re
+
+import pytest
+
+SHOWN = """async (texts) => {
+  const { Markdown } = await import("/page/markdown.js");
+  return texts.map((text) => {
+    const markdown = new Markdown(document.body.appendChild(document.createElement("div")));
+    markdown.container.className = "answer";
+    for (const piece of text.match(/[^]{1,7}/g)) {
+      markdown.text += piece;
+      markdown.draw();
+    }
+    markdown.end();
+    const all = (selector) => [...markdown.container.querySelectorAll(selector)];
+    const shown = {
+      text: markdown.container.innerText,
+      marked: all("em, strong").map((one) => one.textContent),
+      numbers: all("ol > li").map((one) => one.value),
+      active: all("script, img, iframe, div[class=x], [onclick], [onerror]").length,
+    };
+    markdown.container.remove();
+    return shown;
+  });
+}"""
+
+VERBATIM = [
+    "2*3*4 = 24",
+    "2**10 = 1024, 3**2 = 9",
+    "2 *3* 4 and 2**-1 * 3**-2",
+    "(a+b)*(c+d)*(e+f), a.*b.*c, x*=2, y*=3",
+    "长*宽*高",
+    "__init__.py, __name__, _private and coef_",
+    "f(*args, **kwargs), src/**/*.py, lib/*.js, COUNT(*) or COUNT(*)",
+    "/* one */ x /* two */",
+    "handlers[i](event) and m[1][2]",
+    r"\\server\share, C:\_old\*.txt, \d+\.\d+ and \{1, 2\}",
+    "make \\\ntest",
+    '<div class="x">\n  <b onclick="alert(1)">2*3</b>\n</div>',
+    "Write <br> or <img src=x\nonerror=alert(1)> here",
+    "\\begin{align}\na_1 &= 2*b \\\\\n- c\n\n&= \\{3\\}\n\\end{align}",
+    r"so \begin{matrix} 1 \\ 2 \end{matrix} holds",
+    ">>> 1 + 1",
+    ">= 5",
+    "a\n=\nb",
+    "[1]: Smith",
+]
+
+EMPHASIZED = {
+    "**2*3*4** is *24*.": ("2*3*4 is 24.", ["2*3*4", "24"]),
+    "**2**10**, (*so*) **a**/**b**[1]": ("2**10, (so) a/b[1]", ["2**10", "so", "a", "b"]),
+    "***Note:*** see **__init__.py** (**Done.**)": (
+        "Note: see __init__.py (Done.)",
+        ["Note:", "Note:", "__init__.py", "Done."],
+    ),
+    r"2 \* 3 costs \$6": ("2 * 3 costs $6", []),
+    "这是**3**个, **bold**는": ("这是3个, bold는", ["3", "bold"]),
+}
+
+
+def expression(chance, depth=0):
+    if depth > 2 or chance.random() < 0.25:
+        return chance.choice(["2", "10", "3.5", "-1", "x", "n_max", "__len__", "_a", "b_", "v[0]", "f(y)", "5%", "π"])
+    space = chance.choice(["", "", " "])
+    operator = chance.choice(["*", "*", "*", "**", "**", "+", "-", "/", "^", "<", ">", "==", "|", "&", "~"])
+    joined = space.join([expression(chance, depth + 1), operator, expression(chance, depth + 1)])
+    return f"({joined})" if chance.random() < 0.3 else joined
+
+
+def generated_answer(chance):
+    """Return an answer, and the pieces of it that must be on the screen."""
+    values = [expression(chance) for _ in range(4)]
+    frames = ["So {} holds.", "- take {}, then", "## Step {} done", "> note {}", "`{}`", "```\n{}\n```", "<p>{}</p>"]
+    return "\n\n".join(chance.choice(frames).format(value) for value in values), values
+
+
+@pytest.fixture
+def show(url, opened):
+    page = opened(url)
+    return lambda *texts: page.evaluate(SHOWN, list(texts))
+
+
+def test_arithmetic_names_html_and_tex_keep_every_character(show):
+    assert [one["text"] for one in show(*VERBATIM)] == VERBATIM
+    assert [(one["text"], one["marked"]) for one in show(*EMPHASIZED)] == list(EMPHASIZED.values())
+    column, numbered, percent = show("100\n- 20\n+ 3\n= 83", "3. a\n7. b\n7. c", "$5% + 3$")
+    assert column["text"].split() == ["100", "-", "20", "+", "3", "=", "83"]
+    assert numbered["numbers"] == [3, 7, 7]
+    assert re.sub(r"\s", "", percent["text"]) == "5%+3"
+
+
+@pytest.mark.slow
+def test_generated_answers_keep_their_values(show):
+    chance = random.Random(0)
+    answers = [generated_answer(chance) for _ in range(400)]
+    for (text, values), shown in zip(answers, show(*(text for text, _ in answers)), strict=True):
+        assert [value for value in values if value not in shown["text"]] == [], text
+        assert not shown["active"]
