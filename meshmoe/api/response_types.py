@@ -202,7 +202,6 @@ class GenerationReport(msgspec.Struct, kw_only=True):
     prompt_tokens: int
     completion_tokens: int
     images_s: float = 0.0
-    pictures_s: float = 0.0  # the older name of images_s
     queue_s: float
     prefill_s: float
     decode_s: float
@@ -224,7 +223,3 @@ class GenerationReport(msgspec.Struct, kw_only=True):
     received_bytes: int
     retries: int
     remote_wait_s: float
-
-    def __post_init__(self) -> None:
-        """Fill in both names of the image time, since an older node sends only one."""
-        self.images_s = self.pictures_s = self.images_s or self.pictures_s

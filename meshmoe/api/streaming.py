@@ -339,7 +339,6 @@ def report(choices: Sequence[GenerationStats]) -> GenerationReport:
     figures: dict[str, Any] = {
         # The first token belongs to the prefill, so it is left out of the decoding rate.
         "tokens_per_s": round(told / total.decode_s, 3) if total.decode_s > 0 else 0.0,
-        "images_s": total.pictures_s,
         "drafted_per_pass": total.drafted_tokens / steps if steps else 0.0,
         "tokens_per_pass": told / steps if steps else 1.0,
         "acceptance": total.accepted_tokens / total.drafted_tokens if total.drafted_tokens else None,

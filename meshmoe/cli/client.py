@@ -9,14 +9,14 @@ from __future__ import annotations
 import http.client
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from meshmoe.core import local_socket
-from meshmoe.core.errors import NoNodeError, RequestError, raise_for, raise_if_error
+from meshmoe.core.errors import NoNodeError, raise_for, raise_if_error
 from meshmoe.core.files import check_length
 from meshmoe.core.starting import crash_log, no_node_error
 
@@ -169,12 +169,11 @@ class FailoverClient(NodeClient):
         yield from post(path, body)
 
     def _find_nodes(self) -> Nodes | None:
-        with suppress(RequestError):  # an older node lists no others
-            if self._nodes is None and super().get("/mesh/fallbacks") != b"[]":
-                from meshmoe.client.answer import places_of
-                from meshmoe.client.failover import Nodes
+        if self._nodes is None and super().get("/mesh/fallbacks") != b"[]":
+            from meshmoe.client.answer import places_of
+            from meshmoe.client.failover import Nodes
 
-                self._nodes = Nodes(places_of(self._path, None), learns=True)
+            self._nodes = Nodes(places_of(self._path, None), learns=True)
         return self._nodes
 
 

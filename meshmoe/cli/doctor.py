@@ -64,9 +64,7 @@ _PLACE_ADVICE = {
 
 _START_ADVICE = "start one with `meshmoe join`"
 
-_GPU = "card"
-_TITLES = {_GPU: "gpu"}
-"""The titles to print for findings whose JSON name has a released spelling."""
+_GPU = "gpu"
 
 _CONNECT_S_MAX = 1.5
 PROBE_BYTES = 6000
@@ -162,7 +160,7 @@ def show_finding(finding: Finding, adapt: Callable[[str], str] = addressed) -> N
     console = Console(highlight=False, soft_wrap=True)
     mark, style = _MARKS[finding.state]
     console.print(f"[{style}]{mark}[/]", end="  ")
-    console.print(f"{_TITLES.get(finding.what, finding.what)}: {adapt(finding.text)}", markup=False)
+    console.print(f"{finding.what}: {adapt(finding.text)}", markup=False)
     if finding.advice:
         advice = adapt(finding.advice)
         console.print(f"      {advice}", markup=False, style="dim" if finding.state == "ok" else None)

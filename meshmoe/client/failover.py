@@ -139,7 +139,7 @@ class Directory(Generic[Http]):
         assert self.home is not None
         try:
             listed = _FALLBACKS.decode(response.content)
-        except msgspec.DecodeError:  # an older node
+        except msgspec.DecodeError:  # an error's body
             return
         found: list[Endpoint | str] = [_place_or_obstacle(self.home.place, fallback) for fallback in listed]
         others = [one for one in found if isinstance(one, Endpoint)]

@@ -75,18 +75,18 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     disk_rate: str | None = None
     power: int | None = None
     unified: bool = False
-    # Released spellings of gpu and gpu_rate.
+    # Users' stored profiles may have these names for the two keys of the GPU.
     card: str | None = None
     card_rate: str | None = None
 
     def __post_init__(self) -> None:
-        for current, released in (("gpu", "card"), ("gpu_rate", "card_rate")):
-            values = {getattr(self, current), getattr(self, released)} - {None}
-            if len(values) > 1:
-                raise ValueError(f"{current} and {released} are the same setting: keep only {current}")
-            for value in values:
-                msgspec.structs.force_setattr(self, current, value)
-                msgspec.structs.force_setattr(self, released, value)
+        for current, earlier in (("gpu", "card"), ("gpu_rate", "card_rate")):
+            if (value := getattr(self, earlier)) is None:
+                continue
+            if getattr(self, current) not in (None, value):
+                raise ValueError(f"{current} and {earlier} are the same setting: keep only {current}")
+            msgspec.structs.force_setattr(self, current, value)
+            msgspec.structs.force_setattr(self, earlier, None)
 
     @property
     def memory_bytes(self) -> int | None:
@@ -138,10 +138,10 @@ _TYPOGRAPHIC = str.maketrans({"\N{NO-BREAK SPACE}": " "} | dict.fromkeys("\u201c
 """Undoes the typographic spaces and quotes that web pages and word processors introduce."""
 
 
-def read_toml(text: str, where: str, cls: type[Any], *inner: type[Any]) -> Any:
+def read_toml(text: str, where: str, cls: type[Any]) -> Any:
     """Parse a user-written TOML file into a struct.
 
-    ``where`` names the file in messages. ``inner`` is ignored: the nested structs are found from ``cls``.
+    ``where`` names the file in messages.
 
     Raises:
         ConfigError: One line that names file, key and what to do.

@@ -29,7 +29,7 @@ PACKED = "packed"
 
 SETTINGS_VARIABLE = "MESHMOE_SETTINGS"
 NO_SETTINGS_VARIABLE = "MESHMOE_NO_SETTINGS"
-"""Does what ``meshmoe join --no-settings`` does. Older versions, which would refuse the flag, ignore it."""
+"""Does what ``meshmoe join --no-settings`` does."""
 
 SOCKET_VARIABLE = "MESHMOE_SOCKET"
 SOCKET_NAME = "meshmoe.sock"

@@ -53,6 +53,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
         ticket: The part that grants admission.
         node: That node's name; empty in tokens of earlier releases.
         firewall: The kind of its firewall (`meshmoe.core.system.firewalls`), for advice if it cannot be reached.
+        protocol: Its version of the protocol when it made the token, for advice if it does not answer.
     """
 
     addresses: Annotated[list[Address], Meta(min_length=1, max_length=16)]
@@ -60,6 +61,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
     ticket: Ticket
     node: Annotated[str, Meta(max_length=63)] = ""
     firewall: Annotated[str, Meta(max_length=63)] = ""
+    protocol: int = 4
 
     def encode(self) -> str:
         """The token as one word."""
@@ -75,22 +77,16 @@ class Contact(NamedTuple):
         key: Its public key, or None if only an address is known.
         ticket: The token's ticket, or None if the user gave no token.
         node: The name expected at those addresses, by which a member looks up the key.
+        firewall: See `JoinToken`.
+        protocol: The same. It is None if the user gave no token.
     """
 
     addresses: tuple[tuple[str, int], ...]
     key: bytes | None = None
     ticket: Ticket | None = None
     node: NodeId | None = None
-
-
-class TokenContact(Contact):
-    """A contact from a token. Its further attribute is no item, because released programs unpack contacts.
-
-    Attributes:
-        firewall: See `JoinToken`.
-    """
-
-    firewall = ""
+    firewall: str = ""
+    protocol: int | None = None
 
 
 def decode_token(text: str) -> JoinToken:
@@ -121,9 +117,8 @@ def parse_peer(text: str) -> Contact:
     if words and words[0].startswith(PREFIX):
         token = decode_token("".join(words))
         addresses = tuple((host, port) for host, port in token.addresses)
-        contact = TokenContact(addresses, token.key, token.ticket, NodeId(token.node) if token.node else None)
-        contact.firewall = token.firewall
-        return contact
+        node = NodeId(token.node) if token.node else None
+        return Contact(addresses, token.key, token.ticket, node, token.firewall, token.protocol)
     return Contact((parse_address(" ".join(words), "--peer"),))
 
 

@@ -83,7 +83,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         prompt_ids: The prompt's token ids.
-        pictures: The images in the prompt. Also available as `images`.
+        images: The images in the prompt.
         positions: int32 ``[3, n]`` RoPE positions, or None if each token's position is its index in the prompt.
         sampling: The sampling parameters.
         progress: Whether to report prefill progress with `PromptProgressEvent`.
@@ -96,7 +96,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     prompt_ids: tuple[int, ...]
-    pictures: tuple[PromptImage, ...] = ()
+    images: tuple[PromptImage, ...] = ()
     positions: NDArray[np.int32] | None = None
     sampling: SamplingParams = SamplingParams()
     progress: bool = False
@@ -105,11 +105,6 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     is_accepted: bool = False
     client: str = ""
     scores_prompt: bool = False
-
-    @property
-    def images(self) -> tuple[PromptImage, ...]:
-        """The images in the prompt. The field keeps its released name, because struct fields cannot have aliases."""
-        return self.pictures
 
 
 class TokenLogprob(msgspec.Struct, frozen=True):
@@ -177,7 +172,7 @@ class GenerationStats(msgspec.Struct, kw_only=True):
         completion_tokens: Tokens generated.
         shared_tokens: Prompt tokens found in the prefix cache, of this node or of another.
         recomputed_tokens: Tokens that were computed again after a failure, a preemption or a change of route.
-        pictures_s: Seconds spent encoding images, before the request was queued.
+        images_s: Seconds spent encoding images, before the request was queued.
         queue_s: Seconds spent waiting for admission.
         prefill_s: Seconds from admission to the first token.
         decode_s: Seconds from the first token to the last.
@@ -201,7 +196,7 @@ class GenerationStats(msgspec.Struct, kw_only=True):
     completion_tokens: int = 0
     shared_tokens: int = 0
     recomputed_tokens: int = 0
-    pictures_s: float = 0.0
+    images_s: float = 0.0
     queue_s: float = 0.0
     prefill_s: float = 0.0
     decode_s: float = 0.0

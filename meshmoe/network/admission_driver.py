@@ -32,7 +32,7 @@ from meshmoe.network.membership_driver import MembershipDriver
 from meshmoe.state.security import Security
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded
-from meshmoe.transport.messages import Hello, Refusal, Welcome
+from meshmoe.transport.messages import PROTOCOL_VERSION, Hello, Refusal, Welcome
 from meshmoe.transport.messenger import Messenger
 
 logger = logging.getLogger(__name__)
@@ -200,9 +200,9 @@ class AdmissionDriver:
         member = self.host_of_newcomers()
         if member is not None and (key := self.security.keyring.key_of(member.node)) is not None:
             addresses = [(host, member.endpoints.control_port) for host in member.endpoints.hosts]
-            return JoinToken(addresses[:4], key, ticket, member.node).encode()
+            return JoinToken(addresses[:4], key, ticket, member.node, protocol=PROTOCOL_VERSION).encode()
         return JoinToken(
-            self._addresses()[:4], self.security.key, ticket, self._membership.node, own_firewall()
+            self._addresses()[:4], self.security.key, ticket, self._membership.node, own_firewall(), PROTOCOL_VERSION
         ).encode()
 
     def tokens(self) -> list[TokenStatus]:

@@ -162,7 +162,7 @@ class LinkProber:
         before = self._known
         self._known = {}
         for name, view in self._peers.view.nodes.items():
-            if name != self._peers.node and view.info is not None and view.info.answers_probes:
+            if name != self._peers.node and view.info is not None:
                 peer = before.get(name)
                 is_same = peer is not None and peer.generation == view.generation
                 self._known[name] = before[name] if is_same else _Peer(view.generation)

@@ -6,8 +6,8 @@ import logging
 
 from meshmoe.core.ids import NodeId, in_words
 from meshmoe.mesh.gossip.machine import Publish
-from meshmoe.mesh.gossip.reach import Reach, members_between, only_dials_out
-from meshmoe.mesh.gossip.store import reaches_of, trusted_reaches
+from meshmoe.mesh.gossip.reach import Reach, members_between
+from meshmoe.mesh.gossip.store import trusted_reaches
 from meshmoe.network.peers import GossipDriver
 from meshmoe.transport.base import CALL_BACK, THROUGH_MEMBERS, TUNNEL_WAYS, Parcel, next_beat
 from meshmoe.transport.codec import Decoded
@@ -31,7 +31,6 @@ class ReachDriver:
         """How each running peer is connected, or was last."""
         self._found: tuple[int, dict[NodeId, tuple[NodeId, ...]]] = -1, {}
         """The paths for one version of the view."""
-        self._warned: set[NodeId] = set()
         transport.tunnels.paths = Paths(self._through, self._extends)
         messenger.on(TunnelRequest, self._requested)
 
@@ -40,7 +39,6 @@ class ReachDriver:
         while True:
             await next_beat(_LOOK_S)
             self._publish()
-            self._warn_of_older_nodes()
 
     def _publish(self) -> None:
         views = self._gossip.view.nodes
@@ -57,20 +55,6 @@ class ReachDriver:
         )
         if reach != views[self._node].reach:
             self._gossip.feed(Publish((reach,), urgent=bool(reach.called_back or reach.indirect)))
-
-    def _warn_of_older_nodes(self) -> None:
-        """Warn once about each node that cannot send to this one, because its release cannot ask for a call-back."""
-        views = self._gossip.view.nodes
-        older = {
-            name for name, view in views.items() if view.reach is None and view.info and view.info.state == "serving"
-        }
-        if older - self._warned and only_dials_out(reaches_of(views), self._node):
-            logger.warning(
-                "this node cannot be dialed, which the release on %s requires: upgrade meshmoe there, or open this "
-                "machine's ports",
-                in_words(sorted(older - self._warned)),
-            )
-            self._warned |= older
 
     def _log(self, peer: NodeId, way: str) -> None:
         if way == CALL_BACK:

@@ -18,7 +18,7 @@ from meshmoe.core.resources import with_zone
 from meshmoe.core.system import system
 from meshmoe.core.system.firewalls import how_to_open
 from meshmoe.core.tcp import connect_failure
-from meshmoe.core.token import Contact, TokenContact
+from meshmoe.core.token import Contact
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ def firewall_advice(contact: Contact) -> list[str]:
     if not ports:
         return []
     needed = range(ports[0] - 1, ports[0] + 3)
-    command = how_to_open(contact.firewall, needed) if isinstance(contact, TokenContact) else ""
+    command = how_to_open(contact.firewall, needed)
     where = f"TCP ports {needed[0]} to {needed[-1]} on {contact.node or 'that machine'}"
     return [f"if the node is running, open {where}" + (f": {command}" if command else "")]
 

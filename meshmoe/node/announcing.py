@@ -75,7 +75,6 @@ def announce(
         hardware=_hardware("", 0, 0) if gpu is None else _hardware(gpu.name, gpu.memory_bytes, gpu.unified_bytes),
         mtp_digest=worker.mtp_digest if worker is not None else None,
         compact_percent=worker.compact_percent if worker is not None else 100,
-        answers_probes=True,
         api=api,
         disk_bytes_per_s=worker.disk.bytes_per_s if worker is not None and worker.disk is not None else 0,
         miss_percent=worker.speeds.miss_percent(worker.routes.miss_percent) if worker and worker.routes else 100,

@@ -54,7 +54,6 @@ class Greetings:
             model_digest=model.manifest.model_digest if model is not None else None,
             weights=self._node.settings.rounding,
             ledger=self._ledger(),
-            may_lack_model=True,
         )
 
     def _ledger(self) -> Ledger | None:

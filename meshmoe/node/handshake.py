@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Literal
 
 import msgspec
@@ -34,7 +35,7 @@ from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.callers import placeholder_for
 from meshmoe.transport.codec import Decoded, VersionError
-from meshmoe.transport.messages import Hello, JoinProof, Refusal, Welcome
+from meshmoe.transport.messages import PROTOCOL_VERSION, Hello, Introduction, JoinProof, Refusal, Welcome
 from meshmoe.transport.messenger import Messenger
 from meshmoe.transport.tunnels import TunnelingTransport
 
@@ -86,15 +87,19 @@ class JoinClient:
         self._admission = admission
         self._on_ledger = on_ledger
         self._asked_key: bytes | None = None
-        self._answer: Welcome | Refusal | VersionError | None = None
+        self._answer: Welcome | Refusal | JoinError | None = None
         self._answered = trio.Event()
         messenger.on(Welcome, self._keep, from_guests=True)
         messenger.on(Refusal, self._keep, from_guests=True)
-        messenger.on_version_error = lambda parcel, error: self._set(error) if self._is_asked(parcel) else None
+        messenger.on_version_error.append(self._keep_mismatch)
 
     def _is_asked(self, parcel: Parcel) -> bool:
         """Return whether a parcel comes from a member, or from the node that this one has asked for admission."""
         return not parcel.guest or (self._asked_key is not None and parcel.guest == self._asked_key.hex())
+
+    def _keep_mismatch(self, parcel: Parcel, mismatch: VersionError) -> None:
+        if self._is_asked(parcel):
+            self._set(JoinError(mismatch.advice(parcel.sender)))
 
     def _keep(self, parcel: Parcel, decoded: Decoded[Welcome | Refusal]) -> None:
         answer = decoded.message
@@ -112,7 +117,7 @@ class JoinClient:
             self._on_ledger(answer.ledger)
         self._set(answer)
 
-    def _set(self, answer: Welcome | Refusal | VersionError) -> None:
+    def _set(self, answer: Welcome | Refusal | JoinError) -> None:
         if self._answer is None:
             self._answer = answer
             self._answered.set()
@@ -205,18 +210,21 @@ class JoinClient:
             if self._admission is not None:
                 self._admission.security.keyring.forget(placeholder)
         match self._answer:
+            case None if contact.protocol is not None and contact.protocol != PROTOCOL_VERSION:
+                mismatch = VersionError(PROTOCOL_VERSION, contact.protocol).advice(contact.node or host)
+                return f"{host}:{port} did not answer, and by its token {mismatch}"
             case None:
                 how = "with --insecure" if self._admission is None else "with the key that the token names"
                 advice = "".join(f"; {line}" for line in firewall_advice(contact))
                 return (
                     f"{host}:{port} takes connections, but no node answered within {timeout_s:.0f} s: is it the "
-                    f"control port of a node that runs {how}? If it cannot dial this node "
-                    f"({hello.endpoints.address()}), it needs the port {port - 1} too, and a recent release{advice}"
+                    f"control port of a node that runs this version of meshmoe {how}? If it cannot dial this node "
+                    f"({hello.endpoints.address()}), it needs the port {port - 1} too{advice}"
                 )
             case Refusal(text=text, reason=reason):
                 raise RefusedError(f"{host}:{port} refused: {text}", reason)
-            case VersionError() as mismatch:
-                raise JoinError(f"{host}:{port}: {mismatch}")
+            case JoinError() as error:
+                raise JoinError(f"{host}:{port}: {error}")
             case welcome:
                 return welcome
 
@@ -276,6 +284,21 @@ class JoinServer:
         self._welcome = welcome
         self._spawn = spawn
         messenger.on(Hello, self._hear, from_guests=True)
+        messenger.on_version_error.append(self._hear_other_version)
+
+    def _hear_other_version(self, parcel: Parcel, mismatch: VersionError) -> None:
+        """Refuse a hello of another version. Its sender cannot read the refusal, but sees this node's version in it."""
+        sender = mismatch.sender
+        if sender is None or (sender.node, sender.generation) != (parcel.sender, parcel.generation):
+            return
+        own = self._membership
+        refusal = Refusal(own.node, own.generation, "other_version", mismatch.advice(sender.node))
+
+        async def refuse() -> None:
+            with suppress(PeerError):  # an invalid address
+                await self._refuse(sender, refusal, parcel.guest)
+
+        self._spawn(refuse)
 
     def _hear(self, parcel: Parcel, decoded: Decoded[Hello]) -> None:
         hello = decoded.message
@@ -312,7 +335,7 @@ class JoinServer:
             self._admission.met(newcomer, hello.endpoints)
         self._membership.feed(Learned(newcomer, hello.generation, hello.endpoints))
 
-    async def _refuse(self, hello: Hello, refusal: Refusal, guest: str) -> None:
+    async def _refuse(self, hello: Hello | Introduction, refusal: Refusal, guest: str) -> None:
         """Send a refusal to the newcomer's address. Their number is bounded, because anybody can give any address."""
         logger.warning("refused %s at %s: %s", hello.node, hello.endpoints.address(), refusal.text)
         placeholder = placeholder_for(hello.endpoints.address(), hello.node, hello.generation)
@@ -340,11 +363,10 @@ class JoinServer:
 
     async def _objection(self, hello: Hello, welcome: Welcome, guest: str) -> tuple[_Reason, str] | None:
         """Return the kind and the text of the reason to refuse a newcomer, or None if there is none."""
-        if welcome.model_digest == NO_MODEL.digest and (hello.model_digest is not None or not hello.may_lack_model):
-            advice = "join without --model" if hello.may_lack_model else "upgrade meshmoe on this machine"
+        if welcome.model_digest == NO_MODEL.digest and hello.model_digest is not None:
             return "other_model", (
-                f"this mesh shares no model yet: {advice}, or first share one with `meshmoe model use NAME` on "
-                f"{welcome.node}"
+                "this mesh shares no model yet: join without --model, or first share one with "
+                f"`meshmoe model use NAME` on {welcome.node}"
             )
         if hello.model_digest is not None and hello.model_digest != welcome.model_digest:
             return "other_model", (

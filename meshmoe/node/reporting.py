@@ -376,7 +376,6 @@ def _migrations_ended(worker: Worker) -> list[MigrationEndStatus]:
             expert=str(moved.expert),
             peer=(moved.predecessor or "") if isinstance(moved, Adopted) else moved.successor,
             outcome="taken" if isinstance(moved, Adopted) else "given",
-            reason="",
             ago_s=round(now - at_s, 1),
         )
         for at_s, moved in reversed(worker.custody.history.moved)

@@ -92,7 +92,7 @@ def describe(
     if gpu.vram_bytes:
         gpu_bytes = max(1, divide_memory(needs, [own]).nodes[0].gpu_expert_bytes)
     gpu_text = None if gpu.rate is None else f"{gpu_bytes}B"
-    gpu_keys = {"gpu": gpu_text, "card": gpu_text, "gpu_rate": gpu.rate, "card_rate": gpu.rate}
+    gpu_keys = {"gpu": gpu_text, "gpu_rate": gpu.rate}
     return DescribedMachine(msgspec.structs.replace(profile, **rates, **gpu_keys), capacity, notes)
 
 

@@ -150,7 +150,6 @@ class GpuStatus(msgspec.Struct, kw_only=True):
         memory_bytes: Its total memory.
         unified_bytes: The part of it that is the machine's RAM.
         capacity_bytes: GPU memory that experts may use.
-        room_bytes: The older name of ``capacity_bytes``.
         experts: Number of resident experts that are also in GPU memory.
         expert_bytes: GPU memory that those experts take.
         memory_bytes_per_s: The rate at which the CPU reads the other experts' weights; 0 until measured.
@@ -162,15 +161,10 @@ class GpuStatus(msgspec.Struct, kw_only=True):
     memory_bytes: int
     unified_bytes: int = 0
     capacity_bytes: int = 0
-    room_bytes: int = 0
     experts: int
     expert_bytes: int
     memory_bytes_per_s: int = 0
     served_share: float | None = None
-
-    def __post_init__(self) -> None:
-        """Fill in both names of the capacity, since an older node sends only one."""
-        self.capacity_bytes = self.room_bytes = self.capacity_bytes or self.room_bytes
 
 
 class ModelStatus(msgspec.Struct, kw_only=True):
@@ -467,7 +461,6 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         memory: The division of its memory; None until the model is loaded.
         groups: Tensor parallelism; None until the model is loaded.
         slowdowns: Why the mesh is slow; empty if no reason is known.
-        shadows: Always None; kept for programs that read it.
     """
 
     node: str
@@ -506,12 +499,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     memory: MemoryStatus | None = None
     groups: GroupsStatus | None = None
     slowdowns: list[SlowdownStatus] = []
-    shadows: None = None
     schema: int = _SCHEMA
-    card: GpuStatus | None = None  # the released spelling of gpu
-
-    def __post_init__(self) -> None:
-        self.gpu = self.card = self.gpu or self.card
 
     @property
     def part(self) -> str:

@@ -27,7 +27,7 @@ _NETWORK_SHARE_MIN = 0.25
 
 
 def find_slowdowns(status: NodeStatus) -> list[SlowdownStatus]:
-    """Return what slows the mesh down now. This also works on the status of an older node, with what that reports."""
+    """Return what slows the mesh down now."""
     present = [peer for peer in status.peers if peer.state in ("alive", "joining")]
     found = [_disk(status, peer) for peer in present if peer.disk_problem]
     found += [one for one in (_loading(status, present), _paging(status, present), _busy_cpu(present)) if one]

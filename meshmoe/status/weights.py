@@ -60,14 +60,12 @@ class MigrationEndStatus(msgspec.Struct, kw_only=True):
         expert: ``layer/index``.
         peer: The other end.
         outcome: ``given`` or ``taken``.
-        reason: Always empty. Older nodes used it to report why a migration was abandoned.
         ago_s: Seconds since it ended.
     """
 
     expert: str
     peer: str
     outcome: str
-    reason: str
     ago_s: float
 
 

@@ -9,7 +9,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.transport.keyring import Identity, Keyring
 
 CALLS_BACK = 1 << 62
-"""Set in the number of a direct control connection whose owner answers a `CallBack`. Older nodes never set it."""
+"""Set in the number of a direct control connection, over which its owner can be sent a `CallBack`."""
 
 _CONNECTIONS_MAX = 4
 """Connections that are remembered per node. It has a second one while it sends hellos, and a clone may have more."""

@@ -35,7 +35,7 @@ from meshmoe.mesh.placement.messages import PLAN_MESSAGES
 from meshmoe.transport.group_messages import GROUP_MESSAGES
 from meshmoe.transport.image_messages import IMAGE_MESSAGES
 from meshmoe.transport.kv_messages import KV_MESSAGES
-from meshmoe.transport.messages import CALL_ROWS_MAX, PROTOCOL_VERSION, RUNTIME_MESSAGES
+from meshmoe.transport.messages import CALL_ROWS_MAX, PROTOCOL_VERSION, RUNTIME_MESSAGES, Hello, Introduction
 from meshmoe.transport.tunnel_messages import TUNNEL_MESSAGES
 
 # msgpack ships no types; what crosses this name is annotated where it is used.
@@ -89,13 +89,22 @@ class TensorFrame(NamedTuple):
 
 
 class VersionError(WireError):
-    """A message of a node that speaks another version of the protocol."""
+    """A message of a node that speaks another version of the protocol.
 
-    def __init__(self, ours: int, theirs: int) -> None:
-        older = "it" if theirs < ours else "this node"
-        super().__init__(f"peer speaks protocol version {theirs}, this node speaks {ours}: upgrade {older}")
+    Attributes:
+        sender: The node that has introduced itself, if the message is a hello.
+    """
+
+    def __init__(self, ours: int, theirs: int, sender: Introduction | None = None) -> None:
         self.ours = ours
         self.theirs = theirs
+        self.sender = sender
+        super().__init__(self.advice("the peer"))
+
+    def advice(self, peer: str) -> str:
+        """Say which machine to upgrade, given the other node's name."""
+        older = peer if self.theirs < self.ours else "this machine"
+        return f"{peer} speaks protocol version {self.theirs}, this node speaks {self.ours}: upgrade meshmoe on {older}"
 
 
 MessageT_co = TypeVar("MessageT_co", bound=Message, default=Message, covariant=True)
@@ -177,7 +186,7 @@ class Codec:
         _check_bounds(frames)
         header, *payload = frames
         fields = _unpack(header)
-        self._check_version(fields.pop(_VERSION_KEY, None))
+        self._check_version(fields.pop(_VERSION_KEY, None), fields)
         tensor = None
         if (described := fields.pop(_TENSOR_KEY, None)) is not None:
             if not payload:
@@ -185,11 +194,11 @@ class Codec:
             tensor = _tensor_frame(described, payload.pop(0))
         return Decoded(self._message(fields), payload, tensor)
 
-    def _check_version(self, version: object) -> None:
+    def _check_version(self, version: object, fields: dict[str, Any]) -> None:
         if type(version) is not int:
             raise WireError(f"message without a protocol version (found {_short(version)})")
         if version != self._version:
-            raise VersionError(self._version, version)
+            raise VersionError(self._version, version, _introduction_in(fields))
 
     def _message(self, fields: dict[str, Any]) -> Message:
         tag = fields.get(_TAG_KEY)
@@ -209,6 +218,15 @@ def _check_bounds(frames: Sequence[Frame]) -> None:
     total_bytes = sum(map(len, frames))
     if total_bytes > PARCEL_BYTES_MAX:
         raise WireError(f"parcel of {total_bytes} bytes, the limit is {PARCEL_BYTES_MAX}")
+
+
+def _introduction_in(fields: dict[str, Any]) -> Introduction | None:
+    if fields.get(_TAG_KEY) != Hello.__struct_config__.tag:
+        return None
+    try:
+        return msgspec.convert(fields, Introduction, builtin_types=_BUILTIN_TYPES, str_keys=True)
+    except msgspec.ValidationError:
+        return None
 
 
 def _unpack(header: Frame) -> dict[str, Any]:

@@ -75,7 +75,7 @@ class KvData(CallMessage, frozen=True, tag="kv_data"):
     decoding: bool = False
     """Whether the sender is generating tokens, so that standby copies should slow down."""
     computing: bool = False
-    """Whether it computes for any request, which slows them down less. Older nodes leave this out."""
+    """Whether it computes for any request, which slows them down less."""
 
 
 class KvPull(CallMessage, frozen=True, tag="kv_pull"):

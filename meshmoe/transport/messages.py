@@ -37,8 +37,8 @@ from meshmoe.mesh.admission.member_list import AdmissionRecord, Digest32, MeshSe
 from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
 from meshmoe.mesh.switching.records import Ledger
 
-PROTOCOL_VERSION = 4
-"""Raise this with every change that an older node would misread. Nodes with another version are rejected."""
+PROTOCOL_VERSION = 5
+"""Raise this with every change of a message. Nodes with another version are refused, and nothing is negotiated."""
 
 CALL_ROWS_MAX = 8192
 """Maximum number of rows in one expert call. It is more than any prefill chunk has."""
@@ -84,8 +84,14 @@ class Hello(Message, frozen=True, tag="hello"):
     """The sender's ``--weights``. All nodes of a mesh must use the same value, or their tokens would differ."""
     ledger: Ledger | None = None
     """The sender's record of its mesh's model switches. Absent if there has been none, and ignored from a new node."""
-    may_lack_model: bool = False
-    """Whether the sender can be a member of a mesh that shares no model. Older nodes cannot."""
+
+
+class Introduction(msgspec.Struct, frozen=True):
+    """The fields that a `Hello` has in every version of the protocol, so that its sender can always be refused."""
+
+    node: NodeName
+    generation: Generation
+    endpoints: Endpoints
 
 
 class Welcome(Message, frozen=True, tag="welcome"):
@@ -123,7 +129,7 @@ class Refusal(Message, frozen=True, tag="refusal"):
 
     node: NodeName
     generation: Generation
-    reason: Literal["other_model", "name_taken", "not_admitted", "expelled"]
+    reason: Literal["other_model", "name_taken", "not_admitted", "expelled", "other_version"]
     text: ShortText
     ledger: Ledger | None = None
     """As in `Hello`, and sent only to a member. It tells one that was away which model the mesh has switched to."""
@@ -287,7 +293,7 @@ class UnitLacking(CallMessage, frozen=True, tag="lacking"):
 
 
 class LinkProbe(CallMessage, frozen=True, tag="link_probe"):
-    """Measures a link, with one frame of padding. Bulk lane, only to nodes that announce ``answers_probes``."""
+    """Measures a link, with one frame of padding. Bulk lane."""
 
     is_last: bool = True
     """Whether it ends a burst, and is to be confirmed."""
@@ -316,7 +322,7 @@ class ExpectedModel(msgspec.Struct, array_like=True, frozen=True):
     """Equal for copies whose answers have the same bits. If it is empty, the revision is enough."""
     context_tokens: Annotated[int, Meta(ge=0, le=CONTEXT_UNKNOWN)]
     revision: ShortText = ""
-    """Equal for copies with the same files. An older node ignores it, and so refuses if the identity is empty."""
+    """Equal for copies with the same files."""
 
 
 class Patience(IntEnum):
@@ -346,11 +352,11 @@ class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     response_id: ShortText = ""
     """The id that the response must have, because the client may know it before the response begins."""
     defaults: ForwardedDefaults | None = None
-    """The defaults of the node that the client talks to. An older node sends none, and the receiver's own apply."""
+    """The defaults of the node that the client talks to."""
     expected: ExpectedModel | None = None
     """Set if the answer must be that of another copy: the sender's own, or the one that has begun the stream."""
     origin: ResponseOrigin | None = None
-    """If it is set, a stream is sent with its journal. An older node ignores it."""
+    """If it is set, a stream is sent with its journal."""
     journal_bytes: ByteCount = 0
     """How many of the ``body_bytes``, at their end, are the journal of a stream that is to be continued."""
     client: ShortText = ""
@@ -366,9 +372,9 @@ class ResponseHead(msgspec.Struct, array_like=True, frozen=True):
     status: Annotated[int, Meta(ge=200, le=599)]
     headers: Annotated[list[tuple[ShortText, ShortText]], Meta(max_length=32)]
     failure: ShortText = ""
-    """The `meshmoe.node.local.ranking.Failure`, if another node might not have this error. Older nodes send none."""
+    """The `meshmoe.node.local.ranking.Failure`, if another node might not have this error."""
     copy: ExpectedModel | None = None
-    """The copy that has answered as the reference, or is too small for the request. Older nodes send none."""
+    """The copy that has answered as the reference, or is too small for the request."""
 
 
 ExchangeId = Annotated[int, Meta(ge=0, lt=1 << 62)]

@@ -59,7 +59,8 @@ class Messenger:
         self.parted: dict[NodeId, int] = {}
         """For each node, the last generation that this node has parted from. Such a sender is treated as a guest."""
         self.on_ban: Callable[[NodeId, float], None] = lambda _peer, _for_s: None
-        self.on_version_error: Callable[[Parcel, VersionError], None] | None = None
+        self.on_version_error: list[Callable[[Parcel, VersionError], None]] = []
+        """Called for each message of another protocol version on the control lane."""
 
     def on(
         self, message_type: type[_M], handler: Handler[_M], *, from_guests: bool = False, anywhere: bool = False
@@ -197,8 +198,9 @@ class Messenger:
             decoded = CODEC.decode(parcel.frames)
         except VersionError as error:
             self._fault("other_version", parcel, error)
-            if self.on_version_error is not None and lane is Lane.CONTROL:
-                self.on_version_error(parcel, error)
+            if lane is Lane.CONTROL:
+                for handler in self.on_version_error:
+                    handler(parcel, error)
             return
         except WireError as error:
             self._fault("bad_message", parcel, error)

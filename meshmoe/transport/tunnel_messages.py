@@ -1,4 +1,4 @@
-"""The messages that open tunnels (`meshmoe.transport.tunnels`). Older nodes receive neither of them."""
+"""The messages that open tunnels (`meshmoe.transport.tunnels`)."""
 
 from __future__ import annotations
 

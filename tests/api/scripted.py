@@ -223,8 +223,8 @@ class ScriptedService:
                 MigrationStatus(expert="0/1", peer="b-with-a-longer-name", direction="giving", state="offered"),
             ],
             migrations_ended=[
-                MigrationEndStatus(expert="0/3", peer="b-with-a-longer-name", outcome="given", reason="", ago_s=75.0),
-                MigrationEndStatus(expert="1/1", peer="b-with-a-longer-name", outcome="taken", reason="", ago_s=99.0),
+                MigrationEndStatus(expert="0/3", peer="b-with-a-longer-name", outcome="given", ago_s=75.0),
+                MigrationEndStatus(expert="1/1", peer="b-with-a-longer-name", outcome="taken", ago_s=99.0),
             ],
             loop_late_p99_ms=1.5,
         )

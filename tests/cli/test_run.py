@@ -224,7 +224,6 @@ def test_json(served: Served, invoke: Invoke, flags: tuple[str, ...]) -> None:
     assert answer["model"] == "edge-12m"
     assert set(answer["timings"]) == {
         "images_s",
-        "pictures_s",
         "queue_s",
         "prefill_s",
         "decode_s",

@@ -16,7 +16,7 @@ from meshmoe.core.token import Contact, JoinToken, Ticket, decode_token, parse_a
 def test_tokens_read_back(addresses, key, ticket):
     token = JoinToken(addresses, key, ticket)
     assert decode_token(token.encode()) == token
-    assert parse_peer(token.encode()) == Contact(tuple(addresses), key, ticket)
+    assert parse_peer(token.encode()) == Contact(tuple(addresses), key, ticket, protocol=token.protocol)
 
 
 @given(st.text(max_size=60))

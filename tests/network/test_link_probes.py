@@ -1,7 +1,6 @@
 """Connections move to the fastest of a peer's addresses, and return to it after an outage."""
 
 from contextlib import asynccontextmanager
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -24,8 +23,8 @@ WIFI = (4e-3, 6e6)
 CABLE = (0.3e-3, 117e6)
 
 
-def peers_with_b(*, answers_probes=True):
-    view = SimpleNamespace(generation=1, info=SimpleNamespace(answers_probes=answers_probes))
+def peers_with_b():
+    view = SimpleNamespace(generation=1, info=SimpleNamespace())
     return Peers(A, SimpleNamespace(nodes={B: view}), Changes(), None)
 
 
@@ -119,12 +118,6 @@ def test_a_link_is_left_only_when_it_has_become_clearly_slower():
             assert peers.rate_bytes_per_s(B) > 100e6
 
     run(case, paths, peers)
-
-
-def test_an_older_node_is_not_probed():
-    paths = Paths(wifi=WIFI, cable=CABLE)
-    run(partial(trio.sleep, 60), paths, peers_with_b(answers_probes=False))
-    assert not paths.sent_bytes
 
 
 @trio_test

@@ -3,11 +3,12 @@
 import shutil
 import socket
 
+import msgspec
 import pytest
 import trio
 from trio.testing import MockClock
 
-from meshmoe.core.errors import CapacityError, PeerError
+from meshmoe.core.errors import CapacityError, JoinError, PeerError, cause
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.store.partial import PartialStore
@@ -16,6 +17,8 @@ from meshmoe.network.returning import is_returning
 from meshmoe.network.transfers.calls import PeerGoneError
 from meshmoe.network.transfers.transfer import UnitClient, from_any_peer
 from meshmoe.transport.base import UnreachableError
+from meshmoe.transport.codec import CODEC, Codec
+from meshmoe.transport.messages import PROTOCOL_VERSION, Hello
 from tests.node.bad_input.support import three_free_ports
 from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written, written_alone
 from tests.transport.support import free_port
@@ -26,6 +29,36 @@ PROMPT = (5, 17, 40, 8)
 @pytest.fixture
 def model(tmp_path):
     return make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
+
+
+@pytest.mark.parametrize(
+    ("version", "older"), [(PROTOCOL_VERSION - 1, "this machine"), (PROTOCOL_VERSION + 1, "first")]
+)
+def test_a_node_of_another_version_is_told_which_machine_to_upgrade(tmp_path, model, monkeypatch, version, older):
+    theirs = Codec(CODEC.message_types, version=version)
+
+    class TwoVersions:
+        """The newcomer, which sends hellos and receives refusals, has the other version."""
+
+        def encode(self, message, *payload, **more):
+            return (theirs if isinstance(message, Hello) else CODEC).encode(message, *payload, **more)
+
+        def decode(self, frames):
+            is_refusal = msgspec.msgpack.decode(frames[0])["t"] == "refusal"
+            return (theirs if is_refusal else CODEC).decode(frames)
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            await mesh.add("first", model, 1.0)
+            monkeypatch.setattr("meshmoe.transport.messenger.CODEC", TwoVersions())
+            await mesh.add("second", None, 1.0)
+
+    with pytest.raises((JoinError, ExceptionGroup)) as caught:
+        trio.run(main)
+    message = (
+        f"first speaks protocol version {PROTOCOL_VERSION}, this node speaks {version}: upgrade meshmoe on {older}"
+    )
+    assert str(cause(caught.value)).endswith(message)
 
 
 def test_nodes_without_files_fetch_what_they_need(tmp_path, model):

@@ -27,13 +27,13 @@ def test_a_mesh_with_a_gpu(tmp_path):
 
     async def main():
         async with open_local_mesh(tmp_path) as mesh:
-            for name in ("card", "one", "two"):
+            for name in ("gpu", "one", "two"):
                 flags = "--capacity", "60%", "--threads", "1", "--kv-cache", "16MiB"
-                mesh.add(name, "--model", str(directory), *flags, "--device", "cuda" if name == "card" else "cpu")
+                mesh.add(name, "--model", str(directory), *flags, "--device", "cuda" if name == "gpu" else "cpu")
             gpu, *others = mesh.nodes.values()
             gpu.prefix = [sys.executable, "-m", "tests.processes.with_gpu"]
             gpu.start()
-            word = await mesh.join_token("card")
+            word = await mesh.join_token("gpu")
             for other in others:
                 other.start("--peer", word)
             await mesh.wait_serving()
@@ -45,14 +45,14 @@ def test_a_mesh_with_a_gpu(tmp_path):
                     assert answer["choices"][0]["meshmoe"]["token_ids"] == expected
 
             await write(gpu, *others)
-            await gpu.wait_status(lambda status: status["card"]["experts"] > 0, "on its card")
+            await gpu.wait_status(lambda status: status["gpu"]["experts"] > 0, "on its card")
             gpu.send_signal(signal.SIGUSR2)
             await trio.sleep(2.5)  # it looks every other second
             await write(gpu, *others)
-            assert (await gpu.status())["card"]["experts"] == 0
+            assert (await gpu.status())["gpu"]["experts"] == 0
             gpu.send_signal(signal.SIGUSR1)
             await write(gpu, *others)
-            assert (await gpu.status())["card"] is None
+            assert (await gpu.status())["gpu"] is None
             assert "computes with its processor (CPU) from now on" in gpu.log_path.read_text()
 
     trio.run(main)

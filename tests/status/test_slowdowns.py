@@ -1,10 +1,8 @@
 """The status says why a mesh is slow, and names nothing while it is not."""
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
-from meshmoe.mesh.gossip.messages import Load, pack
 from meshmoe.node.measure.cpu_contention import SAMPLES, CpuContention, CpuTimes, read_cpu_times
 from meshmoe.status.groups import GroupsStatus, GroupStatus
 from meshmoe.status.schema import LinkStatus, PlacementStatus
@@ -83,8 +81,3 @@ def test_other_programs_count_once_they_take_the_cores_of_compute_threads(others
 
 def test_the_counters_of_this_system_can_be_read():
     assert read_cpu_times().cores >= 1
-
-
-def test_an_older_node_decodes_the_load():
-    older = msgspec.defstruct("Load", ["free_bytes", "expert_bytes_held"], array_like=True)
-    assert msgspec.msgpack.decode(pack(Load(1, 2, cpu_taken_percent=50)), type=older) == older(1, 2)

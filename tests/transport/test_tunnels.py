@@ -196,15 +196,6 @@ async def test_a_pair_that_can_dial_both_ways_uses_no_tunnel(monkeypatch):
         assert a.hosts_of(B) == ["127.0.0.1"] and not asked
 
 
-@trio_test
-async def test_an_older_node_is_never_written_to(monkeypatch):
-    monkeypatch.setattr(zmq_transport, "CALLS_BACK", 0)
-    async with transport(A) as a, transport(B) as b:
-        await dial(b, a, A)
-        assert not a.has_caller(B)
-        assert not a.ask_caller(B, CallBack(bytes(32), 1, Lane.DATA))
-
-
 @pytest.mark.parametrize("restarts", [A, B])
 @trio_test
 async def test_the_lanes_come_back_after_either_side_has_restarted(restarts):

@@ -135,7 +135,7 @@ def test_anv_compiles_kernels_and_keeps_the_arithmetic(compile_for):
 @pytest.mark.parametrize("gpu", ["gfx1100", "gfx1150", "Arc A770", "Lunar Lake"])
 def test_doctor_opens_a_gpu_and_finds_that_it_computes_nothing(gpu, python_on):
     done = python_on(gpu, "-c", COMMAND, "doctor", "--json", MESHMOE_GPU_SELF_TEST="on")
-    (finding,) = (one for one in json.loads(done.stdout) if one["what"] == "card")
+    (finding,) = (one for one in json.loads(done.stdout) if one["what"] == "gpu")
     assert re.search(r"\(Vulkan\), [\d.]+ GiB free of [\d.]+ GiB, not used", finding["text"])
     assert "its bits differ from the CPU's in fused multiply-add" in finding["advice"]
 

@@ -93,8 +93,8 @@ def test_a_mesh_of_a_vulkan_node_and_a_cpu_node(model, tmp_path):
                 answer = await node.complete({**body, "ignore_eos": True})
                 assert answer["choices"][0]["meshmoe"]["token_ids"] == [token for token, _ in alone]
             status = await gpu.status()
-            assert status["card"]["name"].endswith("(Vulkan)")
-            assert status["card"]["experts"] > 0
+            assert status["gpu"]["name"].endswith("(Vulkan)")
+            assert status["gpu"]["experts"] > 0
 
     trio.run(main)
 

@@ -105,7 +105,7 @@ def _model(request: Request, name: str) -> dict[str, Any]:
         in_effect = {**service.sampling, **defaults_of(request).sampling}
         sampling = {"sampling": in_effect} if in_effect else {}
         takes_images = service.vision is not None and not service.vision.unsupported_reason
-        sees = {"images": True, "pictures": True} if takes_images else {}  # "pictures" is the older name
+        sees = {"images": True} if takes_images else {}
         own = {"context_tokens": (tokens := service.context_tokens), **taught_to_chat, **sees, **sampling}
         return {**model, **_context_fields(request, tokens), "meshmoe": own}
     except MeshmoeError:

@@ -164,7 +164,7 @@ class ResponseBridge:
         if answer.media_type == MEDIA_TYPE.encode():
             for entry in take_entries(answer.body):
                 await self._pass_entry(entry, answer)
-        elif answer.media_type.startswith(_STREAM_TYPES) and self.opening is None:  # An older node keeps no journal.
+        elif answer.media_type.startswith(_STREAM_TYPES) and self.opening is None:  # The shared model keeps no journal.
             self._begin(answer.media_type, answer)
             data = bytes(answer.body)
             answer.body.clear()

@@ -158,8 +158,7 @@ class Output:
     def _summary(self, total_s: float) -> dict[str, Any]:
         """Build the object that ``--json`` prints. Its fields are stable."""
         report = dict(self._report)
-        report.setdefault("images_s", report["pictures_s"])  # an older node sends only the older name
-        names = ("images_s", "pictures_s", "queue_s", "prefill_s", "decode_s", "remote_wait_s", "tokens_per_s")
+        names = ("images_s", "queue_s", "prefill_s", "decode_s", "remote_wait_s", "tokens_per_s")
         timings = {name: report.pop(name) for name in names}
         return {
             "model": self._model,

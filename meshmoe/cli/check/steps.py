@@ -88,7 +88,7 @@ class Checker:
         """Run all steps. Raises `ConfigError` if the user's text is too short."""
         self._deadline_s = trio.current_time() + self._plan.limit_s
         for finding in anonymous_machine_findings():
-            self._has_gpu |= finding.what == "card" and not finding.text.startswith("none")
+            self._has_gpu |= finding.what == "gpu" and not finding.text.startswith("none")
             finding.advice = self._report.anonymous(finding.advice)
             self._report.add(finding)
         async with AsyncExitStack() as nodes:

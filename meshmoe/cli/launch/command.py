@@ -24,8 +24,8 @@ from meshmoe.cli.launch.shells import command_line, posix_commands, powershell_c
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.page import new_link
 from meshmoe.cli.starting.terminal import can_ask, lacks_node
-from meshmoe.cli.starting.upgrades import RESTART_ADVICE, TOO_OLD, check_running_node
-from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
+from meshmoe.cli.starting.upgrades import RESTART_ADVICE, check_running_node
+from meshmoe.core.errors import ConfigError, NotReadyError
 from meshmoe.core.system import system
 from meshmoe.library.matching import is_default
 
@@ -95,10 +95,7 @@ def _find_target(client: NodeClient, model: str | None, url: str | None, *, may_
     """
     if url is not None and not url.startswith(("http://", "https://")):
         raise ConfigError(f"--url {url!r} is not a URL: write it like http://127.0.0.1:11434")
-    try:
-        address = msgspec.json.decode(client.get("/mesh/address"))
-    except RequestError:
-        raise ConfigError(TOO_OLD) from None
+    address = msgspec.json.decode(client.get("/mesh/address"))
     if not address["url"] and may_open_port:
         link = new_link(client)
         with client.post("/mesh/session", {"secret": link.secret}) as lines:
@@ -130,9 +127,6 @@ def _load_for_context(client: NodeClient, model: str) -> int:
     """Load a local model, whose context depends on the memory that is free then. Returns 0 if it is still unknown."""
     with client.post("/api/generate", {"model": model, "stream": False}) as lines:
         loaded = msgspec.json.decode("".join(lines))
-    if "context_length" not in loaded:  # the node is of an older version
-        running = msgspec.json.decode(client.get("/api/ps"))["models"]
-        loaded = next((one for one in running if one["name"] == model), {})
     return int(loaded.get("context_length", 0))
 
 

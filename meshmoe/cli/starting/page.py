@@ -16,8 +16,8 @@ from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.terminal import lacks_node
-from meshmoe.cli.starting.upgrades import TOO_OLD, check_running_node
-from meshmoe.core.errors import ConfigError, MeshmoeError, RequestError
+from meshmoe.cli.starting.upgrades import check_running_node
+from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import is_private, private_dir, write_whole
 from meshmoe.core.system import system
 
@@ -59,13 +59,8 @@ def open_page(only_print: bool, socket_path: Path, revoke: bool = False) -> None
 
 def new_link(client: NodeClient) -> Link:
     """Ask a node for its page's address and a secret. Raises `MeshmoeError`."""
-    try:
-        with client.post("/mesh/page") as lines:
-            return msgspec.json.decode("".join(lines), type=Link)
-    except RequestError as error:
-        if error.code == "unknown_url":
-            raise ConfigError(TOO_OLD) from None
-        raise
+    with client.post("/mesh/page") as lines:
+        return msgspec.json.decode("".join(lines), type=Link)
 
 
 def _open_in_browser(address: str) -> bool:

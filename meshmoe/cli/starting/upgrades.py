@@ -16,8 +16,6 @@ from meshmoe.core.errors import MeshmoeError
 
 RESTART_ADVICE = "restart it with `meshmoe leave`, then `meshmoe start`"
 
-TOO_OLD = f"the running node is of an older version: {RESTART_ADVICE}"
-
 
 class _Software(msgspec.Struct):
     """The part of a status that every version has."""

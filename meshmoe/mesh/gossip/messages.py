@@ -93,8 +93,6 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """The measured time to compute one expert for one row, or 0 if not yet measured."""
     expert_rows_per_s: PerSecond = 0
     """The measured throughput of one expert on a large batch."""
-    api_address: ShortText | None = None
-    """Never set; it keeps the places of the following fields."""
     stores_model: bool = False
     """Whether it has all of the model's files on disk, so that any unit can be fetched from it."""
     spans: bool = False
@@ -114,13 +112,11 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     stranded: Annotated[tuple[tuple[LayerIndex, ExpertIndex], ...], Meta(max_length=STRANDED_MAX)] = ()
     """The first few experts that are on its disk, do not fit in its memory, and have no other known source."""
     hardware: Hardware = Hardware()
-    """For display, and for `cpu_kind`. Older nodes omit this field and ignore it."""
+    """For display, and for `cpu_kind`."""
     mtp_digest: Digest | None = None
     """The digest of the multi-token prediction layer or assistant that peers can fetch from it."""
     compact_percent: Annotated[int, Meta(ge=1, le=100)] = 100
     """How small it can keep experts if its memory is short, in percent of the size that plans count."""
-    answers_probes: bool = False
-    """Whether it confirms the messages with which peers measure their links (`meshmoe.network.link_probes`)."""
     api: ApiAccess | None = None
     """Its API, for clients that move on from another node."""
     disk_bytes_per_s: PerSecond = 0
@@ -134,7 +130,7 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     moves_kv: bool = True
     """Whether it both offers and receives KV blocks, so that requests can change their route."""
     chunk_rows_max: Annotated[int, Meta(ge=1, le=CHUNK_ROWS_MAX)] = 256
-    """The most rows that it accepts in a pipeline step. Nodes that omit this field accept 256."""
+    """The most rows that it accepts in a pipeline step."""
     kv_tokens_max: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     """The longest sequence that its KV cache can hold in all layers; 0 for the model's whole context, or if unknown."""
     bus_bytes_per_s: PerSecond = 0
@@ -147,7 +143,7 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """The memory that it had for this model at its start. ``capacity_bytes`` is the most that experts get of it."""
     gpu_miss_percent: Annotated[int, Meta(ge=1, le=MISS_PERCENT_MAX)] = MISS_PERCENT_MAX
     """The expert calls that miss its GPU, in percent of the cost model's estimate for a GPU that follows the text.
-    Nodes that omit this field keep the most used experts instead, which is the cost model's upper limit."""
+    The default is the cost model's upper limit."""
     cpu_kind: ShortText = ""
     """Its CPU's model and its number of compute threads, to recognize identical machines by; empty if unknown."""
 
@@ -204,8 +200,6 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     """The experts that its plan gives it and that it is still loading, or the rest of the trunk while it starts."""
     loading_bytes_per_s: PerSecond = 0
     """The recent rate at which it loads them."""
-    saturated: bool = False
-    """Whether a node of an earlier release has had requests of its own for most of the last minute."""
     cpu_taken_percent: Annotated[int, Meta(ge=0, le=100)] = 0
     """The share of its compute threads for which other programs leave no core. Only for display."""
     disk_problem: Annotated[str, Meta(max_length=DISK_PROBLEM_CHARS_MAX)] = ""
@@ -369,11 +363,6 @@ class Grouping(msgspec.Struct, frozen=True, array_like=True):
     end: LayerIndex = 0
     always: bool = False
     """Whether it runs with ``--groups always``."""
-
-    @property
-    def has_free_links(self) -> bool:
-        """Whether it is an older node with ``--groups always``, which publishes that as links that cost nothing."""
-        return not self.always and any(link.latency_ns == 0 for link in self.links)
 
 
 Value = (
@@ -561,7 +550,6 @@ class NodeDelta(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         node: The owner.
         generation: The owner's process run.
-        unused: Always 0, and ignored.
         after: The exclusive lower bound of the versions.
         upto: The inclusive upper bound of the versions.
         entries: There may be fewer entries than versions, because a later write of a key replaces an earlier one.
@@ -569,7 +557,6 @@ class NodeDelta(msgspec.Struct, frozen=True, array_like=True):
 
     node: NodeName
     generation: Generation
-    unused: Version
     after: Version
     upto: Version
     entries: Annotated[list[Entry], Meta(max_length=ENTRIES_MAX)]

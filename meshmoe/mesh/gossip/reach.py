@@ -1,7 +1,7 @@
 """Which nodes can connect to each other, and the paths between those that cannot.
 
 Two nodes have a *link* if at least one of them can dial the other. Two nodes without a link talk through members
-(`meshmoe.transport.tunnels`). A node that publishes no `Reach`, as older ones do not, counts as linked to all others.
+(`meshmoe.transport.tunnels`). A node that has not published its `Reach` yet counts as linked to all others.
 """
 
 from __future__ import annotations

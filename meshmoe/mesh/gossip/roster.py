@@ -34,7 +34,7 @@ def held_bitmaps(view: NodeView) -> LayerBitmaps:
 
 
 def stored_bitmaps(view: NodeView) -> LayerBitmaps:
-    """Return the experts on a node's disk. Of an older node, only the resident ones are known."""
+    """Return the experts on a node's disk. Until it has published them, only the resident ones are known."""
     return held_bitmaps(view) if view.stored is None else view.stored.experts
 
 

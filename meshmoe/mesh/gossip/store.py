@@ -314,7 +314,7 @@ class Replica:
                 break
             chosen.append(entry)
             used += size
-        return NodeDelta(self.node, self.generation, 0, after, upto, chosen), used, cut
+        return NodeDelta(self.node, self.generation, after, upto, chosen), used, cut
 
     def missing_after(self, digest: NodeDigest | None) -> int | None:
         """Return the version after which a node with ``digest`` lacks entries; None if it lacks none."""

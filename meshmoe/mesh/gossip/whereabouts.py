@@ -26,7 +26,7 @@ def layer_bitmaps(experts: Iterable[ExpertId]) -> LayerBitmaps:
 
 
 class Stored(msgspec.Struct, frozen=True, array_like=True):
-    """The experts on a node's disk. Its key is ``stored``. Older nodes do not publish it."""
+    """The experts on a node's disk. Its key is ``stored``."""
 
     experts: LayerBitmaps
 
@@ -57,8 +57,8 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
         capacity_bytes: Its memory for experts.
         stores_model: Whether it has all experts on its disk.
         experts: Otherwise, those that it has.
-        models: The kind of each of its local models, by name. None if the record has come through an older node, or
-            through a gossip entry without room for them.
+        models: The kind of each of its local models, by name. None if they are unknown, as after a gossip entry without
+            room for them.
         unlinked: The members that it could reach only through others.
     """
 

@@ -200,7 +200,7 @@ def _add_exchanges(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) ->
         if view.group is not None and view.group.kv_bytes >= context_bytes
         for link in view.group.links
     }
-    forcing = {name for name, view in views.items() if view.group and (view.group.always or view.group.has_free_links)}
+    forcing = {name for name, view in views.items() if view.group and view.group.always}
     for (one, other), link in offered.items():
         if one < other and graph.has_edge(one, other) and (back := offered.get((other, one))) is not None:
             latency_ns = max(link.latency_ns, back.latency_ns)
@@ -265,7 +265,6 @@ def _with_load(machine: Machine, load: Load, rows_per_s: float) -> Machine:
         context_bytes=load.context_bytes,
         prompt_tokens=load.prompt_tokens,
         response_tokens=load.response_tokens,
-        saturated=load.saturated,
     )
 
 

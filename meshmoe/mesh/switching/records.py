@@ -44,7 +44,7 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
         experts: The number of its experts.
         expert_bytes_total: The memory that all its experts take.
         expert_bytes_max: The memory that its largest expert takes.
-        compact_percent: See `ModelNeeds`. Older nodes omit it.
+        compact_percent: See `ModelNeeds`.
         head_bytes, context, gpus_max: The same.
     """
 

@@ -186,7 +186,7 @@ class Serving:
                     async for event in events:
                         if isinstance(event, FinishEvent):
                             outcome = "finished"
-                            event.stats.pictures_s = images_s
+                            event.stats.images_s = images_s
                             self._recent.append(event.stats)
                             self.completion_tokens += event.stats.completion_tokens
                             self.meters.add(event.stats)

@@ -216,7 +216,7 @@ class VisionService:
         whole = self._encoder.whole
         images = tuple(PromptImage(look=one, places=tuple(islice(rest, one.row_count)), whole=whole) for one in looks)
         turned = None if positions is None else positions.to(torch.int32).numpy()
-        return replace(request, pictures=images, positions=turned)
+        return replace(request, images=images, positions=turned)
 
     async def read(self, images: Sequence[PromptImage], *, is_transient: bool = False) -> None:
         """Encode the images that are not encoded yet. Cancellation stops the encoder at its next layer.

@@ -43,7 +43,7 @@ def test_a_forwarded_stream_ends_like_a_local_one(path, body, served, service):
     async def forward():
         scope = {STATE_KEY: RequestState(response_id="resp_1")}
         relay = ResponseBridge(SimpleNamespace(url=SimpleNamespace(path=path), scope=scope), send, "model")
-        await relay.attempt("older peer", begin)
+        await relay.attempt("peer", begin)
         assert not relay.can_go_on
         await relay.give_up(error)
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import httpx2
-import msgspec
 import ollama
 import openai
 import pytest
@@ -27,7 +26,6 @@ from meshmoe.engine.generation import GenerationEvent, GenerationRequest, Genera
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.serving.vision import VisionService
-from meshmoe.status.schema import GpuStatus
 from tests.api.engine_service import EngineService
 from tests.api.serving import Served
 from tests.documents.writing import scan
@@ -245,14 +243,10 @@ def test_every_spelling_of_an_image_is_read(served: Served, message: dict[str, A
     )
 
 
-def test_json_fields_have_their_standard_and_their_older_name(served: Served) -> None:
+def test_a_vision_model_says_so_and_reports_the_time_for_images(served: Served) -> None:
     with served.client() as client:
-        about = client.get("/v1/models").json()["data"][0]["meshmoe"]
-    assert (about["images"], about["pictures"]) == (True, True)
-    timings = msgspec.to_builtins(report([GenerationStats(pictures_s=0.25)]))
-    assert (timings["images_s"], timings["pictures_s"]) == (0.25, 0.25)
-    gpu = GpuStatus(name="", memory_bytes=9, room_bytes=7, experts=0, expert_bytes=0)
-    assert (gpu.capacity_bytes, gpu.room_bytes) == (7, 7)
+        assert client.get("/v1/models").json()["data"][0]["meshmoe"]["images"] is True
+    assert report([GenerationStats(images_s=0.25)]).images_s == 0.25
 
 
 @pytest.mark.parametrize("field", ["image", "image_url"])

@@ -35,7 +35,7 @@ def test_equal_nodes_serve_a_burst_nearly_as_many_times_as_fast(on_a_mesh, count
     assert alone_s / together_s >= 0.8 * count
 
 
-@pytest.mark.parametrize("peer", ["willing", "older", "wrong size", "NaN"])
+@pytest.mark.parametrize("peer", ["willing", "unwilling", "wrong size", "NaN"])
 def test_a_spare_routes_last_node_computes_the_same_logits(on_a_mesh, monkeypatch, peer):
     """Otherwise the home node computes them, or takes the request back."""
     _, expected = on_a_mesh(burst_of(6))
@@ -45,7 +45,7 @@ def test_a_spare_routes_last_node_computes_the_same_logits(on_a_mesh, monkeypatc
     def changed(server, call, before, done):
         if done.logits is not None:
             sent.append(len(done.logits))
-            wrong = {"older": None, "wrong size": done.logits[:, 1:], "NaN": done.logits * math.nan}
+            wrong = {"unwilling": None, "wrong size": done.logits[:, 1:], "NaN": done.logits * math.nan}
             done = replace(done, logits=wrong.get(peer, done.logits))
         send_on(server, call, before, done)
 
@@ -57,7 +57,7 @@ def test_a_spare_routes_last_node_computes_the_same_logits(on_a_mesh, monkeypatc
     monkeypatch.setattr(Server, "_send_on", changed)
     _, found = on_a_mesh(case, [1, 1])
     assert found == expected
-    assert sum(sent) >= 16 if peer in ("willing", "older") else 0 < sum(sent) < 8
+    assert sum(sent) >= 16 if peer in ("willing", "unwilling") else 0 < sum(sent) < 8
 
 
 def test_a_long_prompt_uses_every_node_that_holds_the_model_and_decodes_at_home(on_a_mesh):

@@ -25,7 +25,7 @@ def member(node, state=MemberState.ALIVE, generation=1):
 
 def holdings(node, *indices, version=1, after=0, upto=None, generation=1, layer=0):
     entry = Entry(f"holdings/{layer}", version, pack(Holdings.of(layer, indices)))
-    return NodeDelta(node, generation, 0, after, upto or version, [entry])
+    return NodeDelta(node, generation, after, upto or version, [entry])
 
 
 class Bench:

@@ -55,9 +55,9 @@ def test_a_node_depends_on_the_members_whose_loss_cuts_it_off(dials):
         assert depended_on(reaches, node) == sorted(sole or cutting - {node})
 
 
-def test_an_older_node_counts_as_linked_and_no_path_leads_through_it():
-    reaches = {"a": Reach(("old",)), "b": Reach(("old",)), "old": None}
-    assert are_linked(reaches, "a", "old") and not only_dials_out(reaches, "old")
+def test_a_node_without_an_entry_counts_as_linked_and_no_path_leads_through_it():
+    reaches = {"a": Reach(("new",)), "b": Reach(("new",)), "new": None}
+    assert are_linked(reaches, "a", "new") and not only_dials_out(reaches, "new")
     assert members_between(reaches, "a", "b") == ()
 
 

@@ -19,7 +19,7 @@ def replica(generation=1, *, keys_max=100, bytes_max=10_000):
 
 def delta(*entries, after=0, upto=None, generation=1):
     made = [Entry(key, version, value) for key, version, value in entries]
-    return NodeDelta(OWNER, generation, 0, after, upto or max((e.version for e in made), default=after), made)
+    return NodeDelta(OWNER, generation, after, upto or max((e.version for e in made), default=after), made)
 
 
 def state(of):

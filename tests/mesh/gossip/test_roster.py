@@ -116,7 +116,7 @@ def test_every_local_model_is_served_or_has_a_known_holder(had, fates):
             assert only.get(node, []) == sorted(names - elsewhere)
 
 
-def test_models_outlast_a_record_that_has_come_through_an_older_node():
+def test_models_outlast_a_record_that_had_no_room_for_them():
     for is_older_first in (False, True):
         (record,) = knowing("a", having("b", ["x"])).records.values()
         records = [record, replace(record, seen_s=150, models=None)]

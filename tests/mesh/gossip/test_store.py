@@ -92,7 +92,7 @@ def test_strangers_are_dropped_if_membership_never_speaks_of_them():
 
 def test_unreadable_values_are_passed_over():
     bench = Bench(A)
-    broken = NodeDelta(A, 1, 0, 0, 2, [Entry("holdings/0", 1, b"\xc1"), Entry("weather", 2, b"\x01")])
+    broken = NodeDelta(A, 1, 0, 2, [Entry("holdings/0", 1, b"\xc1"), Entry("weather", 2, b"\x01")])
     bench.hear(A, GossipPush([broken]))
     assert bench.view.nodes[A].holdings == {}
 

@@ -14,7 +14,6 @@ from meshmoe.mesh.gossip.messages import (
     Agreement,
     Claims,
     Demand,
-    Hardware,
     Holdings,
     HoldingsNews,
     Link,
@@ -33,7 +32,7 @@ from meshmoe.mesh.gossip.messages import (
 
 HERE = Endpoints("10.0.0.1", 7000, 7001, 7002)
 VALUES = [
-    NodeInfo("serving", HERE, "0.1.0", "a" * 40, 10**9, 120, 80_000, "http://10.0.0.1:8000"),
+    NodeInfo("serving", HERE, "0.1.0", "a" * 40, 10**9, 120, 80_000),
     Load(10**8, 9 * 10**8, 3, 1500),
     Links([Link("b", 1200, 60_000_000), Link("c", 300)]),
     Agreement(bytes(range(16))),
@@ -134,10 +133,3 @@ def test_an_expert_that_comes_or_goes_is_announced_with_its_layer():
     assert news.of_one(ExpertId(0, 4), True) == []
     assert news.of_one(ExpertId(3, 2), False) == []
     assert news.of_one(ExpertId(0, 4), False) == [Holdings.of(0, [1])]
-
-
-def test_a_node_entry_without_hardware_is_valid():
-    info = NodeInfo("serving", HERE, "0.1.0", hardware=Hardware(8, 1 << 34, "RTX 4090", 24 << 30))
-    assert unpack("node", pack(info)) == info
-    released = msgspec.msgpack.decode(pack(info))[: NodeInfo.__struct_fields__.index("hardware")]
-    assert unpack("node", msgspec.msgpack.encode(released)) == NodeInfo("serving", HERE, "0.1.0")

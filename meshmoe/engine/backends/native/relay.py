@@ -65,7 +65,7 @@ _ZMQ = "msg_init", "msg_recv", "msg_data", "msg_size", "msg_more", "msg_gets", "
 """The functions of libzmq that the relay uses, in the order of the C struct ``Zmq``."""
 
 VERSION = 1
-"""The version of the relay's messages. Raise it with any change that an older node would misread."""
+"""The version of the relay's messages. Raise it with any change of them."""
 
 
 class _Table(Structure):

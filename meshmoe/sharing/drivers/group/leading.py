@@ -107,7 +107,7 @@ class Leading:
         """Return whether all members of this node's group run with ``--groups always``."""
         views = (self._peers.view.nodes.get(member) for member in members[1:])
         others = (view and view.group for view in views)
-        return self._timer.always and all(group and (group.always or group.has_free_links) for group in others)
+        return self._timer.always and all(group and group.always for group in others)
 
     def _carry_out(self, effects: Sequence[GroupEffect]) -> None:
         for effect in effects:

@@ -46,7 +46,7 @@ def _reason(peers: Peers, timer: LinkTimer, peer: NodeId, predicted: float | Non
     theirs = peers.view.nodes[peer].group
     link = timer.link(peer)
     if theirs is None:
-        return "it has a GPU, has groups turned off, is still loading, or runs an older release"
+        return "it has a GPU, has groups turned off, or is still loading"
     if link.is_withdrawn:
         return f"{link.problem}; next try in {link.problem_until_s - trio.current_time():.0f} s"
     if link.times is None:

@@ -76,7 +76,7 @@ class Link(Withdrawal):
 
     @property
     def is_being_timed(self) -> bool:
-        """Whether more of the first probes are about to follow. An older node sends only one."""
+        """Whether more of the first probes are about to follow. A probe can be lost."""
         return self.probes < _FIRST_PROBES and trio.current_time() < self.timed_s + _FOLLOWS_S
 
     def note(self, problem: str | MeshmoeError) -> None:
@@ -230,12 +230,8 @@ class LinkTimer:
             ends = (self._peers.view.nodes[end].info for end in (self._node, peer))
             if not link.may_offer(ends, trio.current_time()) or link.times is None or link.is_being_timed:
                 continue
-            theirs = self._peers.view.nodes[peer].group
-            if self.always and theirs is not None and theirs.has_free_links:
-                offers.append(ExchangeLink(peer, 0, 0))  # An older node knows the setting only in this form.
-            else:
-                latency_ns = round(1e9 * (link.times.latency_s + _COLD_S))
-                offers.append(ExchangeLink(peer, latency_ns, round(1e12 * link.times.byte_s)))
+            latency_ns = round(1e9 * (link.times.latency_s + _COLD_S))
+            offers.append(ExchangeLink(peer, latency_ns, round(1e12 * link.times.byte_s)))
         offers.sort(key=lambda offer: offer.latency_ns)
         return tuple(offers[: 4 * MEMBERS_MAX])
 

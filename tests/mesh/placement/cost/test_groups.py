@@ -151,7 +151,6 @@ def test_groups_always_takes_every_node_however_slow_it_has_measured(count):
     ("theirs", "is_forced"),
     [
         (Grouping((ExchangeLink(A, 80_000, 8000),), 900, always=True), True),
-        (Grouping((ExchangeLink(A, 0, 0),), 900), True),  # as an older node publishes it
         (Grouping((ExchangeLink(A, 80_000, 8000),), 900), False),
     ],
 )

@@ -264,8 +264,8 @@ class GpuLayers:
         self._available_bytes = left_bytes - others_bytes
         self.trunk.note_available(left_bytes - least_bytes)
 
-    def look(self, till_s: float = 0.0) -> None:
-        """Adapt to the VRAM that other programs use. ``till_s`` has no effect."""
+    def look(self) -> None:
+        """Adapt to the VRAM that other programs use."""
         self._measure_free_memory()
         self.room_bytes = max(0, min(self.most_bytes, self._left_bytes()))
         self.shrink()
