@@ -69,7 +69,7 @@ class Choice:
         reason: Why it has that route.
         now: Where it should run now.
         decode: Where it will decode. That differs for `Reason.LONG_PROMPT` and `Reason.STANDBY`.
-        queue: The offered route to whose load it counts.
+        queue: The offered route to whose load it counts once it runs there.
         is_spare: Whether that is not the usual route.
         bypasses_group: Whether this node computes its layers without its group.
         cached_tokens: How much of its prompt the queue had been given before.
@@ -124,6 +124,7 @@ class Loads:
         is_split: The latest result of `splits_group`.
         lends_followers: Whether another request's long prompt is using this node's followers as stages.
         has_long_prompt: Whether a prompt is under way on the route for long prompts.
+        planned: The work in each queue once the requests that are moving have arrived. By default, none is moving.
     """
 
     queues: Mapping[Route, RouteLoad] = field(default_factory=dict)
@@ -131,6 +132,12 @@ class Loads:
     is_split: bool = False
     lends_followers: bool = False
     has_long_prompt: bool = False
+    planned: Mapping[Route, RouteLoad] | None = None
+
+    def bounds(self, route: Route) -> list[RouteLoad]:
+        """Return the lesser and the greater of a queue's work now, and after the moves that are under way."""
+        now = self.queues.get(route, RouteLoad())
+        return sorted([now, now if self.planned is None else self.planned.get(route, RouteLoad())])
 
 
 class _Candidate(NamedTuple):
@@ -232,15 +239,16 @@ def _soonest(
         speed = offers[route].speed
         moved_tokens = 0 if history.is_decoding else history.computed_tokens
         copy_s = moved_tokens * min(speed.copy_s, speed.prefill_s)
-        return copy_s + offers[route].end_s(loads.queues.get(route, RouteLoad()), prompt_tokens, response_tokens)
+        _, there = loads.bounds(route)  # Moves under way may fail, so they count only against a further one.
+        return copy_s + offers[route].end_s(there, prompt_tokens, response_tokens)
 
     best = min((route for route in offers if route != before.queue), key=moved_s, default=before.queue)
     if best != before.queue and before.queue in offers:
         # Other nodes' work is no reason to leave: they would all leave together, and then all return. Nor are the
         # prompts of its own queue, which may be behind it or end at once. Until they are prefilled, nobody knows how
         # many responses it will share its steps with.
-        own = loads.queues.get(before.queue, RouteLoad(1))
-        beside = own.requests - 1 if history.is_decoding and not own.prompt_tokens else 0
+        own, _ = loads.bounds(before.queue)
+        beside = max(0.0, own.requests - 1) if history.is_decoding and not own.prompt_tokens else 0
         staying_s = RouteOffer(offers[before.queue].speed).end_s(RouteLoad(beside), prompt_tokens, response_tokens)
         if moved_s(best) + SETTINGS.route_change_s >= _MOVED_SHARE_MAX * staying_s:
             best = before.queue

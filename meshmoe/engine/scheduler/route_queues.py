@@ -4,14 +4,15 @@ A *queue* has the requests of one offered route. Those routes share no node, so 
 itself, and all of them compute at once. Wherever its layers run, a request is sampled and streamed by this node.
 
 This is the only module that assigns `Request.route`. If a request's KV cache is elsewhere by then,
-`meshmoe.engine.scheduler.kv_transfers` moves it.
+`meshmoe.engine.scheduler.kv_transfers` moves it. That can take long or fail, so a request stays in the queue of the
+route on which it runs until it has moved.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from time import perf_counter
 from typing import NamedTuple
@@ -80,6 +81,7 @@ class RouteQueues:
         self._requests = requests
         self._queues: dict[Route, RouteQueue] = {}
         """Those that have requests."""
+        self._queue_of: dict[Request, RouteQueue] = {}
         self._chunk_rows: dict[Route, ChunkRows] = {}
         self._balancer = Balancer[Route](BLOCK_TOKENS)
         self._table = backend.routes
@@ -112,7 +114,7 @@ class RouteQueues:
 
     def of(self, request: Request) -> RouteQueue:
         """Return a request's queue."""
-        return self._queues[request.route.queue]
+        return self._queue_of[request]
 
     def chunk_rows(self, route: Route) -> ChunkRows:
         """Return the measured times of a route's chunks. They end with it, because they say nothing about another."""
@@ -138,13 +140,12 @@ class RouteQueues:
 
     def fail(self, request: Request) -> None:
         """Record that a request's pipeline has failed. Its route is chosen again before it starts."""
-        health = self._backend.health
-        for route in (request.pipelines, request.route.queue if request.route.is_spare else ()):
-            if route:
-                health.route_failed(route, perf_counter())
+        if request.pipelines:
+            self._backend.health.route_failed(request.pipelines, perf_counter())
 
     def remove(self, request: Request) -> None:
         """Take out a request that has ended, and remember where its conversation can continue."""
+        route = self.of(request).route
         self._leave_queue(request)
         del self._due_tokens[request]
         self._is_due = self._is_due or self._table.has_peers
@@ -152,17 +153,20 @@ class RouteQueues:
             self.records.append(RouteRecord(request.stats.prompt_tokens, tuple(used)))
         if self._table.width > 1:
             is_computed = request.stats.completion_tokens > 0
-            self._balancer.remember(request.route.queue, request.digests(), is_computed=is_computed)
+            self._balancer.remember(route, request.digests(), is_computed=is_computed)
 
     def clear(self) -> None:
         """Forget all requests. Any thread may call this once no worker is running."""
         self._queues = {}
+        self._queue_of = {}
         self._due_tokens = {}
         self._used = {}
 
     def review(self) -> None:
         """Choose the routes again whose grounds have changed. This runs before every step, and is quick otherwise."""
         self._take_news()
+        for request in self._due_tokens:
+            self._place(request)
         if self._is_due:
             self._is_due = False
             self._review_split()
@@ -230,10 +234,17 @@ class RouteQueues:
         self._is_due = True
         if self._is_split:
             grouped = [request for request in self._due_tokens if not request.route.is_spare]
-            for request in grouped:
-                self._leave_queue(request)
-            for request in grouped:
-                self._route(request, None, self._loads())
+            for at, request in enumerate(grouped):
+                self._route(request, None, replace(self._loads(), queues=self._planned(without=grouped[at:])))
+
+    def _planned(self, without: Collection[Request] = ()) -> dict[Route, RouteLoad]:
+        """Return the work that each queue will have once all requests have moved to their routes."""
+        loads = dict[Route, RouteLoad]()
+        for request in self._due_tokens:
+            if request not in without:
+                load = loads.get(request.route.queue, RouteLoad())
+                loads[request.route.queue] = RouteLoad(load.requests + 1, load.prompt_tokens + _prompt_tokens(request))
+        return loads
 
     def _loads(self) -> Loads:
         if not self._table.has_peers:
@@ -241,10 +252,10 @@ class RouteQueues:
         queues = {route: queue.load for route, queue in self._queues.items()}
         lends_followers = any(_borrows_followers(request.route) for request in self._due_tokens)
         has_long_prompt = any(one.running and one.route.reason is Reason.LONG_PROMPT for one in self._due_tokens)
-        return Loads(queues, self._balancer, self._is_split, lends_followers, has_long_prompt)
+        return Loads(queues, self._balancer, self._is_split, lends_followers, has_long_prompt, self._planned())
 
     def _route(self, request: Request, before: Choice | None, loads: Loads) -> None:
-        """Choose and assign a request's route. Without a choice from ``before``, it must be in no queue."""
+        """Choose and assign a request's route. Without a choice from ``before``, ``loads`` must not count it."""
         table = self._table
         if loads.lends_followers and _borrows_followers(request.route):
             others = (one for one in self._due_tokens if one is not request)
@@ -252,15 +263,12 @@ class RouteQueues:
         # A repair computes only some layers, on the route on which the request will then continue with all.
         needs = replace(request.needs, layers=ALL_LAYERS)
         choice = choose(table, needs, self._history(request, before), loads, self._avoided)
-        if before is None or choice.queue != before.queue:
-            if before is not None:
-                self._leave_queue(request)
-            self._join_queue(request, choice.queue)
         if before is None and table.width > 1:
             self._balancer.remember(choice.queue, request.digests())
         if _borrows_followers(choice) != _borrows_followers(request.route):
             self._is_due = True
         request.route = choice
+        self._place(request)
         if choice.bypasses_group:
             request.leave_group()
         is_settled = request.decoding and not request.transfer.has_standby
@@ -281,14 +289,29 @@ class RouteQueues:
             generated_tokens=len(request.emitter.ids) - request.stats.prompt_tokens,
         )
 
+    def _place(self, request: Request) -> None:
+        """Put a request in the queue of the route on which it runs, or else on which it will start."""
+        choice = request.route
+        queue = self._queue_of.get(request)
+        route = choice.queue
+        is_elsewhere = request.running and request.pipelines != choice.decode.pipelines
+        if queue is not None and is_elsewhere and choice.reason is not Reason.LONG_PROMPT:
+            is_offered = request.pipelines in self._table.offered(bypasses_group=self._is_split)
+            route = request.pipelines if is_offered else queue.route
+        if queue is None or queue.route != route:
+            if queue is not None:
+                self._leave_queue(request)
+            self._join_queue(request, route)
+
     def _join_queue(self, request: Request, route: Route) -> None:
         queue = self._queues.setdefault(route, RouteQueue(route, self.chunk_rows(route)))
+        self._queue_of[request] = queue
         queue.requests.append(request)
         if request is not self._requests[-1]:
             queue.requests.sort(key=self._requests.index)
 
     def _leave_queue(self, request: Request) -> None:
-        queue = self.of(request)
+        queue = self._queue_of.pop(request)
         queue.requests.remove(request)
         if not queue.requests:
             del self._queues[queue.route]

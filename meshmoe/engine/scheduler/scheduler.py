@@ -171,6 +171,7 @@ class Scheduler:
         for request in self._requests:
             if request.transfer.phase is Phase.MOVING and not request.busy:
                 request.restart()
+                self._steps.queues.reroute(request)
 
     def _step(self, job: Job, worker: Worker, batch: Batch) -> bool:
         """Schedule, run and postprocess one step. Returns False if there was nothing to do."""

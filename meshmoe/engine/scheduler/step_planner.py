@@ -92,7 +92,7 @@ class StepPlanner:
 
     def _next_in(self, queue: RouteQueue) -> ScheduledStep | None:
         """Choose a queue's next step, as `next_step` does."""
-        workers = [one for one in self.workers if self._works_in(one, queue)]
+        workers = [one for one in self.workers if one.step is not None and one.queue is queue]
         is_full = len(workers) >= WORKERS
         has_large_chunk = any(one.step is not None and is_large(sum(one.step.chunks)) for one in workers)
         is_due = queue.held_until_s <= self._checked_s
@@ -122,13 +122,6 @@ class StepPlanner:
         self._checked_s = perf_counter()
         if any(queue.held_until_s <= self._checked_s for queue in self.queues.in_use()):
             self._wake_workers()
-
-    def _works_in(self, worker: Worker, queue: RouteQueue) -> bool:
-        """Return whether a worker's step belongs to a queue, or has a request that has moved there since it began."""
-        step = worker.step
-        return step is not None and (
-            worker.queue is queue or any(self.queues.of(one) is queue for one in step.requests)
-        )
 
     def _prompts_advance(self, queue: RouteQueue, workers: Sequence[Worker]) -> bool:
         """Return whether a queue's prompts are under way. A wait for a remote expert leaves time to decode."""
