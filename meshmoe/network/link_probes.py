@@ -4,6 +4,9 @@ The transport connects to whichever address answers first, and after an outage t
 Wi-Fi although there is a cable. A *probe* opens a connection of its own to one address, sends growing amounts of
 padding, and times the peer's confirmations. It also gives the planner a bandwidth before any weights have moved.
 
+A link can become slow at any time. When a call is late on it (`LinkRates.doubt`), it is probed again at once, and then
+once a minute until it has recovered.
+
 Connections are one-way, so each node chooses only for what it sends. A tunnel is probed like an address. Whatever
 its speed, it is left for an address that answers, and a tunnel through members is left for a call-back.
 """
@@ -24,7 +27,7 @@ from meshmoe.core.units import format_rate
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
 from meshmoe.transport.base import TUNNEL_WAYS, MultipathTransport, Parcel, SendParcel, next_beat
 from meshmoe.transport.codec import CODEC, Decoded
-from meshmoe.transport.link_rates import SAMPLE_BYTES_MIN
+from meshmoe.transport.link_rates import SAMPLE_BYTES_MIN, LinkRates
 from meshmoe.transport.messages import LinkProbe, LinkProbed
 from meshmoe.transport.messenger import Messenger
 
@@ -59,6 +62,12 @@ _GAIN_S_MIN = 0.5e-3
 
 QUIET_S = 10.0
 """If transfers have been much slower than the probes, the links are probed again once they have ended for this long."""
+
+_SLOWED_SHARE = 0.25
+"""A link has become slow if a probe finds less than this share of its bandwidth. Load alone can halve that."""
+
+RECHECK_S = 60.0
+"""The pause between the probes of a link that has become slow."""
 
 
 @dataclass(slots=True)
@@ -102,12 +111,22 @@ class Path:
 
 @dataclass(slots=True)
 class _Peer:
-    """The paths to one run of a peer by host, the host in use, and whether a task is working on them."""
+    """What is known about the links to one run of a peer.
+
+    Attributes:
+        paths: The paths by host.
+        host: The host in use.
+        is_busy: Whether a task is working on them.
+        doubted_s: When doubt has last caused a probe.
+        former_bytes_per_s: The bandwidth before the link became slow; 0 if it has not, or has recovered.
+    """
 
     generation: int
     paths: dict[str, Path] = field(default_factory=dict)
     host: str | None = None
     is_busy: bool = False
+    doubted_s: float = -math.inf
+    former_bytes_per_s: float = 0.0
 
     def faster_than(self, hosts: set[str]) -> str | None:
         """Return the fastest working host, if it is more direct or clearly faster than one of ``hosts``."""
@@ -125,12 +144,14 @@ def _indirectness(host: str) -> int:
     return 1 + TUNNEL_WAYS.index(host) if host in TUNNEL_WAYS else 0
 
 
-def answer_probes(messenger: Messenger) -> None:
-    """Confirm the probes of other nodes from now on."""
+def answer_probes(messenger: Messenger, rates: LinkRates) -> None:
+    """Confirm the probes of other nodes from now on, and doubt the bandwidth of a link that one finds slow."""
 
     def confirm(parcel: Parcel, decoded: Decoded[LinkProbe]) -> None:
         if decoded.message.is_last:
             messenger.try_post(parcel.sender, Lane.CONTROL, LinkProbed(decoded.message.id))
+        if decoded.message.has_slowed:
+            rates.doubt(parcel.sender)
 
     messenger.on(LinkProbe, confirm)
 
@@ -178,6 +199,9 @@ class LinkProber:
         is_probed = peer.paths.get(peer.host or "", Path()).probes > len(REPEAT_S)
         if is_probed and rates.is_doubtful(name) and rates.recent(name, QUIET_S) is None:
             peer.paths = {host: Path() for host in peer.paths}
+        if rates.take_doubt(name) and peer.host in peer.paths and trio.current_time() > peer.doubted_s + REPEAT_S[-1]:
+            peer.doubted_s = trio.current_time()
+            peer.paths[peer.host] = Path()
         is_due = any(path.due_s <= trio.current_time() for path in peer.paths.values())
         return is_due or peer.faster_than(in_use) is not None
 
@@ -190,14 +214,32 @@ class LinkProber:
         peer.host = in_use.pop()
         if before is not None:
             self._peers.rates.forget(name)
+            peer.former_bytes_per_s = 0.0
             self._record(name, peer)
             self._peers.changes.tell()  # The relay has connections of its own, which must follow.
 
     def _record(self, name: NodeId, peer: _Peer) -> None:
         """Enter the bandwidth of the host in use into the table. A low one may be due to load, and needs all probes."""
         path = peer.paths.get(peer.host or "")
-        if path is not None and (path.probes > len(REPEAT_S) or path.rate_bytes_per_s >= RATE_UNKNOWN_BYTES_PER_S):
-            self._peers.rates.probed(name, path.rate_bytes_per_s)
+        if path is None or not path.probes:
+            return
+        rates = self._peers.rates
+        if self._has_slowed(name, peer, path.rate_bytes_per_s):
+            logger.info("the link to %s has become slow (%s)", name, format_rate(path.rate_bytes_per_s))
+            peer.former_bytes_per_s = max(peer.former_bytes_per_s, rates.best(name) or 0.0)
+            rates.forget(name)
+        is_sure = path.probes > len(REPEAT_S) or path.rate_bytes_per_s >= RATE_UNKNOWN_BYTES_PER_S
+        if is_sure or peer.former_bytes_per_s:
+            rates.probed(name, path.rate_bytes_per_s)
+        if path.rate_bytes_per_s >= 2 * _SLOWED_SHARE * peer.former_bytes_per_s:
+            peer.former_bytes_per_s = 0.0
+        else:
+            path.due_s = min(path.due_s, trio.current_time() + RECHECK_S)
+
+    def _has_slowed(self, name: NodeId, peer: _Peer, bytes_per_s: float) -> bool:
+        """Return whether a probe's result confirms a recent doubt."""
+        is_doubted = trio.current_time() < peer.doubted_s + RECHECK_S
+        return is_doubted and bytes_per_s < _SLOWED_SHARE * (self._peers.rates.best(name) or 0.0)
 
     async def _work(self, name: NodeId, peer: _Peer) -> None:
         """Probe the addresses that are due, starting with the one in use, and move the connections to the fastest."""
@@ -230,6 +272,9 @@ class LinkProber:
                 began_s = trio.current_time()
                 with trio.fail_after(_PROBE_TIMEOUT_S):
                     path.measured(*await self._measure(name, send))
+                    peer = self._known.get(name)
+                    if peer is not None and host == peer.host and self._has_slowed(name, peer, path.rate_bytes_per_s):
+                        await self._time_burst(name, send, 0, has_slowed=True)
                 # All nodes may share one Wi-Fi channel, so each takes only its share of the time.
                 await trio.sleep((trio.current_time() - began_s) * max(0, len(self._known) - 1))
         except (PeerError, trio.TooSlowError) as error:
@@ -248,7 +293,7 @@ class LinkProber:
         took_s = min(took_s, await self._time_burst(name, send, size_bytes))
         return rtt_s, size_bytes / max(took_s - rtt_s, 0.8 * took_s, 1e-6)  # Load may have lengthened the pings.
 
-    async def _time_burst(self, name: NodeId, send: SendParcel, size_bytes: int) -> float:
+    async def _time_burst(self, name: NodeId, send: SendParcel, size_bytes: int, *, has_slowed: bool = False) -> float:
         """Send padding, and return the seconds until the peer has confirmed its arrival."""
         number = next(self._ids)
         confirmed = trio.Event()
@@ -257,7 +302,7 @@ class LinkProber:
         began_s = trio.current_time()
         try:
             for left in reversed(range(max(1, size_bytes // _PARCEL_BYTES))):
-                await send(CODEC.encode(LinkProbe(number, is_last=not left), padding))
+                await send(CODEC.encode(LinkProbe(number, is_last=not left, has_slowed=has_slowed), padding))
             await confirmed.wait()
         finally:
             del self._awaited[name, number]

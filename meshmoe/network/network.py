@@ -167,7 +167,7 @@ class Network:
         self.roster = RosterDriver(self.peers, self.gossip, settings.state_dir)
         self.pacer = WeightPacer()
         self.unit_client = UnitClient(self.messenger, self.calls, self.peers.observe_transfer, pacer=self.pacer)
-        answer_probes(self.messenger)
+        answer_probes(self.messenger, self.peers.rates)
         self._prober: LinkProber | None = None
         if isinstance(transport, MultipathTransport):  # A probe would bypass an emulated link.
             self._prober = LinkProber(self.messenger, transport, self.peers)

@@ -267,6 +267,7 @@ async def open_worker(
         checks = SpotChecks(settings.spot_check, Random(node_run.generation), nursery.start_soon)
     home = Home(pool.__contains__, lambda call: engine.answer(call, deadline=math.inf))
     client = Client(network.messenger, network.calls, network.peers, home=home, model=model, checks=checks)
+    client.on_slow_link = network.peers.rates.doubt
     shares_layers = settings.spans and model.divisible
     # Spot checks compare single experts, so a node that makes them does not send layers to peers.
     passes_on = shares_layers and not settings.spot_check

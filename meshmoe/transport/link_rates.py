@@ -22,7 +22,7 @@ class _Sample(NamedTuple):
 
 
 class LinkRates:
-    """Keeps the last transfers to or from each peer. `best` is safe on any thread; the rest needs the trio thread.
+    """Keeps the last transfers to or from each peer. `best` and `doubt` are safe on any thread.
 
     A busy CPU, a slow disk or other traffic only ever slows a transfer down, so the fastest one describes the link.
     Weights may be slowed down on purpose for minutes, so a probe's result stays until the next probe.
@@ -32,6 +32,7 @@ class LinkRates:
         self._samples: dict[NodeId, deque[_Sample]] = {}
         self._probed: dict[NodeId, float] = {}
         self._best: dict[NodeId, float] = {}
+        self._doubted: set[NodeId] = set()
 
     def observe(self, peer: NodeId, size_bytes: int, took_s: float) -> None:
         """Record a transfer."""
@@ -44,6 +45,16 @@ class LinkRates:
         """Record the result of a probe, which replaces that of the one before."""
         self._probed[peer] = bytes_per_s
         self.observe(peer, SAMPLE_BYTES_MIN, SAMPLE_BYTES_MIN / bytes_per_s)
+
+    def doubt(self, peer: NodeId) -> None:
+        """Record that data which nothing holds back has taken far longer than the peer's bandwidth explains."""
+        self._doubted.add(peer)
+
+    def take_doubt(self, peer: NodeId) -> bool:
+        """Return whether `doubt` has been called for a peer since the last time."""
+        is_doubted = peer in self._doubted
+        self._doubted.discard(peer)
+        return is_doubted
 
     def is_doubtful(self, peer: NodeId) -> bool:
         """Return whether all kept transfers were less than half as fast as the last probe."""

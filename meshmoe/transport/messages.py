@@ -229,8 +229,8 @@ class PipelineCall(CallMessage, frozen=True, tag="span", rename={"ranges": "hops
     )
     """The rows whose hidden states the last node returns to the home node."""
     basis: BasisDigest = b""
-    progress: bool = False
-    """Whether the home node wants `PipelineProgress` messages. Nodes of the first release do not understand them."""
+    held_us: Annotated[int, Meta(ge=0)] = 0
+    """The time that the call has spent on the nodes before the receiver, queued or computing."""
     logits: bool = False
     """Whether the home node would like the logits of the wanted rows too. The last node may leave that to it."""
 
@@ -247,6 +247,9 @@ class PipelineReply(CallMessage, frozen=True, tag="spanned"):
     It has one tensor of the wanted rows, if there are any, and the same raw frame of selected experts as the call.
     If the call asks for logits, a second raw frame can have them, as float32 ``[wanted rows, vocabulary]``.
     """
+
+    held_us: Annotated[int, Meta(ge=0)] = 0
+    """The time that the call has spent on the nodes. The rest of its duration was on the links."""
 
 
 class PipelineFailed(CallMessage, frozen=True, tag="unspanned"):
@@ -297,6 +300,8 @@ class LinkProbe(CallMessage, frozen=True, tag="link_probe"):
 
     is_last: bool = True
     """Whether it ends a burst, and is to be confirmed."""
+    has_slowed: bool = False
+    """Whether the sender has found the link far slower than before, so that the receiver probes its direction too."""
 
 
 class LinkProbed(CallMessage, frozen=True, tag="link_probed"):

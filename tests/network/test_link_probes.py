@@ -13,7 +13,7 @@ from meshmoe.network.link_probes import LinkProber, answer_probes
 from meshmoe.network.peers import Changes, Peers
 from meshmoe.transport.base import Parcel, UnreachableError
 from meshmoe.transport.codec import CODEC
-from meshmoe.transport.link_rates import SAMPLES_KEPT
+from meshmoe.transport.link_rates import SAMPLES_KEPT, LinkRates
 from meshmoe.transport.messages import LinkProbed
 from meshmoe.transport.messenger import Messenger
 from meshmoe.transport.zmq.transport import open_zmq_transport
@@ -120,6 +120,32 @@ def test_a_link_is_left_only_when_it_has_become_clearly_slower():
     run(case, paths, peers)
 
 
+@pytest.mark.parametrize("age_s", [2, 60])
+@pytest.mark.parametrize("slow_bytes_per_s", [0.5e6, 20e6])
+def test_a_doubted_link_shows_its_new_rate_within_seconds_and_later_its_recovery(age_s, slow_bytes_per_s):
+    paths = Paths(only=CABLE)
+    peers = peers_with_b()
+
+    async def case():
+        await trio.sleep(age_s)
+        peers.rates.doubt(B)
+        await trio.sleep(20)
+        assert peers.rate_bytes_per_s(B) == pytest.approx(CABLE[1]), "doubt alone changes nothing"
+        paths.links["only"] = (CABLE[0], slow_bytes_per_s)
+        peers.rates.doubt(B)
+        await trio.sleep(3)
+        assert peers.rate_bytes_per_s(B) == pytest.approx(slow_bytes_per_s)
+        await trio.sleep(300)
+        paths.links["only"] = CABLE
+        await trio.sleep(link_probes.RECHECK_S + 2)
+        assert peers.rate_bytes_per_s(B) == pytest.approx(CABLE[1])
+        sent_bytes = paths.sent_bytes
+        await trio.sleep(600)
+        assert paths.sent_bytes == sent_bytes
+
+    run(case, paths, peers)
+
+
 @trio_test
 async def test_a_probe_on_real_sockets_gives_a_bandwidth(monkeypatch):
     monkeypatch.setattr(link_probes, "LOOK_S", 0.01)
@@ -130,7 +156,7 @@ async def test_a_probe_on_real_sockets_gives_a_bandwidth(monkeypatch):
         b.connect(A, a.endpoints)
         asking = Messenger(a)
         answering = Messenger(b)
-        answer_probes(answering)
+        answer_probes(answering, LinkRates())
         for part in (asking, answering, LinkProber(asking, a, peers)):
             nursery.start_soon(part.run)
         await until(lambda: peers.rate_bytes_per_s(B) is not None)

@@ -22,7 +22,6 @@ from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.tunnel_messages import CallBack, TunnelRequest
 from meshmoe.transport.tunnels import Paths
-from meshmoe.transport.zmq import options as zmq_options
 from meshmoe.transport.zmq import outbound as zmq_outbound
 from meshmoe.transport.zmq import transport as zmq_transport
 from meshmoe.transport.zmq.dialling import Dialler
@@ -251,7 +250,6 @@ async def test_a_lane_does_not_break_because_its_pings_wait_in_a_tunnel(monkeypa
 
     monkeypatch.setattr(splice._Copier, "_copy", copy_when_flowing)
     monkeypatch.setattr(ZmqKnobs, "apply_sending", apply_hasty)
-    monkeypatch.setattr(zmq_options, "_TUNNEL_PONG_MS", 60_000)
     async with transport(A) as a, transport(B) as b:
         await dial(b, a, A)
         a.connect(B, closed(b))

@@ -78,10 +78,6 @@ logger = logging.getLogger(__name__)
 _PIPELINE_BUDGET_S = 600.0
 """The hard deadline of a pipeline call, which applies even while its nodes keep reporting progress."""
 
-TRANSIT_FACTOR = 8
-"""Multiplies the expected time of a pipeline call on the links: it may be queued there behind three other chunks, and
-the bandwidth is an estimate."""
-
 
 @dataclass(slots=True)
 class _Search:
@@ -111,6 +107,7 @@ class Client:
         times: The peers' measured response times, and which peers are being avoided.
         on_lacking: Receives the experts for which a call has no holder left to ask, so that this node can load them.
         before_call: Receives the experts of each call, and may delay it. That time does not count as a stall.
+        on_slow_link: Receives, on any thread, a peer whose link may have become slower than it was measured.
     """
 
     def __init__(
@@ -139,11 +136,12 @@ class Client:
         self.checks = checks
         self.on_lacking: Callable[[list[ExpertId]], None] | None = None
         self.before_call: Callable[[list[ExpertId]], Awaitable[None]] | None = None
+        self.on_slow_link: Callable[[NodeId], None] = lambda _peer: None
         self.calls_by_peer: Counter[NodeId] = Counter()
         self.pipeline_calls: Counter[str] = Counter()
         self._routing: Backend | _OwnRouting = _OwnRouting()
         self._clock = trio.lowlevel.current_clock()
-        self._watch = ProgressWatch(calls)
+        self._watch = ProgressWatch(calls, mesh.call_time_s, lambda peer: self.on_slow_link(peer))
         self._abandoned: deque[int] = deque(maxlen=64)
         """The latest pipeline calls that were abandoned, as after a wrong draft. Their replies are no fault."""
         self._retrying: dict[int, tuple[int, _Search, float]] = {}
@@ -159,7 +157,7 @@ class Client:
         message = decoded.message
         assert isinstance(message, ExpertReply | ExpertMoved | CallFailed | PipelineReply | PipelineFailed)
         if isinstance(message, PipelineReply):
-            self._watch.replied(parcel.sender, message.id)
+            self._watch.replied(parcel.sender, message.id, message.held_us / 1e6)
         if not self._calls.settle(message.id, parcel.sender, decoded) and message.id not in self._abandoned.copy():
             self._messenger.on_trio(self._messenger.faults.update, ["late_replies"])
 
@@ -312,6 +310,8 @@ class Client:
         if scope.cancelled_caught:
             self._messenger.faults["call_timeouts"] += 1
             self.times.missed(asked.peer, trio.current_time())
+            if not call.decode:
+                self.on_slow_link(asked.peer)
             self._messenger.try_post(asked.peer, Lane.DATA, CallCancel(id=asked.id))
         if problem:
             logger.info("expert call to %s: %s", asked.peer, problem)
@@ -409,7 +409,7 @@ class Client:
         answered = partial(self._answered, pipeline, rows, done)
         what = f"layers {pipeline[0].begin}-{pipeline[-1].end - 1}"
         number = self._calls.begin(Question(nodes, now_s + _PIPELINE_BUDGET_S, answered, what, now_s))
-        self._watch.watch(number, nodes, self._transit_s(nodes, rows))
+        self._watch.watch(number, nodes, self._size_bytes(rows))
         message = PipelineCall(
             id=number,
             home=self._mesh.node,
@@ -420,7 +420,6 @@ class Client:
             decode=rows.decode,
             wanted=list(rows.wanted),
             basis=self._calls.basis,
-            progress=True,
             logits=rows.wants_logits,
         )
         tensor = None if hidden is None else pack_tensor(hidden)
@@ -442,13 +441,13 @@ class Client:
         self._abandoned.append(number)
         return self._calls.end(number)
 
-    def _transit_s(self, nodes: Sequence[NodeId], rows: PassRows) -> float:
-        """Return the time allowed for a step's hidden states to cross the links to these nodes and back."""
+    def _size_bytes(self, rows: PassRows) -> int:
+        """Return the most that a step sends over one link."""
         assert self._model is not None
         size_bytes = rows.size * self._model.sizes.hidden * self._model.sizes.dtype.itemsize
         if rows.wants_logits:
             size_bytes += 4 * len(rows.wanted) * self._model.sizes.vocabulary
-        return TRANSIT_FACTOR * sum(self._mesh.call_time_s(node, size_bytes) for node in (*nodes, nodes[-1]))
+        return size_bytes
 
     def _answered(
         self,

@@ -14,6 +14,7 @@ from functools import partial
 from time import perf_counter
 from typing import Literal
 
+import msgspec
 import torch
 import trio
 from torch import Tensor
@@ -214,18 +215,20 @@ class Server:
             return self._messenger.on_trio(self._refuse, call, OverloadedError("too many calls are waiting"))
         before = bytes(decoded.payload[0])
         self._progress.hold(call)
+        arrived_s = perf_counter()
 
         def answered(result: RangeOutput | Exception) -> None:
             self._room.leave(home, size_bytes)
             self._progress.release(call)
             try:
                 if isinstance(result, RangeOutput):
-                    return self._send_on(call, before, result)
+                    held_us = call.held_us + int(1e6 * (perf_counter() - arrived_s))
+                    return self._send_on(msgspec.structs.replace(call, held_us=held_us), before, result)
             except Exception as error:  # out of memory: the caller must not be left waiting
                 result = error
             return self._messenger.on_trio(self._refuse, call, result)
 
-        expires_s = perf_counter() + call.budget_ms / 1000
+        expires_s = arrived_s + call.budget_ms / 1000
         step = PeerStep(home, here.begin, here.end, rows, hidden, expires_s, answered, call.id)
         return self.engine.compute_layers(step)
 
@@ -244,14 +247,14 @@ class Server:
                 decode=call.decode,
                 wanted=call.wanted,
                 basis=call.basis,
-                progress=call.progress,
+                held_us=call.held_us,
                 logits=call.logits,
             )
             return self._send(NodeId(further[0].node), call, onward, pack_tensor(done.hidden), chosen)
         hidden = done.hidden if len(call.wanted) == len(done.hidden) else done.hidden[torch.tensor(call.wanted).long()]
         tensor = pack_tensor(hidden) if len(hidden) else None
         logits = [] if done.logits is None else [done.logits.numpy().tobytes()]
-        return self._send(NodeId(call.home), call, PipelineReply(id=call.id), tensor, chosen, *logits)
+        return self._send(NodeId(call.home), call, PipelineReply(call.id, call.held_us), tensor, chosen, *logits)
 
     def _send(
         self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *payload: bytes

@@ -38,12 +38,9 @@ TUNNEL_BUFFER_BYTES = 256 << 10
 TUNNEL_HANDSHAKE_S = 10.0
 """The time for a handshake through a tunnel, which includes the attempts to open that."""
 
-_TUNNEL_PONG_MS = 20_000
-"""How long a ping on the data or bulk lane of a tunnel may go unanswered.
-
-It waits behind what every node along the tunnel has buffered, which is megabytes in front of a slow link. The control
-lane keeps the short timeout, and the transport cuts the tunnels of the other lanes when that one breaks.
-"""
+_UNACKNOWLEDGED_MS = 10_000
+"""How long the kernel retransmits on the data or bulk lane. A lower value breaks a slow link that also loses packets,
+and a higher one notices later that a path drops all large packets."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +52,8 @@ class ZmqKnobs:
             own thread answers, so a node answers even while its Python threads are busy.
         heartbeat_timeout_ms: A peer that is silent this long after a ping is disconnected (ZMQ_HEARTBEAT_TIMEOUT).
             This allows for three lost pings in a row, and detects a frozen machine after interval + timeout = 2.0 s.
+            It applies only to the control lane, with which the transport ends the other two. Their pings wait behind
+            megabytes of data, and only keep tunnels open.
         heartbeat_ttl_ms: The timeout that the receiving side is asked to apply (ZMQ_HEARTBEAT_TTL), so that it notices
             a failure as early as the sender. It is interval + timeout; libzmq rounds it to 100 ms. The receiver must
             not send pings itself: if unread messages are waiting when a connection breaks, the next ping aborts the
@@ -124,15 +123,17 @@ class ZmqKnobs:
         raw.set(zmq.ROUTING_ID, identity)
         raw.set(zmq.SNDHWM, _SEND_HWM[lane])
         raw.set(zmq.HEARTBEAT_IVL, self.heartbeat_interval_ms)
-        raw.set(zmq.HEARTBEAT_TIMEOUT, self.heartbeat_timeout_ms)
-        raw.set(zmq.HEARTBEAT_TTL, self.heartbeat_ttl_ms)
+        is_control = lane is Lane.CONTROL
+        raw.set(zmq.HEARTBEAT_TIMEOUT, self.heartbeat_timeout_ms if is_control else 0)
+        raw.set(zmq.HEARTBEAT_TTL, self.heartbeat_ttl_ms if is_control else 0)
         # A ping queues behind any message that a frozen peer does not read, so in that case the kernel has to give up.
         if system.can_limit_retransmission():
-            raw.set(zmq.TCP_MAXRT, self.heartbeat_interval_ms + self.heartbeat_timeout_ms)
+            silence_ms = self.heartbeat_interval_ms + self.heartbeat_timeout_ms
+            raw.set(zmq.TCP_MAXRT, silence_ms if is_control else max(silence_ms, _UNACKNOWLEDGED_MS))
         # Peers may write only requests to call back to a sending socket, and the transport disconnects one that writes
         # more. Until then its messages must never wait for queue space (see `heartbeat_ttl_ms`), so they must be small.
         raw.set(zmq.RCVHWM, 0)
-        raw.set(zmq.MAXMSGSIZE, 1024 if lane is Lane.CONTROL else 512)
+        raw.set(zmq.MAXMSGSIZE, 1024 if is_control else 512)
         # Queue only on established connections. Other parcels wait in our own queue, where they can be counted and
         # dropped, instead of being delivered to any process that appears at that address an hour later.
         raw.set(zmq.IMMEDIATE, 1)
@@ -166,10 +167,7 @@ def connect_to_tunnel(raw: zmq.Socket[bytes], address: str, identity: bytes, lan
         zmq.HANDSHAKE_IVL: max(handshake_ms, round(1000 * TUNNEL_HANDSHAKE_S)),
     }
     if lane is not Lane.CONTROL:
-        for timeout in (zmq.HEARTBEAT_TIMEOUT, zmq.TCP_MAXRT):
-            direct_ms = raw.get(timeout)
-            if isinstance(direct_ms, int) and direct_ms > 0:
-                options[timeout] = max(direct_ms, _TUNNEL_PONG_MS)
+        options[zmq.TCP_MAXRT] = 0  # The tunnel stops reading for as long as a slow link further on needs.
     before = {option: raw.get(option) for option in options}
     for option, value in options.items():
         raw.set(option, value)

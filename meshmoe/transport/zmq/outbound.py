@@ -138,8 +138,9 @@ class OutboundLane:
         return trio.current_time() >= self._dialler.given_up_s + _REDIAL_S
 
     def take_over(self, old: OutboundLane) -> None:
-        """Close the lane that this one replaces. If that was unreachable, so is this one until the peer answers."""
-        self._lost = old._lost
+        """Close the lane that this one replaces. If that has ever connected, this one is unreachable until it does."""
+        self._lost = old._lost or old.connected
+        self._stats.lost_connections += old.connected
         old.close()
 
     def start_detour(self, tunnels: Tunnels, peer: NodeId, lane: Lane, ways: Sequence[str]) -> None:

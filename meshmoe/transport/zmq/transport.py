@@ -347,11 +347,11 @@ class ZmqTransport:
             connect_to_tunnel(raw, f"tcp://{outbound.address}", name, Lane.DATA)
         else:
             raw.connect(f"tcp://{outbound.address}")
-        return RelaySocket(raw, partial(self._leads_to, peer, outbound.address))
+        return RelaySocket(raw, partial(self._leads_to, peer, outbound, outbound.address))
 
-    def _leads_to(self, peer: NodeId, address: str) -> bool:
-        outbound = self._outbound.get(peer, {}).get(Lane.DATA)
-        return outbound is not None and outbound.connected and outbound.address == address
+    def _leads_to(self, peer: NodeId, outbound: OutboundLane, address: str) -> bool:
+        is_current = self._outbound.get(peer, {}).get(Lane.DATA) is outbound
+        return is_current and outbound.connected and outbound.address == address
 
     def receive_by(self, receive: Callable[[int], bytes]) -> None:
         """See `ThreadedTransport.receive_by`."""
@@ -444,11 +444,20 @@ class ZmqTransport:
             listener(peer, lane)
         if lane is Lane.CONTROL:
             self._control_lost_s[peer] = trio.current_time()
-            for outbound in self._outbound.get(peer, {}).values():
-                if outbound.connected and outbound.detour is not None:  # Its own pings would take long to notice.
-                    outbound.detour.cut()
+            self._break_other_lanes(peer)
         elif not self._closed:
             self._nursery.start_soon(self._note_if_alone, peer, lane, trio.current_time())
+
+    def _break_other_lanes(self, peer: NodeId) -> None:
+        """End the connections beside a broken control lane. They have no deadline of their own."""
+        for lane, outbound in list(self._outbound.get(peer, {}).items()):
+            if lane is Lane.CONTROL or not outbound.connected:
+                continue
+            if outbound.detour is not None and outbound.way in TUNNEL_WAYS:
+                outbound.detour.cut()
+            else:
+                self._redial(peer, lane)
+                self._lost(peer, lane)
 
     async def _note_if_alone(self, peer: NodeId, lane: Lane, lost_s: float) -> None:
         """Warn if a lane for large messages keeps breaking while the control lane stays up, a sign of MTU trouble."""

@@ -180,7 +180,7 @@ def test_who_asks_before_it_can_be_answered_gets_its_answer(tmp_path, model):
 def test_a_request_survives_a_message_lost_on_any_hop(tmp_path, model, monkeypatch):
     """Every node stays alive and connected to the home node, so only the silence can reveal the loss."""
     monkeypatch.setattr("meshmoe.sharing.remote.progress.REPORT_INTERVAL_S", 0.02)
-    monkeypatch.setattr("meshmoe.sharing.remote.client.TRANSIT_FACTOR", 0)
+    monkeypatch.setattr("meshmoe.sharing.remote.progress.TRANSIT_FACTOR", 0)
     monkeypatch.setattr("meshmoe.engine.routing.health._NODE_S_MIN", 600.0)  # or a stall allows a second attempt
     prompt, lost = PROMPT[:9], []
 

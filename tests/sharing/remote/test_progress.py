@@ -2,12 +2,11 @@
 
 from contextlib import asynccontextmanager
 
-import msgspec
 import pytest
 import trio
 
 from meshmoe.network.transfers.calls import CallTable, LateError, Question
-from meshmoe.sharing.remote.progress import REMEMBER_S, SILENCE_S, ProgressReporter, ProgressWatch
+from meshmoe.sharing.remote.progress import REMEMBER_S, SILENCE_S, TRANSIT_FACTOR, ProgressReporter, ProgressWatch
 from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineProgress, SequenceRows
 from meshmoe.transport.messenger import Messenger
 from tests.lab.mock_clock import mock_clock_test
@@ -21,10 +20,12 @@ class Home:
 
     def __init__(self):
         self.calls = CallTable()
-        self.watch = ProgressWatch(self.calls)
+        self.bytes_per_s = 1e6
+        self.doubted = set()
+        self.watch = ProgressWatch(self.calls, lambda _, size_bytes: size_bytes / self.bytes_per_s, self.doubted.add)
         self.failed_s = {}
 
-    def call(self, transit_s=0.0):
+    def call(self, size_bytes=0):
         sent_s = trio.current_time()
 
         def settle(peer, outcome):
@@ -32,7 +33,7 @@ class Home:
             self.failed_s[number] = trio.current_time() - sent_s
 
         number = self.calls.begin(Question(NODES, sent_s + 600, settle))
-        self.watch.watch(number, NODES, transit_s)
+        self.watch.watch(number, NODES, size_bytes)
         return number
 
 
@@ -52,24 +53,47 @@ def about(seconds):
 @mock_clock_test
 async def test_only_calls_that_no_node_of_the_pipeline_reports_on_fail():
     async with open_home() as home:
-        lost, large, slow, abandoned = home.call(), home.call(transit_s=20), home.call(), home.call()
+        lost, slow, abandoned, large = home.call(), home.call(), home.call(), home.call(2_000_000)
         home.calls.end(abandoned)
         for second in range(200):
             await trio.sleep(1)
             home.watch.reported(NODES[second // 100], [slow])
             home.watch.reported("stranger", [lost])
-        assert home.failed_s == {lost: about(SILENCE_S), large: about(SILENCE_S + 20)}
+        assert home.failed_s == {lost: about(SILENCE_S), large: about(SILENCE_S + 3 * 2 * TRANSIT_FACTOR)}
         await trio.sleep(2 * REMEMBER_S)
         assert home.failed_s[slow] == about(200 + SILENCE_S)
         assert not home.watch._watched
 
 
 @mock_clock_test
-async def test_a_late_reply_buys_a_node_that_sends_no_reports_more_time_for_a_while():
+async def test_calls_on_a_link_that_has_become_slow_have_it_measured_and_then_get_the_time_that_it_needs():
+    async with open_home() as home:
+        home.bytes_per_s = 250e6
+        home.call(8_000_000)
+        home.call(8_000)  # a decode step, which waits behind the chunk
+        await trio.sleep(3.5)
+        assert home.doubted == set(NODES)
+        home.bytes_per_s = 0.5e6
+        await trio.sleep(60)
+        assert not home.failed_s
+
+
+@pytest.mark.parametrize("held_s, doubted", [(0.85, set()), (0.1, set(NODES))])
+@mock_clock_test
+async def test_a_reply_tells_a_slow_link_from_a_slow_node(held_s, doubted):
+    async with open_home() as home:
+        number = home.call(10_000)
+        await trio.sleep(0.9)
+        home.watch.replied("c", number, held_s)
+        assert home.doubted == doubted
+
+
+@mock_clock_test
+async def test_a_late_reply_buys_more_time_for_a_while():
     async with open_home() as home:
         first = home.call()
         await trio.sleep(40)
-        home.watch.replied("c", first)
+        home.watch.replied("c", first, 0)
         second = home.call()
         await trio.sleep(REMEMBER_S + 1)
         third = home.call()
@@ -82,18 +106,17 @@ async def test_a_node_that_stays_slow_keeps_its_extra_time():
     async with open_home() as home:
         first = home.call()
         await trio.sleep(40)
-        home.watch.replied("c", first)
+        home.watch.replied("c", first, 0)
         for _ in range(int(2 * REMEMBER_S / 30)):
             number = home.call()
             await trio.sleep(30)
-            home.watch.replied("c", number)
+            home.watch.replied("c", number, 0)
             home.calls.end(number)
         assert list(home.failed_s) == [first]
 
 
 @mock_clock_test
-async def test_reports_go_only_to_a_home_node_that_asked_for_them():
-    """A node of the first release would count them as bad messages, and finally ban the sender."""
+async def test_a_node_reports_on_a_call_while_it_holds_it():
     hub, reports = MemoryHub(), []
     async with hub.attach("a", 1) as a, hub.attach("b", 1) as b, trio.open_nursery() as nursery:
         b.connect("a", a.endpoints)
@@ -101,12 +124,10 @@ async def test_reports_go_only_to_a_home_node_that_asked_for_them():
         home.on(PipelineProgress, lambda _, decoded: reports.append(decoded.message.calls))
         nursery.start_soon(home.run)
         nursery.start_soon(reporter.run)
-        old = PipelineCall(1, "a", [LayerRange("b", 0, 1)], [SequenceRows(9, 0, 1)], 1000)
-        new = msgspec.structs.replace(old, id=2, progress=True)
-        reporter.hold(old)
-        reporter.hold(new)
+        call = PipelineCall(2, "a", [LayerRange("b", 0, 1)], [SequenceRows(9, 0, 1)], 1000)
+        reporter.hold(call)
         await trio.sleep(3.5)
-        reporter.release(new)
+        reporter.release(call)
         await trio.sleep(3)
         assert reports == [[2]] * 3
         nursery.cancel_scope.cancel()
