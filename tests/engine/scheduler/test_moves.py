@@ -7,8 +7,8 @@ from itertools import pairwise
 import pytest
 import trio
 
-from meshmoe.node.drivers.routes import pipelines_of
-from meshmoe.placement.balance import RouteOffer, RouteSpeed
+from meshmoe.mesh.placement.balance import RouteOffer, RouteSpeed
+from meshmoe.sharing.drivers.routes import pipelines_of
 from tests.engine.scheduler.virtual_mesh import CPU, note_tokens, tokens
 
 pytestmark = pytest.mark.xdist_group("engine simulation")
