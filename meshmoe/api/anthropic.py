@@ -17,7 +17,7 @@ from starlette.types import ASGIApp
 
 from meshmoe.api.errors import THREAD_UNSUPPORTED, JsonResponse
 from meshmoe.api.models import use_model
-from meshmoe.api.openai.chat import arguments_object, ask, call_id
+from meshmoe.api.openai.chat import ask, call_id
 from meshmoe.api.prompt.chat_encoder import count_chat
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.request_body import read_request, tokens_max
@@ -43,7 +43,7 @@ from meshmoe.chat.content import Content, ContentPart, attachments_of, images_in
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.fields import JsonSchemaFormat
 from meshmoe.chat.tools.model_formats import MessageReader, Part
-from meshmoe.chat.tools.partial_calls import PartialCall, json_text
+from meshmoe.chat.tools.partial_calls import PartialCall, arguments_object, json_text
 from meshmoe.engine.generation import FinishEvent, GenerationStats, TokenEvent
 
 

@@ -16,7 +16,6 @@ from typing import Any
 
 from starlette.requests import Request
 
-from meshmoe.api.request_state import Lease as Lease  # released under this module
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import while_wanted
 from meshmoe.chat.errors import wrong

@@ -19,14 +19,8 @@ from starlette.types import ASGIApp
 
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import load_selected, selection_of, unload_selected, use_model
-from meshmoe.api.ollama_models import NEVER as NEVER
-from meshmoe.api.ollama_models import VERSION as VERSION
 from meshmoe.api.ollama_models import format_time
-from meshmoe.api.ollama_models import running as running
-from meshmoe.api.ollama_models import show as show
-from meshmoe.api.ollama_models import tags as tags
-from meshmoe.api.ollama_models import version as version
-from meshmoe.api.openai.chat import arguments_object, ask, call_id, content_logprobs
+from meshmoe.api.openai.chat import ask, call_id, content_logprobs
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import can_infill, infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
@@ -38,7 +32,6 @@ from meshmoe.api.prompt.request_body import (
     system_prompt_of,
     tokens_max,
 )
-from meshmoe.api.pulling import pull as pull
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, model_of, respond
 from meshmoe.chat.chat_body import (
     CalledFunction,
@@ -56,6 +49,7 @@ from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields, JsonObjectFo
 from meshmoe.chat.formats.modelfile import REPEAT_LAST_N_DEFAULT, is_base_model
 from meshmoe.chat.reasoning import ON
 from meshmoe.chat.tools.model_formats import MessageReader, Part
+from meshmoe.chat.tools.partial_calls import arguments_object
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.node.served_model import ServedModel
 

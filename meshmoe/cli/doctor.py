@@ -34,14 +34,14 @@ from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir, check_length, settings_path, storage_dir, user_dir
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
 from meshmoe.core.starting import crash_log
-from meshmoe.core.system import UserDir, system
+from meshmoe.core.system import InterfaceKind, UserDir, system
 from meshmoe.core.tcp import has_listener
 from meshmoe.core.units import format_size
 from meshmoe.native.cuda import CudaGpu, gpu_count
 from meshmoe.native.gpu import RESERVE_BYTES_MIN, GpuError
 from meshmoe.native.vulkan import api as vulkan_api
 from meshmoe.native.vulkan.device import VulkanGpu
-from meshmoe.network.addresses import InterfaceKind, everywhere, local_addresses
+from meshmoe.network.addresses import everywhere, local_addresses
 from meshmoe.state.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads_max
 from meshmoe.status.schema import DIRECT, NodeStatus, PeerStatus
 from meshmoe.status.slowdowns import paging_note

@@ -43,7 +43,7 @@ from meshmoe.cli.starting.records import required_http
 from meshmoe.core.blas import import_numpy_single_threaded
 from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, SocketInUseError, StartAgainError, cause
-from meshmoe.core.files import SOCKET_NAME, at_home, is_usable, private_dir, settings_path
+from meshmoe.core.files import SOCKET_NAME, at_home, cache_dir, is_usable, private_dir, settings_path
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit
 from meshmoe.core.starting import remove_background_note, starting_note
@@ -59,7 +59,6 @@ from meshmoe.library.lm_studio import lm_studio_dirs
 from meshmoe.model.files.ollama import ollama_dirs
 from meshmoe.network.addresses import everywhere, is_here_only
 from meshmoe.state.paths import (
-    cache_dir,
     data_dir,
     is_absent,
     own_state,

@@ -16,7 +16,6 @@ from rich.table import Table
 
 from meshmoe.cli.chat.models import describe as describe_listed
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.model_admin import Folder as Folder
 from meshmoe.cli.model_admin import remove, show_list, use
 from meshmoe.cli.model_fetch import fetch
 from meshmoe.cli.model_fit import looked_up

@@ -387,8 +387,8 @@ def _fetch_parts(
     from meshmoe.library.hub.download import look_up
     from meshmoe.library.hub.parts import fetch_headers, fetch_parts, work_dir
     from meshmoe.model.checkpoint import Checkpoint
-    from meshmoe.model.files.local import has_safetensors
-    from meshmoe.model.store.partial import PartialStore, is_store
+    from meshmoe.model.files.local import has_safetensors, is_store
+    from meshmoe.model.store.partial import PartialStore
 
     if has_safetensors(directory) or not (is_store(directory) or is_unfinished(directory)):
         Checkpoint.open(directory)

@@ -17,8 +17,7 @@ from trio.lowlevel import RunVar
 from meshmoe.core.errors import OverloadedError, cause
 from meshmoe.core.units import format_size
 from meshmoe.documents import reader
-from meshmoe.documents.document import DAMAGED, Document
-from meshmoe.documents.document import UnreadableFileError as UnreadableFileError  # released under this module
+from meshmoe.documents.document import DAMAGED, Document, UnreadableFileError
 
 FILE_BYTES_MAX = 32 << 20
 """A request may have 64 MiB, and base64 adds a third."""

@@ -16,10 +16,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import asdict
 
-from meshmoe.documents.document import CHARS_MAX as CHARS_MAX  # released under this module
-from meshmoe.documents.document import DAMAGED as DAMAGED
-from meshmoe.documents.document import ENCRYPTED, Document, UnreadableFileError
-from meshmoe.documents.document import TOO_LONG as TOO_LONG
+from meshmoe.documents.document import DAMAGED, ENCRYPTED, Document, UnreadableFileError
 
 REFUSED = 3
 

@@ -28,7 +28,7 @@ from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import memory
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import on_gpus
 from meshmoe.engine.backends.native.gpu_division import (
     DivisionInputs,
@@ -39,6 +39,7 @@ from meshmoe.engine.backends.native.gpu_division import (
     lone_memory,
 )
 from meshmoe.engine.backends.native.group import Leader
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.native.self_test import Subject, verify
 from meshmoe.engine.backends.transformers.backend import TransformersBackend
 from meshmoe.engine.context_needs import loaded_context_needs

@@ -20,13 +20,14 @@ from rich.text import Text
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.errors import ConfigError, MeshmoeError
+from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_duration, format_rate
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, Use, adapt, open_local_mesh
 from meshmoe.model.store.partial import open_model
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.planning.topology import Topology, parse_topology
-from meshmoe.state.paths import cache_dir, read_data_file
+from meshmoe.state.paths import read_data_file
 
 _ADAPT_S_MAX = 90.0
 """The longest that the demo waits for placement to settle and for the nodes to collect their data for drafting."""

@@ -18,9 +18,10 @@ import trio
 from safetensors.torch import load, save
 
 from meshmoe.core.errors import MeshmoeError, cause
-from meshmoe.engine.backends.native.backend import ResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.loaded_model import Rounding, load_model
-from meshmoe.lab.bench.gpu.measure import outputs, resident_pool
+from meshmoe.lab.bench.cpu.decode import resident_pool
+from meshmoe.lab.bench.gpu.measure import outputs
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint

@@ -13,8 +13,7 @@ from random import Random
 from typing import Any
 
 from meshmoe.engine.generation import SamplingParams
-from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, LONG_BLOCKS
-from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, LONG_BLOCKS, SNAPSHOT_TOKENS
 from meshmoe.engine.speculative import parse_draft_mode
 
 _SMALL_ROOM_TOKENS = 5 * BLOCK_TOKENS

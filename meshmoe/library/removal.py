@@ -22,8 +22,7 @@ from meshmoe.core.files import PACKED, at_home, close_with, write_whole
 from meshmoe.core.system import system
 from meshmoe.library.dependents import notes_of, what_depends_on
 from meshmoe.library.finding import DIGEST_CHARS, Copy, removable
-from meshmoe.library.places import USERS as USERS
-from meshmoe.library.places import Note, list_copies, own_pointer
+from meshmoe.library.places import USERS, Note, list_copies, own_pointer
 from meshmoe.model.files import local, ownership
 from meshmoe.model.store.unit_names import (
     MANIFEST_NAME,

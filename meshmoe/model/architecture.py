@@ -34,7 +34,6 @@ from transformers.models.auto.modeling_auto import (
 from transformers.utils.generic import ContextManagers
 
 from meshmoe.core.errors import CheckpointError, brief
-from meshmoe.model.building import BUILD_LOCK as BUILD_LOCK
 from meshmoe.model.building import building
 from meshmoe.model.formats.quantization import Quantization
 from meshmoe.model.formats.tensors import TensorSpec

@@ -14,8 +14,7 @@ import msgspec
 import psutil
 
 from meshmoe.core.messages import OTHERS_MAX, Endpoints, is_address
-from meshmoe.core.system import InterfaceKind as InterfaceKind
-from meshmoe.core.system import system
+from meshmoe.core.system import InterfaceKind, system
 
 WILDCARDS = ("0.0.0.0", "::")
 LOOPBACK = "127.0.0.1"

@@ -43,8 +43,9 @@ from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceListener, Ze
 from meshmoe.core.errors import ConfigError, JoinError
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.messages import OTHERS_MAX, Endpoints, is_address
+from meshmoe.core.system import InterfaceKind
 from meshmoe.core.token import Contact
-from meshmoe.network.addresses import LOOPBACK, WILDCARDS, InterfaceKind, endpoints_now, local_addresses
+from meshmoe.network.addresses import LOOPBACK, WILDCARDS, endpoints_now, local_addresses
 
 logger = logging.getLogger(__name__)
 

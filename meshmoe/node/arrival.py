@@ -24,7 +24,7 @@ from meshmoe.mesh.membership.events import Learned
 from meshmoe.mesh.switching.machine import ModelChosen
 from meshmoe.mesh.switching.records import NO_MODEL, ModelRef
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.model.store.partial import is_store
+from meshmoe.model.files.local import is_store
 from meshmoe.network.compatibility import require_same_release
 from meshmoe.network.network import Network
 from meshmoe.network.returning import is_returning, knows_members, remember_join

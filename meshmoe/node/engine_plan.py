@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from meshmoe.core.errors import CapacityError
+from meshmoe.core.files import PACKED
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.encoder_gpus import encoder_gpus
@@ -31,7 +32,7 @@ from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.reloader import announce_packed_copy, conditions_of
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import GpuRooms, first_offer, started_offer, with_kv_limit
-from meshmoe.state.paths import KV_FILES, PACKED, weight_dirs
+from meshmoe.state.paths import KV_FILES, weight_dirs
 from meshmoe.state.settings import NodeSettings
 
 _log = logging.getLogger(__name__)

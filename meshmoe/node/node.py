@@ -64,10 +64,7 @@ from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.mtp_sharing import share_mtp
 from meshmoe.node.reporting import model_status, with_network, with_worker
-from meshmoe.node.run import Joining as Joining  # these four are released under this module
-from meshmoe.node.run import Loading as Loading
-from meshmoe.node.run import Run as Run
-from meshmoe.node.run import Running as Running
+from meshmoe.node.run import Joining, Loading, Run, Running
 from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
 from meshmoe.node.serving.requests import HistorySample, Meters
 from meshmoe.node.switch.driver import SwitchDriver

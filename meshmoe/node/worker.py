@@ -29,7 +29,6 @@ from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.calls import Home
 from meshmoe.network.transfers.peer_times import SpotChecks
-from meshmoe.node.engine_plan import DISK_FREE_BYTES as DISK_FREE_BYTES  # released under this module
 from meshmoe.node.engine_plan import plan_engine
 from meshmoe.node.measure.cpu_contention import CpuContention
 from meshmoe.node.measure.speed_watch import DiskWatch

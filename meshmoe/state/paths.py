@@ -17,9 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.files import PACKED as PACKED
-from meshmoe.core.files import at_home, decode_text, is_usable, path_setting, storage_dir, user_dir
-from meshmoe.core.files import cache_dir as cache_dir
+from meshmoe.core.files import at_home, cache_dir, decode_text, is_usable, path_setting, storage_dir, user_dir
 from meshmoe.core.system import system
 from meshmoe.model.files.local import is_snapshot
 from meshmoe.model.files.ollama import ollama_models

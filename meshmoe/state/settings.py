@@ -18,7 +18,6 @@ from meshmoe.core.resources import memory
 from meshmoe.core.system import system
 from meshmoe.core.token import Contact
 from meshmoe.engine.speculative import AUTO, DraftMode
-from meshmoe.mesh.memory.division import MEMORY_SHARE as MEMORY_SHARE  # released under this module
 from meshmoe.mesh.memory.division import expert_memory_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import msgspec
 
 from meshmoe.core.token import PREFIX
-from meshmoe.mesh.admission.status import TokenStatus as TokenStatus  # released under this module
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.status.groups import GroupsStatus
 from meshmoe.status.kv import KvCacheStatus

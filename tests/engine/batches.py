@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 
 from meshmoe.engine.backends.base import Batch
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.scheduler.request import block_digests

@@ -7,15 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from meshmoe.core.messages import Endpoints
+from meshmoe.core.system import InterfaceKind
 from meshmoe.network import addresses
-from meshmoe.network.addresses import (
-    InterfaceKind,
-    endpoints_now,
-    everywhere,
-    has_network,
-    is_here_only,
-    local_addresses,
-)
+from meshmoe.network.addresses import endpoints_now, everywhere, has_network, is_here_only, local_addresses
 
 EVERYWHERE = Endpoints("0.0.0.0", 7337, 7338, 7339)
 LAN, TUNNEL = "up,broadcast,running,multicast", "up,pointopoint,running,noarp,multicast"

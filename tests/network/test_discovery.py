@@ -11,9 +11,10 @@ from zeroconf import ServiceInfo
 
 from meshmoe.core.errors import JoinError
 from meshmoe.core.ids import NodeId
+from meshmoe.core.system import InterfaceKind
 from meshmoe.core.token import Contact
 from meshmoe.network import addresses, discovery
-from meshmoe.network.addresses import Address, InterfaceKind
+from meshmoe.network.addresses import Address
 from meshmoe.network.discovery import SERVICE, Announcement, Beacon, open_beacon, places_now, read_sighting
 
 HERE = Announcement(["127.0.0.1"], ["127.0.0.1"])

@@ -3,7 +3,7 @@
 import os
 
 from meshmoe.core.system import system
-from meshmoe.library.removal import USERS
+from meshmoe.library.places import USERS
 
 
 def is_unlocked(directory):

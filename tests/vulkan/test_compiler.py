@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.backends.native.backend import ResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.native.gpu import DriverTable, NoCompilerError
 from meshmoe.native.gpu_sources import trunk_modules

@@ -26,9 +26,7 @@ from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.http.early_stream import PREAMBLES, EarlyStream, preamble_of
 from meshmoe.api.http.failover import Failover, LimitedContextError, failure_of
 from meshmoe.api.http.journal import Journal
-from meshmoe.api.http.precheck import Handler as Handler
-from meshmoe.api.http.precheck import with_precheck
-from meshmoe.api.http.relay import NODE_HEADER as NODE_HEADER  # released under this module
+from meshmoe.api.http.precheck import Handler, with_precheck
 from meshmoe.api.models import keep_alive_s_of, registry_of
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.request_state import STATE_KEY, Lease, RequestState, state_of

@@ -23,7 +23,6 @@ from starlette.datastructures import Headers
 from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.http.page_address import listen_for_page as listen_for_page
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.core.files import write_whole

@@ -19,8 +19,6 @@ from starlette.types import ASGIApp
 
 from meshmoe.api.models import use_model
 from meshmoe.api.openai.completions import ChoicesDialect, ChoiceShape, token_bytes
-from meshmoe.api.prompt.chat_encoder import ANSWER_SHARE as ANSWER_SHARE
-from meshmoe.api.prompt.chat_encoder import IMAGES_MAX as IMAGES_MAX
 from meshmoe.api.prompt.chat_encoder import encode_chat
 from meshmoe.api.prompt.encoder import PromptEncoder, encoder_of
 from meshmoe.api.prompt.request_body import model_stops, read_request, sampling_params, schema_of, tokens_max
@@ -50,8 +48,7 @@ from meshmoe.chat.control_tokens import without_escapes
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.grammar import grammar, without_calls
 from meshmoe.chat.tools.model_formats import MessageReader, Part, ToolCall, structural_tokens, tool_format_of
-from meshmoe.chat.tools.partial_calls import PartialCall, withdrawn_keys
-from meshmoe.chat.tools.partial_calls import arguments_object as arguments_object
+from meshmoe.chat.tools.partial_calls import PartialCall, arguments_object, withdrawn_keys
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.engine.sampling.detokenizer import special_tokens, token_text

@@ -11,14 +11,15 @@ from typing import Any
 import msgspec
 
 from meshmoe.api.errors import error_answer
-from meshmoe.api.openai.chat import arguments_object, call_id, custom_input
-from meshmoe.api.openai.response_input import Item, OfferedTool, ResponsesBody, functions
+from meshmoe.api.openai.chat import call_id, custom_input
+from meshmoe.api.openai.response_input import Item, ResponsesBody, functions
 from meshmoe.api.openai.response_store import ResponseStore
+from meshmoe.api.openai.response_tools import OfferedTool
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, response_failure
 from meshmoe.chat.client_tools import openai_call
 from meshmoe.chat.origin import derived_bytes, response_origin
 from meshmoe.chat.tools.model_formats import MessageReader, Part, ToolCall
-from meshmoe.chat.tools.partial_calls import PartialCall, is_valid, withdrawn_keys
+from meshmoe.chat.tools.partial_calls import PartialCall, arguments_object, is_valid, withdrawn_keys
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationStats, TokenEvent
 
 Json = dict[str, Any]

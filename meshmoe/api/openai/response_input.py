@@ -10,9 +10,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from meshmoe.api.openai.response_store import ResponseStore
-from meshmoe.api.openai.response_tools import OfferedTool as OfferedTool
-from meshmoe.api.openai.response_tools import Toolbox, ToolUpdate, functions_of
-from meshmoe.api.openai.response_tools import joined as joined
+from meshmoe.api.openai.response_tools import OfferedTool, Toolbox, ToolUpdate, functions_of, joined
 from meshmoe.api.prompt.request_body import tokens_max
 from meshmoe.chat.chat_body import (
     AllowedToolChoice,

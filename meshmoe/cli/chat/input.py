@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from meshmoe.cli.chat.output import hint, is_dumb_terminal, warn
-from meshmoe.cli.options import REASONING as REASONING  # released under this module
-from meshmoe.cli.options import sampling_options
+from meshmoe.cli.options import REASONING, sampling_options
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import text_lines
 from meshmoe.core.system import system

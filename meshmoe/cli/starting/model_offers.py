@@ -23,7 +23,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.model_fetch import fetched
 from meshmoe.cli.options import MODEL_OR_NAME
-from meshmoe.cli.starting.terminal import can_ask as can_ask
+from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.system import system

@@ -32,15 +32,18 @@ from meshmoe.engine.kvcache.eviction import WindowUse
 from meshmoe.engine.kvcache.layout import (
     ALL_LAYERS,
     BLOCK_TOKENS,
+    LASTING_TOKENS,
     LONG_BLOCKS,
     ROWS_MAX,
+    SNAPSHOT_TOKENS,
     TRANSIENT_MARK,
     Prefix,
     block_name,
 )
+from meshmoe.engine.kvcache.memory import HostMemory, Memory
 from meshmoe.engine.kvcache.pages import Table
-from meshmoe.engine.kvcache.pool import BlockPool, HostMemory, Memory
-from meshmoe.engine.kvcache.state import LASTING_TOKENS, SNAPSHOT_TOKENS, STATES_MAX, NoBlocksError, State
+from meshmoe.engine.kvcache.pool import BlockPool
+from meshmoe.engine.kvcache.state import STATES_MAX, NoBlocksError, State
 from meshmoe.engine.runtime.job import Wakeup
 
 __all__ = [

@@ -31,8 +31,7 @@ import torch
 
 from meshmoe.engine.kvcache.eviction import LEASE_LENGTHS, Evictable, EvictionOrder, Lease, WindowUse
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, ROWS_MAX, BlockLayout, Pages, Prefix, layers_in
-from meshmoe.engine.kvcache.memory import HostMemory as HostMemory
-from meshmoe.engine.kvcache.memory import Memory as Memory
+from meshmoe.engine.kvcache.memory import HostMemory, Memory
 from meshmoe.engine.kvcache.pages import PageStore, Region
 from meshmoe.engine.kvcache.state import NoBlocksError, State
 

@@ -20,9 +20,7 @@ from typing import Protocol
 
 from torch import Tensor
 
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, BlockLayout
-from meshmoe.engine.kvcache.layout import LASTING_TOKENS as LASTING_TOKENS
-from meshmoe.engine.kvcache.layout import SNAPSHOT_TOKENS as SNAPSHOT_TOKENS
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LASTING_TOKENS, SNAPSHOT_TOKENS, BlockLayout
 from meshmoe.native.library import TAKEN_BACK
 
 STATES_MAX = 64

@@ -23,9 +23,8 @@ from time import perf_counter
 import trio
 
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, LONG_BLOCKS, block_name
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, LONG_BLOCKS, SNAPSHOT_TOKENS, block_name
 from meshmoe.engine.kvcache.remote import RemoteCache, Route, RoutedPrefix, local_layers
-from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
 from meshmoe.engine.routing.choice import Reason, Stages
 from meshmoe.engine.runtime.thread import ComputeThread
 from meshmoe.engine.scheduler.repair import plan_repair

@@ -29,7 +29,8 @@ from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEv
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models import packers
 from meshmoe.lab.models.tiny import byte_tokenizer, randomize
-from meshmoe.model.architecture import BUILD_LOCK, find_experts_modules, quiet_transformers
+from meshmoe.model.architecture import find_experts_modules, quiet_transformers
+from meshmoe.model.building import BUILD_LOCK
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import dequantized_weights, plain_matrices
 from meshmoe.native.matrix import dequantize, plain_matrix

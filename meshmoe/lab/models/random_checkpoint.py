@@ -29,7 +29,8 @@ from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import cores, memory
 from meshmoe.core.units import format_size
 from meshmoe.lab.models.tiny import byte_tokenizer
-from meshmoe.model.architecture import BUILD_LOCK, quiet_transformers
+from meshmoe.model.architecture import quiet_transformers
+from meshmoe.model.building import BUILD_LOCK
 from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE
 from meshmoe.model.store.source import Progress
 from meshmoe.model.store.unit_names import MODEL_FILES

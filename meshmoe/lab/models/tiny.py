@@ -19,7 +19,8 @@ from meshmoe.lab.models.tiny_configs import TINY_VARIANTS as TINY_VARIANTS
 from meshmoe.lab.models.tiny_configs import TINY_VOCAB as TINY_VOCAB
 from meshmoe.lab.models.tiny_configs import tiny_config as tiny_config
 from meshmoe.lab.models.tiny_irregular import IRREGULAR
-from meshmoe.model.architecture import BUILD_LOCK, quiet_transformers, text_model
+from meshmoe.model.architecture import quiet_transformers, text_model
+from meshmoe.model.building import BUILD_LOCK
 
 _SPECIAL_TOKENS = ("<pad>", "<s>", "</s>")
 _CHAT_TEMPLATE = (

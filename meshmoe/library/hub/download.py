@@ -60,7 +60,6 @@ from meshmoe.model.files.names import (
     parse_hub_name,
     stem_of,
 )
-from meshmoe.model.files.names import USUAL as USUAL
 from meshmoe.model.gguf.files import read_header
 from meshmoe.model.kinds import MODULES_FILE, kind_of_directory
 from meshmoe.model.store.unit_names import ORIGIN_FILE

@@ -32,9 +32,17 @@ from typing import NamedTuple
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.units import format_size
 from meshmoe.mesh.memory.limits import MemoryLimits, limits_of
-from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_MIN, Machine, Stage, default_tokens, holds, largest, tokens_in
-from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_WANTED as CONTEXT_TOKENS_WANTED
-from meshmoe.mesh.memory.machine import NodeMemory as NodeMemory
+from meshmoe.mesh.memory.machine import (
+    CONTEXT_TOKENS_MIN,
+    CONTEXT_TOKENS_WANTED,
+    Machine,
+    NodeMemory,
+    Stage,
+    default_tokens,
+    holds,
+    largest,
+    tokens_in,
+)
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 
 MEMORY_SHARE = 0.8

@@ -30,7 +30,7 @@ from meshmoe.core.system import system
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import load_config
-from meshmoe.model.files.local import is_store as is_store
+from meshmoe.model.files.local import is_store
 from meshmoe.model.files.ownership import edited_in_store
 from meshmoe.model.formats.tensors import (
     TensorSpec,

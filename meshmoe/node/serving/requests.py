@@ -18,7 +18,6 @@ import trio
 from msgspec.structs import replace
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.core.errors import NotReadyError as NotReadyError  # released under this module
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.draft_loading import draft_warning
 from meshmoe.engine.engine import Engine

@@ -16,7 +16,8 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.remote import local_layers
-from meshmoe.mesh.memory.division import NodeMemory, divide_memory, memory_limits, memory_on_routes, pipeline_tokens
+from meshmoe.mesh.memory.division import divide_memory, memory_limits, memory_on_routes, pipeline_tokens
+from meshmoe.mesh.memory.machine import NodeMemory
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.network.peers import Peers
 from meshmoe.status.schema import MemoryStatus

@@ -14,7 +14,7 @@ import trio
 
 from meshmoe.chat.tokenizers import template_problem
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, PeerError, brief
-from meshmoe.core.files import lock_directory, write_whole
+from meshmoe.core.files import PACKED, lock_directory, write_whole
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.units import format_size
@@ -23,18 +23,18 @@ from meshmoe.engine.backends.native.weights import require_ram
 from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.library.modelfile_defaults import modelfile_named
-from meshmoe.library.needs import DTYPES as DTYPES  # released under this module
-from meshmoe.library.needs import needs_of
+from meshmoe.library.needs import DTYPES, needs_of
 from meshmoe.library.removal import mark_in_use
 from meshmoe.mesh.memory.division import expert_memory_bytes, holds_whole_model
 from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.local import is_store
 from meshmoe.model.store.encoder_unit import ENCODER, expect_digest, expected_digest
 from meshmoe.model.store.forms import may_write_files
 from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest, has_manifest
-from meshmoe.model.store.partial import PartialStore, is_store
+from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
 from meshmoe.native.gpu import GpuError
@@ -42,7 +42,7 @@ from meshmoe.native.packed_files import PackedFiles
 from meshmoe.network.network import Network
 from meshmoe.network.transfers.transfer import UnitClient, from_any_peer
 from meshmoe.state.offers import idle_offer
-from meshmoe.state.paths import NAME_FILE, PACKED, model_name, name_of_store, store_for
+from meshmoe.state.paths import NAME_FILE, model_name, name_of_store, store_for
 from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.messages import Welcome
 

@@ -20,7 +20,8 @@ from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.gpu.measure import _Alone, _kv_bytes, equal_shares, fill, resident_pool
+from meshmoe.lab.bench.cpu.decode import resident_pool
+from meshmoe.lab.bench.gpu.measure import _Alone, _kv_bytes, equal_shares, fill
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.library import ThreadPool

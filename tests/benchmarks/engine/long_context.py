@@ -20,7 +20,7 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from meshmoe.engine.backends.native.backend import ResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.kvcache import memory as kv_memory
 from meshmoe.lab.bench.cpu.decode import llama_table, measure_llama
 from meshmoe.native.library import ROW, Mixer

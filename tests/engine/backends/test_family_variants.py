@@ -16,8 +16,8 @@ import trio
 from transformers import AutoConfig, AutoModelForImageTextToText
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.engine.backends.native.backend import ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import ARITHMETIC, load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares, fill

@@ -11,7 +11,8 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.backends.native.backend import NativeBatch, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBatch
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.scheduler import prefill, scheduler

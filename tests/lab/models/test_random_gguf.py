@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from meshmoe.engine.backends.native.backend import ResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.gpu.measure import outputs, resident_pool
+from meshmoe.lab.bench.cpu.decode import resident_pool
+from meshmoe.lab.bench.gpu.measure import outputs
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.gguf.files import GgufFiles

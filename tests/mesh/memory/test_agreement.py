@@ -19,7 +19,6 @@ from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, gpu_
 from meshmoe.library.choosing import outline_of
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.mesh.memory.division import (
-    CONTEXT_TOKENS_WANTED,
     context_loss,
     divide_memory,
     holdable_bytes,
@@ -29,7 +28,7 @@ from meshmoe.mesh.memory.division import (
     usable_offer,
 )
 from meshmoe.mesh.memory.limits import Limit
-from meshmoe.mesh.memory.machine import holds
+from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_WANTED, holds
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.native.gpu import GpuError
 from meshmoe.planning.machines import offer_of

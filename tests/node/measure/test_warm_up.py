@@ -7,7 +7,8 @@ from collections import Counter
 import pytest
 import trio
 
-from meshmoe.engine.backends.native.backend import NativeBatch, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBatch
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.speculative import DEPTH_MAX

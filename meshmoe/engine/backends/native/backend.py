@@ -30,7 +30,7 @@ from meshmoe.engine.backends.native.bidirectional import causal_until, run_on_cp
 from meshmoe.engine.backends.native.drafters.mtp import MtpDrafts, MtpModel
 from meshmoe.engine.backends.native.group import Leader, SharedPass
 from meshmoe.engine.backends.native.model import NativeModel
-from meshmoe.engine.backends.native.residents import ResidentExperts as ResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.kvcache.blocks import (
     BLOCK_TOKENS,
     GPU_ROWS_MAX,

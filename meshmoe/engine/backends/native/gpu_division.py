@@ -18,9 +18,9 @@ from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.native.gpu_blocks import allocation_bytes_max, blame
 from meshmoe.mesh.memory import needs
-from meshmoe.mesh.memory.division import CONTEXT_TOKENS_WANTED, TRUNK_SHARE_MIN, NodeMemory, context_loss, divide_memory
-from meshmoe.native.gpu import RESERVE_BYTES_MIN as RESERVE_BYTES_MIN
-from meshmoe.native.gpu import Device, GpuError
+from meshmoe.mesh.memory.division import TRUNK_SHARE_MIN, context_loss, divide_memory
+from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_WANTED, NodeMemory
+from meshmoe.native.gpu import RESERVE_BYTES_MIN, Device, GpuError
 
 _WORKING_BYTES_MAX = 3 << 30
 """Enough for the working buffers of the largest pass. With 4,096 rows, Qwen3.8-27B takes 2.2 GiB, and Gemma 4 0.35."""

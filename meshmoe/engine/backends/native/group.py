@@ -86,7 +86,7 @@ class GroupRun(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Layers(Protocol):
-    """The part of `meshmoe.engine.backends.native.backend.ResidentExperts` that a group uses."""
+    """The part of `meshmoe.engine.backends.native.residents.ResidentExperts` that a group uses."""
 
     model: ModelTable
 

@@ -35,11 +35,12 @@ from torch import Tensor
 
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_blocks import blame
 from meshmoe.engine.backends.native.gpu_division import GpuShare, names_of
 from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
 from meshmoe.engine.runtime.job import Job

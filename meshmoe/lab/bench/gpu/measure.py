@@ -29,18 +29,19 @@ from meshmoe.core.errors import CapacityError, ConfigError
 from meshmoe.core.files import gguf_files
 from meshmoe.core.resources import memory
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import GpuShare, names_of, reserve_bytes
 from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, GenerationStats, SamplingParams, TokenEvent
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
 from meshmoe.engine.loaded_model import LoadedModel, Rounding, load_model
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import AUTO, OFF
-from meshmoe.lab.bench.cpu.decode import resident_pool as resident_pool
+from meshmoe.lab.bench.cpu.decode import resident_pool
 from meshmoe.lab.bench.gpu.api import Write, open_api
 from meshmoe.lab.bench.gpu.llama import LlamaBench, RowName
 from meshmoe.lab.bench.gpu.replay import drafts_on_gpu, replayed_drafts

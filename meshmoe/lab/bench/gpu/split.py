@@ -19,13 +19,13 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.resources import cores
 from meshmoe.core.units import format_size
-from meshmoe.engine.backends.native.gpu_division import RESERVE_BYTES_MIN
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, StreamedAnswer, ask
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, is_calm, open_local_mesh
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 from meshmoe.library.needs import needs_of
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.gpu import RESERVE_BYTES_MIN
 
 _EXPERT_SHARE = 0.55
 """The share of the experts that fits on each node's part of the GPU."""

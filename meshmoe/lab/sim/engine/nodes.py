@@ -21,8 +21,9 @@ from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.backends.native.backend import NO_MEMORY, NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NO_MEMORY, NativeBackend
 from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, NoBlocksError
 from meshmoe.engine.kvcache.store import KvStore

@@ -9,11 +9,12 @@ import pytest
 import torch
 import trio
 
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.drafters.assistant import Assistant
 from meshmoe.engine.backends.native.drafters.gpu import DrafterParts, GpuDrafter
 from meshmoe.engine.backends.native.drafters.mtp import MtpModel
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.draft_loading import attach_mtp, draft_warning, with_draft_model
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats, SamplingParams

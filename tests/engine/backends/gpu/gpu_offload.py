@@ -10,13 +10,15 @@ import numpy as np
 import pytest
 import torch
 
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.offload.policy import ExpertPolicy, Moves
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares, resident_pool
+from meshmoe.lab.bench.cpu.decode import resident_pool
+from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.packed_files import PackedFiles

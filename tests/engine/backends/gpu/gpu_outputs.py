@@ -7,12 +7,14 @@ from dataclasses import replace
 
 import torch
 
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares, fill, resident_pool
+from meshmoe.lab.bench.cpu.decode import resident_pool
+from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares, fill
 from meshmoe.lab.models.random_gguf import (
     GGUF_SHAPES,
     _attention,

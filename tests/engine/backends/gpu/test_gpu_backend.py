@@ -11,7 +11,7 @@ import torch
 import trio
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import (
     GpuShare,
@@ -22,6 +22,7 @@ from meshmoe.engine.backends.native.gpu_division import (
     reserve_bytes,
 )
 from meshmoe.engine.backends.native.offload.vram import VramExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.encoder_gpus import EncoderGpus
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats
@@ -248,7 +249,7 @@ def test_texts_go_on_when_a_gpu(how, others, qwen, tmp_path, caplog, monkeypatch
 def test_a_text_goes_on_whose_cached_prefix_cannot_be_copied(family, copy, tmp_path, monkeypatch):
     """From the disk, or from a snapshot of recurrent layers. Kernels still run, and would read what is not there."""
     monkeypatch.setattr("meshmoe.engine.kvcache.disk.LONG_BLOCKS", 1)
-    monkeypatch.setattr("meshmoe.engine.kvcache.state.SNAPSHOT_TOKENS", 32)
+    monkeypatch.setattr("meshmoe.engine.kvcache.layout.SNAPSHOT_TOKENS", 32)
     model, pool = loaded(family, tmp_path / "model", dtype=torch.float32, device=EmulatedGpu())
     limits = EngineLimits(kv_cache_bytes=16 << 20, kv_disk=KvDisk(tmp_path / "kv", "m", 1 << 30))
 

@@ -5,8 +5,8 @@ import shutil
 import pytest
 import torch
 
-from meshmoe.engine.backends.native.backend import ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.lab.bench.gpu.measure import equal_shares
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny_configs

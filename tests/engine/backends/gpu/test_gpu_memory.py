@@ -23,9 +23,10 @@ from meshmoe.core import resources
 from meshmoe.core.system import Memory, system
 from meshmoe.engine import loaded_model
 from meshmoe.engine.backends.native import gpu_division, self_test
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.backends.native.gpu_division import LayerBytes, divide, free_bytes, gpu_room, lone_memory
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.kvcache.layout import BlockLayout, Windows, layer_mask
 from meshmoe.engine.loaded_model import load_model

@@ -15,7 +15,8 @@ import trio
 
 from meshmoe.engine.backends.native.gpu import LOOK_S, GpuResidentExperts
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, differences, equal_shares, fill, resident_pool
+from meshmoe.lab.bench.cpu.decode import resident_pool
+from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, differences, equal_shares, fill
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, byte_vocabulary, make_random_gguf, write_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu

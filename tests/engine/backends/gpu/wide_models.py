@@ -3,7 +3,7 @@
 import torch
 
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.gpu.measure import resident_pool
+from meshmoe.lab.bench.cpu.decode import resident_pool
 from tests.changed_models import make
 
 GEMMA = {"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"]}

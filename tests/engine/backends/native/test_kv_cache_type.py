@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.engine.backends.native.backend import ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.lab.bench.gpu.measure import equal_shares, outputs
 from meshmoe.lab.emulation.gpu import EmulatedGpu

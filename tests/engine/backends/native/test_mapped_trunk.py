@@ -17,9 +17,9 @@ import trio
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.system import Memory, system
 from meshmoe.engine.backends.native import weights
-from meshmoe.engine.backends.native.backend import ResidentExperts
 from meshmoe.engine.backends.native.drafters.assistant import Assistant
 from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.backends.native.trunk import layer_use
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import load_model

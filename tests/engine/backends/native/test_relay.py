@@ -13,8 +13,9 @@ import torch
 import zmq
 
 from meshmoe.core.ids import NodeId
-from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.relay import Relay, pack_hops
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.runtime.job import StopFlag
 from meshmoe.lab.models.tiny import make_tiny_checkpoint

@@ -1,7 +1,6 @@
 """Helpers for requests that reuse a prefix from another node."""
 
-from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
-from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, SNAPSHOT_TOKENS
 from meshmoe.transport.messages import LayerRange
 
 

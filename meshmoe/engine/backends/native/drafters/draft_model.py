@@ -20,8 +20,9 @@ import torch
 from torch import Tensor
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.engine.backends.native.backend import NativeBackend, NativeBatch, ResidentExperts
+from meshmoe.engine.backends.native.backend import NativeBackend, NativeBatch
 from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, NoBlocksError, Row
 from meshmoe.engine.runtime.job import Job
