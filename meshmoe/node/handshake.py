@@ -223,8 +223,8 @@ class JoinClient:
                 )
             case Refusal(text=text, reason=reason):
                 raise RefusedError(f"{host}:{port} refused: {text}", reason)
-            case JoinError() as error:
-                raise JoinError(f"{host}:{port}: {error}")
+            case JoinError() as other_version:
+                raise JoinError(f"{host}:{port}: {other_version}")
             case welcome:
                 return welcome
 

@@ -18,10 +18,11 @@ from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING, MODEL_MAPPIN
 from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.encoders.embedding.families import NativeFamily, has_native_layers
 from meshmoe.encoders.embedding.inputs import Tokens
-from meshmoe.encoders.embedding_files.description import EmbeddingModel, Pooling, Projection, read_tensor
+from meshmoe.encoders.embedding_files.description import EmbeddingModel, Projection, read_tensor
 from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.building import building
 from meshmoe.model.gguf.matrices import gguf_matrix, read_factor
+from meshmoe.model.kinds import Pooling
 from meshmoe.native.encoder.description import Ungated
 from meshmoe.native.encoder.gpu import GpuSource
 from meshmoe.native.encoder.operations import activated, ordered_sum

@@ -16,7 +16,7 @@ import msgspec
 from tokenizers import Tokenizer, normalizers
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.encoders.embedding_files.description import TOKENS_MAX, EmbeddingModel, Pooling, Projection, Weight
+from meshmoe.encoders.embedding_files.description import TOKENS_MAX, EmbeddingModel, Projection, Weight
 from meshmoe.encoders.embedding_files.pickled import PickledFiles
 from meshmoe.model.config_file import load_config
 from meshmoe.model.files.local import has_pickle
@@ -26,6 +26,7 @@ from meshmoe.model.formats.tensors import TensorFiles
 from meshmoe.model.kinds import (
     MODULES_FILE,
     ModuleStep,
+    Pooling,
     is_masked_model,
     kind_of_directory,
     read_json,

@@ -99,7 +99,7 @@ def test_with_a_port_of_http_the_owner_needs_no_api_key(tmp_path):
 
 
 def test_a_node_keeps_its_port_even_if_that_was_taken_once(tmp_path):
-    with page_address.listen_for_page(tmp_path) as first, owner.listen_for_page(tmp_path) as second:
+    with page_address.listen_for_page(tmp_path) as first, page_address.listen_for_page(tmp_path) as second:
         address = first.getsockname()
         assert second.getsockname() != address
     with page_address.listen_for_page(tmp_path) as again:

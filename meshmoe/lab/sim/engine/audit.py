@@ -13,6 +13,7 @@ from unittest import mock
 
 from meshmoe.engine.backends.native.trunk import layer_use
 from meshmoe.engine.engine import Engine
+from meshmoe.engine.kvcache import layout
 from meshmoe.engine.kvcache import state as recurrent
 from meshmoe.engine.kvcache.pages import PageStore
 from meshmoe.engine.kvcache.pool import BlockPool
@@ -221,7 +222,7 @@ def watching_calls(counts: Counter[str], fail: Callable[[str], None]) -> Iterato
 
     def began(blocks: int, state: recurrent.State) -> None:
         count("resumed snapshots", blocks and state.address)
-        count("resumed lasting snapshots", blocks and state.address and not state.firm % recurrent.LASTING_TOKENS)
+        count("resumed lasting snapshots", blocks and state.address and not state.firm % layout.LASTING_TOKENS)
 
     with ExitStack() as stack:
         stack.enter_context(_spying(Request, "prefill_rows", before=prefill_rows))

@@ -249,7 +249,7 @@ def test_texts_go_on_when_a_gpu(how, others, qwen, tmp_path, caplog, monkeypatch
 def test_a_text_goes_on_whose_cached_prefix_cannot_be_copied(family, copy, tmp_path, monkeypatch):
     """From the disk, or from a snapshot of recurrent layers. Kernels still run, and would read what is not there."""
     monkeypatch.setattr("meshmoe.engine.kvcache.disk.LONG_BLOCKS", 1)
-    monkeypatch.setattr("meshmoe.engine.kvcache.layout.SNAPSHOT_TOKENS", 32)
+    monkeypatch.setattr("meshmoe.engine.kvcache.state.SNAPSHOT_TOKENS", 32)
     model, pool = loaded(family, tmp_path / "model", dtype=torch.float32, device=EmulatedGpu())
     limits = EngineLimits(kv_cache_bytes=16 << 20, kv_disk=KvDisk(tmp_path / "kv", "m", 1 << 30))
 

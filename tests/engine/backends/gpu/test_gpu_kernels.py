@@ -188,8 +188,8 @@ def test_experts_that_move_to_free_places_keep_their_weights(tmp_path):
     "family", ["qwen3_5_moe_text", "kimi_linear", "lfm2_moe", "qwen4_exp_text", "inkling2_loop_text"]
 )
 def test_a_gpu_copies_states_within_a_pass(family, tmp_path, monkeypatch):
-    monkeypatch.setattr("meshmoe.engine.kvcache.layout.SNAPSHOT_TOKENS", 32)
-    monkeypatch.setattr("meshmoe.engine.kvcache.layout.LASTING_TOKENS", 64)
+    monkeypatch.setattr("meshmoe.engine.kvcache.state.SNAPSHOT_TOKENS", 32)
+    monkeypatch.setattr("meshmoe.engine.kvcache.state.LASTING_TOKENS", 64)
     model, pool = loaded(family, tmp_path)
     ids = random.Random(5).choices(range(3, 288), k=100)
     with ThreadPool(1) as threads:

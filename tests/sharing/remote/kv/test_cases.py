@@ -161,7 +161,7 @@ def test_draft_tokens_that_are_taken_back_are_never_published(tmp_path, model):
 def test_quantized_blocks_and_recurrent_states_move_from_a_cpu_to_a_gpu_and_back(tmp_path, monkeypatch):
     monkeypatch.setattr("meshmoe.node.measure.warm_up.STEP_ROWS_MAX", 2)
     monkeypatch.setattr("meshmoe.engine.backends.native.gpu.GPU_ROWS_MAX", 256)
-    monkeypatch.setattr("meshmoe.engine.kvcache.layout.SNAPSHOT_TOKENS", 32)
+    monkeypatch.setattr("meshmoe.engine.kvcache.state.SNAPSHOT_TOKENS", 32)
     model = long_model("qwen3_next", tmp_path / "model", torch.bfloat16, head_dim=32)
 
     async def case(mesh, a, b):
