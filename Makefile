@@ -19,8 +19,8 @@ demo: .venv/runtime  ## Run a mesh of three processes on this machine, and compa
 test: .venv/dev  ## Run the default test suite on all cores
 	@$(BIN)/python -m pytest $(ALL_CORES) $(DEADLINE) $(SKIPS) $(OPTIONS)
 
-slow: .venv/dev  ## Run the tests that are slow or repeat others (OPTIONS=--soft-limit=600 starts no further parameter after that)
-	@$(BIN)/python -m pytest -m slow $(ALL_CORES) $(DEADLINE) $(SKIPS) $(OPTIONS)
+slow: .venv/dev  ## Run the tests that are slow or repeat others (TESTS=tests/api)
+	@$(BIN)/python -m pytest -m slow $(ALL_CORES) $(DEADLINE) $(SKIPS) $(OPTIONS) $(TESTS)
 
 # These tests depend most on the order of events between threads and between nodes.
 ENGINE_TESTS := tests/engine/runtime tests/engine/test_engine.py \
@@ -31,7 +31,7 @@ LATE_TESTS := tests/node/test_bounds.py tests/node/test_joining.py tests/network
 	tests/sharing/remote/kv/test_faults.py tests/sharing/remote/kv/test_prefill_route.py
 # The default seed changes whenever the source does.
 LATE_SEED = $(or $(SEED),$(shell git rev-parse --short=7 HEAD:meshmoe 2>/dev/null),1)
-test-late: .venv/dev  ## Run tests of the engine and the node with a late event loop; CI runs it too (SEED=1 LATE_TESTS=tests/node)
+test-late: .venv/dev  ## Run tests of the engine and the node with a late event loop (SEED=1 LATE_TESTS=tests/node)
 	@echo "replay: make test-late SEED=$(LATE_SEED)"
 	@$(BIN)/python -m pytest --late-loop=$(LATE_SEED) $(ALL_CORES) $(DEADLINE) $(SKIPS) $(LATE_TESTS)
 	@$(BIN)/python -m pytest --late-loop=always $(ALL_CORES) $(DEADLINE) $(SKIPS) $(ENGINE_TESTS)
@@ -39,20 +39,17 @@ test-late: .venv/dev  ## Run tests of the engine and the node with a late event 
 ablation: .venv/dev  ## Disable each rule for moving weights in turn, and check that its test then fails
 	@$(BIN)/python -m tests.lab.sim.ablation --jobs 2
 
-# Several meshes share the cores here, so a benchmark that fails gets a second chance alone.
-# A crashed worker is replaced, because the second chance would not include the benchmarks that never began.
-BENCHMARKS = $(BIN)/python -m pytest -m soak $(DEADLINE) $(SKIPS) tests/benchmarks
 benchmarks: .venv/dev  ## Run the documented benchmarks once at their smallest size
-	@$(BENCHMARKS) -n auto --dist worksteal --max-worker-restart=100 $(OPTIONS) || $(BENCHMARKS) --last-failed
+	@$(BIN)/python -m pytest -m soak $(DEADLINE) $(SKIPS) $(OPTIONS) tests/benchmarks
 
-test-replicas: .venv/dev  ## Run replicas of the recommended models on two nodes and against llama.cpp, which this downloads; CI runs it too
+test-replicas: .venv/dev  ## Run replicas of the recommended models on two nodes and against llama.cpp, which this downloads
 	@.ci/replica-tools
 	@$(BIN)/python -m pytest -m "replicas and not soak" -n 2 --dist loadgroup --no-loadscope-reorder $(DEADLINE) --strict-skips $(OPTIONS) tests/replicas
 
 test-windows: .venv/cross-compiler  ## Set up Wine, and test the Windows wheel alone and in a mesh with Linux nodes
 	@.ci/test-windows
 
-test-vulkan: .venv/cross-compiler  ## Test the Vulkan backend on a software renderer, which this installs; CI runs it too
+test-vulkan: .venv/cross-compiler  ## Test the Vulkan backend on a software renderer, which this installs
 	@.ci/vulkan $(BIN)/python -m pytest -m vulkan -n 2 --dist load -rsfE $(DEADLINE) $(OPTIONS) tests/vulkan
 
 test-agents: .venv/dev  ## Run real coding agents, which this installs, and test published chat templates (AGENTS="claude codex")
@@ -77,7 +74,7 @@ types: .venv/dev  ## Check types with mypy in strict mode
 
 check: lint types test slow  ## Check style and types, and run the default and slow tests
 
-release-check:  ## Run all of CI with every parameter, and also the soak tests, the GPU's sanitizer and the fuzzers; takes hours
+release-check:  ## Run every test that needs no GPU, with Wine, Vulkan, the agents and the fuzzers; takes hours
 	@PYTHON=$(PYTHON) .ci/run --release
 
 journeys: .venv/dev  ## List, in order, the source files that a token and a migrating expert pass through

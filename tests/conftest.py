@@ -27,19 +27,16 @@ from tests.certificates import NO_AUTHORITIES
 from tests.chance import seed_draws
 from tests.late_loop import late_loops
 from tests.skips import is_expected
-from tests.time_limit import TimeLimit
 from tests.worker_crashes import WorkerCrashes
 
 TESTS = Path(__file__).parent
-
-_TIME_LIMIT = pytest.StashKey[TimeLimit]()
 
 _DIRECTORIES = {name: os.environ.get(name) for name in ("XDG_CACHE_HOME", "TMPDIR")}
 
 EARLY = ("remote",)
 """Directories of long files that mostly wait: at the end they would leave the cores idle."""
 
-WAITING = (*EARLY, "node", "transport")
+WAITING = ("sharing", "network", "node", "status", "library", "transport")
 """Directories whose tests use about a third of a core. Workers that all run these would leave the cores half idle."""
 
 WAITING_END = 0.8
@@ -67,22 +64,15 @@ if "PYTEST_XDIST_WORKER" in os.environ:  # it imports all that there is: see `me
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options with which CI keeps to its time, notices that tests have not run, and provokes races."""
+    """Add the options with which CI notices that tests have not run, and provokes races."""
     parser.addoption("--strict-skips", action="store_true", help="fail on a skip that tests/skips.py does not expect")
     parser.addoption("--expect-skip", action="append", default=[], metavar="REASON", help="expect this reason too")
-    seconds = {"type": float, "default": math.inf, "metavar": "SECONDS"}
-    parser.addoption("--time-limit", **seconds, help="fail each test function that has not run by then")
-    parser.addoption("--soft-limit", **seconds, help="after this, skip the further parameters of each function")
-    parser.addoption("--order-seed", default="", help="chooses which parameters a limit leaves out")
-    parser.addoption("--ledger", metavar="DIRECTORY", help="count the functions that earlier runs have entered here")
     parser.addoption("--late-loop", metavar="SEED", help="stall trio's thread; see tests/late_loop.py")
     parser.addoption("--mutations", type=int, default=300, help="the number of mutated inputs for each fuzz target")
     parser.addoption("--fuzz-seed", default="", help="chooses those inputs")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.stash[_TIME_LIMIT] = TimeLimit(config)
-    config.pluginmanager.register(config.stash[_TIME_LIMIT])
     config.pluginmanager.register(WorkerCrashes())
     if _leaves_out_slow_tests(config):  # Only slow tests download anything.
         os.environ.update(NO_AUTHORITIES)
@@ -128,8 +118,8 @@ def pytest_xdist_auto_num_workers() -> int | None:
     return None if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ else min(4, (os.cpu_count() or 1) + 1)
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
+@pytest.hookimpl(tryfirst=True)  # before pytest selects by marker, and xdist reads the groups
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Give every test its group, and put the real meshes first."""
     if repeated := [name for name, count in Counter(item.nodeid for item in items).items() if count > 1]:
         raise pytest.UsageError(f"several tests have the id {repeated[0]}, and xdist would run only one of them")
@@ -139,20 +129,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     # Slow tests keep their order, in which few timed protocols run beside tests that compute for minutes.
     items.sort(key=lambda item: 0 if item.get_closest_marker("slow") else places[item.path])
     items.sort(key=lambda item: item.get_closest_marker("mesh") is None)
-    later = set()
-    if (limit := config.stash[_TIME_LIMIT]).is_set:
-        replicas = [item for item in items if item.get_closest_marker("replicas")]
-        others = [item for item in items if not item.get_closest_marker("replicas")]
-        further = limit.further_parameters(others)
-        later = set(further)
-        items[:] = limit.shuffled_groups(replicas) + [item for item in others if item not in later] + further
     for item in items:
         if item.get_closest_marker("replicas"):  # they are grouped by model, which takes seconds to write
             continue
-        file = item.nodeid.partition("::")[0] + "-later" * (item in later)
+        file = item.nodeid.partition("::")[0]
         item.add_marker(pytest.mark.xdist_group("mesh" if item.get_closest_marker("mesh") else file))
-    yield  # pytest moves together the tests that share a fixture's parameter
-    items.sort(key=lambda item: item in later)
 
 
 def _mark_repetitions_slow(items: list[pytest.Item]) -> None:

@@ -2,9 +2,6 @@
 
 from collections.abc import Sequence
 
-LEFT_OUT = "left for another turn"
-"""The reason of a further parameter that tests/time_limit.py skips."""
-
 EXPECTED = (
     # The test runs elsewhere, or does not apply to one of its parameters.
     "it is about Windows",
@@ -13,7 +10,6 @@ EXPECTED = (
     "the first test runs it",
     "runs with -m soak",
     "it only takes the screenshots",
-    LEFT_OUT,
     "keeps frames by reference while they are on the emulated link",
     # It depends on the CPU, the kernel or the sandbox.
     "this CPU runs only one variant",

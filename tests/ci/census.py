@@ -1,4 +1,4 @@
-"""Compares all test functions with the stages' reports, and fails if one has not run and has no reason for that.
+"""Compares all test functions with the reports of a release check, and fails if one has not run without a reason.
 
 This finds a function that no stage selects, for example because its file is not in the directory of its marker.
 """
@@ -13,13 +13,6 @@ import pytest
 
 from tests.ci.reports import function_name, read_cases, reports_of
 from tests.ci.stages import all_stages
-from tests.skips import LEFT_OUT
-
-_STAGES_OF_MARKERS = {"agents": "agents", "vulkan": "vulkan", "soak": "soak-tests"}
-"""The markers whose tests may wait, if their stage has not run."""
-
-_BENCHMARKS = "tests.benchmarks."
-"""These have the marker ``soak``, but a stage of their own, which always runs."""
 
 
 class _Collector:
@@ -48,10 +41,6 @@ def reasons_without_run(root, markers):
         root: The checkout, with the stages' reports.
         markers: The names of each function's markers.
     """
-    excuses = {"gpu": "needs an NVIDIA GPU (make gpu)"}
-    for marker, stage in _STAGES_OF_MARKERS.items():
-        if not reports_of(root, stage):
-            excuses[marker] = f"left with the stage {stage}"
     cases = defaultdict(list)
     # No run removes the report of a stage that was renamed or deleted.
     reports = [report for stage in all_stages(0, is_release=True) for report in reports_of(root, stage.name)]
@@ -61,12 +50,8 @@ def reasons_without_run(root, markers):
     for function, names in markers.items():
         if any(case.has_run for case in cases[function]):
             continue
-        excusing = names - {"soak"} if function.startswith(_BENCHMARKS) else names
-        found = [excuse for marker, excuse in excuses.items() if marker in excusing]
-        skips = [case.skip_reason for case in cases[function] if case.skip_reason]
-        if not any(LEFT_OUT in reason for reason in skips):
-            found += [f"skipped: {reason}" for reason in skips]
-        reasons[function] = found[0] if found else None
+        skips = (f"skipped: {case.skip_reason}" for case in cases[function] if case.skip_reason)
+        reasons[function] = "needs an NVIDIA GPU (make gpu)" if "gpu" in names else next(skips, None)
     return reasons
 
 

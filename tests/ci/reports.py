@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from xml.etree import ElementTree
 
 WORK = "build/ci"
-"""The directory for the reports, the ledger and the log of the preparations."""
+"""The directory for the reports and the log of the preparations."""
 
 
 @dataclass(frozen=True)

@@ -1,9 +1,7 @@
-"""Runs stages one after another within the time limit, and summarizes what ran."""
+"""Runs stages one after another, and summarizes what ran."""
 
-import math
 import os
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,10 +11,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.ci.reports import WORK, read_cases, reports_of
-from tests.skips import LEFT_OUT
-
-_REPORTING_S = 45
-"""pytest's time limit is this much earlier than the runner's, so that it can still name the functions without a run."""
 
 _POLL_S = 0.1
 
@@ -26,13 +20,12 @@ _CALLERS_OPTIONS = ("MAKEFLAGS", "PYTEST_ADDOPTS")
 
 @dataclass(frozen=True)
 class Result:
-    """How a stage ended. One that was left for another turn has neither passed nor failed."""
+    """How a stage ended."""
 
     name: str
-    passed: bool = False
-    failed: bool = False
-    took_s: float = 0.0
-    note: str = ""
+    passed: bool
+    took_s: float
+    note: str
 
 
 @dataclass(frozen=True)
@@ -47,26 +40,21 @@ class _Preparation:
 
 
 class Runner:
-    """One run of CI in a checkout. Both limits count from its creation."""
+    """One run of CI in a checkout."""
 
-    def __init__(self, root, seed, soft_limit_s, time_limit_s):
+    def __init__(self, root, seed):
         self._root = root
         self._seed = seed
         self._began_s = time.monotonic()
-        self._soft_end_s = self._began_s + soft_limit_s
-        self._end_s = self._began_s + time_limit_s
         self._preparing = {}
 
-    def run(self, stages, waiting):
-        """Run the stages, and return a result for each. ``waiting`` has a reason for each name that is left out."""
+    def run(self, stages):
+        """Run the stages, and return a result for each."""
         self._remove_earlier_files(stages)
-        prepared = [stage for stage in stages if stage.prepare and stage.name not in waiting]
+        prepared = [stage for stage in stages if stage.prepare]
         results = []
         try:
             for stage in stages:
-                if stage.name in waiting:
-                    results.append(Result(stage.name, note=waiting[stage.name]))
-                    continue
                 self._start_preparations([one.prepare for one in prepared if one.prepares_early or not stage.is_setup])
                 results.append(self._run_stage(stage))
                 _print(f"==== {_line(results[-1])}")
@@ -75,20 +63,20 @@ class Runner:
                 _stop(process)
         return results
 
-    def summary(self, results):
-        """Return the last lines of the output."""
+    def summary(self, results, left_out):
+        """Return the last lines of the output. ``left_out`` names the stages that were not asked for."""
         minutes = (time.monotonic() - self._began_s) / 60
         lines = ["", f"==== Summary: {minutes:.1f} minutes. Replay a stage with: .ci/run --seed {self._seed} STAGE"]
         lines += map(_line, results)
-        lines.append(
-            f"stages: {sum(one.passed for one in results)} passed, {sum(one.failed for one in results)} failed"
-        )
+        if left_out:
+            lines.append(f"not run: {', '.join(left_out)}")
+        passed = sum(result.passed for result in results)
+        lines.append(f"stages: {passed} passed, {len(results) - passed} failed")
         return "\n".join(lines) + "\n"
 
     def _remove_earlier_files(self, stages):
         """Keep only the reports of other stages, so that the census can follow a run in several parts."""
         work = self._root / WORK
-        shutil.rmtree(work / "ledger", ignore_errors=True)
         work.mkdir(parents=True, exist_ok=True)
         reports = [report for stage in stages for report in reports_of(self._root, stage.name)]
         for path in (*reports, *work.glob("prepare*")):
@@ -114,35 +102,20 @@ class Runner:
 
     def _run_stage(self, stage):
         began_s = time.monotonic()
-        if stage.prepare:
-            self._wait(self._preparing[stage.prepare].has_ended)
-        if time.monotonic() >= self._end_s:
-            return Result(stage.name, failed=True, note="the time limit passed before it began")
+        while stage.prepare and not self._preparing[stage.prepare].has_ended():
+            time.sleep(_POLL_S)
         command = stage.command
         if stage.counts_tests:
-            command += " " + shlex.quote(f"OPTIONS=--junitxml={WORK}/{stage.name}.xml {self._limits(stage)}")
+            command += " " + shlex.quote(f"OPTIONS=--junitxml={WORK}/{stage.name}.xml")
         _print(f"\n==== {stage.name}: {command}")
         process = self._start(command)
         try:
-            self._wait(lambda: process.poll() is not None)
-            code = process.poll()
+            code = process.wait()
         finally:
             _stop(process)
-        note = "stopped at the time limit" if code is None else _count_tests(reports_of(self._root, stage.name))
-        return Result(stage.name, code == 0, code != 0, time.monotonic() - began_s, note)
-
-    def _limits(self, stage):
-        """Return the options of tests/time_limit.py for a stage that begins now."""
-        options = f"--ledger={WORK}/ledger --order-seed={self._seed}"
-        if stage.further_s is None or self._end_s == math.inf:
-            return options
-        now_s = time.monotonic()
-        soft_limit_s = min(stage.further_s, self._soft_end_s - stage.leaves_s - now_s)
-        return f"{options} --soft-limit={soft_limit_s:.0f} --time-limit={self._end_s - now_s - _REPORTING_S:.0f}"
-
-    def _wait(self, is_done):
-        while not is_done() and time.monotonic() < self._end_s:
-            time.sleep(_POLL_S)
+        return Result(
+            stage.name, code == 0, time.monotonic() - began_s, _count_tests(reports_of(self._root, stage.name))
+        )
 
 
 def _stop(process):
@@ -158,18 +131,13 @@ def _count_tests(reports):
     if not cases:
         return ""
     ran = [case.function for case in cases if case.has_run]
-    reasons = [case.skip_reason for case in cases if case.skip_reason]
-    left_out = sum(LEFT_OUT in reason for reason in reasons)
-    return (
-        f"ran: {len(ran)} tests of {len(set(ran))} functions; parameters left for another turn: {left_out}; "
-        f"other skips: {len(reasons) - left_out}"
-    )
+    skipped = sum(bool(case.skip_reason) for case in cases)
+    return f"ran {len(ran)} tests of {len(set(ran))} functions, and skipped {skipped}"
 
 
 def _line(result):
-    outcome = "passed" if result.passed else "FAILED" if result.failed else "left out:"
-    took = f"{result.took_s:5.0f} s  " if result.passed or result.failed else ""
-    return f"{result.name:<15}{outcome} {took}{result.note}".rstrip()
+    outcome = "passed" if result.passed else "FAILED"
+    return f"{result.name:<15}{outcome} {result.took_s:5.0f} s  {result.note}".rstrip()
 
 
 def _print(line):

@@ -1,4 +1,4 @@
-"""A test function without a run fails CI, unless it skipped itself or its stage was left for another turn."""
+"""A test function without a run fails the release check, unless it skipped itself or needs a GPU."""
 
 import subprocess
 import sys
@@ -8,7 +8,6 @@ import pytest
 
 from tests.ci.census import reasons_without_run
 from tests.ci.reports import WORK
-from tests.skips import LEFT_OUT
 
 ROOT = Path(__file__).parents[2]
 
@@ -36,21 +35,20 @@ def reasons(root, **markers):
 def test_a_run_in_any_stage_counts_and_only_a_functions_own_skips_excuse_it(tmp_path):
     windows = skipped("it is about Windows")
     write_report(tmp_path, "test", wine=[windows], windows=[windows], late=["<error/>"])
-    write_report(tmp_path, "slow", some=[skipped(LEFT_OUT), ""], passed_over=[windows, skipped(LEFT_OUT)])
+    write_report(tmp_path, "slow", some=[windows, ""])
     write_report(tmp_path, "windows.wine", wine=[""])
-    names = ("wine", "windows", "late", "some", "passed_over", "unselected")
+    names = ("wine", "windows", "late", "some", "unselected")
     assert reasons(tmp_path, **dict.fromkeys(names, frozenset())) == {
         "windows": "skipped: it is about Windows",
         "late": None,
-        "passed_over": None,
         "unselected": None,
     }
 
 
-def test_a_marker_excuses_a_function_only_while_its_stage_has_not_run(tmp_path):
+def test_only_the_need_for_a_gpu_excuses_a_function(tmp_path):
     write_report(tmp_path, "vulkan", other=[""])
     assert reasons(tmp_path, a={"agents"}, g={"gpu"}, v={"vulkan"}, r={"replicas"}) == {
-        "a": "left with the stage agents",
+        "a": None,
         "g": "needs an NVIDIA GPU (make gpu)",
         "v": None,
         "r": None,
@@ -106,8 +104,3 @@ def test_an_expected_failure_counts_only_if_pytest_runs_it(tmp_path, python):
 def test_a_report_that_belongs_to_no_stage_does_not_count(tmp_path):
     write_report(tmp_path, "former-name", old=[""])
     assert reasons(tmp_path, old=set()) == {"old": None}
-
-
-def test_a_benchmark_is_not_excused_as_a_soak_test(tmp_path):
-    markers = {"tests.benchmarks.test_a.test_it": {"soak"}, "tests.test_a.test_it": {"soak"}}
-    assert list(reasons_without_run(tmp_path, markers).values()) == [None, "left with the stage soak-tests"]
