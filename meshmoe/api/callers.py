@@ -48,6 +48,18 @@ class Caller(NamedTuple):
         """Whether it has no key, and so shares its id with all other such clients."""
         return self.id == ANONYMOUS.id
 
+    @property
+    def has_named_key(self) -> bool:
+        """Whether it has a key from ``meshmoe key new``."""
+        return self.id not in (OWNER.id, API_KEY.id, ANONYMOUS.id)
+
+    def cache_salt(self, own_salt: str) -> str:
+        """Return the salt that keeps its cached prefixes from other callers, given the request's own.
+
+        The owner shares them with the node's API key, with which a response from the socket continues at a peer.
+        """
+        return own_salt if self.id in (OWNER.id, API_KEY.id) else f"\0{self.id}\0{own_salt}"
+
     def require(self, permission: Permission, what: str) -> None:
         """Raise `RequestError` unless the caller has a permission. ``what`` names the action, for the message."""
         if self.permission < permission:

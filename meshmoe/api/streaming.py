@@ -26,6 +26,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 from xxhash import xxh3_64_hexdigest
 
+from meshmoe.api.callers import caller_of
 from meshmoe.api.errors import ClientGoneError, JsonResponse, error_body
 from meshmoe.api.request_state import state_of
 from meshmoe.api.response_types import GenerationReport
@@ -112,7 +113,11 @@ async def respond(
 ) -> ASGIApp:
     """Run the generations of a request, one per choice, and return the response."""
     is_transient = state_of(request).is_transient
-    generations = [replace(one, client=client_of(request), is_transient=is_transient) for one in generations]
+    salt_of = caller_of(request).cache_salt
+    generations = [
+        replace(one, client=client_of(request), cache_salt=salt_of(one.cache_salt), is_transient=is_transient)
+        for one in generations
+    ]
     if state_of(request).has_waited:
         generations = [replace(generation, is_accepted=True) for generation in generations]
     if stream:

@@ -21,7 +21,7 @@ _STARTING_ONE = ("run", "open", "launch")
 
 _NEEDING_ONE = (
     *("status", "ps", "stop", "forget", "expel", "model use"),
-    *("token new", "token list", "token revoke", "token rotate"),
+    *("token new", "token list", "token revoke", "token rotate", "key new", "key list", "key revoke"),
 )
 
 NODE_COMMANDS = (*_STARTING_ONE, *_NEEDING_ONE, "join", "start", "leave", "list", "show", "rm", "doctor", "model info")

@@ -187,7 +187,7 @@ def join(  # noqa: D103 - the help text stands above
         kv_disk_bytes=0 if kv_cache_disk in ("off", "0") else parse_size(kv_cache_disk),
         spare_share=spare_experts,
         socket_path=socket_path,
-        http=parse_http_address(http, keyed=api_key is not None or bool(networks)) if http is not None else None,
+        http=None if http is None else _http_address(http, state, keyed=api_key is not None or bool(networks)),
         api_key=api_key,
         trusted_networks=networks,
         tls=load_tls(tls_cert, tls_key),
@@ -277,6 +277,15 @@ def join(  # noqa: D103 - the help text stands above
             remove_background_note(socket_path)
             system.restart()
     return None
+
+
+def _http_address(text: str, state: Path, *, keyed: bool) -> tuple[str, int]:
+    """Parse ``--http``. A mesh with API keys may serve other machines, which then need one. Raises `ConfigError`."""
+    with suppress(ConfigError):
+        return parse_http_address(text, keyed=keyed)
+    from meshmoe.state.security import has_api_keys  # too slow to import for every start
+
+    return parse_http_address(text, keyed=has_api_keys(state))
 
 
 def _outlasts_this_start() -> bool:

@@ -62,6 +62,7 @@ _SECTIONS = {
     },
     "Managing machines": {
         "token": _Lazy("meshmoe.cli.node", "token", "Create, list and revoke the tokens that let machines join."),
+        "key": _Lazy("meshmoe.cli.manage.keys", "key", "Create, list and revoke API keys for people and programs."),
         "forget": _Lazy("meshmoe.cli.node", "forget", "Stop listing a machine that is off and will not return."),
         "expel": _Lazy("meshmoe.cli.node", "expel", "Remove a node from the mesh permanently."),
         "doctor": _Lazy("meshmoe.cli.doctor", "doctor", "Diagnose problems with this machine or its mesh."),

@@ -1,4 +1,4 @@
-"""Maintains the member list: admits new nodes, spreads changes, issues and revokes tokens, and expels members."""
+"""Maintains the member list: admits new nodes, spreads changes, manages tokens and API keys, and expels members."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.system.firewalls import own_firewall
 from meshmoe.core.token import JoinToken, Ticket
+from meshmoe.mesh.admission.api_keys import KeyRecord
 from meshmoe.mesh.admission.member_list import (
     AdmissionRecord,
     MemberList,
@@ -25,7 +26,7 @@ from meshmoe.mesh.admission.member_list import (
     TokenNote,
     ticket_of,
 )
-from meshmoe.mesh.admission.status import TokenStatus
+from meshmoe.mesh.admission.status import KeyStatus, TokenStatus
 from meshmoe.mesh.membership.events import Doubted
 from meshmoe.mesh.membership.messages import Member
 from meshmoe.network.membership_driver import MembershipDriver
@@ -81,6 +82,7 @@ class AdmissionDriver:
         self._rng = rng
         self._seen_changes = -1
         self._to_write = trio.Event()
+        self._writing = trio.Lock()
         self._told_at_s: dict[NodeId, float] = {}
         self._addresses = addresses
         self._stop = stop
@@ -238,6 +240,34 @@ class AdmissionDriver:
         self.member_list.note_token(msgspec.structs.replace(found[0], revoked=True))
         self._changed()
 
+    # -- API keys -----------------------------------------------------------------------------------------------------
+
+    def keys(self) -> list[KeyStatus]:
+        """Return the mesh's API keys, oldest first."""
+        return [_key_status(record) for record in self.member_list.keys.records]
+
+    async def new_key(self, name: str, *, is_admin: bool) -> KeyStatus:
+        """Create an API key. Raises like `KeyTable.create`, and `MeshmoeError` if it cannot be stored."""
+        key, record = self.member_list.keys.create(name, self._membership.node, time.time(), is_admin=is_admin)
+        logger.info("the API key %s is created", name)
+        await self._keys_changed()
+        return _key_status(record, key)
+
+    async def revoke_key(self, name: str) -> None:
+        """Revoke an API key. Raises like `KeyTable.revoke`, and `MeshmoeError` if that cannot be stored."""
+        self.member_list.keys.revoke(name)
+        logger.info("the API key %s is revoked", name)
+        await self._keys_changed()
+
+    async def _keys_changed(self) -> None:
+        self.member_list.changes += 1
+        self._changed()
+        self.security.on_keys()
+        failures = self.security.write_failures
+        await self._save()
+        if self.security.write_failures > failures:
+            raise MeshmoeError("this node has the change only in memory, because it cannot write: see its log")
+
     # -- expelling ----------------------------------------------------------------------------------------------------
 
     def rotate_secret(self) -> None:
@@ -304,19 +334,29 @@ class AdmissionDriver:
                 self.welcome(peer)
 
     def _compare(self, parcel: Parcel, decoded: Decoded[MemberListDigest]) -> None:
-        if self.security.member_list is not None and decoded.message.digest != self.member_list.digest():
+        if self.security.member_list is None:
+            return
+        if decoded.message.digest == self.member_list.digest():
+            self.security.on_keys()
+        else:
             self._tell(parcel.sender)
 
     def _merge(self, parcel: Parcel, decoded: Decoded[MemberListNews]) -> None:
         news = decoded.message
         if self.security.member_list is None:
             return
+        keys_before = self.member_list.keys.records
         try:
             self.member_list.merge(news)
         except SecretStaleError:
             self._tell(parcel.sender)
         before = set(self.security.keyring.members)
-        self._changed(tell=False)
+        keys = self.member_list.keys.records
+        # A revocation must not wait for the next comparison, whichever of the two nodes has missed it.
+        self._changed(tell=keys != keys_before)
+        if keys == keys_before and keys != news.keys:
+            self._tell(parcel.sender)
+        self.security.on_keys()
         for gone in before - set(self.security.keyring.members):
             self._membership.feed(Doubted(gone))
 
@@ -330,5 +370,20 @@ class AdmissionDriver:
         while True:
             await self._to_write.wait()
             self._to_write = trio.Event()
-            await trio.to_thread.run_sync(self.security.write)
+            await self._save()
             await trio.sleep(0.1)
+
+    async def _save(self) -> None:
+        async with self._writing:
+            await trio.to_thread.run_sync(self.security.write)
+
+
+def _key_status(record: KeyRecord, key: str | None = None) -> KeyStatus:
+    return KeyStatus(
+        name=record.name,
+        admin=record.is_admin,
+        by=record.by,
+        created_s=record.created_s,
+        revoked=record.is_revoked,
+        key=key,
+    )

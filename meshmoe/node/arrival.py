@@ -295,6 +295,7 @@ class Arrival:
         welcome = welcome or await self._come_back(greeter, network, hello)
         wanted = self._wanted
         if welcome is None:
+            _trust_own_keys(network)
             await self._start_alone()
             return None
         require_same_release(welcome.node, welcome.arithmetic)
@@ -396,6 +397,7 @@ class Arrival:
             if welcome is not None or self.own is not None or (self.may_lack_model and self._wanted is None):
                 return welcome
             if not self.waits_for:
+                _trust_own_keys(network)
                 named = (former_members(network) or former)[:8]
                 where = ", ".join(
                     f"{one.node or 'a peer'} at {one.addresses[0][0]}:{one.addresses[0][1]}" for one in named
@@ -426,6 +428,12 @@ def _is_deleted_download(path: str) -> bool:
         roots = [root.resolve() for root in download_dirs() if root.is_dir()]
         return not os.path.lexists(path) and any(root in Path(path).resolve().parents for root in roots)
     return False
+
+
+def _trust_own_keys(network: Network) -> None:
+    """Accept the stored API keys, because no member answers that could know of a revocation."""
+    if network.admission is not None:
+        network.admission.security.on_keys()
 
 
 def _tracked(network: Network) -> list[Contact]:

@@ -54,6 +54,7 @@ from meshmoe.mesh.gossip.messages import ApiAccess
 from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
 from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.network.compatibility import ModelFingerprint, arithmetic_of
+from meshmoe.network.key_directory import KeyDirectory
 from meshmoe.network.network import Network, open_listening
 from meshmoe.network.returning import is_returning
 from meshmoe.node.announcing import State, announce
@@ -113,6 +114,7 @@ class Node(MeshModel):
         ready: Set once its engine runs or there is nothing to load, and replaced for each run. Experts may still be
             missing: `require_ready` says whether the shared model would serve a request.
         security: Its keys and the member list; None before it runs, and in an insecure mesh.
+        keys: The mesh's API keys.
         network: The network of its run's stage. Like ``model_source``, ``unit_server`` and ``worker``, it is None
             while the stage does not have that part.
         switcher: Takes part in switching the mesh's model.
@@ -146,6 +148,7 @@ class Node(MeshModel):
         self.phase = Phase.STARTING
         self.ready = trio.Event()
         self.security: Security | None = None
+        self.keys = KeyDirectory()
         self.switcher = SwitchDriver(settings, self._end_run, self)
         self._gate = self.switcher.gate
         self.sleep = SleepDriver(settings, self, self.switcher, self._end_run)
@@ -184,6 +187,7 @@ class Node(MeshModel):
             self.security = await trio.to_thread.run_sync(Security, settings.node, settings.state_dir, self._hears)
             if not settings.peers:
                 self.security.begin()
+        self.keys.follow(self.security)
         if settings.draft_model is not None:  # it is loaded again after every switch
             await trio.to_thread.run_sync(mark_in_use, settings.draft_model, self)
         last = self.custody_file.state

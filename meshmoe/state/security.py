@@ -43,6 +43,8 @@ class Security:
         self.write_failures = 0
         self.keyring = Keyring(own_key_pair(directory))
         self.member_list: MemberList | None = None
+        self.on_keys: Callable[[], None] = lambda: None
+        """Called when the API keys have changed, or have been compared with a member's, or no member answers."""
         self._heard_now = heard_now
         state = self._read()
         if state is not None:
@@ -140,11 +142,21 @@ def name_in_mesh(directory: Path) -> NodeId | None:
 
 def member_keys(directory: Path) -> set[bytes]:
     """Return the public keys in a state directory's member list; empty if there is no readable list."""
+    state = _stored_state(directory)
+    return set() if state is None else {record.key for record in state.records}
+
+
+def has_api_keys(directory: Path) -> bool:
+    """Return whether a state directory's mesh has ever had an API key."""
+    state = _stored_state(directory)
+    return state is not None and bool(state.keys)
+
+
+def _stored_state(directory: Path) -> MemberListState | None:
     try:
-        state = msgspec.msgpack.decode((directory / MESH_FILE).read_bytes(), type=MemberListState)
+        return msgspec.msgpack.decode((directory / MESH_FILE).read_bytes(), type=MemberListState)
     except (OSError, msgspec.MsgspecError, ValueError):
-        return set()
-    return {record.key for record in state.records}
+        return None
 
 
 def own_key_pair(directory: Path) -> KeyPair:

@@ -369,6 +369,9 @@ class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     patience: Patience = Patience.LOADED
     context_tokens_min: Annotated[int, Meta(ge=0, le=CONTEXT_UNKNOWN)] = 0
     """The terms of standing in for the ``expected`` copy; see `meshmoe.node.local.ranking.Attempt`."""
+    caller_id: ShortText = "anonymous"
+    caller_name: ShortText = "anonymous"
+    """The client's key, as the sender has identified it (`meshmoe.api.callers`)."""
 
 
 class ResponseHead(msgspec.Struct, array_like=True, frozen=True):

@@ -5,6 +5,7 @@
   ``address`` or the ``reason`` why there is none, and ``signatures`` of its URLs if it needs a key, with ``api_key`` if
   this node has the same one.
 - ``POST /mesh/page`` and ``POST /mesh/session``: See `meshmoe.api.http.owner`.
+- ``/mesh/keys``: Only on the local socket. See `meshmoe.api.admin.keys`.
 - ``POST /mesh/leave``: Does the same as ``meshmoe leave``, even if the client disconnects. It streams lines of
   ``{"remaining", "total", "text", "is_warning"}``, then ``{"done": true}`` or ``error``.
 - ``POST /mesh/forget``: Does the same as ``meshmoe forget``, only on the local socket. The body has the ``node``.

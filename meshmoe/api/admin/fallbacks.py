@@ -38,6 +38,7 @@ def announce_api(
     networks: Collection[object],
     *,
     has_tls: bool,
+    needs_key: bool,
 ) -> None:
     """Have a node tell its peers where it serves its API, and to whom."""
     path = str(socket_path.absolute())
@@ -47,7 +48,7 @@ def announce_api(
         host=host.partition("%")[0],
         port=port,
         has_tls=has_tls,
-        has_key=api_key is not None,
+        has_key=needs_key,
         trusted_networks=tuple(map(str, networks))[:TRUSTED_NETWORKS_MAX],
     )
 

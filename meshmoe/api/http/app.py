@@ -23,6 +23,7 @@ from starlette.types import ASGIApp
 
 from meshmoe import __version__
 from meshmoe.api import ollama, ollama_models, pulling
+from meshmoe.api.admin import keys as api_keys
 from meshmoe.api.admin.choices import ModelChoices, list_choices, one_choice
 from meshmoe.api.admin.fallbacks import mesh_address, mesh_fallbacks
 from meshmoe.api.admin.mesh import (
@@ -81,6 +82,8 @@ def build_app(
     origins: Collection[str] = (),
     networks: Collection[Network] = (),
     owner: OwnerAccess | None = None,
+    *,
+    needs_key: bool = False,
 ) -> ASGIApp:
     """Build the ASGI application of one node.
 
@@ -92,6 +95,7 @@ def build_app(
         origins: Origins of web pages that may use the API.
         networks: Networks whose machines may use the inference routes without the key.
         owner: Recognizes the machine's owner.
+        needs_key: Whether requests over TCP need one of the mesh's keys, if there is no ``api_key``.
     """
     unlisted = [route.path for route in _ROUTES if route.path not in ROUTE_PERMISSIONS]
     assert not unlisted, f"{unlisted} must be in ROUTE_PERMISSIONS"
@@ -116,7 +120,10 @@ def build_app(
     app.state.models.handler = partial(serve_forwarded, app)
     host = app.state.models.host
     allows_pull = host is not None and host.settings.allow_pull
-    gate = Gate(app, api_key, origins, networks, app.state.owner, allows_pull=allows_pull)
+    keys = getattr(service, "keys", None)
+    gate = Gate(
+        app, api_key, origins, networks, app.state.owner, allows_pull=allows_pull, keys=keys, needs_key=needs_key
+    )
     if not origins:
         return gate
     # CORS goes outside the gate so that a page can read why it was refused, and because preflights carry no key.
@@ -360,6 +367,8 @@ _ROUTES = [
     Route("/mesh/fallbacks", mesh_fallbacks),
     Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
     Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),
+    Route("/mesh/keys", api_keys.keys, methods=["GET", "POST"]),
+    Route("/mesh/keys/{name}", api_keys.one_key, methods=["DELETE"]),
     Route("/mesh/rotate", rotate, methods=["POST"]),
     Route("/mesh/expel", expel, methods=["POST"]),
     Route("/mesh/forget", forget, methods=["POST"]),

@@ -21,7 +21,7 @@ from starlette.requests import Request
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from meshmoe.api.callers import ANONYMOUS, CALLER_KEY
+from meshmoe.api.callers import CALLER_KEY, Caller, Permission
 from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.http.early_stream import PREAMBLES, EarlyStream, preamble_of
 from meshmoe.api.http.failover import Failover, LimitedContextError, failure_of
@@ -218,7 +218,8 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
     body_bytes = len(body) - head.journal_bytes
     state = RequestState(head, response_id=head.response_id, origin=head.origin, calls=body[body_bytes:])
     scope: dict[str, Any] = {"type": "http", "method": "POST", "path": head.path, "query_string": b"", "headers": []}
-    scope |= {"app": app, "state": connection, STATE_KEY: state, CALLER_KEY: ANONYMOUS}
+    scope |= {"app": app, "state": connection, STATE_KEY: state}
+    scope[CALLER_KEY] = Caller(head.caller_id, head.caller_name, Permission.RUN)
     body = body[:body_bytes]
     response: ResponseHead | None = None
     failure: Failure | None = None

@@ -14,6 +14,7 @@ import trio
 from starlette.requests import Request
 from starlette.types import Send
 
+from meshmoe.api.callers import caller_of
 from meshmoe.api.errors import ClientGoneError
 from meshmoe.api.http.journal import is_retryable
 from meshmoe.api.http.relay import ResponseBridge
@@ -248,6 +249,8 @@ class Failover:
             client=f"{self._registry.host.settings.node} {client_of(self._request)}",
             patience=attempt.patience,
             context_tokens_min=attempt.context_tokens_min,
+            caller_id=caller_of(self._request).id,
+            caller_name=caller_of(self._request).name,
         )
         async with self._registry.forwarding.request(attempt.node, head, body) as read:
             output = await read()

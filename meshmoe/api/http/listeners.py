@@ -158,8 +158,9 @@ def parse_http_address(text: str, *, keyed: bool = False) -> tuple[str, int]:
         raise ConfigError(f"{text!r} is not an address for HTTP: write it like 127.0.0.1:8080")
     if not keyed and not is_loopback_name(host):
         raise ConfigError(
-            f"without a key HTTP is served on this machine only, not on {host!r}: use 127.0.0.1:{port}, or give a key "
-            "with --api-key-file, or name your network with --trust-network"
+            f"without a key HTTP is served on this machine only, not on {host!r}: use 127.0.0.1:{port}, or create a "
+            "key with `meshmoe key new NAME`, or give one with --api-key-file, or name your network with "
+            "--trust-network"
         )
     return ("127.0.0.1" if host.lower().endswith("localhost") else host), int(port)
 

@@ -1,8 +1,9 @@
 """The checks that every HTTP request passes before routing: authorization, body size and upload time.
 
 - The request's `Caller` must have the permission that `meshmoe.api.http.permissions` lists for its route.
-- Over TCP with an API key configured, the request must carry the key. Host and Origin are then ignored, because a
-  foreign web page has no key and a reverse proxy changes both.
+- A request with a key from ``meshmoe key new`` has that key's permission, even on the socket, until it is revoked.
+- Over TCP with an API key configured, or on a port for other machines, the request must carry a key. Host and Origin
+  are then ignored, because a foreign web page has no key and a reverse proxy changes both.
 - Over TCP without a key, Host must name this machine, and Origin, if present, must be this server or an allowed origin.
   A web page that the user has open can therefore neither reach the API under its own name (DNS rebinding) nor post to
   it. The Unix socket needs no such check: browsers cannot open one, and its file mode controls access.
@@ -22,6 +23,7 @@ import logging
 import os
 import re
 from collections.abc import Collection
+from contextlib import ExitStack
 
 import trio
 from starlette.datastructures import Headers
@@ -34,6 +36,8 @@ from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.api.http.owner import OwnerAccess, keys_in
 from meshmoe.api.http.permissions import permission_for
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
+from meshmoe.mesh.admission.api_keys import KEY_PREFIX
+from meshmoe.network.key_directory import KeyDirectory
 
 BODY_BYTES_MAX = 64 << 20
 """Large, because a client resends all images of a conversation with each message."""
@@ -65,6 +69,8 @@ class Gate:
         networks: Networks whose machines may use the inference routes without the key.
         owner: Recognizes the machine's owner.
         allows_pull: Whether clients on loopback may change models without a key.
+        keys: The mesh's API keys, if the node has a mesh.
+        needs_key: Whether requests over TCP need a key although there is no ``api_key``.
     """
 
     def __init__(
@@ -76,7 +82,11 @@ class Gate:
         owner: OwnerAccess | None = None,
         *,
         allows_pull: bool = False,
+        keys: KeyDirectory | None = None,
+        needs_key: bool = False,
     ) -> None:
+        self._keys = keys
+        self._needs_key = needs_key or api_key is not None
         self._allows_pull = allows_pull
         self._owner = owner or OwnerAccess()
         self._app = app
@@ -93,7 +103,8 @@ class Gate:
             return
         scope["path"] = _plain_path(scope["path"])
         try:
-            await self._serve(scope, receive, send)
+            with ExitStack() as stack:
+                await self._serve(scope, receive, send, stack)
         except ClientGoneError:
             pass
         except Exception as group:
@@ -101,22 +112,25 @@ class Gate:
             # Expected errors have already been sent to the client.
             if not isinstance(error, MeshmoeError | ClientGoneError):
                 log.error(
-                    "%s %s: %s: %s",
+                    "%s %s for %s: %s: %s",
                     scope["method"],
                     scope["path"],
+                    scope.get(CALLER_KEY, ANONYMOUS).name,
                     type(error).__name__,
                     error,
                     exc_info=error if os.environ.get("MESHMOE_DEBUG") else None,
                 )
 
-    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _serve(self, scope: Scope, receive: Receive, send: Send, stack: ExitStack) -> None:
         try:
             _check_version(scope)
             needed = permission_for(scope["path"])
-            caller = scope[CALLER_KEY] = self._identify(scope, needed)
+            caller = scope[CALLER_KEY] = await self._identify(scope, needed)
+            if caller.has_named_key and self._keys is not None:
+                stack.enter_context(self._keys.using(caller.id, scope["state"]["connection"].abort))
             caller.require(needed, f"{scope['method']} {scope['path']}")
             body = await _read_body(scope, receive, BODY_BYTES_MAX if needed else _OPEN_BODY_BYTES_MAX)
-        except RequestError as error:
+        except MeshmoeError as error:
             await _refuse(error, scope, receive, send)
             return
         replayed = False
@@ -130,13 +144,15 @@ class Gate:
 
         await self._app(scope, receive_replayed, send)
 
-    def _identify(self, scope: Scope, needed: Permission) -> Caller:
-        """Find out who has sent a request. Raises `RequestError` if they may not use the API from where they are."""
-        if not scope["state"]["over_tcp"]:
-            return OWNER
+    async def _identify(self, scope: Scope, needed: Permission) -> Caller:
+        """Find out who has sent a request. Raises `MeshmoeError` if they may not use the API from where they are."""
         headers = Headers(scope=scope)
         path = scope["path"]
         on_page_port = scope["state"].get("on_page_port")
+        if needed and not on_page_port and (caller := await self._named_caller(headers)) is not None:
+            return caller
+        if not scope["state"]["over_tcp"]:
+            return OWNER
         if on_page_port:
             _check_browser_headers(headers, opens_page=path == "/")
         if self._owner.is_owner(headers):
@@ -150,10 +166,18 @@ class Gate:
             return API_KEY
         return ANONYMOUS._replace(permission=self._permission_without_key(scope, headers, needed))
 
+    async def _named_caller(self, headers: Headers) -> Caller | None:
+        """Return the caller whose key has the form of the mesh's, if one is sent. Raises like `KeyDirectory.find`."""
+        key = next((key for key in keys_in(headers) if key.startswith(KEY_PREFIX)), None)
+        if key is None or self._keys is None or (self._api_key is not None and _has_key(headers, self._api_key)):
+            return None
+        record = await self._keys.find(key)
+        return Caller(record.id, record.name, Permission.ADMINISTER if record.is_admin else Permission.READ)
+
     def _permission_without_key(self, scope: Scope, headers: Headers, needed: Permission) -> Permission:
         """Return what the address of a client permits. Raises like `_identify`."""
         is_in_network = bool(self._networks) and is_trusted(scope["client"][0], self._networks)
-        if self._api_key is not None:
+        if self._needs_key:
             if not needed:
                 return Permission.NONE
             if not is_in_network or needed > Permission.RUN:
@@ -165,7 +189,7 @@ class Gate:
         elif is_in_network:
             permission = Permission.RUN
         else:
-            what = f"{peer} is not in a network that this node trusts: add it with `--trust-network {peer}`"
+            what = f"{peer} is not in a network that this node trusts: send a key, or add `--trust-network {peer}`"
             raise RequestError(what, code="forbidden_address", http_status=403)
         _check_browser_headers(headers, self._origins, opens_page=scope["path"] == "/", from_network=is_in_network)
         return permission
@@ -259,7 +283,7 @@ async def _read_body(scope: Scope, receive: Receive, bytes_max: int) -> bytes:
     )
 
 
-async def _refuse(error: RequestError, scope: Scope, receive: Receive, send: Send) -> None:
+async def _refuse(error: MeshmoeError, scope: Scope, receive: Receive, send: Send) -> None:
     """Respond with ``error``, then drain the rest of the body for a while so that the client sees the response.
 
     Closing a socket with unread data makes the kernel reset the connection, and the response is lost. Content-Length

@@ -54,6 +54,8 @@ ROUTE_PERMISSIONS = {
     "/mesh/page": Permission.SOCKET,
     "/mesh/tokens": Permission.SOCKET,
     "/mesh/tokens/{id}": Permission.SOCKET,
+    "/mesh/keys": Permission.SOCKET,
+    "/mesh/keys/{name}": Permission.SOCKET,
     "/mesh/rotate": Permission.SOCKET,
     "/mesh/expel": Permission.SOCKET,
     "/mesh/forget": Permission.SOCKET,

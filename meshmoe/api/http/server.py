@@ -45,6 +45,7 @@ from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.mesh.gossip.messages import ApiAccess
 from meshmoe.node.node import Node
+from meshmoe.state.security import has_api_keys
 from meshmoe.status.fallbacks import local_url
 from meshmoe.transport.base import next_beat
 
@@ -122,16 +123,20 @@ async def serve_api(
         local = stack.enter_context(listening_unix_socket(socket_path))
         listeners = []
         http_address = None
+        state_dir = service.settings.state_dir if isinstance(service, Node) else None
+        needs_key = api_key is not None or (http is not None and not is_loopback_name(http[0]) and not networks)
         if http is not None:
-            port = stack.enter_context(listen_http(*http, keyed=api_key is not None or bool(networks)))
+            keyed = api_key is not None or bool(networks) or (state_dir is not None and has_api_keys(state_dir))
+            port = stack.enter_context(listen_http(*http, keyed=keyed))
             listeners.append(trio.SocketListener(trio.socket.from_stdlib_socket(port)))
             http_address = port.getsockname()[:2]
         if isinstance(service, Node):
-            announce_api(service, socket_path, http_address, api_key, networks, has_tls=tls is not None)
-        state_dir = service.settings.state_dir if isinstance(service, Node) else None
+            announce_api(
+                service, socket_path, http_address, api_key, networks, has_tls=tls is not None, needs_key=needs_key
+            )
         owner = owner or OwnerAccess(state_dir)
         owner.url = _page_url_at_api(state_dir, http_address, has_tls=tls is not None)
-        server = _Server(service, api_key, origins, networks, owner)
+        server = _Server(service, api_key, origins, networks, owner, needs_key=needs_key)
         async with trio.open_nursery() as nursery:
             handlers = await nursery.start(server.host_handlers)
             owner.open_port = partial(server.open_page_port, state_dir, nursery, handlers)
@@ -165,10 +170,12 @@ class _Server:
         origins: Collection[str],
         networks: Collection[Network],
         owner: OwnerAccess | None = None,
+        *,
+        needs_key: bool = False,
     ) -> None:
         self.stopping = trio.Event()
         self.feed = StatusFeed(service)
-        app = build_app(service, self.feed, self.stopping, api_key, origins, networks, owner)
+        app = build_app(service, self.feed, self.stopping, api_key, origins, networks, owner, needs_key=needs_key)
         self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # the two libraries type ASGI messages differently
         self._config = Config()
         self._config.accesslog = None

@@ -1,11 +1,12 @@
 """Stored responses of ``/v1/responses``, so that a request can refer to earlier turns instead of resending them.
 
-The store is in memory and evicts the least recently used entries. Any client of the API can read an entry if it has the
-id, and ids are random.
+The store is in memory and evicts the least recently used entries. An entry exists only for the key that has
+created it, and all keys share the limit.
 """
 
 from __future__ import annotations
 
+import copy
 from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any
@@ -64,36 +65,43 @@ class ResponseStore:
         self._conversations = _Recent()
         self._responses = _Recent()
         self._items = _Recent()
+        self._prefix = ""
+
+    def of(self, caller_id: str) -> ResponseStore:
+        """Return the part of this store that belongs to one caller."""
+        part = copy.copy(self)
+        part._prefix = f"{caller_id}/"
+        return part
 
     def keep(self, response: dict[str, Any], asked: Sequence[Any]) -> None:
         """Store a response as the client receives it. ``asked`` has the items of the whole conversation before it."""
-        self._conversations.put(response["id"], [*asked, *response["output"]])
-        self._responses.put(response["id"], response)
+        self._conversations.put(self._prefix + response["id"], [*asked, *response["output"]])
+        self._responses.put(self._prefix + response["id"], response)
         for item in response["output"]:
-            self._items.put(item["id"], item)
+            self._items.put(self._prefix + item["id"], item)
 
     def response(self, response: str) -> bytes:
         """Return a response as JSON."""
-        if (found := self._responses.get(response)) is None:
+        if (found := self._responses.get(self._prefix + response)) is None:
             raise _not_found(response)
         return found
 
     def drop(self, response: str) -> None:
         """Delete a response and the conversation up to it."""
-        self._conversations.drop(response)
-        if (found := self._responses.drop(response)) is None:
+        self._conversations.drop(self._prefix + response)
+        if (found := self._responses.drop(self._prefix + response)) is None:
             raise _not_found(response)
         for item in msgspec.json.decode(found)["output"]:
-            self._items.drop(item["id"])
+            self._items.drop(self._prefix + item["id"])
 
     def conversation(self, response: str) -> bytes:
         """Return all items up to the end of a response, as JSON."""
-        if (found := self._conversations.get(response)) is None:
+        if (found := self._conversations.get(self._prefix + response)) is None:
             raise wrong("previous_response_id", f"{response!r} {_GONE}", "previous_response_not_found")
         return found
 
     def item(self, item: str, where: str) -> bytes:
         """Return an item as JSON. ``where`` is the request field that refers to it."""
-        if (found := self._items.get(item)) is None:
+        if (found := self._items.get(self._prefix + item)) is None:
             raise wrong(where, f"{item!r} {_GONE}", "item_not_found")
         return found

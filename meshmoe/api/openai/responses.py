@@ -9,6 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp
 
+from meshmoe.api.callers import caller_of
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import use_model
 from meshmoe.api.openai.chat import ask
@@ -32,7 +33,7 @@ async def responses(request: Request) -> ASGIApp:
     generations, (reader,) = await ask(service, encoder_of(request, service), chat, truncate=body.truncation == "auto")
     response_id = state_of(request).response_id
     body = with_found_tools(body, items)
-    dialect = ResponsesDialect(service.model_name, body, items, reader, request.app.state.responses, response_id)
+    dialect = ResponsesDialect(service.model_name, body, items, reader, _store_of(request), response_id)
     return await respond(request, generations, dialect, stream=bool(body.stream))
 
 
@@ -44,17 +45,22 @@ async def input_tokens(request: Request) -> JsonResponse:
     return JsonResponse({"object": "response.input_tokens", "input_tokens": count})
 
 
+def _store_of(request: Request) -> ResponseStore:
+    store: ResponseStore = request.app.state.responses
+    return store.of(caller_of(request).id)
+
+
 async def _asked(request: Request) -> tuple[ResponsesBody, list[Item], ServedModel]:
     body = await read_request(request, ResponsesBody)
     service = await use_model(request)
     service.require_ready()
-    items = conversation(body, request.app.state.responses)
+    items = conversation(body, _store_of(request))
     return body, items, service
 
 
 async def stored_response(request: Request) -> Response:
     """Answer ``GET`` and ``DELETE`` of ``/v1/responses/{id}``."""
-    store: ResponseStore = request.app.state.responses
+    store = _store_of(request)
     name = request.path_params["id"]
     if request.method == "DELETE":
         store.drop(name)
@@ -64,7 +70,7 @@ async def stored_response(request: Request) -> Response:
 
 async def input_items(request: Request) -> JsonResponse:
     """Answer ``GET /v1/responses/{id}/input_items`` with all items, newest first by default."""
-    store: ResponseStore = request.app.state.responses
+    store = _store_of(request)
     name = request.path_params["id"]
     answered = len(msgspec.json.decode(store.response(name))["output"])
     asked = msgspec.json.decode(store.conversation(name))

@@ -42,6 +42,7 @@ from msgspec import Meta
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Message, NodeName
 from meshmoe.core.token import PublicKey, Ticket, TokenId, WallClockS
+from meshmoe.mesh.admission.api_keys import KEYS_MAX, KeyRecord, KeyTable
 
 _EPOCHS_AHEAD_MAX = 64
 """How far ahead a received secret's epoch may be, so that a malicious member cannot use up all epochs at once."""
@@ -141,6 +142,7 @@ class MemberListNews(Message, frozen=True, tag="roll"):
     expelled: Annotated[list[PublicKey], Meta(max_length=_EXPELLED_MAX)]
     records: Annotated[list[AdmissionRecord], Meta(max_length=_RECORDS_PER_MESSAGE)]
     tokens: Annotated[list[TokenNote], Meta(max_length=_TOKENS_MAX)]
+    keys: Annotated[list[KeyRecord], Meta(max_length=KEYS_MAX)]
 
 
 ADMISSION_MESSAGES = (MemberListDigest, MemberListNews)
@@ -158,6 +160,7 @@ class MemberListState(msgspec.Struct, frozen=True, array_like=True):
     expelled: list[bytes] = []
     tokens: list[TokenNote] = []
     contacts: list[tuple[NodeId, Endpoints]] = []
+    keys: list[KeyRecord] = []
 
 
 class MemberList:
@@ -167,6 +170,7 @@ class MemberList:
         secret: The current mesh secret.
         records: The members by name. Only this class changes it.
         contacts: Where members were met last.
+        keys: The mesh's API keys.
         changes: Grows whenever it changes.
     """
 
@@ -182,6 +186,7 @@ class MemberList:
         self._expelled: dict[bytes, None] = dict.fromkeys(state.expelled)
         self._tokens: dict[bytes, TokenNote] = {note.token: note for note in state.tokens}
         self.contacts = dict(state.contacts)
+        self.keys = KeyTable(state.keys)
         self.heard_now = heard_now
         self.changes = 0
 
@@ -194,7 +199,8 @@ class MemberList:
     def state(self) -> MemberListState:
         """Return the state to store on disk."""
         contacts = sorted(self.contacts.items())
-        return MemberListState(self.secret, list(self.records.values()), list(self._expelled), self.tokens, contacts)
+        records = list(self.records.values())
+        return MemberListState(self.secret, records, list(self._expelled), self.tokens, contacts, self.keys.records)
 
     def is_expelled(self, key: bytes) -> bool:
         """Whether this key is out for good."""
@@ -205,16 +211,17 @@ class MemberList:
         told = [[r.node, r.key, r.admitted_ms] for r in sorted(self.records.values(), key=lambda r: r.node)]
         # Only revoked tokens count, because the others are forgotten on expiry, by clocks that differ.
         revoked = sorted(note.token for note in self._tokens.values() if note.revoked)
-        content = (self.secret.rank, told, sorted(self._expelled), revoked)
+        content = (self.secret.rank, told, sorted(self._expelled), revoked, self.keys.records)
         return hashlib.sha256(msgspec.msgpack.encode(content)).digest()
 
     def news(self) -> Iterator[MemberListNews]:
         """Yield the whole list, in as many messages as it takes."""
         left = iter(self.records.values())
         tokens = self.tokens
+        keys = self.keys.records
         records = list(islice(left, _RECORDS_PER_MESSAGE))
         while True:
-            yield MemberListNews(secret=self.secret, expelled=list(self._expelled), records=records, tokens=tokens)
+            yield MemberListNews(self.secret, list(self._expelled), records, tokens, keys)
             tokens = []
             records = list(islice(left, _RECORDS_PER_MESSAGE))
             if not records:
@@ -270,13 +277,15 @@ class MemberList:
         """Merge another member's list.
 
         Raises:
-            SecretStaleError: The sender's secret is outdated. Only its expulsions were applied.
+            SecretStaleError: The sender's secret is outdated. Only its expulsions and revocations were applied.
         """
         for key in news.expelled:
             self._expel_key(key)
         if news.secret.rank > self.secret.rank and news.secret.epoch <= self.secret.epoch + _EPOCHS_AHEAD_MAX:
             self.adopt(news.secret)
-        if news.secret != self.secret:
+        is_stale = news.secret != self.secret
+        self.changes += self.keys.merge(record for record in news.keys if record.is_revoked or not is_stale)
+        if is_stale:
             raise SecretStaleError
         for record in news.records:
             self.admit(record)

@@ -1,4 +1,4 @@
-"""A join token as the API reports it."""
+"""Join tokens and API keys as the API reports them."""
 
 from __future__ import annotations
 
@@ -25,3 +25,23 @@ class TokenStatus(msgspec.Struct, kw_only=True):
     expires_s: int
     revoked: bool
     word: str | None = None
+
+
+class KeyStatus(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """An API key that was created.
+
+    Attributes:
+        name: Its person or program.
+        admin: Whether it may change models, and stop nodes.
+        by: The node on which it was created.
+        created_s: Unix time at which it was created.
+        revoked: Whether it was revoked.
+        key: The secret key itself, present only in the reply that creates it.
+    """
+
+    name: str
+    admin: bool
+    by: str
+    created_s: int
+    revoked: bool
+    key: str | None = None

@@ -15,6 +15,7 @@ from starlette.requests import Request
 
 from meshmoe.api import ollama, streaming
 from meshmoe.api.anthropic import messages
+from meshmoe.api.callers import CALLER_KEY, OWNER
 from meshmoe.api.http import relay as relay_module
 from meshmoe.api.http.journal import Journal
 from meshmoe.api.http.relay import ResponseBridge
@@ -79,6 +80,7 @@ class Node(ChattingService):
         state.responses = ResponseStore()
         scope = {"type": "http", "path": path, "headers": [], "app": SimpleNamespace(state=state)}
         scope["state"] = {"connection": SimpleNamespace(gone=trio.Event(), is_tcp=True)}
+        scope[CALLER_KEY] = OWNER
         scope[STATE_KEY] = RequestState(journal=Journal(ORIGIN, bytes(relay.journal), identify))
         with self._power, originating(ORIGIN):
             response = await ROUTES[path][0](Request(scope, receive))

@@ -16,6 +16,7 @@ from unittest.mock import patch
 import trio
 import trio.testing
 
+from meshmoe.api.callers import CALLER_KEY, OWNER
 from meshmoe.api.errors import JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
 from meshmoe.api.models import use_model
@@ -126,6 +127,7 @@ class PlayedNode:
             sent.append(message)
 
         scope = {"type": "http", "path": PATH, "headers": [], "query_string": b"", "app": self.app}
+        scope[CALLER_KEY] = OWNER
         scope["state"] = {"connection": SimpleNamespace(gone=trio.Event(), is_tcp=True)}
         try:
             await self.app.routes[0].endpoint(scope, receive, send)
