@@ -8,9 +8,9 @@ from functools import cached_property
 import numpy as np
 import trio
 
-from meshmoe.core.slowdown import Slowdown
 from meshmoe.engine.engine import Engine
 from meshmoe.mesh.placement.cost.gpu_memory import usual_miss_shares
+from meshmoe.mesh.slowdown import Slowdown
 from meshmoe.node.measure.calibration import ExpertTimes
 from meshmoe.node.measure.gpu_misses import GpuMisses
 from meshmoe.node.measure.gpu_prefill import GpuPrefill

@@ -1,4 +1,4 @@
-"""Makes a node's background transfers take turns, at the pace that `meshmoe.core.pace` sets."""
+"""Makes a node's background transfers take turns, at the pace that `meshmoe.mesh.pace` sets."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from meshmoe.core.pace import Pace
+from meshmoe.mesh.pace import Pace
 
 
 class BackgroundPacer:

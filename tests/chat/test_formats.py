@@ -22,7 +22,7 @@ from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
 from tests.model.ollama import library_templates as go
 from tests.model.ollama.templates import GEMMA_3, SYNTAX
 
-FIXTURES = Path(__file__).with_name("gguf_fixtures")
+FIXTURES = Path(__file__).parents[1] / "model" / "gguf_fixtures"
 CHAT = [("system", "S"), ("user", "a"), ("assistant", "b"), ("user", "c")]
 GEMMA = ["<start_of_turn>", "<end_of_turn>"]
 GEMMA_PROMPT = (

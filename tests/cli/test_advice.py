@@ -29,7 +29,7 @@ ONLY_NAMED = {
     ("cli/manage/models.py", "meshmoe stop"),
     ("cli/settings/command.py", "meshmoe join"),
     ("core/files.py", "meshmoe model fetch"),
-    ("cli/lab/commands.py", "meshmoe trace"),
+    ("cli/plan/commands.py", "meshmoe trace"),
     ("sharing/weights/source.py", "meshmoe model fetch"),
 }
 """Messages that speak of a command, as in "in use by ...", and do not ask the user to type it."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshmoe.core.slowdown import Slowdown
+from meshmoe.mesh.slowdown import Slowdown
 
 
 def factors(times_s):

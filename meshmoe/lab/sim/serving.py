@@ -19,8 +19,6 @@ from msgspec.structs import replace
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
-from meshmoe.core.pace import RECHECK_S, Pace, weights_share
-from meshmoe.core.slowdown import Slowdown
 from meshmoe.lab.sim import world as protocols
 from meshmoe.lab.sim.drivers import Drivers
 from meshmoe.lab.sim.parts import Disk, PlannerPart
@@ -29,9 +27,11 @@ from meshmoe.lab.sim.world import SimNode, World
 from meshmoe.mesh.custody.budget import CustodyInputs
 from meshmoe.mesh.custody.events import PieceArrived, PieceFailed, RequestPiece
 from meshmoe.mesh.gossip.messages import Demand, Load, NodeInfo, Plan
+from meshmoe.mesh.pace import RECHECK_S, Pace, weights_share
 from meshmoe.mesh.placement.cost.inputs import Link, Machine, Mask, MeshCosts, ModelBytes, OwnUse, count_calls
 from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.mesh.placement.planner import Follow
+from meshmoe.mesh.slowdown import Slowdown
 from meshmoe.network.transfers.transfer import PIECE_TIMEOUT_S
 from meshmoe.sharing.weights.unit_server import Readers
 

@@ -39,7 +39,6 @@ from meshmoe.core.config import Capacity
 from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.core.system import system
 from meshmoe.encoders.embedding_files.directory import check_settings
 from meshmoe.encoders.embedding_files.files import EncoderSummary, summarize_encoder
@@ -51,6 +50,7 @@ from meshmoe.library.hub.download import (
     summed,
 )
 from meshmoe.library.hub.remote import HubModel, hiding_path, open_remote, write_heads
+from meshmoe.mesh.rendezvous import rendezvous_scores
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.kinds import kind_of_directory, require_generator
 from meshmoe.model.layout import Layout

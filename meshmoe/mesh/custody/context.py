@@ -12,13 +12,13 @@ import msgspec
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
-from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.mesh.custody.events import CustodyEffect
 from meshmoe.mesh.custody.records import CustodyRecords, Memory
 from meshmoe.mesh.custody.rule import SLOTS_MAX, Claim, claim_of
 from meshmoe.mesh.gossip.store import NodeView, flipped_bits
 from meshmoe.mesh.membership.context import Timers
 from meshmoe.mesh.membership.events import Send
+from meshmoe.mesh.rendezvous import rendezvous_scores
 
 NEVER_S = float("inf")
 

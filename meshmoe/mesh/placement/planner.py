@@ -28,7 +28,6 @@ import numpy as np
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
-from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes, nearest
@@ -47,6 +46,7 @@ from meshmoe.mesh.placement.messages import (
 from meshmoe.mesh.placement.search.plan import best_plan, cost_s, first_choice, shrunk, works
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView
+from meshmoe.mesh.rendezvous import rendezvous_scores
 
 _FOLLOW_S = 0.5
 """The minimum interval between two `Follow` effects for changes in other nodes' plans."""

@@ -1,4 +1,4 @@
-"""Decides which weights yield to inference on their way to this node (`meshmoe.core.pace`)."""
+"""Decides which weights yield to inference on their way to this node (`meshmoe.mesh.pace`)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 
 from meshmoe.core.ids import NodeId
-from meshmoe.core.pace import SMALL_BYTES, weights_share
+from meshmoe.mesh.pace import SMALL_BYTES, weights_share
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.transport.pacer import BackgroundPacer
 

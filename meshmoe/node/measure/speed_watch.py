@@ -18,11 +18,11 @@ import trio
 
 from meshmoe.core.disk_speed import read_bytes_per_s
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.core.slowdown import PROBE_INTERVAL_S, SLOW_FACTOR, Slowdown
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.blocks import NoBlocksError
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
+from meshmoe.mesh.slowdown import PROBE_INTERVAL_S, SLOW_FACTOR, Slowdown
 from meshmoe.node.measure.calibration import ExpertTimes, measure_experts
 from meshmoe.transport.base import next_beat
 

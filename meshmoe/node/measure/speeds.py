@@ -7,12 +7,12 @@ from pathlib import Path
 
 from meshmoe.core.disk_speed import read_bytes_per_s
 from meshmoe.core.ids import NodeId
-from meshmoe.core.slowdown import Slowdown
 from meshmoe.core.system import system
 from meshmoe.engine.engine import Engine
 from meshmoe.mesh.gossip.store import View
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
+from meshmoe.mesh.slowdown import Slowdown
 from meshmoe.network.peers import Changes, Peers
 from meshmoe.node.measure.calibration import ExpertTimes, measure_ram_rows, measurements
 from meshmoe.node.measure.cpu_contention import CpuTimes, read_cpu_times

@@ -166,12 +166,12 @@ def test_stopping_has_a_deadline(caplog):
 
 FROZEN = """
 import gc, threading, trio
-from meshmoe.engine.runtime.job import Hub
+from meshmoe.engine.runtime.job import JobLoop
 
 async def main():
     hubs = []
     for _ in range(5):
-        hubs.append(Hub())
+        hubs.append(JobLoop())
         gc.freeze()  # as a node does once it serves
         thread = threading.Thread(target=hubs[-1].run)
         thread.start()

@@ -11,7 +11,7 @@ from meshmoe.lab.bench.meshes.serving import write_placements
 from meshmoe.lab.local_mesh import open_local_mesh
 from meshmoe.planning.topology import parse_topology
 
-FILE = Path(__file__).parents[2] / "mesh" / "three-domains.toml"
+FILE = Path(__file__).parents[2] / "processes" / "three-domains.toml"
 
 
 @pytest.mark.soak

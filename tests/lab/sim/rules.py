@@ -211,15 +211,15 @@ RULES = {
     ),
     "pauses-grow": Rule("mesh/placement/group_machine.py", "4 * last_wait_s", "0.0", "always_slow"),
     "weights-yield-to-decode": Rule(
-        "core/pace.py", "if is_needed or not (decodes or source_readers):", "if True:", "its_source_decodes"
+        "mesh/pace.py", "if is_needed or not (decodes or source_readers):", "if True:", "its_source_decodes"
     ),
-    "needed-weights-never-yield": Rule("core/pace.py", "if is_needed or not", "if not", "leaves_the_line"),
-    "readers-share-a-source": Rule("core/pace.py", "SHARE / max(1, source_readers)", "SHARE", "at_either_end"),
+    "needed-weights-never-yield": Rule("mesh/pace.py", "if is_needed or not", "if not", "leaves_the_line"),
+    "readers-share-a-source": Rule("mesh/pace.py", "SHARE / max(1, source_readers)", "SHARE", "at_either_end"),
     "pauses-end-before-timeout": Rule(
-        "core/pace.py", "min(_PERIOD_S_MAX, self._cost_s / share)", "self._cost_s / share", "no_piece_times_out"
+        "mesh/pace.py", "min(_PERIOD_S_MAX, self._cost_s / share)", "self._cost_s / share", "no_piece_times_out"
     ),
     "slowdown-needs-three-probes": Rule(
-        "core/slowdown.py",
+        "mesh/slowdown.py",
         "all(map(self._disagrees, self._recent))",
         "self._disagrees(self._recent[-1])",
         "short_burst",

@@ -40,7 +40,7 @@ def test_a_change_of_use_is_noticed_once_and_what_came_before_is_forgotten():
     kept, turns = keeper(), []
     for second in range(300):
         kept.add(spoken(second // 150, second), float(second), decode=True)
-        turns.append(kept.use(float(second)).turn)
+        turns.append(kept.use(float(second)).version)
     assert turns[149] == turns[60] and turns[-1] == turns[149] + 1
     changed = turns.index(turns[-1])
     assert 150 + 51 <= changed <= 150 + 80

@@ -3,8 +3,8 @@
 import numpy as np
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.mesh.placement.planner import in_order_of_succession
+from meshmoe.mesh.rendezvous import rendezvous_scores
 
 EXPERTS = [ExpertId(layer, index) for layer in range(8) for index in range(32)]
 

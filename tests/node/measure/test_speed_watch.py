@@ -9,11 +9,11 @@ import torch
 import trio
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.core.slowdown import Slowdown
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.mesh.placement.observer import MeshObserver
+from meshmoe.mesh.slowdown import Slowdown
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.measure import calibration, speed_watch
 from meshmoe.node.rates import MeasuredRates

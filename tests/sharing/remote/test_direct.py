@@ -1,5 +1,6 @@
 """Which decode steps are passed on without Python, and what is left of a layer's calls when one of them fails."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -42,7 +43,7 @@ def chain_behind(length):
 )
 def test_steps_are_plain_within_the_prepared_page(read, length, rows, plain):
     assert chain_behind(read).takes(step(length, rows)) == plain
-    assert not chain_behind(read).takes(step(length, rows)._replace(decode=False))
+    assert not chain_behind(read).takes(replace(step(length, rows), decode=False))
 
 
 @pytest.mark.parametrize(("every", "least", "most"), [(1, 4, 10), (5, 20, 100), (500, 2800, 3000)])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from itertools import count
 from time import perf_counter
 
@@ -122,7 +123,7 @@ class UnreliableLink:
             await trio.sleep(0.001)
         found = results[0]
         if isinstance(found, RangeOutput):
-            found = found._replace(hidden=found.hidden[list(rows.wanted)])
+            found = replace(found, hidden=found.hidden[list(rows.wanted)])
         return done(found)
 
 

@@ -11,6 +11,7 @@ from meshmoe.core.errors import CapacityError, PeerError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.mesh.custody.events import PieceArrived, PieceFailed, RequestPiece, UnitLoaded
+from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.sharing.weights.unit_intake import ExpertIntake
 
@@ -43,7 +44,7 @@ def outcomes(seed, offsets, failing=()):
     told = []
 
     async def main():
-        intake = ExpertIntake(Source(), None, Client(seed, failing), None, told.append)
+        intake = ExpertIntake(open_expert_store(Source(), None), None, Client(seed, failing), None, told.append)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
             await trio.testing.wait_all_tasks_blocked()
@@ -83,7 +84,7 @@ def test_a_full_disk_does_not_flood_the_log(caplog):
             return ()
 
     async def main():
-        intake = ExpertIntake(Full(), None, Client(0), None, lambda event: None)
+        intake = ExpertIntake(open_expert_store(Full(), None), None, Client(0), None, lambda event: None)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
             await trio.testing.wait_all_tasks_blocked()
@@ -107,14 +108,14 @@ def test_weights_are_loaded_on_a_thread_of_their_own():
         def has_expert(self, expert):
             return True
 
-    def load(source, expert):
+    def load(expert):
         threads.append(threading.current_thread())
         return weights
 
     pool, threads, told, weights = ExpertPool(PIECE), [], [], Weights()
 
     async def main():
-        intake = ExpertIntake(Whole(), pool, Client(0), load, told.append)
+        intake = ExpertIntake(open_expert_store(Whole(), None), pool, Client(0), load, told.append)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
             await trio.testing.wait_all_tasks_blocked()
@@ -139,7 +140,7 @@ def test_custody_may_ask_in_any_moment_of_a_stop(turns):
             return True
 
     async def main():
-        intake = ExpertIntake(Whole(), ExpertPool(1), Client(0), None, told.append)
+        intake = ExpertIntake(open_expert_store(Whole(), None), ExpertPool(1), Client(0), None, told.append)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(intake.run)
             await trio.testing.wait_all_tasks_blocked()

@@ -8,8 +8,8 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from meshmoe.core.errors import PeerError
-from meshmoe.core.pace import RECHECK_S, SHARE, SMALL_BYTES
 from meshmoe.mesh.custody.events import RequestPiece, Want
+from meshmoe.mesh.pace import RECHECK_S, SHARE, SMALL_BYTES
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.network.transfers.pacing import WeightPacer
 from meshmoe.network.transfers.transfer import CREDIT, PIECE_TIMEOUT_S
