@@ -21,7 +21,7 @@ from meshmoe.api.openai.chat import ask, call_id
 from meshmoe.api.prompt.chat_encoder import count_chat
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.request_body import read_request, tokens_max
-from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
+from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_event, respond
 from meshmoe.chat.chat_body import (
     CalledFunction,
     CalledTool,
@@ -378,7 +378,10 @@ class MessagesDialect(Dialect):
             elif isinstance(event, FinishEvent):
                 events += self._grow(self._reader.finish(event.text, event.reason)) + self._close()
                 usage = self._usage(event.stats)
-                events += [_event("message_delta", delta=self._end(event), usage=usage), _event("message_stop")]
+                events.append(
+                    _event("message_delta", delta=self._end(event), usage=usage, **dropped_field(self.dropped))
+                )
+                events.append(_event("message_stop"))
         return events + self._grow_partial()
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Json:
@@ -386,7 +389,8 @@ class MessagesDialect(Dialect):
         finish = finishes[0]
         self._grow(self._reader.read_tokens([event.text for event in tokens[0]]))
         self._grow(self._reader.finish(finish.text, finish.reason))
-        return {**self._message, "content": self._blocks, **self._end(finish), "usage": self._usage(finish.stats)}
+        message = {**self._message, "content": self._blocks, **self._end(finish), "usage": self._usage(finish.stats)}
+        return message | dropped_field(self.dropped)
 
     def _grow(self, parts: list[Part]) -> list[bytes]:
         events: list[bytes] = []

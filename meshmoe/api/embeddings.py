@@ -42,7 +42,8 @@ from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import listed_prompts
 from meshmoe.api.prompt.unsupported_fields import REFUSED_FOR_VECTORS, refuse_unsupported
 from meshmoe.api.request_state import state_of
-from meshmoe.api.streaming import while_wanted
+from meshmoe.api.streaming import dropped_field, while_wanted
+from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.encoders.embedding.inputs import Limit
 from meshmoe.encoders.embedding_files.description import TOKENS_MAX
@@ -131,7 +132,7 @@ async def embeddings(request: Request) -> JsonResponse:
     embed = partial(
         embedder.embed, inputs, limit, dimensions=body.dimensions, normalize=not raw, raw=raw, prompt=prompt
     )
-    vectors, tokens = await _in_turn(request, embed)
+    vectors, tokens, dropped_tokens = await _in_turn(request, embed)
     encoded = await _encode(vectors, _as_base64 if body.encoding_format == "base64" else Tensor.tolist)
     return JsonResponse(
         {
@@ -139,6 +140,7 @@ async def embeddings(request: Request) -> JsonResponse:
             "data": [{"object": "embedding", "index": index, "embedding": one} for index, one in enumerate(encoded)],
             "model": selection_of(request).name,
             "usage": {"prompt_tokens": tokens, "total_tokens": tokens},
+            **_truncation(dropped_tokens),
         }
     )
 
@@ -155,7 +157,8 @@ async def ollama_embed(request: Request) -> JsonResponse:
     answer["load_duration"] = time.perf_counter_ns() - began_ns
     if inputs:
         embed = partial(embedder.embed, inputs, body.limit, dimensions=body.dimensions or None, normalize=True)
-        vectors, answer["prompt_eval_count"] = await _in_turn(request, embed)
+        vectors, answer["prompt_eval_count"], dropped_tokens = await _in_turn(request, embed)
+        answer |= _truncation(dropped_tokens)
         answer["embeddings"] = await _encode(vectors, Tensor.tolist)
     return JsonResponse({**answer, "total_duration": time.perf_counter_ns() - began_ns})
 
@@ -169,8 +172,8 @@ async def ollama_embeddings(request: Request) -> JsonResponse:
     if not body.prompt:
         return JsonResponse({"embedding": []})
     embed = partial(embedder.embed, [body.prompt], body.limit, dimensions=body.dimensions or None)
-    vectors, _ = await _in_turn(request, embed)
-    return JsonResponse({"embedding": vectors[0].tolist()})
+    vectors, _, dropped_tokens = await _in_turn(request, embed)
+    return JsonResponse({"embedding": vectors[0].tolist(), **_truncation(dropped_tokens)})
 
 
 async def rerank(request: Request) -> JsonResponse:
@@ -181,7 +184,7 @@ async def rerank(request: Request) -> JsonResponse:
     if body.instruction and not embedder.takes_instruction:
         raise unsupported("instruction", "this model takes no instruction: leave it out, or use Qwen3-Reranker")
     score = partial(embedder.rerank, document_tokens_max=body.max_tokens_per_doc, instruction=body.instruction)
-    logits, tokens = await _in_turn(request, partial(score, body.query, texts))
+    logits, tokens, dropped_tokens = await _in_turn(request, partial(score, body.query, texts))
     results = []
     for index in sorted(range(len(texts)), key=lambda index: -logits[index])[: body.top_n or body.top_k or None]:
         sent = body.documents[index]
@@ -194,8 +197,13 @@ async def rerank(request: Request) -> JsonResponse:
             "model": selection_of(request).name,
             "results": results,
             "usage": {"prompt_tokens": tokens, "total_tokens": tokens},
+            **_truncation(dropped_tokens),
         }
     )
+
+
+def _truncation(dropped_tokens: int) -> dict[str, Any]:
+    return dropped_field(DroppedInput(tokens=dropped_tokens))
 
 
 async def _in_turn(request: Request, compute: Callable[..., Awaitable[_Result]]) -> _Result:

@@ -25,7 +25,8 @@ from meshmoe.api.models import use_model
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import ContextFile, infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import read_request, sampling_params, tokens_max
-from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
+from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_event, respond
+from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.fields import GenerationFields, TokensMax
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
@@ -82,7 +83,10 @@ async def infill(request: Request) -> ASGIApp:
         room_tokens=model.context_tokens - len(prompt.ids),
         logprobs=None,
     )
-    generations = [GenerationRequest(prompt_ids=prompt.ids, sampling=params, cache_salt=body.cache_salt or "")]
+    dropped = DroppedInput(tokens=prompt.dropped_tokens)
+    generations = [
+        GenerationRequest(prompt_ids=prompt.ids, sampling=params, cache_salt=body.cache_salt or "", dropped=dropped)
+    ]
     return await respond(request, generations, InfillDialect(model.model_name, body), stream=bool(body.stream))
 
 
@@ -125,7 +129,7 @@ class InfillDialect(Dialect):
             "model": self._model_name,
             "stop_type": "limit" if finish.reason == "length" else stop_type,
             "stopping_word": finish.stop or "",
-            "truncated": False,
+            "truncated": bool(self.dropped),
             "tokens_evaluated": stats.prompt_tokens,
             "tokens_cached": stats.shared_tokens,
             "tokens_predicted": stats.completion_tokens,
@@ -133,6 +137,7 @@ class InfillDialect(Dialect):
                 **_timing("prompt", stats.prompt_tokens - stats.shared_tokens, stats.prefill_s),
                 **_timing("predicted", stats.completion_tokens, stats.decode_s),
             },
+            **dropped_field(self.dropped),
         }
 
 

@@ -32,7 +32,7 @@ from meshmoe.api.prompt.request_body import (
     system_prompt_of,
     tokens_max,
 )
-from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, model_of, respond
+from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_line, model_of, respond
 from meshmoe.chat.chat_body import (
     CalledFunction,
     CalledTool,
@@ -44,6 +44,7 @@ from meshmoe.chat.chat_body import (
 )
 from meshmoe.chat.chat_template import has_assistant_prefill
 from meshmoe.chat.content import attachments_of, without_billing_line
+from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields, JsonObjectFormat
 from meshmoe.chat.formats.modelfile import REPEAT_LAST_N_DEFAULT, is_base_model
@@ -231,7 +232,9 @@ async def _fill_in(request: Request, body: GenerateBody, suffix: str) -> ASGIApp
     return await _complete(request, body, *prompt)
 
 
-async def _complete(request: Request, body: GenerateBody, ids: tuple[int, ...], stops: Sequence[int] = ()) -> ASGIApp:
+async def _complete(
+    request: Request, body: GenerateBody, ids: tuple[int, ...], stops: Sequence[int] = (), dropped_tokens: int = 0
+) -> ASGIApp:
     service = await use_model(request)
     fields = with_stop_tokens(GenerationFields(**_sampling(body, service)), stops)
     schema = schema_of(fields)
@@ -245,7 +248,10 @@ async def _complete(request: Request, body: GenerateBody, ids: tuple[int, ...], 
         template_stops=model_stops(service),
         grammar=None if schema is None else json.dumps(schema),
     )
-    generations = [GenerationRequest(prompt_ids=ids, sampling=params, cache_salt=fields.cache_salt or "")]
+    dropped = DroppedInput(tokens=dropped_tokens)
+    generations = [
+        GenerationRequest(prompt_ids=ids, sampling=params, cache_salt=fields.cache_salt or "", dropped=dropped)
+    ]
     return await respond(request, generations, OllamaDialect(service, body, None, ids), stream=body.stream is not False)
 
 
@@ -389,4 +395,5 @@ class OllamaDialect(Dialect):
             "prompt_eval_duration": round(stats.prefill_s * _NANOSECONDS),
             "eval_count": stats.completion_tokens,
             "eval_duration": round(stats.decode_s * _NANOSECONDS),
+            **dropped_field(self.dropped),
         }

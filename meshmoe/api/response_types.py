@@ -16,6 +16,7 @@ A response's extra object ``meshmoe`` has these fields:
   others, and the local share. A group's calls count by each member's share of the work.
 - ``sent_bytes``, ``received_bytes``, ``retries``, ``remote_wait_s``: Traffic of calls to peers (the first also of a
   group's exchanges), repeated calls, and the time spent waiting for peers.
+- ``dropped``: Present if the model did not get all of the input; see `DroppedInput`.
 
 ``meshmoe run --json`` prints these fields together with ``model``, ``text``, ``reasoning``, ``token_ids`` and
 ``finish_reason``. It groups the durations under ``timings`` and adds ``total_s``. ``meshmoe run`` samples with the
@@ -27,6 +28,8 @@ from __future__ import annotations
 
 import msgspec
 from msgspec import UNSET, UnsetType
+
+from meshmoe.chat.dropped import DroppedInput
 
 
 class PromptTokens(msgspec.Struct):
@@ -223,3 +226,4 @@ class GenerationReport(msgspec.Struct, kw_only=True):
     received_bytes: int
     retries: int
     remote_wait_s: float
+    dropped: DroppedInput | UnsetType = UNSET

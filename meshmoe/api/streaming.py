@@ -30,9 +30,16 @@ from meshmoe.api.callers import caller_of
 from meshmoe.api.errors import ClientGoneError, JsonResponse, error_body
 from meshmoe.api.request_state import state_of
 from meshmoe.api.response_types import GenerationReport
+from meshmoe.chat.dropped import DroppedInput
 from meshmoe.core.errors import NotReadyError, cause
 from meshmoe.core.system import system
-from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
+from meshmoe.engine.generation import (
+    FinishEvent,
+    GenerationEvent,
+    GenerationRequest,
+    GenerationStats,
+    TokenEvent,
+)
 from meshmoe.node.served_model import ServedModel
 
 HEADERS_S_MAX = 10.0
@@ -64,10 +71,12 @@ class Dialect(ABC):
     Attributes:
         media_type: The content type of a stream.
         route: One of the API's routes, which selects the format of errors.
+        dropped: What the model did not get of the input. `respond` sets it.
     """
 
     media_type = b"text/event-stream; charset=utf-8"
     route = "/v1/completions"
+    dropped = DroppedInput()
 
     def still(self) -> bytes:
         """Return a keep-alive message. An API overrides the default, a comment, which event parsers would drop."""
@@ -118,6 +127,7 @@ async def respond(
         replace(one, client=client_of(request), cache_salt=salt_of(one.cache_salt), is_transient=is_transient)
         for one in generations
     ]
+    dialect.dropped = generations[0].dropped
     if state_of(request).has_waited:
         generations = [replace(generation, is_accepted=True) for generation in generations]
     if stream:
@@ -330,7 +340,12 @@ def response_failure(body: dict[str, Any], events_sent: int, response: dict[str,
     return encode_event(failed, "response.failed") + encode_event(error, "error")
 
 
-def report(choices: Sequence[GenerationStats]) -> GenerationReport:
+def dropped_field(dropped: DroppedInput) -> dict[str, Any]:
+    """Return the field that reports dropped input, if there is any, for a response without a `GenerationReport`."""
+    return {"meshmoe": {"dropped": dropped}} if dropped else {}
+
+
+def report(choices: Sequence[GenerationStats], dropped: DroppedInput | None = None) -> GenerationReport:
     """Combine the statistics of a request's choices into one report."""
     total = GenerationStats()
     for stats in choices:
@@ -349,6 +364,7 @@ def report(choices: Sequence[GenerationStats]) -> GenerationReport:
         "acceptance": total.accepted_tokens / total.drafted_tokens if total.drafted_tokens else None,
         "rounds_per_token": total.decode_rounds / told if told else 0.0,
         "hit_ratio": total.expert_calls_local / expert_calls if expert_calls else 1.0,
+        "dropped": dropped or msgspec.UNSET,
     }
     for name in GenerationReport.__struct_fields__:
         figure = figures[name] if name in figures else getattr(total, name)

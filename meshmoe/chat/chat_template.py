@@ -35,6 +35,7 @@ from meshmoe.chat.content import (
     without_billing_line,
 )
 from meshmoe.chat.control_tokens import said, with_images, without_escapes
+from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.formats import chat_token, is_own_template
 from meshmoe.chat.images import BLIND, PreparedImage
@@ -94,21 +95,22 @@ class Prompt(NamedTuple):
         opening: The end of ``text`` that already belongs to the message being generated.
         stops: Stop strings that the format needs.
         images: The images in the prompt, in order.
+        dropped: What the text lacks of the chat.
     """
 
     text: str
     opening: str = ""
     stops: tuple[str, ...] = ()
     images: tuple[PreparedImage, ...] = ()
+    dropped: DroppedInput = DroppedInput()
 
 
-def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: ChatImages | None = None) -> Prompt:
+def render_chat(tokenizer: Any, body: ChatBody, *, sight: ChatImages | None = None) -> Prompt:
     """Render a chat as the prompt text that the model continues.
 
     Args:
         tokenizer: The model's tokenizer.
         body: The request, with the oldest message first.
-        told: Whether the unreadable parts of the last message were already refused once, and now become notes.
         sight: The prepared images, or None for a text-only model.
 
     Raises:
@@ -117,10 +119,10 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
         CheckpointError: The template is damaged.
     """
     names: dict[str, str] = {}
-    new = None if told else last_user_message(body.messages)
+    new = new_messages(body.messages)
     sight = sight or ChatImages()
-    images = list[PreparedImage]()
-    messages = [_plain(message, i, names, sight, images, new=i == new) for i, message in enumerate(body.messages)]
+    attached = list[PreparedImage | None]()
+    messages = [_plain(message, i, names, sight, attached, new=i in new) for i, message in enumerate(body.messages)]
     messages = _without_emptied(_with_authors(messages, body), body.messages)
     going_on = bool(body.continue_final_message)
     if going_on and body.add_generation_prompt:
@@ -137,6 +139,8 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
         if problem := template_problem(tokenizer):
             raise CheckpointError(f"this model cannot chat, because {problem}: correct its files") from error
         raise
+    prompt = prompt._replace(dropped=DroppedInput(attachments=attached.count(None)))
+    images = [image for image in attached if image is not None]
     if not images:
         return prompt
     text = with_images(prompt.text, sight.mark, [look.text for look in images])
@@ -464,15 +468,16 @@ def has_assistant_prefill(messages: list[ChatMessage]) -> bool:
     return last.role == "assistant" and bool(last.content) and not last.tool_calls
 
 
-def last_user_message(messages: list[ChatMessage]) -> int | None:
-    """Return the index of the message that a person has just written, or None if a program added the last messages.
+def new_messages(messages: list[ChatMessage]) -> range:
+    """Return the indexes of the messages that the model has not answered yet, unless a tool's result is among them.
 
-    Agents put the images that a tool returned into a user message after the tool results. Claude Code appends a system
-    message after the user's, and if that request is refused it retries with half of its features turned off.
+    An unreadable attachment in these fails the request. The user cannot take back an earlier one, or one from a tool,
+    which agents put into the tool's result or into a user message after it.
     """
-    last = len(messages) - 1 - (messages[-1].role == "assistant")
-    roles = [_ROLES.get(message.role) for message in messages[max(last - 1, 0) : last + 1]]
-    return None if "tool" in roles or roles[-1:] == ["system"] else last
+    answers = [at for at, message in enumerate(messages[:-1]) if message.role == "assistant"]
+    begin = max(answers, default=-1) + 1
+    has_result = any(_ROLES.get(message.role) == "tool" for message in messages[begin:])
+    return range(0) if has_result else range(begin, len(messages))
 
 
 def _plain(
@@ -480,7 +485,7 @@ def _plain(
     index: int,
     names: dict[str, str],
     sight: ChatImages,
-    images: list[PreparedImage],
+    attached: list[PreparedImage | None],
     *,
     new: bool,
 ) -> dict[str, Any]:
@@ -491,12 +496,12 @@ def _plain(
         index: Its index in the chat.
         names: The names of the tools called so far, by call id. This message's calls are added.
         sight: The prepared images.
-        images: The message's images are appended to this list.
-        new: Whether a person has just written it. Unreadable parts are then refused instead of replaced by a note.
+        attached: The message's images are appended to this list, and None for each part that cannot be read.
+        new: Whether it is one of the `new_messages`. Unreadable parts are then refused instead of replaced by a note.
     """
     if message.role not in _ROLES:
         raise _refusal(f"role {message.role!r} is not one of {', '.join(_ROLES)}", index, "role")
-    plain: dict[str, Any] = {"role": _ROLES[message.role], "content": _text(message, index, sight, images, new=new)}
+    plain: dict[str, Any] = {"role": _ROLES[message.role], "content": _text(message, index, sight, attached, new=new)}
     if message.role == "assistant":
         if reasoning := message.reasoning_content or message.reasoning or thinking_in(message.content):
             plain["reasoning_content"] = reasoning
@@ -526,7 +531,9 @@ def _arguments(written: str | dict[str, Any] | None) -> Any:
     return {} if found is None else found
 
 
-def _text(message: ChatMessage, index: int, sight: ChatImages, images: list[PreparedImage], *, new: bool) -> str:
+def _text(
+    message: ChatMessage, index: int, sight: ChatImages, attached: list[PreparedImage | None], *, new: bool
+) -> str:
     if message.content is None:
         if message.role in ("assistant", "tool", "function"):  # these may be empty
             return message.refusal or ""
@@ -538,12 +545,14 @@ def _text(message: ChatMessage, index: int, sight: ChatImages, images: list[Prep
         is_trace = kind in TRACES or is_hosted_result(kind) or kind.endswith("_call")
         if message.role == "assistant" and image is None and is_trace:
             return ""  # for example a call of a server-side tool, whose result follows
-        if (look := sight.looks.get(id(image))) is not None:
-            images.append(look)
+        look = sight.looks.get(id(image))
+        attached.append(look)
+        if look is not None:
             return IMAGE
         if new:
             why = sight.unsupported_reason or f"{BLIND} and images"
-            raise _refusal(f"a part of type {kind!r} is not supported: {why}", index, "content")
+            what = f"a part of type {kind!r} is not supported: {why}; remove it from the conversation"
+            raise _refusal(what, index, "content")
         # Refusing an older message would block the conversation forever, so the model gets a note instead.
         return f"[{kind}: it cannot be read]" if image and not sight.unsupported_reason else f"[{kind}: {BLIND} only]"
 

@@ -10,12 +10,8 @@ from __future__ import annotations
 import base64
 import codecs
 import re
-from collections import OrderedDict
 from collections.abc import Callable
-from hashlib import sha256
 from typing import Any, Protocol
-
-import msgspec
 
 from meshmoe.core.files import decode_text
 
@@ -210,36 +206,6 @@ def images_in(content: Content | None) -> list[ContentPart]:
     """Return the images of a message, in order."""
     parts = content if isinstance(content, list) else ()
     return [each for part in parts for each in _texts(part) if isinstance(each, dict)]
-
-
-_REFUSALS_MAX = 1000
-
-
-class Refusals:
-    """Remembers content that was refused, so that it is refused only once.
-
-    Some clients, including Claude Code, merge a refused message with the user's next one and send both. Without this
-    class, every later request of that conversation would be refused too.
-    """
-
-    def __init__(self) -> None:
-        self._lengths: OrderedDict[bytes, int] = OrderedDict()
-
-    def were_sent_before(self, content: Content | None) -> bool:
-        """Return whether every non-text part of a message was sent before, in a message with less text."""
-        if not isinstance(content, list):
-            return False
-        length = len(text_of(content, lambda *_: ""))
-        unread = [
-            {**part, "cache_control": None}
-            for part in content
-            if not all(isinstance(each, str) for each in _texts(part))
-        ]
-        digests = [sha256(msgspec.json.encode(part)).digest() for part in unread]
-        seen = [self._lengths.setdefault(digest, length) < length for digest in digests]
-        while len(self._lengths) > _REFUSALS_MAX:
-            self._lengths.popitem(last=False)
-        return bool(seen) and all(seen)
 
 
 def _texts(value: Any) -> list[str | ContentPart | None]:

@@ -9,7 +9,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.images import PreparedImage
+from meshmoe.chat.tools.call_syntax import ReasoningMarks
 from meshmoe.engine.speculative import DraftMode
 
 TEMPERATURE_MIN = 1e-5
@@ -33,6 +35,7 @@ class SamplingParams(msgspec.Struct, frozen=True, kw_only=True):
         logit_bias: Pairs of a token id and a value to add to its logit. Each id occurs once.
         seed: Seed of this request's random generator. None picks a random seed.
         stop: Strings that end generation and are left out of the output. They may contain special tokens.
+        reasoning: If set, stop strings apply only to the answer, unless they contain a control token.
         stop_token_ids: Tokens that end generation in addition to the model's EOS tokens. They are not output.
         ignore_eos: Keep generating past the model's EOS tokens.
         special_tokens: Whether the output text includes special tokens, or the ids of the ones to include.
@@ -55,6 +58,7 @@ class SamplingParams(msgspec.Struct, frozen=True, kw_only=True):
     logit_bias: tuple[tuple[int, float], ...] = ()
     seed: int | None = None
     stop: tuple[str, ...] = ()
+    reasoning: ReasoningMarks | None = None
     stop_token_ids: tuple[int, ...] = ()
     ignore_eos: bool = False
     special_tokens: bool | tuple[int, ...] = False
@@ -93,6 +97,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
         client: Equal for the requests of one program. Programs take turns in the engine's queue.
         scores_prompt: Whether the first `TokenEvent` or `FinishEvent` has ``prompt_scores``, with as many alternatives
             as ``sampling.logprobs``. Only then may ``sampling.max_tokens`` be 0.
+        dropped: What the prompt lacks of the client's input.
     """
 
     prompt_ids: tuple[int, ...]
@@ -105,6 +110,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     is_accepted: bool = False
     client: str = ""
     scores_prompt: bool = False
+    dropped: DroppedInput = DroppedInput()
 
 
 class TokenLogprob(msgspec.Struct, frozen=True):

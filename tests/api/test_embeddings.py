@@ -131,6 +131,24 @@ def test_ollama_client(url, models):
         client.embed("vectors", LONG, truncate=False)
 
 
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/api/embed", lambda text: {"input": ["a", text]}),
+        ("/api/embeddings", lambda text: {"prompt": text}),
+        ("/v1/embeddings", lambda text: {"input": text, "truncate_prompt_tokens": -1}),
+        ("/v1/rerank", lambda text: {"model": "scores", "query": "", "documents": [text]}),
+    ],
+)
+def test_a_response_says_how_many_tokens_were_cut(url, path, body):
+    def answer(words):
+        return httpx.post(url + path, json={"model": "vectors", **body("a " * words)}, timeout=60).json()
+
+    assert "meshmoe" not in answer(1)
+    special_tokens = 3 if "rerank" in path else 2
+    assert answer(TOKENS_MAX + 7)["meshmoe"]["dropped"]["tokens"] == 7 + special_tokens
+
+
 def test_reranking(url, models):
     body = {"model": "scores", "query": "node", "documents": [*TEXTS, {"text": LONG}]}
     scores = [1 / (1 + math.exp(-logit)) for logit in logits(models[1], "node", [*TEXTS, LONG])]

@@ -118,7 +118,8 @@ def test_what_does_not_fit_is_dropped_far_from_the_cursor(served, service, with_
 
     def prompt(prefix, suffix):
         asked = {"input_prefix": prefix, "input_suffix": suffix, "input_extra": files, "n_predict": 1}
-        post(served, "/infill", **asked).raise_for_status()
+        answer = post(served, "/infill", **asked).json()
+        assert answer["truncated"] and answer["meshmoe"]["dropped"]["tokens"] > 0
         assert len(service.requests[-1].prompt_ids) <= service.context_tokens * 3 // 4
         return tokenizer.decode(service.requests[-1].prompt_ids)
 

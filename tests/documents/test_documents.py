@@ -85,10 +85,11 @@ def test_every_api_reads_a_file_once_and_refuses_a_bad_one_only_while_it_is_new(
     locked = PARTS[path](encoded((FILES / "encrypted.pdf").read_bytes()))
     refused = chat(served, path, locked)
     assert (refused.status_code, "a.pdf is encrypted" in refused.text) == (400, True)
+    assert chat(served, path, locked, {"role": "user", "content": "And a longer question?"}).status_code == 400
 
     monkeypatch.setattr(extraction, "_read_in_process", None)
     later = [{"role": "assistant", "content": "No."}, {"role": "user", "content": [part]}]
-    assert chat(served, path, locked, *later).status_code == 200
+    assert chat(served, path, locked, *later).json()["meshmoe"]["dropped"]["attachments"] == 1
     assert ("[a.pdf is encrypted" in served.service.prompt(), "It is so." in served.service.prompt()) == (True, True)
 
 

@@ -141,6 +141,7 @@ async def ask(
             ),
             progress=bool(body.return_progress),
             cache_salt=body.cache_salt or "",
+            dropped=prompt.dropped,
         )
         for copy in range(body.n or 1)
     ]
@@ -164,6 +165,8 @@ async def ask(
         )
         for _ in generations
     ]
+    if reasoning := readers[0].reasoning_marks():
+        generations = [replace(each, sampling=replace(each.sampling, reasoning=reasoning)) for each in generations]
     return generations, readers
 
 

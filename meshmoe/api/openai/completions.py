@@ -108,7 +108,7 @@ async def completions(request: Request) -> ASGIApp:
         if body.suffix:
             if not isinstance(prompt, str):
                 raise unsupported("suffix", "it needs a prompt that is text, not token ids")
-            ids, stops = await infill_prompt(service, encoder, prompt, body.suffix)
+            ids, stops, _ = await infill_prompt(service, encoder, prompt, body.suffix)
             text = prompt
             fields = with_stop_tokens(body, stops)
         elif isinstance(prompt, str):
@@ -387,9 +387,9 @@ class ChoicesDialect(Dialect):
             last = len(self._finished) == len(self._shapes)
             *rest, end = shape.ending(event)
             lines += map(self._chunk, rest)
-            lines.append(self._chunk(end, report(self._finished) if last and not self._include_usage else UNSET))
+            lines.append(self._chunk(end, self._report() if last and not self._include_usage else UNSET))
             if last and self._include_usage:
-                lines.append(encode_event(self._envelope([], self._usage(), report(self._finished))))
+                lines.append(encode_event(self._envelope([], self._usage(), self._report())))
         return lines
 
     def _progress(self, index: int, event: PromptProgressEvent) -> bytes:
@@ -417,7 +417,10 @@ class ChoicesDialect(Dialect):
         self._finished = [finish.stats for finish in finishes]
         written = zip(self._shapes, tokens, finishes, strict=True)
         choices = [shape.whole(each, finish) for shape, each, finish in written]
-        return self._envelope(choices, self._usage(), report(self._finished))
+        return self._envelope(choices, self._usage(), self._report())
+
+    def _report(self) -> GenerationReport:
+        return report(self._finished, self.dropped)
 
     def _usage(self) -> Usage:
         written = sum(stats.completion_tokens for stats in self._finished)

@@ -273,7 +273,7 @@ class ResponsesDialect(Dialect):
         }
         same = ("instructions", "max_output_tokens", "reasoning", "temperature", "text", "top_p")
         told |= {name: getattr(body, name) for name in same}
-        return told if finish is None else {**told, "meshmoe": report([finish.stats])}
+        return told if finish is None else {**told, "meshmoe": report([finish.stats], self.dropped)}
 
     def _usage(self, stats: GenerationStats) -> Json:
         return {

@@ -13,13 +13,14 @@ from meshmoe.api.prompt.files.attached_files import with_file_texts
 from meshmoe.api.prompt.files.image_files import image_file
 from meshmoe.api.prompt.request_body import model_messages
 from meshmoe.chat.chat_body import ChatBody, ChatMessage, settled
-from meshmoe.chat.chat_template import ChatImages, Prompt, last_user_message, render_chat
+from meshmoe.chat.chat_template import ChatImages, Prompt, new_messages, render_chat
 from meshmoe.chat.content import ContentPart, images_in
+from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import context_exceeded, wrong
 from meshmoe.chat.formats import is_own_template
 from meshmoe.chat.images import BLIND, PreparedImage
 from meshmoe.chat.tools.model_formats import template_of
-from meshmoe.core.errors import MeshmoeError, RequestError
+from meshmoe.core.errors import RequestError
 from meshmoe.documents.document import page_images_max
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.vision import VisionService
@@ -28,7 +29,7 @@ ANSWER_SHARE = 0.25
 """The share of the context that truncation leaves free for the answer."""
 
 IMAGES_MAX = 32
-"""The most images that the newest user message may have."""
+"""The most images that a new message may have."""
 
 _PREVIOUS_ANSWER = "what was said before"
 """Stands in for the answer at the end of Ollama's ``context``, so that the template renders what must follow it."""
@@ -51,31 +52,34 @@ async def encode_chat(
     """
     if not context:
         body = replace(body, messages=_with_defaults(service, encoder, body.messages))
-    new = last_user_message(body.messages)
-    repeated = new is not None and encoder.refusals.were_sent_before(body.messages[new].content)
+    new = new_messages(body.messages)
     has_vision = service.vision is not None and not service.vision.unsupported_reason
     page_images = page_images_max(service.context_tokens) if has_vision else 0
-    body = replace(body, messages=await with_file_texts(body.messages, None if repeated else new, page_images))
-    images = _ImageLoader(service, body.messages, None if repeated else new, follows_urls=encoder.follows_urls)
+    messages, unread_files = await with_file_texts(body.messages, new, page_images)
+    body = replace(body, messages=messages)
+    images = _ImageLoader(service, body.messages, new, follows_urls=encoder.follows_urls)
     if context:
         before = [ChatMessage("user", "?"), ChatMessage("assistant", _PREVIOUS_ANSWER)]
         sight = await images.load(range(len(body.messages)))
         whole = replace(body, messages=before + body.messages)
-        prompt = render_chat(service.tokenizer, whole, told=repeated, sight=sight)
+        prompt = render_chat(service.tokenizer, whole, sight=sight)
         text = prompt.text.partition(_PREVIOUS_ANSWER)[2] or prompt.text
         ids = await encoder.encode(text, special_tokens=False, param="prompt")
         return prompt, encoder.check_ids([*context, *ids])
+
+    turns = [at for at, message in enumerate(body.messages) if message.role == "user"]
 
     async def encode_from(begin: int) -> tuple[Prompt, tuple[int, ...]]:
         kept = [
             at for at, message in enumerate(body.messages) if at >= begin or message.role in ("system", "developer")
         ]
         shown = replace(body, messages=[body.messages[at] for at in kept])
-        prompt = render_chat(service.tokenizer, shown, told=repeated, sight=await images.load(kept))
+        prompt = render_chat(service.tokenizer, shown, sight=await images.load(kept))
+        attachments = prompt.dropped.attachments + sum(at in kept for at in unread_files)
+        prompt = prompt._replace(dropped=DroppedInput(turns=sum(at < begin for at in turns), attachments=attachments))
         # A template spells out the special tokens. The transcript for base models needs the tokenizer to add them.
         return prompt, await encoder.encode(prompt.text, special_tokens=bool(prompt.stops), param="messages")
 
-    turns = [at for at, message in enumerate(body.messages) if message.role == "user"]
     try:
         return await encode_from(0)
     except RequestError as error:
@@ -142,13 +146,13 @@ class _ImageLoader:
     Args:
         service: The model.
         messages: The chat.
-        new: The index of the message that the user has just written. A bad image in it fails the request. Elsewhere a
-            note replaces the image, so that the conversation can continue.
+        new: The indexes of the messages that the user has just written. A bad image in them fails the request.
+            Elsewhere a note replaces the image, so that the conversation can continue.
         follows_urls: See `PromptEncoder`.
     """
 
     def __init__(
-        self, service: ServedModel, messages: Sequence[ChatMessage], new: int | None, *, follows_urls: bool
+        self, service: ServedModel, messages: Sequence[ChatMessage], new: range, *, follows_urls: bool
     ) -> None:
         self._service = service
         self._follows_urls = follows_urls
@@ -160,13 +164,15 @@ class _ImageLoader:
         """Prepare the images of the messages at ``indexes``, newest first.
 
         Raises:
-            MeshmoeError: An image of the new message cannot be read, or the images alone fill the context.
+            MeshmoeError: An image of a new message cannot be read, or the images alone fill the context, or the
+                vision encoder cannot be loaded.
         """
         vision = self._service.vision
         if vision is None or vision.unsupported_reason:
             return ChatImages(BLIND if vision is None else vision.unsupported_reason)
-        if self._new is not None and len(self._images[self._new]) > IMAGES_MAX:
-            raise wrong(f"messages[{self._new}].content", f"a message may have at most {IMAGES_MAX} images")
+        for at in self._new:
+            if len(self._images[at]) > IMAGES_MAX:
+                raise wrong(f"messages[{at}].content", f"a message may have at most {IMAGES_MAX} images")
         found: dict[int, PreparedImage] = {}
         tokens = 0
         context = self._service.context_tokens
@@ -187,9 +193,7 @@ class _ImageLoader:
             places = vision.places if self._follows_urls else ()
             file = await trio.to_thread.run_sync(image_file, image, places, abandon_on_cancel=True)
             return await vision.look(file)
-        except MeshmoeError as error:
-            if at != self._new:
-                return None
-            if isinstance(error, RequestError):
+        except RequestError as error:
+            if at in self._new:
                 raise wrong(f"messages[{at}].content", str(error)) from None
-            raise
+            return None

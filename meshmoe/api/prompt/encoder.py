@@ -12,7 +12,6 @@ from starlette.requests import Request
 
 from meshmoe.api.prompt.request_body import defaults_of, system_prompt_of
 from meshmoe.api.request_state import state_of
-from meshmoe.chat.content import Refusals
 from meshmoe.chat.control_tokens import encode_escaped
 from meshmoe.chat.errors import context_exceeded, wrong
 from meshmoe.core.errors import RequestError
@@ -33,13 +32,11 @@ class TokenizerState:
     """What the requests to one model share. It must not refer to the model, which would then never be freed.
 
     Attributes:
-        refusals: The message parts that were refused recently.
         one_at_a_time: transformers' tokenizers change their truncation state while encoding, so two threads must not
             share one.
         token_chars_max: The length of the longest token; None until it is needed.
     """
 
-    refusals: Refusals = field(default_factory=Refusals)
     one_at_a_time: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
     token_chars_max: int | None = None
 
@@ -58,7 +55,6 @@ class PromptEncoder:
     """Tokenizes the prompts of one model, one at a time.
 
     Attributes:
-        refusals: The message parts that were refused recently.
         follows_urls: Whether images may be loaded from the places of ``--images-from``. Those are meant for this node's
             own clients, and not for those of a peer that forwards a request.
         counts_only: Whether prompts are only counted, so that they need not fit into the context.
@@ -76,7 +72,6 @@ class PromptEncoder:
     def __init__(self, service: ServedModel, shared: TokenizerState | None = None) -> None:
         self._service = service
         self._shared = shared or TokenizerState()
-        self.refusals = self._shared.refusals
         self._one_at_a_time = self._shared.one_at_a_time
 
     async def encode(self, text: str, *, special_tokens: bool, param: str) -> tuple[int, ...]:

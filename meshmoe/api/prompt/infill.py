@@ -28,10 +28,11 @@ class ContextFile(msgspec.Struct, frozen=True):
 
 
 class InfillPrompt(NamedTuple):
-    """A prompt's token ids, and the tokens that end its completion."""
+    """A prompt's token ids, the tokens that end its completion, and how many tokens truncation has dropped."""
 
     ids: tuple[int, ...]
     stop_token_ids: tuple[int, ...]
+    dropped_tokens: int
 
 
 _FORMATS = (
@@ -54,6 +55,9 @@ _ANSWER_TOKENS = 1024
 
 _TOKEN_CHARS_MAX = 32
 """A text with more than this many characters per token of the context is cut or refused before it is tokenized."""
+
+_COUNTED_CONTEXTS = 4
+"""Other files are tokenized up to this many times the context, in order to report how much was dropped."""
 
 _ENDS = ("<|endoftext|>", "<|end_of_text|>", "<|fim_pad|>", "<fim_pad>", "<|file_separator|>", "▁<EOT>", "<|EOT|>")
 """Tokens that end a completion. A chat model's configuration names only the token that ends a turn."""
@@ -125,7 +129,7 @@ async def infill_prompt(
         marked = str(mark_control_tokens(text, control)) if control.search(text) else text
         return encode_escaped(tokenizer, marked, special_tokens=False)
 
-    def build() -> list[int]:
+    def build() -> tuple[list[int], int]:
         # SentencePiece puts a space before a text. In training, the prefix had it and the suffix did not.
         lead = "\n" if tokenizer.tokenize("a")[0].startswith("▁") else ""
         before = encode(prefix[-chars_max:])
@@ -135,6 +139,7 @@ async def infill_prompt(
         opening = [ids_of[repository[0]], *encode("project\n")] if len(repository) == 2 else []
         closing = separator + encode("current\n") if separator else []
         room = context_tokens - min(_ANSWER_TOKENS, context_tokens // 4) - len(start) - len(parts[::2])
+        encoded_tokens = len(before) + len(after)
         if truncate:
             after = after[: max(room // 4, room - len(before))]
             before = before[max(0, len(before) + len(after) - room) :]
@@ -143,17 +148,21 @@ async def infill_prompt(
         for file in reversed(files):
             text = f"{file.filename}\n{file.text}" if separator else f"{file.text}\n\n"
             pieces.append(separator + encode(text[:chars_max]))
-            if truncate and sum(map(len, pieces)) > spare:
-                # A fixed budget keeps the same files at the next keystroke, so their cached prefix stays valid.
-                while pieces and sum(map(len, pieces)) > min(spare, room // 2):
-                    pieces.pop()
+            encoded_tokens += len(pieces[-1])
+            if sum(map(len, pieces)) > _COUNTED_CONTEXTS * context_tokens:
                 break
+        if truncate and sum(map(len, pieces)) > spare:
+            # A fixed budget keeps the same files at the next keystroke, so their cached prefix stays valid.
+            while pieces and sum(map(len, pieces)) > min(spare, room // 2):
+                pieces.pop()
         context = [*opening, *chain(*reversed(pieces)), *closing] if pieces else []
         code = {"{prefix}": before, "{suffix}": after}
-        return [*start, *context, *chain(*(code[part] if part in code else [ids_of[part]] for part in parts))]
+        ids = [*start, *context, *chain(*(code[part] if part in code else [ids_of[part]] for part in parts))]
+        return ids, encoded_tokens - sum(map(len, (before, after, *pieces)))
 
     if not truncate and max(len(prefix), len(suffix)) > chars_max:
         raise context_exceeded("prompt", context_tokens, "and the code is far longer: send less of it")
-    ids = await encoder.tokenizing(build, len(prefix) + len(suffix) + sum(len(file.text) for file in files))
+    length_chars = len(prefix) + len(suffix) + sum(len(file.text) for file in files)
+    ids, dropped_tokens = await encoder.tokenizing(build, length_chars)
     stops = (marker for marker in (*parts[::2], *repository, *_ENDS) if marker in ids_of)
-    return InfillPrompt(encoder.check_ids(ids), tuple(ids_of[marker] for marker in stops))
+    return InfillPrompt(encoder.check_ids(ids), tuple(ids_of[marker] for marker in stops), dropped_tokens)

@@ -18,6 +18,23 @@ _FIRST_TAG = re.compile(r"<[^<>]*>?|\[[A-Z_]+\]")
 
 
 @dataclass(frozen=True)
+class ReasoningMarks:
+    """The text that delimits a model's reasoning.
+
+    Attributes:
+        begin: Begins the reasoning.
+        end: Ends it.
+        headers: What else may precede the answer, besides whitespace.
+        is_open: Whether the prompt ends inside the reasoning.
+    """
+
+    begin: str
+    end: str
+    headers: tuple[str, ...] = ()
+    is_open: bool = False
+
+
+@dataclass(frozen=True)
 class ToolCallFormat:
     """The syntax that one model family uses for reasoning and tool calls.
 

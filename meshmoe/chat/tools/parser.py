@@ -25,7 +25,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
 
-from meshmoe.chat.tools.call_syntax import Ending, ToolCallFormat
+from meshmoe.chat.tools.call_syntax import Ending, ReasoningMarks, ToolCallFormat
 from meshmoe.chat.tools.calls import Calls, calls_in, parse_calls, parser_for
 from meshmoe.chat.tools.partial_calls import PartialCall, invalid_arguments, is_valid
 from meshmoe.chat.tools.regions import RegionParser, choose_template, has_json_calls
@@ -101,6 +101,7 @@ class MessageReader:
         form = None if form is None or not (form.marked or tools) else form
         template, opening = choose_template(tokenizer, form, opening)
         self._form = form if form is not None and template is form.template else None
+        self._template = template
         self._parses_calls = self._form is not None or (template is not None and has_json_calls(template))
         """Whether calls are parsed here. Otherwise only the tokenizer's own template understands them."""
         self._forbidden = forbidden
@@ -146,6 +147,18 @@ class MessageReader:
     def is_reasoning(self) -> bool:
         """Whether the next text belongs to the reasoning."""
         return self._parser is not None and self._parser.region in _REASONING
+
+    def reasoning_marks(self) -> ReasoningMarks | None:
+        """Return what delimits the reasoning, or None if the output cannot begin with any. Call it before reading."""
+        if (form := self._form) is not None:
+            headers = (form.after_thoughts, form.answer, *form.other_answers)
+            marks = ReasoningMarks(*form.thoughts, tuple(filter(None, headers)), self.is_reasoning)
+            return marks if self.may_reason or self.is_reasoning else None
+        fields = self._template["fields"] if self._template else {}
+        for region in filter(None, map(fields.get, _REASONING)):
+            if isinstance(region.get("open"), str) and isinstance(region.get("close"), str):
+                return ReasoningMarks(region["open"], region["close"], is_open=self.is_reasoning)
+        return None
 
     def read_tokens(self, texts: Sequence[str]) -> list[Part]:
         """Parse the text of several tokens, and count the reasoning tokens among them."""

@@ -49,17 +49,19 @@ T = TypeVar("T")
 
 
 class Embeddings(NamedTuple):
-    """The float32 ``[inputs, dimensions]`` vectors of a request, and the number of tokens that were read."""
+    """The float32 ``[inputs, dimensions]`` vectors of a request, and how many tokens were read and cut off."""
 
     vectors: Tensor
     tokens: int
+    dropped_tokens: int
 
 
 class Scores(NamedTuple):
-    """Each document's relevance as a logit, and the number of tokens that were read."""
+    """Each document's relevance as a logit, and how many tokens were read and cut off."""
 
     logits: list[float]
     tokens: int
+    dropped_tokens: int
 
 
 class _CancelledError(Exception):
@@ -200,10 +202,10 @@ class Embedder:
                 else self._encoder.token_ids(one, limit, where)
             )
 
-        vectors, tokens = await self._compute(tokenize, len(inputs), line or _own_line())
+        vectors, tokens, dropped_tokens = await self._compute(tokenize, len(inputs), line or _own_line())
         vectors = vectors[:, :dimensions]
         normalize = normalize or (self._normalizes and not raw)
-        return Embeddings(unit_vectors(vectors) if normalize else vectors, tokens)
+        return Embeddings(unit_vectors(vectors) if normalize else vectors, tokens, dropped_tokens)
 
     async def rerank(
         self,
@@ -225,15 +227,15 @@ class Embedder:
                     prompt, query, documents[index], self.tokens_max, document_tokens_max
                 )
             (ids, _) = self._encoder.plain_ids(documents[index], self.tokens_max)
-            return self._encoder.pair(query_ids, ids[:document_tokens_max], self.tokens_max)
+            return self._encoder.pair(query_ids, ids, self.tokens_max, document_tokens_max)
 
-        logits, tokens = await self._compute(tokenize, len(documents), line)
-        return Scores(logits[:, 0].tolist(), tokens)
+        logits, tokens, dropped_tokens = await self._compute(tokenize, len(documents), line)
+        return Scores(logits[:, 0].tolist(), tokens, dropped_tokens)
 
     def _within_limits(self, tokens: int) -> int:
         return min(max(tokens, self._encoder.special_count + 1), self.tokens_max)
 
-    async def _compute(self, tokenize: Callable[[int], Tokens], count: int, line: Line) -> tuple[Tensor, int]:
+    async def _compute(self, tokenize: Callable[[int], Tokens], count: int, line: Line) -> Embeddings:
         """Tokenize all inputs, so that a bad one is refused early, and then compute their vectors."""
         if self._requests >= _REQUESTS_MAX:
             raise OverloadedError(f"{_REQUESTS_MAX} requests are waiting for this model: send larger batches, or retry")
@@ -246,7 +248,7 @@ class Embedder:
             vectors = torch.empty(count, self.dimensions, dtype=torch.float32)
             for batch in self._batcher.divide([len(one.ids) for one in inputs]):
                 vectors[batch] = await self._batcher.compute([inputs[index] for index in batch], line)
-            return vectors, sum(len(one.ids) for one in inputs)
+            return Embeddings(vectors, sum(len(one.ids) for one in inputs), sum(one.dropped for one in inputs))
         finally:
             self._requests -= 1
 

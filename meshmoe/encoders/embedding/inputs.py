@@ -21,10 +21,17 @@ _CUT_TOKENS_MAX = 128
 
 
 class Tokens(NamedTuple):
-    """One input, with its special tokens. Those of the second type begin at ``second_from``, which may be the end."""
+    """One input.
+
+    Attributes:
+        ids: Its tokens, including the special ones.
+        second_from: Where those of the second type begin, which may be the end.
+        dropped: How many tokens truncation has removed, among those that `InputEncoder.plain_ids` has read.
+    """
 
     ids: list[int]
     second_from: int
+    dropped: int = 0
 
 
 class Limit(NamedTuple):
@@ -92,13 +99,18 @@ class InputEncoder:
     ) -> Tokens:
         """Format a pair with the model's template. If it is too long, the query may take half of the tokens."""
         assert self._template is not None
-        texts = [self._cut(query, tokens_max // 2), self._cut(document, min(document_max or tokens_max, tokens_max))]
-        ids, is_whole = self.plain_ids(self._template(prompt, texts), tokens_max)
-        return self._single(ids, Limit(tokens_max, None), "a document", is_whole=is_whole)
+        query, query_dropped = self._cut(query, tokens_max // 2)
+        document, document_dropped = self._cut(document, min(document_max or tokens_max, tokens_max))
+        ids, is_whole = self.plain_ids(self._template(prompt, [query, document]), tokens_max)
+        tokens = self._single(ids, Limit(tokens_max, None), "a document", is_whole=is_whole)
+        return tokens._replace(dropped=tokens.dropped + query_dropped + document_dropped)
 
-    def _cut(self, text: str, tokens_max: int) -> str:
+    def _cut(self, text: str, tokens_max: int) -> tuple[str, int]:
+        """Return the start of a text that fits, and the number of dropped tokens."""
         ids, is_whole = self.plain_ids(text, tokens_max)
-        return text if is_whole and len(ids) <= tokens_max else self._tokenizer.decode(ids[:tokens_max], False)
+        if is_whole and len(ids) <= tokens_max:
+            return text, 0
+        return self._tokenizer.decode(ids[:tokens_max], False), len(ids) - tokens_max
 
     def token_ids(self, ids: Sequence[int], limit: Limit, where: str) -> Tokens:
         """Validate token ids that a client sent.
@@ -125,8 +137,10 @@ class InputEncoder:
             )
         return self._single(list(ids[len(self._before) : end]), limit, where, is_whole=True)
 
-    def pair(self, query: list[int], document: list[int], tokens_max: int) -> Tokens:
+    def pair(self, query: list[int], document: list[int], tokens_max: int, document_max: int | None = None) -> Tokens:
         """Join a query and a document. Tokens are dropped from the end of the longer one, as in transformers."""
+        length = len(query) + len(document) + self.special_count
+        document = document[:document_max]
         room = tokens_max - self.special_count
         shorter = min(len(query), len(document), room // 2)
         if len(query) <= len(document):
@@ -137,7 +151,7 @@ class InputEncoder:
             document = document[:shorter]
         ids = [*self._before, *query, *self._between, *document, *self._after]
         first_type = len(self._before) + len(query) + self._between_first_type
-        return Tokens(ids, first_type if self._has_second_type else len(ids))
+        return Tokens(ids, first_type if self._has_second_type else len(ids), length - len(ids))
 
     def plain_ids(self, text: str, tokens_max: int) -> tuple[list[int], bool]:
         """Return the token ids of a text without special tokens, and whether they cover all of it.
@@ -176,7 +190,7 @@ class InputEncoder:
         if is_long:
             ids = ids[: max(0, limit.tokens - len(self._ending))] + self._ending
         whole = [*self._before, *ids[: limit.tokens - self.special_count], *self._after]
-        return Tokens(whole, len(whole))
+        return Tokens(whole, len(whole), length - len(whole))
 
 
 def _template_ending(model: EmbeddingModel) -> str:

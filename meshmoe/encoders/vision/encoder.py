@@ -111,7 +111,7 @@ class VisionEncoder:
             device: The torch device on which transformers computes.
             digest: Identifies the encoder's weights. See `PreparedImage.digest`.
             tokens_max: Images are scaled down to this many tokens. None means `_TOKENS_DEFAULT`, or the model's own
-                limit if that is lower. It has no effect on SmolVLM, whose tiles take at most about 1,100 tokens.
+                limit if that is lower.
             threads: The C library's threads; None for as many as torch has.
             gpus: Where the C library may compute instead of the CPU.
 
@@ -196,6 +196,8 @@ class VisionEncoder:
                     prepared = self._process(image, data)
                 if not prepared.row_count:
                     raise ValueError("it is too small")
+                if prepared.row_count > self._tokens_max:
+                    raise ValueError(f"it takes at least {prepared.row_count} tokens, so raise --image-max-tokens")
             except Exception as error:  # processors raise all kinds of errors, for example for extreme aspect ratios
                 size = f"{image.width} x {image.height}"
                 raise RequestError(f"this model cannot take an image of {size} pixels: {brief(error)}") from error
@@ -208,19 +210,33 @@ class VisionEncoder:
 
     def _process(self, image: Image, data: bytes) -> PreparedImage:
         scaled = self._scaled(image)
-        budget = next(filter(None, map(self._options.get, ("max_soft_tokens", "max_image_tokens", "size"))), None)
+        options = self._options if self._by_patches else self._tiling(image)
+        budget = next(filter(None, map(options.get, ("max_soft_tokens", "max_image_tokens", "size"))), None)
         scaling = "" if scaled is image and budget is None else f"{scaled.size} {budget}"
         digest = sha256(self.digest + scaling.encode() + data).digest()
         if self._by_patches:
-            inputs = dict(self._processor([scaled], return_tensors="pt", **self._options))
+            inputs = dict(self._processor([scaled], return_tensors="pt", **options))
             text = self._text_of(inputs)
             return PreparedImage(digest, text, text.count(self.mark), inputs, data)
         found = self._processor(
-            images=[scaled], text=[self.mark], return_tensors="pt", return_text_replacement_offsets=True
+            images=[scaled], text=[self.mark], return_tensors="pt", return_text_replacement_offsets=True, **options
         )
         ((place,),) = found.pop("text_replacement_offsets")
         inputs = {name: value for name, value in found.items() if name not in ("input_ids", "attention_mask")}
         return PreparedImage(digest, place["replacement"], int((found["input_ids"] == self.token).sum()), inputs, data)
+
+    def _tiling(self, image: Image) -> dict[str, Any]:
+        """Return the options with which SmolVLM's processor cuts an image into no more tiles than the limit allows."""
+        tiler = self._processor.image_processor
+        tile_side = tiler.max_image_size["longest_edge"]
+        tiles_max = self._tokens_max // self._processor.image_seq_len
+        options: dict[str, Any] = {}
+        for side in range((tiler.size["longest_edge"] - 1) // tile_side * tile_side, 0, -tile_side):
+            tiles, _, _ = tiler.get_number_of_image_patches(image.height, image.width, options)
+            if tiles <= tiles_max:
+                break
+            options = {"size": {"longest_edge": side}}
+        return options
 
     def _scaled(self, image: Image) -> Image:
         """Scale an image down to the limit of tokens. Returns the image itself if it needs no scaling."""

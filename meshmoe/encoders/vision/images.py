@@ -19,12 +19,21 @@ _PIXELS_MAX = 51_000_000
 
 _FORMATS = ("PNG", "JPEG", "WEBP", "GIF")
 
+_BACKGROUNDS = (255, 0, 128)
+"""The gray levels that may fill transparent areas, in order of preference. Models were trained with white."""
+
+_CONTRAST_MIN = 48
+"""The difference in gray levels below which a line is hard to see."""
+
+_HIDDEN_SHARE_MAX = 0.01
+"""The share of an outline that may be that faint, as highlights and the artifacts of compression are."""
+
 
 def open_image(data: bytes) -> Image.Image:
     """Decode a file in one of `_FORMATS`: an image, or the first frame of an animation.
 
     Returns:
-        An RGB image, rotated according to its EXIF data. Transparent areas become white.
+        An RGB image, rotated according to its EXIF data. Transparent areas get the color of `_background`.
 
     Raises:
         RequestError: The file is too large, damaged, or not an image.
@@ -78,4 +87,20 @@ def _opaque(image: Image.Image) -> Image.Image:
     if not image.has_transparency_data:
         return image.convert("RGB")
     seen = image.convert("RGBA")
-    return Image.alpha_composite(Image.new("RGBA", seen.size, "white"), seen).convert("RGB")
+    opaque = Image.new("RGB", seen.size, _background(seen))
+    opaque.paste(seen, mask=seen)
+    return opaque
+
+
+def _background(image: Image.Image) -> tuple[int, int, int]:
+    """Choose the first of `_BACKGROUNDS` that hides hardly any of an RGBA image's outlines, or else the fewest.
+
+    Only the pixels that touch a transparent area count, so the white inside a black outline does not matter.
+    """
+    alpha = np.asarray(image.getchannel("A"))
+    is_clear = np.pad(alpha <= alpha.min() // 2 + alpha.max() // 2, 1)
+    touches_clear = is_clear[:-2, 1:-1] | is_clear[2:, 1:-1] | is_clear[1:-1, :-2] | is_clear[1:-1, 2:]
+    outline = np.asarray(image.convert("L"))[touches_clear & ~is_clear[1:-1, 1:-1]].astype(np.int16)
+    hidden = {gray: np.count_nonzero(abs(outline - gray) < _CONTRAST_MIN) for gray in _BACKGROUNDS}
+    gray = min(_BACKGROUNDS, key=lambda gray: max(hidden[gray], _HIDDEN_SHARE_MAX * len(outline)))
+    return gray, gray, gray

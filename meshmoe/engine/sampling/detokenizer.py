@@ -23,6 +23,7 @@ from transformers import PreTrainedTokenizerBase
 from transformers.tokenization_utils_tokenizers import TokenizersBackend
 
 from meshmoe.chat.tokenizers import per_tokenizer
+from meshmoe.chat.tools.call_syntax import ReasoningMarks
 from meshmoe.engine.generation import SamplingParams
 
 REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
@@ -176,12 +177,13 @@ class StopMatcher:
     """Finds stop strings in streamed text, even when they span several pieces.
 
     Attributes:
+        stops: The stop strings.
         found: The stop string that matched first, if any.
     """
 
     def __init__(self, stops: Sequence[str]) -> None:
         self.found: str | None = None
-        self._stops = tuple(stops)
+        self.stops = tuple(stops)
         self._pending = ""
 
     def push(self, piece: str) -> tuple[str, bool]:
@@ -191,16 +193,16 @@ class StopMatcher:
             The text that cannot be part of a stop string, and whether a stop string matched. After a match, the text
             ends just before the stop string, and no more may be pushed.
         """
-        if not self._stops:
+        if not self.stops:
             return piece, False
         self._pending += piece
-        found = [(at, stop) for stop in self._stops if (at := self._pending.find(stop)) >= 0]
+        found = [(at, stop) for stop in self.stops if (at := self._pending.find(stop)) >= 0]
         if found:
             end, self.found = min(found, key=lambda each: each[0])
             out = self._pending[:end]
             self._pending = ""
             return out, True
-        keep = max(_overlap(self._pending, stop) for stop in self._stops)
+        keep = max(_overlap(self._pending, stop) for stop in self.stops)
         cut = len(self._pending) - keep
         out = self._pending[:cut]
         self._pending = self._pending[cut:]
@@ -221,6 +223,43 @@ def _overlap(text: str, stop: str) -> int:
     return 0
 
 
+class _AnswerFinder:
+    """Finds where the answer begins in streamed text: after any reasoning, headers and whitespace."""
+
+    def __init__(self, marks: ReasoningMarks) -> None:
+        self._begin = marks.begin.strip()
+        self._end = marks.end
+        self._marks = [self._begin, self._end, *(header.strip() for header in marks.headers)]
+        self._is_inside = marks.is_open
+        self._held = ""
+        """The end of the text, which may be the start of either a mark or the answer."""
+
+    def push(self, piece: str, *, is_last: bool) -> tuple[str, str]:
+        """Add text, and return its parts before and in the answer. No more may be pushed once the answer has begun."""
+        text = self._held + piece
+        rest = self._skip(text)
+        before = text[: len(text) - len(rest)]
+        if is_last:
+            return (text, "") if self._is_inside else (before, rest)
+        is_undecided = self._is_inside or any(mark.startswith(rest) for mark in self._marks)
+        self._held = rest if is_undecided else ""
+        return before, "" if is_undecided else rest
+
+    def _skip(self, text: str) -> str:
+        """Remove from a text's start all that certainly precedes the answer."""
+        while True:
+            if self._is_inside:
+                if self._end not in text:
+                    return text[len(text) - _overlap(text, self._end) :]
+                text = text[text.index(self._end) :]
+            text = text.lstrip()
+            mark = next(filter(text.startswith, self._marks), None)
+            if mark is None:
+                return text
+            self._is_inside = mark == self._begin
+            text = text.removeprefix(mark)
+
+
 class StoppingText:
     """Combines a `Detokenizer` and a `StopMatcher`. Stop strings may contain special tokens that the output hides."""
 
@@ -231,7 +270,13 @@ class StoppingText:
             self._hidden = special if any(map(special.search, sampling.stop)) else None
         show = sampling.special_tokens or self._hidden is not None
         self._detokenizer = Detokenizer(tokenizer, prompt_ids, special_tokens=show)
+        self._stops = sampling.stop
         self._matcher = StopMatcher(sampling.stop)
+        self._finder: _AnswerFinder | None = None
+        if sampling.stop and (marks := sampling.reasoning) is not None:
+            self._finder = _AnswerFinder(marks)
+            controls = [marks.end, *_control_tokens(tokenizer)]
+            self._matcher.stops = tuple(stop for stop in sampling.stop if any(map(stop.__contains__, controls)))
         self._stopped = False
 
     @property
@@ -241,15 +286,35 @@ class StoppingText:
 
     def push(self, token_id: int) -> tuple[str, bool]:
         """Add a token. Returns the text that became final, and whether a stop string matched."""
-        piece, self._stopped = self._matcher.push(self._detokenizer.push(token_id))
+        piece, self._stopped = self._match(self._detokenizer.push(token_id))
         return self._shown(piece), self._stopped
 
     def finish(self) -> tuple[str, bool]:
         """End the stream. Returns the text that was held back, and whether a stop string matched."""
         if self._stopped:
             return "", True
-        piece, stopped = self._matcher.push(self._detokenizer.finish())
+        piece, stopped = self._match(self._detokenizer.finish(), is_last=True)
         return self._shown(piece if stopped else piece + self._matcher.finish()), stopped
+
+    def _match(self, piece: str, *, is_last: bool = False) -> tuple[str, bool]:
+        """Like `StopMatcher.push`, but with all stop strings only from the start of the answer."""
+        if self._finder is None:
+            return self._matcher.push(piece)
+        before, answer = self._finder.push(piece, is_last=is_last)
+        before, stopped = self._matcher.push(before)
+        if stopped or not answer:
+            return before, stopped
+        self._finder = None
+        self._matcher.stops = self._stops
+        answer, stopped = self._matcher.push(answer)
+        return before + answer, stopped
 
     def _shown(self, piece: str) -> str:
         return piece if self._hidden is None else self._hidden.sub("", piece)
+
+
+@per_tokenizer
+def _control_tokens(tokenizer: Any) -> list[str]:
+    """Return the special tokens, and the added ones that look like tags. Others are plain text, such as indentation."""
+    added = tokenizer.added_tokens_decoder.values()
+    return [token.content for token in added if token.special or re.fullmatch(r"<.{4,}>", token.content)]

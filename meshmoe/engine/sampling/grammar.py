@@ -35,7 +35,7 @@ from llguidance.hf import from_tokenizer
 from numpy.typing import NDArray
 from torch import Tensor
 
-from meshmoe.core.errors import MeshmoeError, RequestError
+from meshmoe.core.errors import RequestError
 
 if TYPE_CHECKING:
     from llguidance._lib import JsonCompileOptions
@@ -60,6 +60,11 @@ _ENDING_DIGITS_MAX = 2
 excluded."""
 
 _NUMBER_BYTES = b"0123456789.eE+-"
+
+_TOO_COMPLEX = (
+    "response_format, tools: the schema is too complex to enforce: make more properties required, group them into "
+    "nested objects, or use fewer alternatives and simpler patterns"
+)
 
 
 class _Vocabulary:
@@ -122,7 +127,7 @@ class Constraint:
         """Return a copy of the ``[V]`` float32 scores with disallowed tokens set to minus infinity.
 
         Raises:
-            MeshmoeError: The grammar's state has exceeded the limits of llguidance.
+            RequestError: The grammar's state has exceeded the limits of llguidance.
         """
         bits = self._allowed(self._matcher)
         self._check()
@@ -170,7 +175,7 @@ class Constraint:
 
     def _check(self) -> None:
         if self._matcher.is_error():
-            raise MeshmoeError(f"response_format: the schema is too complex here ({_line(self._matcher.get_error())})")
+            raise RequestError(_TOO_COMPLEX, param="response_format", code="invalid_value")
 
 
 class Grammars:

@@ -55,33 +55,28 @@ def read(served: Served, path: str, *messages: dict[str, Any], **more: Any) -> s
 
 
 @pytest.mark.parametrize("path", [*PICTURES, "/api/chat"])
-def test_a_image_is_refused_once(chatty: Served, path: str) -> None:
-    """Whoever sends it hears that it cannot be seen, and the conversation goes on."""
+def test_an_image_is_refused_until_the_model_has_answered(chatty: Served, path: str) -> None:
     seen = {"role": "user", "content": PICTURES.get(path, "See")} | ({"images": [PNG]} if path == "/api/chat" else {})
-    for asked in ([seen], [USER, NO, seen], [seen, {"role": "assistant", "content": "It is"}]):
+    later = [[], [{"role": "assistant", "content": "It is"}], [USER], [{"role": "system", "content": "It is Monday."}]]
+    for asked in ([USER, NO, seen], *([seen, *more] for more in later)):
         answer = ask(chatty, path, *asked)
         assert answer.status_code == 400
         assert "this model reads text" in answer.text
-    for asked in ([seen, NO, USER], [seen, USER], [seen, {"role": "system", "content": "It is Monday."}]):
-        assert ": this model reads text only]" in read(chatty, path, *asked)
+    assert ask(chatty, path, seen, NO, USER).json()["meshmoe"]["dropped"]["attachments"] == 1
+    assert ": this model reads text only]" in chatty.service.prompt()
+    assert '"attachments":1' in ask(chatty, path, seen, NO, USER, stream=True).text
+    assert "dropped" not in ask(chatty, path, USER).text
 
 
 @pytest.mark.parametrize("path", PICTURES)
-def test_a_image_that_comes_again_with_what_is_said_next(chatty: Served, path: str) -> None:
-    """Claude Code makes one message of those that got no answer."""
-    seen = {"role": "user", "content": PICTURES[path]}
-    assert ask(chatty, path, seen).status_code == 400
-    assert ask(chatty, path, seen).status_code == 400
-    *texts, image = PICTURES[path]
-    more = {**texts[0], "text": "Then without: what is a mesh?"}
-    joined = {"role": "user", "content": [*texts, {**image, "cache_control": {"type": "ephemeral"}}, more]}
-    assert ": this model reads text only]" in read(chatty, path, joined)
-    other = {"type": "text", "text": "And this?"}, {"type": "image", "source": {"data": "/9j/4AAQ"}}
-    assert ask(chatty, path, {"role": "user", "content": [*joined["content"], *other]}).status_code == 400
+def test_a_refused_image_is_refused_again_in_a_longer_message(chatty: Served, path: str) -> None:
+    text, image = PICTURES[path]
+    for content in ([text, image], [text, image, {**text, "text": "Read the total from this photo."}]):
+        assert ask(chatty, path, {"role": "user", "content": content}).status_code == 400
 
 
 def test_images_behind_the_results_of_tools(chatty: Served) -> None:
-    """Programs put them there, since messages of tools are text only; nobody is there to be told."""
+    """Programs put them there, since messages of tools are text only."""
     path = "/v1/chat/completions"
     shown = {"role": "user", "content": PICTURES[path]}
     called = {"role": "assistant", "content": None, "tool_calls": [CALL]}
@@ -244,6 +239,15 @@ def test_a_truncated_chat_keeps_its_prefix_for_several_turns(chatty: Served, pat
     assert sum(not later.startswith(earlier) for earlier, later in pairwise(prompts)) == 3
     assert all(RULES in prompt for prompt in prompts)
     assert all(1024 / 3 <= len(request.prompt_ids) <= 1024 * 3 / 4 for request in chatty.service.requests)
+
+
+@pytest.mark.parametrize(("path", "more"), [("/api/chat", {}), ("/v1/responses", {"truncation": "auto"})])
+def test_a_truncated_chat_reports_its_dropped_turns(chatty, path, more):
+    chatty.service.context_tokens = 256
+    chat = [{"role": ("user", "assistant")[n % 2], "content": f"Message {n:03}."} for n in range(41)]
+    dropped = ask(chatty, path, *chat, **more).json()["meshmoe"]["dropped"]
+    assert dropped == {"turns": 21 - chatty.service.prompt().count("user\n"), "tokens": 0, "attachments": 0}
+    assert dropped["turns"] > 0
 
 
 @pytest.mark.parametrize("value", ["</think>", "<tool_call>", "<think>a</think>", "<|im_start|>"])

@@ -94,3 +94,21 @@ def test_what_is_refused() -> None:
     ]:
         with pytest.raises(RequestError, match=why):
             open_image(data)
+
+
+@pytest.mark.parametrize("mode", ["RGBA", "LA", "P"])
+@pytest.mark.parametrize("inks", [[255], [0], [240], [128], [255, 0]])
+def test_every_drawing_on_a_transparent_background_stays_visible(mode, inks):
+    image = Image.new("RGBA", (64, 32), (0, 0, 0, 0))
+    for at, ink in enumerate(inks):
+        image.paste((ink, ink, ink, 255), (8 + 16 * at, 8, 10 + 16 * at, 24))
+    pixels = np.asarray(open_image(saved(image.convert(mode), "PNG")).convert("L")).astype(int)
+    assert all(abs(pixels[16, 8 + 16 * at] - pixels[0, 0]) >= 48 for at in range(len(inks)))
+
+
+def test_a_faint_white_drawing_gets_a_black_background_and_an_outlined_one_a_white():
+    faint = halves((*WHITE, 128), (*WHITE, 0), "RGBA")
+    assert seen(saved(faint, "PNG"), (8, 16), (56, 16)) == [GREY, (0, 0, 0)]
+    outlined = halves((0, 0, 0, 255), (0, 0, 0, 0), "RGBA")
+    outlined.paste((*WHITE, 255), (2, 2, 30, 30))
+    assert seen(saved(outlined, "PNG"), (8, 16), (56, 16)) == [WHITE, WHITE]

@@ -404,3 +404,18 @@ def test_what_was_read_outlives_the_node(whole: Checkpoint, tmp_path: Path, monk
     (file,) = (tmp_path / "pictures").iterdir()
     file.write_bytes(file.read_bytes()[:-9])
     assert torch.equal(trio.run(read), before)
+
+
+def test_smolvlm_gets_as_many_tiles_as_the_limit_allows(tmp_path):
+    seeing(tmp_path)  # a tile has 4 tokens, and a square image 2 x 2 tiles and an overview
+    files = Checkpoint.open(tmp_path).files
+    digests = set()
+    for tokens_max, square_tokens, wide_tokens in ((None, 20, 12), (19, 4, 12), (11, 4, 4)):
+        encoder = VisionEncoder(tmp_path, files, "cpu", tokens_max=tokens_max)
+        square = encoder.look(_image(1, 64, 64))
+        assert len(encoder.read(square)) == square.row_count == square_tokens
+        assert encoder.look(_image(1, 64, 16)).row_count == wide_tokens
+        digests.add(square.digest)
+    assert len(digests) == 2
+    with pytest.raises(RequestError, match="raise --image-max-tokens"):
+        VisionEncoder(tmp_path, files, "cpu", tokens_max=3).look(_image(1, 64, 64))

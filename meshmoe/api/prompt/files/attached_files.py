@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any
 
 import trio
@@ -25,28 +25,32 @@ _NAME_CHARS_MAX = 200
 _ADVICE = "is not UTF-8 text: save it as UTF-8, or name its encoding, as in text/plain;charset=windows-1250"
 
 
-async def with_file_texts(messages: Sequence[ChatMessage], new: int | None, images_max: int = 0) -> list[ChatMessage]:
-    """Return the messages with a text in place of each file.
+async def with_file_texts(
+    messages: Sequence[ChatMessage], new: Container[int], images_max: int = 0
+) -> tuple[list[ChatMessage], list[int]]:
+    """Return the messages with a text in place of each file, and the message's index for each unreadable file.
 
     Args:
         messages: The chat.
-        new: The index of the message that the user has just written. An unreadable file in it fails the request.
+        new: The indexes of the messages that the user has just written. An unreadable file in them fails the request.
             Elsewhere a note replaces the file, so that the conversation can continue.
         images_max: How many of a file's pages without usable text become images.
 
     Raises:
-        RequestError: A file of the new message cannot be read, or the chat has too many files.
+        RequestError: A file of a new message cannot be read, or the chat has too many files.
         OverloadedError: The machine is too busy to read a file.
     """
     files = _Files(images_max)
     converted = []
+    unread = list[int]()
     for index, message in enumerate(messages):
         if isinstance(message.content, list):
-            content = await files.converted(message.content, f"messages[{index}].content", is_new=index == new)
+            content = await files.converted(message.content, f"messages[{index}].content", is_new=index in new)
+            unread += [index] * (files.unread_count - len(unread))
             converted.append(replace(message, content=content))
         else:
             converted.append(message)
-    return converted
+    return converted, unread
 
 
 class _Files:
@@ -56,6 +60,7 @@ class _Files:
         self._images_max = images_max
         self._count = 0
         self._chars = 0
+        self.unread_count = 0
 
     async def converted(self, value: Any, where: str, *, is_new: bool) -> Any:
         """Convert a part or a list of parts. Documents and the results of tools may have further ones as content."""
@@ -75,6 +80,7 @@ class _Files:
             problem = f"{str(name or 'the file')[:_NAME_CHARS_MAX]} {error}"
             if is_new:
                 raise wrong(where, problem, "invalid_file") from None
+            self.unread_count += 1
             return {"type": "document", "content": f"[{problem}]"}
         if document is None:
             return value

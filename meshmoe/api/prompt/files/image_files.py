@@ -3,7 +3,7 @@
 What a client can expect of images, which a text-only model rejects:
 
 - The formats are PNG, JPEG, WebP and the first frame of a GIF. The EXIF orientation is applied, and transparent areas
-  become white.
+  become white, or black or gray if white would hide what is drawn.
 - An image may have at most 20 MiB and 51 million pixels, and a message at most 32 images. Larger or damaged images are
   rejected.
 - An image is scaled down to 1,280 tokens (1.3 megapixels with Qwen), or to the model's own limit if that is lower.
@@ -12,8 +12,8 @@ What a client can expect of images, which a text-only model rejects:
 - A URL or a path is rejected unless it lies under a location given with ``--images-from https://HOST/`` or
   ``--images-from DIR``. Redirects are not followed.
 - Images need the chat template, so ``/v1/completions`` and ``/api/generate`` with ``raw`` reject them.
-- A rejected image causes an error only when it is in the newest message. In earlier messages it is replaced by a short
-  note, so the conversation can continue.
+- A rejected image causes an error unless the model has answered after it, or a tool has returned it. A short note
+  then replaces it, so that the conversation can continue, and the response reports that in ``meshmoe.dropped``.
 - The ``context`` field of Ollama's ``/api/generate`` does not keep images. Use ``/api/chat`` for follow-up questions.
 """
 
