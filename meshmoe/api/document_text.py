@@ -1,4 +1,4 @@
-"""``POST /v1/documents/text``: the text of a PDF or Word file, as a model would get it."""
+"""``POST /v1/documents/text``: the text of a PDF, Word or text file, as a model would get it."""
 
 from __future__ import annotations
 
@@ -7,16 +7,18 @@ from functools import partial
 from typing import Annotated
 
 import msgspec
+import trio
 from msgspec import Meta
 from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import while_wanted
-from meshmoe.chat.content import file_bytes
+from meshmoe.chat.content import file_bytes, text_document
 from meshmoe.core.errors import RequestError
-from meshmoe.documents.document import PAGE_IMAGES_MAX, UnreadableFileError
+from meshmoe.documents.document import CHARS_MAX, PAGE_IMAGES_MAX, TOO_LONG, Document, UnreadableFileError
 from meshmoe.documents.extraction import read_document
+from meshmoe.documents.reader import is_document
 
 
 class DocumentBody(msgspec.Struct):
@@ -37,7 +39,18 @@ async def extract_text(request: Request) -> JsonResponse:
         data = file_bytes(body.file_data)
         if data is None:
             raise UnreadableFileError("is not encoded in base64")
+        if not is_document(data):
+            return JsonResponse(asdict(await trio.to_thread.run_sync(_usable_text, body.file_data)))
         images_max = PAGE_IMAGES_MAX if body.images else 0
         return JsonResponse(asdict(await while_wanted(request, partial(read_document, data, images_max))))
     except UnreadableFileError as error:
         raise RequestError(f"{body.filename} {error}", param="file_data", code="invalid_file") from None
+
+
+def _usable_text(file_data: str) -> Document:
+    document = text_document(file_data)
+    if len(document.text) > CHARS_MAX:
+        raise UnreadableFileError(TOO_LONG)
+    if not document.text.strip():
+        raise UnreadableFileError("is empty")
+    return document

@@ -13,7 +13,9 @@ import re
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from meshmoe.core.files import decode_text
+from meshmoe.documents.document import Document, UnreadableFileError
+from meshmoe.documents.plain_text import read_text
+from meshmoe.documents.reader import is_document
 
 ContentPart = dict[str, Any]
 Content = str | list[ContentPart]
@@ -268,17 +270,25 @@ _SUPERSETS = {"iso8859-1": "cp1252", "gb2312": "gb18030", "gbk": "gb18030", "shi
 """The encodings that Windows uses for files with these labels, and in which browsers therefore read them."""
 
 
-def text_file(data: str) -> str | None:
-    """Decode a text file in Unicode, or in the charset that its data URL names. Returns None for any other file."""
+def text_document(data: str) -> Document:
+    """Decode a text file, in the charset that its data URL names if it names one. Raises `UnreadableFileError`."""
     decoded = file_bytes(data)
-    charset = re.search(r";\s*charset=\"?([\w-]+)", data.partition(",")[0][:200], re.IGNORECASE)
-    if decoded is None or decoded.startswith(b"%PDF"):
-        return None
-    try:
-        if charset is not None:
+    if decoded is None:
+        raise UnreadableFileError("is not encoded in base64")
+    if charset := re.search(r";\s*charset=\"?([\w-]+)", data.partition(",")[0][:200], re.IGNORECASE):
+        try:
             encoding = codecs.lookup(charset[1]).name
             decoded = decoded.decode(_SUPERSETS.get(encoding, encoding)).encode()
-        text = decode_text(decoded)
-    except (ValueError, LookupError):
+        except (ValueError, LookupError):
+            raise UnreadableFileError(f"is not in the charset {charset[1]}: save it as UTF-8") from None
+    return read_text(decoded)
+
+
+def text_file(data: str) -> str | None:
+    """Return the text of `text_document`, or None for any other file."""
+    if is_document(file_bytes(data) or b""):
         return None
-    return None if "\0" in text else text
+    try:
+        return text_document(data).text
+    except UnreadableFileError:
+        return None

@@ -15,10 +15,9 @@ from typing import Any
 import click
 
 from meshmoe.cli.advice import note_remote_nodes
-from meshmoe.cli.chat.attachments import Attachment, is_attachment, open_attachment, with_attachments
+from meshmoe.cli.chat.attachments import Attachment, decoded_text, is_attachment, open_attachment, with_attachments
 from meshmoe.cli.chat.conversation import Conversation
 from meshmoe.cli.chat.files import load_chat
-from meshmoe.cli.chat.input import stdin_errors
 from meshmoe.cli.chat.models import (
     AS_PROMPT,
     Client,
@@ -44,7 +43,6 @@ from meshmoe.cli.options import FILE, REASONING, sampling_options, socket_option
 from meshmoe.cli.starting.terminal import can_ask, is_watched, lacks_node
 from meshmoe.cli.starting.upgrades import check_running_node
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.files import decode_text
 from meshmoe.core.system import system
 from meshmoe.library.matching import is_default
 from meshmoe.library.recommended import recommended_model
@@ -337,8 +335,8 @@ def _read_input(attachments: list[Attachment]) -> str:
     if is_attachment(data):
         attachments.append(Attachment("standard input", data))
         return ""
-    with stdin_errors():
-        return decode_text(data)
+    document = decoded_text("standard input", data)
+    return document.text.removesuffix("".join(f"\n\n[{note}]" for note in document.notes))  # a prompt ends as it is
 
 
 def _image(file: Path) -> dict[str, Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import errno
 import hashlib
 import io
@@ -45,14 +44,6 @@ _DIR_VARIABLES: dict[UserDir, str] = {
     "data": "XDG_DATA_HOME",
     "config": "XDG_CONFIG_HOME",
 }
-
-_MARKS = (  # the longer first: UTF-32's little-endian mark begins with UTF-16's
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 
 
 def user_dir(kind: UserDir) -> Path:
@@ -287,29 +278,24 @@ def prepare_directory(path: Path) -> None:
         raise ConfigError(f"{directory} is not a private directory of this user: give another path with --socket")
 
 
-def encoding_of(head: bytes) -> str:
-    """Detect the encoding from the first four bytes: by the byte order mark, or by the zero byte of an ASCII letter."""
-    marked = next((name for mark, name in _MARKS if head.startswith(mark)), None)
-    if marked is not None:
-        return marked
-    if len(head) >= 2 and head[0] and not head[1]:
-        return "utf-16-le"
-    if len(head) >= 2 and head[1] and not head[0]:
-        return "utf-16-be"
-    return "utf-8"
-
-
 def decode_text(data: bytes) -> str:
-    """Decode a text file in any Unicode encoding, and normalize its line endings to ``\\n``.
+    """Decode a file of settings, keys or a model in any Unicode encoding, and apply `with_newlines`.
+
+    No legacy encoding is guessed, because a wrong letter would go unnoticed in a key or a path.
 
     Raises:
         ValueError: The bytes are not valid text. The message names the line and says what to do.
     """
-    encoding = encoding_of(data[:4])
+    encoding = json.detect_encoding(data)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         raise _refusal(data.count(b"\n", 0, error.start) + 1, encoding) from None
+    return with_newlines(text)
+
+
+def with_newlines(text: str) -> str:
+    """Normalize the line endings of a text to ``\\n``."""
     return text.replace("\r\n", "\n") if "\n" in text else text.replace("\r", "\n")
 
 
@@ -319,7 +305,7 @@ def text_lines(stream: io.BufferedReader) -> Iterator[str]:
     Raises:
         ValueError: A line is not valid text. The lines before it are yielded first.
     """
-    encoding = encoding_of(stream.peek(4)[:4])
+    encoding = json.detect_encoding(stream.peek(4))
     lines = io.TextIOWrapper(stream, encoding, "surrogateescape")
     number = 0
     try:

@@ -16,7 +16,7 @@ from huggingface_hub.errors import StrictDataclassError
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
 from meshmoe.core.errors import CheckpointError, brief
-from meshmoe.core.files import decode_text, encoding_of
+from meshmoe.core.files import decode_text
 from meshmoe.model.formats import mimo
 from meshmoe.model.store.unit_names import LAYERS_MAX, MODEL_FILES
 
@@ -94,7 +94,7 @@ def _changed(path: Path) -> str | None:
     """Return the text that must replace a file's content, or None if the file can be used as it is."""
     if path.name == "tokenizer.json":  # it has tens of megabytes, and whatever parses it reports invalid text
         with suppress(OSError), path.open("rb") as file:
-            if encoding_of(file.read(4)) == "utf-8":
+            if json.detect_encoding(file.read(4)) == "utf-8":
                 return None
     encoding, text = _text_in(path)
     if path.name == "config.json":
@@ -139,7 +139,7 @@ def _text_in(path: Path) -> tuple[str, str]:
     """Return a file's encoding and text."""
     try:
         data = path.read_bytes()
-        return encoding_of(data[:4]), decode_text(data)
+        return json.detect_encoding(data), decode_text(data)
     except OSError as error:
         raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
     except ValueError as error:

@@ -118,12 +118,12 @@ def test_text_files_are_read_as_people_save_them(opened, tmp_path):
         refused = {
             b"\x7fELF\0\0": "not plain text",
             b"": "is empty",
-            b"x" * (5 << 20): "larger than 4 MiB",
+            b"x" * (5 << 20): "is too long",
         }
         for content, words in refused.items():
             attach(page, "a.txt", content)
             expect(page.locator("#notice")).to_contain_text(words)
-        for encoding in ("utf-8", "utf-8-sig", "utf-16", "cp1252"):
+        for encoding in ("utf-8", "utf-8-sig", "utf-16"):
             new_chat(page)
             attach(page, "<b>a</b>.txt", text.replace("\n", "\r\n").encode(encoding))
             with page.expect_request("**/v1/chat/completions") as asked:
@@ -296,21 +296,13 @@ def sent_file(page):
 
 
 @pytest.mark.slow
-def test_a_legacy_file_is_read_in_the_browsers_code_page_or_in_the_chosen_one(opened, tmp_path):
-    czech = "Děkuji, máte čas ve středu?"
+def test_a_legacy_file_is_read_and_its_encoding_is_named(opened, tmp_path):
+    table = "имя;город\nИван;Москва\nОльга;Санкт-Петербург"
     with chat_of("Yes.", path=tmp_path) as served:
-        page = opened(url_of(served), locale="cs-CZ")
-        attach(page, "dopis.txt", czech.encode("cp1250"))
-        expect(page.locator("#notice")).to_contain_text("dopis.txt is in an older encoding")
-        assert sent_file(page) == czech
-
-        page = opened(url_of(served), locale="en-US")
-        attach(page, "a.txt", "Привет".encode("cp1251"))
-        choice = page.get_by_label("Encoding of a.txt")
-        expect(choice).to_have_value("")
-        assert not page.locator("#chat-form").evaluate("form => form.checkValidity()")
-        choice.select_option(label="Cyrillic: Привет")
-        assert sent_file(page) == "Привет"
+        page = opened(url_of(served))
+        attach(page, "a.csv", table.encode("cp1251"))
+        expect(page.get_by_text("a.csv: The encoding was guessed to be Windows-1251")).to_be_visible()
+        assert sent_file(page).startswith(table)
 
 
 @pytest.mark.slow

@@ -207,9 +207,15 @@ def test_standard_input_from_windows(served: Served, invoke: Invoke, encoding: s
 
 
 def test_standard_input_that_is_no_text(served: Served, invoke: Invoke) -> None:
-    result = invoke("run", "-", input=b"ab\xff")
+    result = invoke("run", "-", input=b"\x7fELF\0\0\0\0")
     assert result.exit_code == 2
-    assert result.stderr == "meshmoe: standard input: line 1 is not UTF-8 text: save the file as UTF-8\n"
+    assert result.stderr.startswith("meshmoe: standard input is not plain text")
+
+
+def test_standard_input_in_a_legacy_encoding(served: Served, invoke: Invoke) -> None:
+    result = invoke("run", "-", "--max-tokens", "1", input="Küche".encode("cp1252"))
+    assert "standard input: The encoding was guessed to be Windows-1252" in result.stderr
+    assert tokenizer().decode(served.service.requests[0].prompt_ids) == "Küche"
 
 
 @pytest.mark.parametrize("flags", [(), ("--chat",)])

@@ -93,10 +93,16 @@ def test_every_api_reads_a_file_once_and_refuses_a_bad_one_only_while_it_is_new(
     assert ("[a.pdf is encrypted" in served.service.prompt(), "It is so." in served.service.prompt()) == (True, True)
 
 
-def test_a_legacy_text_file_needs_its_charset(served):
-    data = encoded("Děkuji".encode("cp1250"))
+def test_a_legacy_text_file_is_read_in_a_guessed_or_the_named_charset(served):
     path = "/v1/chat/completions"
-    assert "a.pdf is not UTF-8 text" in chat(served, path, PARTS[path](data)).text
+    table = encoded("Müller;Köln;12,50 €".encode("cp1252"))
+    assert chat(served, path, PARTS[path](table)).status_code == 200
+    assert "Müller;Köln;12,50 €\n\n[The encoding was guessed to be Windows-1252" in served.service.prompt()
+    (note,) = served.client().post("/v1/documents/text", json={"file_data": table}).json()["notes"]
+    assert "Windows-1252" in note
+    data = encoded("Děkuji".encode("cp1250"))
+    wrong = chat(served, path, PARTS[path](f"data:text/plain;charset=utf-8;base64,{data}"))
+    assert "a.pdf is not in the charset utf-8" in wrong.text
     assert chat(served, path, PARTS[path](f"data:text/plain;charset=windows-1250;base64,{data}")).status_code == 200
     assert "Děkuji" in served.service.prompt()
 

@@ -284,7 +284,7 @@ def description() -> dict[str, Any]:
         "/v1/rerank": {"post": operation("Rank documents by their relevance to a query", _OBJECT, of[RerankBody])},
         "/infill": {"post": operation("Complete code between a prefix and a suffix", _OBJECT, of[InfillBody])},
         "/tokenize": {"post": operation("Tokenize a text", _OBJECT, of[TokenizeBody])},
-        "/v1/documents/text": {"post": operation("Extract the text of a PDF or Word file", _OBJECT, of[DocumentBody])},
+        "/v1/documents/text": {"post": operation("Extract the text of an attached file", _OBJECT, of[DocumentBody])},
         "/mesh/status": {"get": operation("Get the status of this node and its mesh", of[NodeStatus])},
         "/mesh/history": {"get": operation("Get recent performance samples", _list(of[HistorySample]))},
         "/mesh/models": {"get": operation("List the downloaded and the recommended models", _OBJECT)},

@@ -1,12 +1,10 @@
 // The images and files that go with the next message. An image is a data URL, and a file is {name, text}.
 // The scanned pages of a file become images. Until it is sent, a file also has the notes about what its text lacks.
 
-import { decodings, unicodeText } from "./encodings.js";
 import { ask, post, reason } from "./feed.js";
 import { button, element, size } from "./format.js";
 
-const TEXT_BYTES_MAX = 4 << 20; // about a million tokens
-const BINARY_BYTES_MAX = 32 << 20; // the node takes 64 MiB in a request, and base64 adds a third
+const BYTES_MAX = 32 << 20; // the node takes 64 MiB in a request, and base64 adds a third
 
 export class Attachments {
   /** `onChange` is called after a file is added or removed, and `onProblem` with what the user should know about one. */
@@ -28,17 +26,13 @@ export class Attachments {
   async read(file) {
     const isImage = file.type.startsWith("image/") && file.type !== "image/svg+xml";
     if (isImage && !this.takesImages) throw new Error("is an image, and this model reads only text.");
-    const head = await file.slice(0, 5).arrayBuffer().catch(unreadable);
-    const isDocument = /^(%PDF-|PK\x03\x04|ÐÏ\x11à)/.test(String.fromCharCode(...new Uint8Array(head))) || /\.pdf$/i.test(file.name);
-    const limit = isImage || isDocument ? BINARY_BYTES_MAX : TEXT_BYTES_MAX;
-    if (file.size > limit) throw new Error(`is larger than ${size(limit)}: attach a part of it.`);
+    if (file.size > BYTES_MAX) throw new Error(`is larger than ${size(BYTES_MAX)}: attach a part of it.`);
     if (isImage) this.images.push(await dataUrl(file).catch(unreadable));
-    else if (isDocument) this.addDocument(file.name, await this.readDocument(file));
-    else this.addText(file.name, new Uint8Array(await file.arrayBuffer().catch(unreadable)));
+    else this.addDocument(file.name, await this.readDocument(file));
     this.show();
   }
 
-  /** Have the node extract the text of a PDF or Word file. */
+  /** Have the node extract the text of a PDF, Word or text file. */
   async readDocument(file) {
     const body = { filename: "", images: this.takesImages, file_data: await dataUrl(file).catch(unreadable) };
     const waiting = element("span", { text: `Reading ${file.name}…`, className: "muted", attributes: { role: "status" } });
@@ -55,18 +49,6 @@ export class Attachments {
   addDocument(name, { text, notes, images }) {
     this.files.push({ name, text, notes });
     this.images.push(...images);
-  }
-
-  /** Add a text file. Nothing in a legacy file says what its encoding is, so the user chooses among the readings. */
-  addText(name, bytes) {
-    const text = unicodeText(bytes);
-    if (text !== null) {
-      this.files.push({ name, text });
-      return;
-    }
-    const readings = decodings(bytes);
-    this.files.push({ name, text: readings.find(({ isLikely }) => isLikely)?.text, readings });
-    this.onProblem(`${name} is in an older encoding: choose the reading that looks right, or save it as a UTF-8 text file.`);
   }
 
   /** Return the attachments, and start anew. */
@@ -89,7 +71,7 @@ export class Attachments {
     };
     this.container.replaceChildren(
       ...this.images.map((url, i) => removable(this.images, i, `image ${i + 1}`, imageOf(url))),
-      ...this.files.flatMap((file, i) => [removable(this.files, i, file.name, file.name), ...(file.readings ? [chooser(file)] : [])]),
+      ...this.files.map((file, i) => removable(this.files, i, file.name, file.name)),
       ...this.files.filter(({ notes }) => notes?.length).map(notesOf),
     );
     this.onChange();
@@ -125,13 +107,4 @@ function dataUrl(file) {
 
 function unreadable() {
   throw new Error("cannot be read: attach a file, not a folder.");
-}
-
-/** Offer the readings of a file. The form cannot be sent until one is chosen. */
-function chooser(file) {
-  const made = element("select", { className: "encoding", attributes: { required: "", "aria-label": `Encoding of ${file.name}` } });
-  made.append(new Option("Choose its encoding", ""), ...file.readings.map(({ label, sample }, i) => new Option(`${label}: ${sample}`, i)));
-  made.selectedIndex = 1 + file.readings.findIndex(({ text }) => text === file.text);
-  made.addEventListener("change", () => { file.text = file.readings[made.selectedIndex - 1]?.text; });
-  return made;
 }

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from meshmoe.cli.chat.models import Client, describe
 from meshmoe.cli.chat.output import warn
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.files import decode_text
-from meshmoe.documents.document import PAGE_IMAGES_MAX, UnreadableFileError, page_images_max
+from meshmoe.documents.document import PAGE_IMAGES_MAX, Document, UnreadableFileError, page_images_max
+from meshmoe.documents.plain_text import read_text
 from meshmoe.documents.reader import is_document
 
 _IMAGE_STARTS = {"png": rb"\x89PNG", "jpeg": rb"\xff\xd8\xff", "gif": rb"GIF8[79]a.{0,12}\0", "webp": rb"RIFF.{4}WEBP"}
@@ -80,13 +80,19 @@ def _image_type(data: bytes) -> str | None:
     return next((kind for kind, start in _IMAGE_STARTS.items() if re.match(start, data, re.DOTALL)), None)
 
 
-def _decoded(name: str, data: bytes) -> str:
+def decoded_text(name: str, data: bytes) -> Document:
+    """Decode a text file or piped text, and warn if its encoding is a guess. Raises `ConfigError`."""
     try:
-        text = decode_text(data)
-    except ValueError as error:
-        raise ConfigError(f"{name}: {error}") from None
-    if "\0" in text:
-        raise ConfigError(f"{name} is neither a PDF, a Word file, an image nor text: save it as one of these")
+        document = read_text(data)
+    except UnreadableFileError as error:
+        raise ConfigError(f"{name} {error}") from None
+    for note in document.notes:
+        warn(f"{name}: {note}")
+    return document
+
+
+def _decoded(name: str, data: bytes) -> str:
+    text = decoded_text(name, data).text
     if not text.strip():
         raise ConfigError(f"{name} is empty")
     return text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from collections.abc import Sequence
@@ -22,7 +23,7 @@ from meshmoe.cli.options import FILE, MODEL, option, socket_option
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.terminal import is_listening
 from meshmoe.core.errors import CheckpointError, ConfigError
-from meshmoe.core.files import at_home, decode_text, encoding_of
+from meshmoe.core.files import at_home, decode_text
 from meshmoe.core.system import system
 from meshmoe.library.matching import is_default
 from meshmoe.library.places import find_in_ollama, needs_download
@@ -141,7 +142,7 @@ def _read_text(path: Path) -> str:
             raise ConfigError(f"--text {path} has more than {_TEXT_BYTES_MAX >> 20} MiB: give a shorter text")
         text = decode_text(data)
         # llama-perplexity keeps a byte order mark, and another system's line endings.
-        return data.decode().replace(os.linesep, "\n") if encoding_of(data[:4]).startswith("utf-8") else text
+        return data.decode().replace(os.linesep, "\n") if json.detect_encoding(data).startswith("utf-8") else text
     except OSError as error:
         raise ConfigError(f"--text {path}: cannot read it: {error.strerror}") from None
     except ValueError as error:

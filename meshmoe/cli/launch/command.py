@@ -26,6 +26,7 @@ from meshmoe.cli.starting.page import new_link
 from meshmoe.cli.starting.terminal import can_ask, lacks_node
 from meshmoe.cli.starting.upgrades import RESTART_ADVICE, check_running_node
 from meshmoe.core.errors import ConfigError, NotReadyError
+from meshmoe.core.files import decode_text
 from meshmoe.core.system import system
 from meshmoe.library.matching import is_default
 
@@ -193,10 +194,10 @@ def _with_overrides(settings: Settings, arguments: tuple[str, ...]) -> tuple[Set
         else:
             others.append(word)
     try:
-        text = given if given.lstrip().startswith("{") else Path(given).read_text(encoding="utf-8-sig")
+        text = given if given.lstrip().startswith("{") else decode_text(Path(given).read_bytes())
         overrides = msgspec.json.decode(text, type=dict[str, Any])
         overrides["env"] = msgspec.convert(overrides.get("env", {}), dict[str, Any]) | settings.environment
-    except (OSError, UnicodeError, msgspec.DecodeError) as error:
+    except (OSError, ValueError, msgspec.DecodeError) as error:
         raise ConfigError(f"{option} cannot be read ({error}): give a JSON object, or a file that has one") from None
     files = settings.files | {_OVERRIDES_FILE: json.dumps(overrides)}
     return replace(settings, arguments=[option, _OVERRIDES_FILE, *settings.arguments], files=files), tuple(others)

@@ -9,7 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from meshmoe.chat.chat_body import ChatMessage
-from meshmoe.chat.content import ContentPart, file_bytes, text_file
+from meshmoe.chat.content import ContentPart, file_bytes, text_document
 from meshmoe.chat.errors import wrong
 from meshmoe.documents.document import CHARS_MAX, Document, UnreadableFileError
 from meshmoe.documents.extraction import read_document
@@ -21,8 +21,6 @@ _IMAGE_BYTES_PER_CHAR = 8
 """How images count toward that limit, which keeps their memory within 128 MiB."""
 
 _NAME_CHARS_MAX = 200
-
-_ADVICE = "is not UTF-8 text: save it as UTF-8, or name its encoding, as in text/plain;charset=windows-1250"
 
 
 async def with_file_texts(
@@ -94,10 +92,12 @@ class _Files:
         if data is None:
             return None
         if not is_document(data):
-            text = await trio.to_thread.run_sync(text_file, encoded)
-            if text is None and b"\0" not in data and not data.startswith(b"\xff\xd8"):
-                raise UnreadableFileError(_ADVICE)
-            return None if text is None else Document(text)
+            try:
+                return await trio.to_thread.run_sync(text_document, encoded)
+            except UnreadableFileError:
+                if b"\0" in data:
+                    return None
+                raise
         self._count += 1
         if self._count > _FILES_MAX or self._chars > _TOTAL_CHARS_MAX:
             raise wrong(where, f"a chat may have {_FILES_MAX} files with {_TOTAL_CHARS_MAX:,} characters: send fewer")
