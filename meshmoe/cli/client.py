@@ -1,6 +1,6 @@
 """The commands' client for this machine's node: HTTP over its local socket, with readable errors.
 
-It uses the standard library's ``http.client``, because importing httpx (with trio, h2 and half of rich) would take two
+It uses the standard library's ``http.client``, because importing httpx2 (with trio, h2 and half of rich) would take two
 thirds of the run time of ``meshmoe status``.
 """
 
@@ -146,7 +146,7 @@ class NodeClient:
 
 
 class FailoverClient(NodeClient):
-    """A context manager whose responses continue at another node. It imports httpx only if the mesh has one."""
+    """A context manager whose responses continue at another node. It imports httpx2 only if the mesh has one."""
 
     _nodes: Nodes | None = None
 

@@ -267,7 +267,7 @@ def _leading_model(client: Client, first: str, flag: str | None, socket_path: Pa
 
 def _connect(nodes: tuple[str, ...]) -> Client:
     """Return a client of the nodes of ``--node``. An address like ``desktop:11434`` means HTTP."""
-    from meshmoe.client.answer import places_of  # httpx takes long to import
+    from meshmoe.client.answer import places_of  # httpx2 takes long to import
     from meshmoe.client.failover import Nodes
 
     note_remote_nodes()
@@ -284,13 +284,13 @@ def _listed(text: str) -> list[str]:
 
 def _address(text: str) -> str:
     """Return a URL or a socket's path. Raises `ConfigError` for an invalid URL."""
-    import httpx
+    import httpx2
 
     address = f"http://{text}" if re.fullmatch(r"[^/\\]+:[0-9]+", text) else text
     if "://" not in address:
         return address
-    with suppress(httpx.InvalidURL, UnicodeError):
-        url = httpx.URL(address)
+    with suppress(httpx2.InvalidURL, UnicodeError):
+        url = httpx2.URL(address)
         if url.scheme in ("http", "https") and url.host and 0 < (url.port or 1) < 1 << 16:
             return address
     raise ConfigError(f"--node {text} is not an address: write HOST:PORT, an http or https URL, or a socket's path")

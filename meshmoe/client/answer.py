@@ -11,7 +11,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypedDict
 
-import httpx
+import httpx2
 import msgspec
 
 from meshmoe.api.response_types import GenerationReport
@@ -31,7 +31,7 @@ SILENCE_S_MAX = 600.0
 """The read timeout between two chunks of an answer. The node itself ends requests that take too long."""
 
 NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-"""An empty TLS context for Unix sockets. httpx would otherwise load all CA certificates, which takes 50 ms."""
+"""An empty TLS context for Unix sockets. httpx2 would otherwise load all CA certificates, which takes 50 ms."""
 
 Where = str | Path | Sequence[str | Path] | None
 """A node's socket or URL, a list of those, or None for this machine's node."""
@@ -130,7 +130,7 @@ def body_of(path: str, asked: str | Sequence[Message], options: Options) -> dict
     return body
 
 
-def status_of(response: httpx.Response) -> NodeStatus:
+def status_of(response: httpx2.Response) -> NodeStatus:
     """Decode the node status in a response.
 
     Raises:
@@ -163,19 +163,19 @@ class Endpoint(NamedTuple):
 
     @property
     def client(self) -> dict[str, Any]:
-        """The keyword arguments for an httpx client."""
-        timeout = httpx.Timeout(SILENCE_S_MAX, connect=CONNECT_S_MAX)
+        """The keyword arguments for an httpx2 client."""
+        timeout = httpx2.Timeout(SILENCE_S_MAX, connect=CONNECT_S_MAX)
         return {"base_url": self.base_url, "headers": self.headers, "timeout": timeout}
 
     @property
     def transport(self) -> dict[str, Any] | None:
-        """The keyword arguments for an httpx transport, or None for the default, which uses the environment's proxies.
+        """The keyword arguments for an httpx2 transport, or None for the default, which uses the environment's proxies.
 
         Local and private addresses get their own transport, because a proxy cannot reach them.
         """
         if self.socket_path is not None:
             return {"verify": NO_TLS, "uds": str(self.socket_path)}
-        host = httpx.URL(self.base_url).host
+        host = httpx2.URL(self.base_url).host
         try:
             is_near = not ipaddress.ip_address(host).is_global
         except ValueError:
@@ -208,7 +208,7 @@ def places_of(where: Where, api_key: str | None) -> list[Endpoint]:
 
 @contextmanager
 def translate_errors(place: Endpoint) -> Iterator[None]:
-    """Translate httpx's transport errors into `NoNodeError`.
+    """Translate httpx2's transport errors into `NoNodeError`.
 
     Raises:
         NoNodeError: The node does not answer. The message gives its address and what to do.
@@ -216,13 +216,13 @@ def translate_errors(place: Endpoint) -> Iterator[None]:
     where = place.socket_path or place.base_url
     try:
         yield
-    except httpx.ConnectError as error:
+    except httpx2.ConnectError as error:
         if "SSL" in str(error):
             raise NoNodeError(f"the node at {where} fails the TLS handshake ({error})") from None
         raise NoNodeError(f"no node answers at {where}: start one with `meshmoe join`, or name its socket") from None
-    except httpx.TimeoutException:
+    except httpx2.TimeoutException:
         raise NoNodeError(f"the node at {where} does not answer") from None
-    except httpx.TransportError as error:
+    except httpx2.TransportError as error:
         raise NoNodeError(f"the node at {where} went away during the request ({error})") from None
-    except (httpx.DecodingError, msgspec.DecodeError) as error:
+    except (httpx2.DecodingError, msgspec.DecodeError) as error:
         raise NoNodeError(f"the answer from {where} is not that of a node ({error})") from None

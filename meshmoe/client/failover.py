@@ -19,7 +19,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Generic, NamedTuple, TypeVar
 
-import httpx
+import httpx2
 import msgspec
 
 from meshmoe.client.answer import CONNECT_S_MAX, Endpoint, event_of, place_of, translate_errors
@@ -53,7 +53,7 @@ _NODE_CODES = frozenset(
 _FALLBACKS = msgspec.json.Decoder(list[fallbacks.Fallback])
 _RANDOM_SEEDS = (None, -1)
 
-Http = TypeVar("Http", httpx.Client, httpx.AsyncClient)
+Http = TypeVar("Http", httpx2.Client, httpx2.AsyncClient)
 
 
 class Connection(NamedTuple, Generic[Http]):
@@ -71,14 +71,14 @@ def is_nodes_fault(error: MeshmoeError) -> bool:
 
 
 def client_options(place: Endpoint, places: Sequence[Endpoint]) -> dict[str, Any]:
-    """Return the keyword arguments for the httpx client of one of a mesh's addresses."""
+    """Return the keyword arguments for the httpx2 client of one of a mesh's addresses."""
     options = place.client
     silence_s = options["timeout"].read if len(places) == 1 else SILENCE_S_MAX
     return options | {
         # A connection that outlived its request would be shared with forked processes, and tied to one event loop.
         "headers": place.headers | {"connection": "close"},
         # Waiting for the program's own other requests to end says nothing about the node.
-        "timeout": httpx.Timeout(silence_s, connect=CONNECT_S_MAX, pool=None),
+        "timeout": httpx2.Timeout(silence_s, connect=CONNECT_S_MAX, pool=None),
     }
 
 
@@ -87,7 +87,7 @@ class Directory(Generic[Http]):
 
     Args:
         places: The addresses that the user has given.
-        open_client: Creates the httpx client for one of some addresses.
+        open_client: Creates the httpx2 client for one of some addresses.
         learns: Whether a single socket's node is asked for the addresses of the others.
 
     Attributes:
@@ -131,7 +131,7 @@ class Directory(Generic[Http]):
         if self._process_id != os.getpid():
             self._open([connection.place for connection in self.connections])
 
-    def learn(self, response: httpx.Response) -> None:
+    def learn(self, response: httpx2.Response) -> None:
         """Replace the other nodes by those that the home node lists, and try the home node first again.
 
         A node that is starting or leaving lists none, so the known ones stay until `confirm` shows that it serves.
@@ -189,8 +189,8 @@ def _place_or_obstacle(home: Endpoint, fallback: fallbacks.Fallback) -> Endpoint
             return f"{fallback.node} needs its API key: set $MESHMOE_API_KEY, or give all nodes the same key"
     try:
         place = place_of(fallback.address, key)
-        httpx.URL(place.base_url)
-    except (ConfigError, httpx.InvalidURL):
+        httpx2.URL(place.base_url)
+    except (ConfigError, httpx2.InvalidURL):
         return f"{fallback.node} has an address that cannot be used ({fallback.address})"
     return place
 
@@ -327,8 +327,8 @@ def _diverged() -> MeshmoeError:
     )
 
 
-def _open_client(place: Endpoint, places: Sequence[Endpoint]) -> httpx.Client:
-    return httpx.Client(transport=transport_to(place), **client_options(place, places))
+def _open_client(place: Endpoint, places: Sequence[Endpoint]) -> httpx2.Client:
+    return httpx2.Client(transport=transport_to(place), **client_options(place, places))
 
 
 class Nodes:
@@ -346,7 +346,7 @@ class Nodes:
     def _learn(self) -> None:
         home = self._directory.home
         if home is not None:
-            with suppress(httpx.HTTPError):
+            with suppress(httpx2.HTTPError):
                 self._directory.learn(home.http.get(fallbacks.PATH, timeout=LEARN_S_MAX))
 
     def get(self, path: str) -> bytes:

@@ -7,7 +7,7 @@ from contextlib import aclosing, closing, suppress
 from os import PathLike
 from typing import Unpack
 
-import httpx
+import httpx2
 
 from meshmoe.client.answer import (
     CHAT,
@@ -159,19 +159,19 @@ class AsyncStream:
 
     def __init__(
         self,
-        http: httpx.AsyncClient,
+        http: httpx2.AsyncClient,
         place: Endpoint,
         path: str,
         body: dict[str, object],
-        connections: list[Connection[httpx.AsyncClient]] | None = None,
-        directory: Directory[httpx.AsyncClient] | None = None,
+        connections: list[Connection[httpx2.AsyncClient]] | None = None,
+        directory: Directory[httpx2.AsyncClient] | None = None,
     ) -> None:
         """``connections`` has all nodes that may be asked, and ``directory`` updates it. Without, only ``place`` is."""
         self._connections = connections or [Connection(place, http)]
         self._directory = directory
         self._body = body
         self._path = path
-        self._response: httpx.Response | None = None
+        self._response: httpx2.Response | None = None
         self.answer = Answer()
 
     async def __aenter__(self) -> AsyncStream:
@@ -192,7 +192,7 @@ class AsyncStream:
             except NODE_ERRORS as error:
                 self._attempts.fail(error)
 
-    async def _send(self, place: Endpoint, http: httpx.AsyncClient) -> None:
+    async def _send(self, place: Endpoint, http: httpx2.AsyncClient) -> None:
         with translate_errors(place):
             request = http.build_request("POST", self._path, json=self._replay.body)
             response = await http.send(request, stream=True)
@@ -229,14 +229,14 @@ class AsyncStream:
             await self._open()
 
 
-async def _learn(directory: Directory[httpx.AsyncClient]) -> None:
+async def _learn(directory: Directory[httpx2.AsyncClient]) -> None:
     if directory.home is not None:
-        with suppress(httpx.HTTPError):
+        with suppress(httpx2.HTTPError):
             directory.learn(await directory.home.http.get(fallbacks.PATH, timeout=LEARN_S_MAX))
 
 
-def _open_async_client(place: Endpoint, places: Sequence[Endpoint]) -> httpx.AsyncClient:
-    return httpx.AsyncClient(transport=async_transport_to(place), **client_options(place, places))
+def _open_async_client(place: Endpoint, places: Sequence[Endpoint]) -> httpx2.AsyncClient:
+    return httpx2.AsyncClient(transport=async_transport_to(place), **client_options(place, places))
 
 
 class AsyncMesh:

@@ -1,4 +1,4 @@
-"""httpx transports to a node's local socket, on every system (see `meshmoe.core.local_socket`)."""
+"""httpx2 transports to a node's local socket, on every system (see `meshmoe.core.local_socket`)."""
 
 from __future__ import annotations
 
@@ -9,45 +9,45 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 
 from meshmoe.client.answer import CONNECT_S_MAX, NO_TLS, Endpoint
 from meshmoe.core.local_socket import LOOPBACK, TOKEN_BYTES, Handshake, find_port, uses_port, wait_readable
 
 _CONNECTED = "connection.connect_tcp.complete"
-"""httpcore's trace event for a new connection, which comes before the request is sent."""
+"""httpcore2's trace event for a new connection, which comes before the request is sent."""
 
 
-def socket_transport(path: Path) -> httpx.HTTPTransport:
+def socket_transport(path: Path) -> httpx2.HTTPTransport:
     """Return a transport that sends every request to the node at a socket path."""
-    return _PortTransport(path) if uses_port() else httpx.HTTPTransport(verify=NO_TLS, uds=str(path))
+    return _PortTransport(path) if uses_port() else httpx2.HTTPTransport(verify=NO_TLS, uds=str(path))
 
 
-def async_socket_transport(path: Path) -> httpx.AsyncHTTPTransport:
+def async_socket_transport(path: Path) -> httpx2.AsyncHTTPTransport:
     """Like `socket_transport`, for trio and asyncio."""
-    return _AsyncPortTransport(path) if uses_port() else httpx.AsyncHTTPTransport(verify=NO_TLS, uds=str(path))
+    return _AsyncPortTransport(path) if uses_port() else httpx2.AsyncHTTPTransport(verify=NO_TLS, uds=str(path))
 
 
-def transport_to(place: Endpoint) -> httpx.HTTPTransport | None:
-    """Return the transport for an endpoint, or None for httpx's default."""
+def transport_to(place: Endpoint) -> httpx2.HTTPTransport | None:
+    """Return the transport for an endpoint, or None for httpx2's default."""
     if place.socket_path is not None:
         return socket_transport(place.socket_path)
-    return None if place.transport is None else httpx.HTTPTransport(**place.transport)
+    return None if place.transport is None else httpx2.HTTPTransport(**place.transport)
 
 
-def async_transport_to(place: Endpoint) -> httpx.AsyncHTTPTransport | None:
+def async_transport_to(place: Endpoint) -> httpx2.AsyncHTTPTransport | None:
     """Like `transport_to`, for trio and asyncio."""
     if place.socket_path is not None:
         return async_socket_transport(place.socket_path)
-    return None if place.transport is None else httpx.AsyncHTTPTransport(**place.transport)
+    return None if place.transport is None else httpx2.AsyncHTTPTransport(**place.transport)
 
 
-class _PortTransport(httpx.HTTPTransport):
+class _PortTransport(httpx2.HTTPTransport):
     def __init__(self, path: Path) -> None:
         super().__init__(verify=NO_TLS)
         self._path = path
 
-    def handle_request(self, request: httpx.Request) -> httpx.Response:
+    def handle_request(self, request: httpx2.Request) -> httpx2.Response:
         key = _redirect(request, self._path)
 
         def trace(event: str, info: dict[str, Any]) -> None:
@@ -71,12 +71,12 @@ class _PortTransport(httpx.HTTPTransport):
         return super().handle_request(request)
 
 
-class _AsyncPortTransport(httpx.AsyncHTTPTransport):
+class _AsyncPortTransport(httpx2.AsyncHTTPTransport):
     def __init__(self, path: Path) -> None:
         super().__init__(verify=NO_TLS)
         self._path = path
 
-    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+    async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
         key = _redirect(request, self._path)
 
         async def trace(event: str, info: dict[str, Any]) -> None:
@@ -103,11 +103,11 @@ def _read_interruptibly(
     connection: socket.socket, read: Callable[[int, float | None], bytes], max_bytes: int, timeout: float | None = None
 ) -> bytes:
     if not wait_readable(connection, timeout):
-        raise httpx.ReadTimeout("timed out")
+        raise httpx2.ReadTimeout("timed out")
     return read(max_bytes, timeout)
 
 
-def _redirect(request: httpx.Request, path: Path) -> bytes:
+def _redirect(request: httpx2.Request, path: Path) -> bytes:
     """Point a request at the node's current port, which changes with every start. Returns the key."""
     with _as_connect_error():
         local = find_port(path)
@@ -120,4 +120,4 @@ def _as_connect_error() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise httpx.ConnectError(str(error)) from error
+        raise httpx2.ConnectError(str(error)) from error

@@ -23,7 +23,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
 
-import httpx
+import httpx2
 import trio
 
 import meshmoe
@@ -230,7 +230,7 @@ def _at_rest(*nodes: Node) -> bool:
 async def _complete(home: Node) -> None:
     """Stream a completion through the node's socket."""
     transport = async_socket_transport(home.settings.socket_path)
-    async with httpx.AsyncClient(transport=transport, base_url="http://node", timeout=_TIMEOUT_S) as client:
+    async with httpx2.AsyncClient(transport=transport, base_url="http://node", timeout=_TIMEOUT_S) as client:
         answer = await client.post("/v1/completions", json=_REQUEST)
         answer.raise_for_status()
 

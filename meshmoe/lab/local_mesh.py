@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-import httpx
+import httpx2
 import psutil
 import trio
 
@@ -136,10 +136,10 @@ class LocalNode:
             self.send_signal(system.kill_signal)
             await self.wait(_STOP_TIMEOUT_S)
 
-    def client(self, timeout_s: float = 120.0) -> httpx.AsyncClient:
+    def client(self, timeout_s: float = 120.0) -> httpx2.AsyncClient:
         """An HTTP client on the node's socket."""
         transport = async_socket_transport(self.socket_path)
-        return httpx.AsyncClient(transport=transport, base_url="http://node", timeout=timeout_s)
+        return httpx2.AsyncClient(transport=transport, base_url="http://node", timeout=timeout_s)
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status, as ``meshmoe status --json`` prints it."""
@@ -167,7 +167,7 @@ class LocalNode:
                     status = await self.status()
                     if condition(status):
                         return status
-                except httpx.TransportError:
+                except httpx2.TransportError:
                     pass
                 # A status with thousands of experts is costly, and would slow down the work that we are waiting for.
                 await trio.sleep(min(3.0, max(0.05, 10 * (trio.current_time() - began_s))))

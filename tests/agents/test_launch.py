@@ -5,7 +5,7 @@ import os
 import sys
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 from click.testing import CliRunner
 
@@ -73,7 +73,7 @@ def test_no_setting_follows_a_subcommand_of_codex_where_it_would_replace_the_pro
 
 def test_the_key_is_not_given_out_over_tcp(served):
     url = f"http://127.0.0.1:{served.addresses.http[1]}/mesh/address"
-    assert httpx.get(url, headers={"x-api-key": "the-secret"}, trust_env=False).status_code == 403
+    assert httpx2.get(url, headers={"x-api-key": "the-secret"}, trust_env=False).status_code == 403
 
 
 def test_each_obstacle_is_one_line_that_says_what_to_do(served):

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-import httpx
+import httpx2
 import pytest
 import trio
 
@@ -105,9 +105,9 @@ class Served:
         """Run ``function`` in the server's thread."""
         return trio.from_thread.run_sync(function, trio_token=self._token)
 
-    def client(self, **options: Any) -> httpx.Client:
-        return httpx.Client(
-            transport=httpx.HTTPTransport(verify=NO_TLS, uds=str(self.path)),
+    def client(self, **options: Any) -> httpx2.Client:
+        return httpx2.Client(
+            transport=httpx2.HTTPTransport(verify=NO_TLS, uds=str(self.path)),
             base_url="http://localhost",
             timeout=30,
             **options,
@@ -122,7 +122,7 @@ class Served:
         return time.monotonic() - begun_s
 
 
-def events(response: httpx.Response) -> list[str]:
+def events(response: httpx2.Response) -> list[str]:
     """The data of a response's server-sent events."""
     return [line.removeprefix("data: ") for line in response.iter_lines() if line.startswith("data: ")]
 

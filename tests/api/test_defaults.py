@@ -2,7 +2,7 @@
 
 import random
 
-import httpx
+import httpx2
 import pytest
 
 from meshmoe.chat.defaults import RequestDefaults
@@ -62,8 +62,8 @@ def generated(tmp_path_factory):
     service = ChattingService("Yes.")
     service.sampling = {"top_k": 20, "repetition_penalty": 1.1}  # what the model recommends
     path = tmp_path_factory.mktemp("node") / "s"
-    transport = httpx.HTTPTransport(uds=str(path))
-    with Served(service, path), httpx.Client(transport=transport, base_url="http://node") as client:
+    transport = httpx2.HTTPTransport(uds=str(path))
+    with Served(service, path), httpx2.Client(transport=transport, base_url="http://node") as client:
 
         def generate(route, defaults, body):
             sampling = {name: defaults[name] for name in SAMPLING_DEFAULTS if name in defaults}

@@ -4,7 +4,7 @@ import math
 import shutil
 from contextlib import asynccontextmanager
 
-import httpx
+import httpx2
 import ollama
 import openai
 import pytest
@@ -79,7 +79,7 @@ def test_openai_client(url, models):
 )
 def test_prompts_and_raw_vectors(url, models, fields, text):
     body = {"model": "vectors", "input": "a", "normalize": False, **fields}
-    (found,) = httpx.post(f"{url}/v1/embeddings", json=body, timeout=60).json()["data"]
+    (found,) = httpx2.post(f"{url}/v1/embeddings", json=body, timeout=60).json()["data"]
     close(found["embedding"], expected(models[0], "mean", [text])[0])
 
 
@@ -110,7 +110,7 @@ def test_reranking_by_fields(url, models):
         (["text", "title"], ["text: a\ntitle: mesh", "text: b\ntitle: token"]),
     ):
         body = {"model": "scores", "query": "node", "documents": documents, "rank_fields": fields, "top_k": 1}
-        (best,) = httpx.post(f"{url}/rerank", json={**body, "return_documents": True}, timeout=60).json()["results"]
+        (best,) = httpx2.post(f"{url}/rerank", json={**body, "return_documents": True}, timeout=60).json()["results"]
         scores = torch.tensor(logits(models[1], "node", texts)).sigmoid()
         assert best["document"] == documents[scores.argmax()]
         assert best["relevance_score"] == pytest.approx(scores.max().item(), abs=1e-5)
@@ -124,7 +124,7 @@ def test_ollama_client(url, models):
     close(client.embed("vectors", "a", dimensions=8).embeddings, unit(wanted[:1, :8]))
     close(client.embeddings("vectors", "a").embedding, wanted[0])
     assert client.embed("vectors", "").embeddings == []
-    listed = {one["name"]: one["capabilities"] for one in httpx.get(f"{url}/api/tags", timeout=60).json()["models"]}
+    listed = {one["name"]: one["capabilities"] for one in httpx2.get(f"{url}/api/tags", timeout=60).json()["models"]}
     assert listed == {"chat": ["completion"], "other": ["completion"], "vectors": ["embedding"], "scores": ["rerank"]}
     assert client.embed("vectors", LONG, options={"num_ctx": 10}).prompt_eval_count == 10
     with pytest.raises(ollama.ResponseError, match="maximum context length"):
@@ -142,7 +142,7 @@ def test_ollama_client(url, models):
 )
 def test_a_response_says_how_many_tokens_were_cut(url, path, body):
     def answer(words):
-        return httpx.post(url + path, json={"model": "vectors", **body("a " * words)}, timeout=60).json()
+        return httpx2.post(url + path, json={"model": "vectors", **body("a " * words)}, timeout=60).json()
 
     assert "meshmoe" not in answer(1)
     special_tokens = 3 if "rerank" in path else 2
@@ -152,12 +152,12 @@ def test_a_response_says_how_many_tokens_were_cut(url, path, body):
 def test_reranking(url, models):
     body = {"model": "scores", "query": "node", "documents": [*TEXTS, {"text": LONG}]}
     scores = [1 / (1 + math.exp(-logit)) for logit in logits(models[1], "node", [*TEXTS, LONG])]
-    results = httpx.post(f"{url}/v1/rerank", json=body, timeout=60).json()["results"]
+    results = httpx2.post(f"{url}/v1/rerank", json=body, timeout=60).json()["results"]
     assert [one["index"] for one in results] == sorted(range(5), key=lambda index: -scores[index])
     assert [one["relevance_score"] for one in results] == pytest.approx(sorted(scores, reverse=True), abs=1e-5)
-    (best,) = httpx.post(f"{url}/rerank", json={**body, "top_n": 1, "return_documents": True}).json()["results"]
+    (best,) = httpx2.post(f"{url}/rerank", json={**body, "top_n": 1, "return_documents": True}).json()["results"]
     assert best == {**results[0], "document": {"text": [*TEXTS, LONG][best["index"]]}}
-    assert httpx.post(f"{url}/v2/rerank", json={**body, "documents": []}).json()["results"] == []
+    assert httpx2.post(f"{url}/v2/rerank", json={**body, "documents": []}).json()["results"] == []
 
 
 @pytest.mark.parametrize(
@@ -183,6 +183,6 @@ def test_reranking(url, models):
     ],
 )
 def test_bad_requests(url, path, body, words):
-    response = httpx.post(url + path, json={"model": "vectors", **body}, timeout=60)
+    response = httpx2.post(url + path, json={"model": "vectors", **body}, timeout=60)
     assert response.status_code == 400
     assert words in response.text

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Annotated, Any, Literal
 
-import httpx
 import httpx2
 import msgspec
 import openai
@@ -183,10 +182,10 @@ def test_too_many_requests_at_once(served: Served) -> None:
     body = {"prompt": "The mesh", "max_tokens": 400, "ignore_eos": True, "stream": True}
 
     async def all_of_them() -> list[int]:
-        transport = httpx.AsyncHTTPTransport(
-            verify=NO_TLS, uds=str(served.path), limits=httpx.Limits(max_connections=None)
+        transport = httpx2.AsyncHTTPTransport(
+            verify=NO_TLS, uds=str(served.path), limits=httpx2.Limits(max_connections=None)
         )
-        async with httpx.AsyncClient(transport=transport, base_url="http://localhost", timeout=60) as client:
+        async with httpx2.AsyncClient(transport=transport, base_url="http://localhost", timeout=60) as client:
 
             async def one() -> int:
                 async with client.stream("POST", "/v1/completions", json=body) as response:

@@ -6,7 +6,7 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 from playwright.sync_api import expect
 
@@ -49,7 +49,7 @@ def test_a_download_waits_for_an_earlier_one_and_its_tab_asks_before_closing(url
         return not page.evaluate("dispatchEvent(new Event('beforeunload', { cancelable: true }))")
 
     page = opened(url)
-    listed = httpx.get(f"{url}mesh/models").json() | {"may_change": True}
+    listed = httpx2.get(f"{url}mesh/models").json() | {"may_change": True}
     page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
     busy = {"error": f"{SMALLEST.hub_name} is being downloaded already: wait for that pull to end"}
     page.route("**/api/pull", lambda route: route.fulfill(json=busy))
@@ -77,7 +77,7 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
 
     pulled = []
     switches = []
-    listed = httpx.get(f"{url}mesh/models").json() | {"may_change": True}
+    listed = httpx2.get(f"{url}mesh/models").json() | {"may_change": True}
     page = opened(url)
     page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
     page.route("**/mesh/models/*", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
@@ -107,7 +107,7 @@ def test_an_embedding_model_is_listed_and_can_be_deleted(url, opened):
         route.fulfill(body="")
 
     vectors = {"name": "org/vectors", "kind": "embed", "size_bytes": 1, "short_name": "", "can_be_deleted": True}
-    listed = httpx.get(f"{url}mesh/models").json() | {"may_change": True, "others": [vectors]}
+    listed = httpx2.get(f"{url}mesh/models").json() | {"may_change": True, "others": [vectors]}
     page = opened(url)
     page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
     page.route("**/api/delete", delete)
@@ -185,10 +185,10 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
             other.close()
         opened.problems[:] = [text for text in opened.problems if not re.search("status of 40[13]", text)]
         for path in ("api/pull", "mesh/model"):
-            assert httpx.post(url + path, json={"name": SMALLEST.hub_name}).status_code == 401
+            assert httpx2.post(url + path, json={"name": SMALLEST.hub_name}).status_code == 401
 
         # The permission covers listed models, but neither paths nor the mesh's membership.
         key = {"authorization": "Bearer " + page.evaluate("localStorage.getItem('meshmoe-owner')")}
         for path, body in (("mesh/model", {"path": str(repository)}), ("mesh/tokens", {})):
-            assert httpx.post(url + path, json=body, headers=key).json()["error"]["code"] == "socket_only"
-        assert httpx.post(f"{url}mesh/model", json={"name": str(repository)}, headers=key).status_code == 404
+            assert httpx2.post(url + path, json=body, headers=key).json()["error"]["code"] == "socket_only"
+        assert httpx2.post(f"{url}mesh/model", json={"name": str(repository)}, headers=key).status_code == 404

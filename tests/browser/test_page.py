@@ -8,7 +8,7 @@ from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 
-import httpx
+import httpx2
 import pytest
 from msgspec.structs import replace
 from playwright.sync_api import expect
@@ -381,18 +381,18 @@ def test_a_page_that_asks_for_its_key(service: ThreeNodes, opened: Opened, tmp_p
 
 
 def test_the_files_and_their_headers(url: str) -> None:
-    index = httpx.get(url)
+    index = httpx2.get(url)
     assert "script-src 'self'" in index.headers["content-security-policy"]
-    again = httpx.get(url, headers={"if-none-match": index.headers["etag"]})
+    again = httpx2.get(url, headers={"if-none-match": index.headers["etag"]})
     assert (again.status_code, again.content) == (304, b"")
-    assert httpx.get(f"{url}page/vendor/cytoscape.LICENSE.txt").text.startswith(
+    assert httpx2.get(f"{url}page/vendor/cytoscape.LICENSE.txt").text.startswith(
         "Copyright (c) 2016-2026, The Cytoscape Consortium."
     )
     for path in ("page/", "page/../page.py", "page/%2e%2e/app.py", "page/none.js"):
-        assert httpx.get(url + path).status_code == 404
+        assert httpx2.get(url + path).status_code == 404
     for file in (Path(__file__).parents[2] / "meshmoe/api/page_files").iterdir():
         if file.is_file():
-            assert httpx.get(f"{url}page/{file.name}").content == file.read_bytes()
+            assert httpx2.get(f"{url}page/{file.name}").content == file.read_bytes()
 
 
 @pytest.mark.slow

@@ -172,7 +172,7 @@ def test_a_closed_pipe_is_quiet() -> None:
         assert process.stderr.read() == b""
 
 
-HEAVY = ("torch", "transformers", "trio", "numpy", "zmq", "httpx", "starlette")
+HEAVY = ("torch", "transformers", "trio", "numpy", "zmq", "httpx2", "starlette")
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 
-import httpx
+import httpx2
 import pytest
 import trio
 from click.testing import CliRunner
@@ -237,7 +237,7 @@ def test_other_nodes_are_forgotten_only_when_the_own_node_serves_without_them(pa
 
 def test_other_nodes_and_the_key_are_not_listed_over_tcp(pair):
     url = f"http://{address(pair[0])}/mesh/fallbacks"
-    assert httpx.get(url, headers={"x-api-key": "key"}, trust_env=False).status_code == 403
+    assert httpx2.get(url, headers={"x-api-key": "key"}, trust_env=False).status_code == 403
 
 
 @pytest.mark.parametrize(
@@ -319,8 +319,8 @@ def test_the_proxy_recipe_outlasts_a_node(pair, tmp_path):
     with subprocess.Popen(["haproxy", "-f", tmp_path / "haproxy.cfg"]) as proxy:
         try:
             for _ in range(300):
-                with suppress(httpx.ConnectError):
-                    httpx.get(f"http://{front}/health", trust_env=False)
+                with suppress(httpx2.ConnectError):
+                    httpx2.get(f"http://{front}/health", trust_env=False)
                     break
                 time.sleep(0.1)
             with meshmoe.connect(f"http://{front}", api_key="key") as mesh:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 
-import httpx
+import httpx2
 
 from meshmoe.client.answer import NO_TLS
 from meshmoe.lab.local_mesh import Running
@@ -48,8 +48,8 @@ class RunningNode:
         self._process = launch((), arguments, environment, self._directory / "log", subprocess.DEVNULL)
         deadline_s = time.monotonic() + START_S_MAX
         while time.monotonic() < deadline_s and self._process.poll() is None:
-            transport = httpx.HTTPTransport(verify=NO_TLS, uds=str(self._directory / "meshmoe" / "meshmoe.sock"))
-            with httpx.Client(transport=transport, base_url="http://node") as client, suppress(httpx.TransportError):
+            transport = httpx2.HTTPTransport(verify=NO_TLS, uds=str(self._directory / "meshmoe" / "meshmoe.sock"))
+            with httpx2.Client(transport=transport, base_url="http://node") as client, suppress(httpx2.TransportError):
                 if client.get("/health").status_code == 200:
                     return self
             time.sleep(0.2)

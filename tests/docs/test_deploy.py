@@ -36,7 +36,7 @@ trap 'kill $manager; wait $manager' EXIT
 for _ in $(seq 100); do [ -S /run/user/0/systemd/private ] && break; sleep 0.1; done
 [ -S /run/user/0/systemd/private ] || exit 77
 systemctl --user --quiet enable --now meshmoe || exit 1
-ask="import httpx; print(httpx.Client(transport=httpx.HTTPTransport(uds='/run/user/0/meshmoe/meshmoe.sock'))"
+ask="import httpx2; print(httpx2.Client(transport=httpx2.HTTPTransport(uds='/run/user/0/meshmoe/meshmoe.sock'))"
 for _ in $(seq 200); do
   "$2" -c "$ask.get('http://node/health').status_code)" 2> /dev/null | grep -q 200 && break; sleep 0.3
 done

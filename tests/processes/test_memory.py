@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 
-import httpx
+import httpx2
 import pytest
 import trio
 
@@ -80,7 +80,7 @@ def test_a_node_that_gets_no_more_memory(tmp_path, expected):
             body = {"model": "default", "prompt": PROMPTS[0], "max_tokens": 4, "temperature": 0, "ignore_eos": True}
             try:
                 answer = await victim.complete(body)
-            except (NodeFailedError, httpx.TransportError) as error:
+            except (NodeFailedError, httpx2.TransportError) as error:
                 refusal = str(error)
             else:
                 refusal = None

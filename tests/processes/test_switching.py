@@ -12,7 +12,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 import trio
 
@@ -77,7 +77,7 @@ class Scenario:
             try:
                 async with node.client(600) as client:
                     answer = await client.post("/v1/completions", json=body(prompt))
-            except httpx.TransportError:
+            except httpx2.TransportError:
                 assert was_down or node.name in self.down, f"{node.name} has dropped a connection"
                 await trio.sleep(0.5)
                 continue

@@ -8,7 +8,7 @@ import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import httpx
+import httpx2
 
 from tests.replicas.tools import downloaded
 
@@ -33,7 +33,7 @@ def open_server(model):
         command = [downloaded("llama.cpp/bin/llama-server"), "--model", model, "--host", socket, "--offline"]
         command += ["--ctx-size", "2048", "--parallel", "1", "--threads", "1", "--device", "none", "--fit", "off"]
         command += ["--no-warmup", "--no-repack", "--cache-ram", "0"]
-        client = httpx.Client(transport=httpx.HTTPTransport(uds=socket), base_url="http://localhost", timeout=200)
+        client = httpx2.Client(transport=httpx2.HTTPTransport(uds=socket), base_url="http://localhost", timeout=200)
 
         def post(route, **body):
             answer = client.post(route, json=body)
@@ -51,7 +51,7 @@ def open_server(model):
 def _wait_until_ready(client, process, log):
     deadline_s = time.monotonic() + _START_TIMEOUT_S
     while process.poll() is None and time.monotonic() < deadline_s:
-        with suppress(httpx.TransportError):
+        with suppress(httpx2.TransportError):
             if client.get("/health").status_code == 200:
                 return
         time.sleep(0.1)

@@ -6,7 +6,7 @@ import threading
 import time
 from contextlib import contextmanager
 
-import httpx
+import httpx2
 import pytest
 import trio
 
@@ -44,7 +44,7 @@ def ask_in_every_way(path):
 
 
 def test_every_client_reaches_the_node_also_after_a_restart(path):
-    with httpx.Client(transport=socket_transport(path), base_url="http://node") as lasting:
+    with httpx2.Client(transport=socket_transport(path), base_url="http://node") as lasting:
         for _ in range(2):
             with Served(ScriptedService(), path):
                 assert system.is_private(path)
@@ -55,7 +55,7 @@ def test_every_client_reaches_the_node_also_after_a_restart(path):
 
 def test_the_port_has_the_rights_of_the_socket(path):
     async def status(**options):
-        async with httpx.AsyncClient(**options) as client:
+        async with httpx2.AsyncClient(**options) as client:
             return (await client.get("/mesh/status")).json()
 
     with Served(ScriptedService(), path, (LOOPBACK, 0)) as served:
@@ -140,8 +140,8 @@ def test_ctrl_c_interrupts_a_client_that_waits_and_so_does_its_timeout(path, cli
         threads.append(threading.Thread(target=stay_silent, args=[forever]))
         threads[-1].start()
         if client == "python":
-            timeout = httpx.Timeout(60, read=None if forever else 0.2)  # The handshake must not time out.
-            with httpx.Client(transport=socket_transport(path), timeout=timeout) as http:
+            timeout = httpx2.Timeout(60, read=None if forever else 0.2)  # The handshake must not time out.
+            with httpx2.Client(transport=socket_transport(path), timeout=timeout) as http:
                 http.get("http://node/")
         elif forever:
             list(NodeClient(path).post_events("/", None))
@@ -152,7 +152,7 @@ def test_ctrl_c_interrupts_a_client_that_waits_and_so_does_its_timeout(path, cli
         write_whole(path, LocalPort(listener.getsockname()[1], 1, key).encode(), 0o600)
         with pytest.raises(KeyboardInterrupt):
             ask(forever=True)
-        with pytest.raises((NoNodeError, httpx.ReadTimeout), match=r"does not answer|timed out"):
+        with pytest.raises((NoNodeError, httpx2.ReadTimeout), match=r"does not answer|timed out"):
             ask(forever=False)
     for thread, connection in zip(threads, connections, strict=True):
         thread.join()  # On a busy machine it may still be reading.

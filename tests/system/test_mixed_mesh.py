@@ -7,7 +7,7 @@ import socket
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 import trio
 
@@ -56,7 +56,7 @@ class WindowsNode(LocalNode):
             self._process = system.start_child(command, log)
 
     def client(self, timeout_s=300.0):
-        return httpx.AsyncClient(base_url=f"http://127.0.0.1:{self._port}", timeout=timeout_s, trust_env=False)
+        return httpx2.AsyncClient(base_url=f"http://127.0.0.1:{self._port}", timeout=timeout_s, trust_env=False)
 
     async def run(self, *arguments, stdin=b""):
         """Run another command on this node's machine, and return its output."""

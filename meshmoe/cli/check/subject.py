@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import msgspec
 
 from meshmoe.client.transport import async_socket_transport
@@ -98,13 +98,13 @@ class Subject:
         self.has_used_peers |= "x-meshmoe-node" in response.headers
         return dict(response.json())
 
-    async def _request(self, method: str, path: str, body: object = None) -> httpx.Response:
+    async def _request(self, method: str, path: str, body: object = None) -> httpx2.Response:
         """Send a request. The caller limits its time. Raises `MeshmoeError`."""
         transport = async_socket_transport(self.socket_path)
         try:
-            async with httpx.AsyncClient(transport=transport, base_url="http://node", timeout=None) as client:  # noqa: S113
+            async with httpx2.AsyncClient(transport=transport, base_url="http://node", timeout=None) as client:
                 response = await client.request(method, path, json=body)
-        except httpx.TransportError as error:
+        except httpx2.TransportError as error:
             raise NoNodeError(f"the node stopped answering ({type(error).__name__})") from None
         if response.status_code >= 400:
             raise_for(response.status_code, response.content)

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from random import Random
 
-import httpx
+import httpx2
 import trio
 import trio.lowlevel
 
@@ -212,7 +212,7 @@ class Faults:
     async def _send_garbage(self, fault: Fault) -> bool:
         try:
             status = await self._nodes[fault.node].status()
-        except httpx.HTTPError:
+        except httpx2.HTTPError:
             return False  # the node is frozen or down
         if not status["peers"] or not status["join_command"]:
             return False  # it has been restarted meanwhile

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-import httpx
+import httpx2
 import trio
 
 from meshmoe.lab.local_mesh import LocalNode
@@ -59,7 +59,7 @@ class GroupWatch:
         """Record the statuses of the nodes that answer, and return how many of them lead a group."""
         leaders = 0
         for name, node in self._nodes.items():
-            with trio.move_on_after(2.0), suppress(httpx.HTTPError, OSError):
+            with trio.move_on_after(2.0), suppress(httpx2.HTTPError, OSError):
                 pid = node.pid
                 status = await node.status()
                 self.record(name, pid, status)

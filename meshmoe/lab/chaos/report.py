@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 from xml.sax.saxutils import escape
 
-import httpx
+import httpx2
 import trio
 from rich.console import Console
 from rich.table import Table
@@ -162,7 +162,7 @@ class ChaosLoad:
             except NodeFailedError as error:
                 outcome = "failed" if request.tokens else "refused"
                 request.why = str(error)
-            except (httpx.HTTPError, OSError) as error:
+            except (httpx2.HTTPError, OSError) as error:
                 outcome = "cut"
                 request.why = f"{type(error).__name__}: {error}"
             nursery.cancel_scope.cancel()
@@ -175,7 +175,7 @@ class ChaosLoad:
         """Record where a hung request waits, then cancel it. The order matters: a cancelled request waits no more."""
         await trio.sleep(_DEADLINE_S)
         request.waits = "its node does not answer a status request"
-        with suppress(httpx.HTTPError, OSError):
+        with suppress(httpx2.HTTPError, OSError):
             request.waits = _describe_waits(await self._nodes[request.node].status())
         scope.cancel()
 

@@ -17,7 +17,7 @@ from random import Random
 from typing import Any
 
 import click
-import httpx
+import httpx2
 import psutil
 import trio
 from rich.console import Console
@@ -282,7 +282,7 @@ class _Run:
             await self._mesh.wait_serving(*self._nodes, timeout_s=START_S_MAX)
             await self._mesh.wait_settled(*self._nodes, timeout_s=_SETTLE_S_MAX)
             findings.agreed_after_s = self._now_s() - ended_s
-        except* (NodeFailedError, httpx.HTTPError) as errors:
+        except* (NodeFailedError, httpx2.HTTPError) as errors:
             problems.append(f"no agreement afterwards: {errors.exceptions[0]}")
         if findings.agreed_after_s is None:
             return False
@@ -394,7 +394,7 @@ async def _watch_memory(nodes: dict[str, LocalNode], warm: dict[str, tuple[int, 
         for name, node in nodes.items():
             if node.exit_code is not None or warm.get(name, (0, 0, 0))[0] == node.pid:
                 continue
-            with trio.move_on_after(2.0), suppress(httpx.HTTPError):
+            with trio.move_on_after(2.0), suppress(httpx2.HTTPError):
                 status = await node.status()
                 if status["serving"]["ready"]:
                     since_s = serving_since_s.setdefault(node.pid, trio.current_time())

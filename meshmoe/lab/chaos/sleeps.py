@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from random import Random
 
-import httpx
+import httpx2
 import trio
 
 from meshmoe.lab.local_mesh import LocalNode, NodeFailedError
@@ -36,7 +36,7 @@ class Sleeps:
         while True:
             await trio.sleep(self._rng.uniform(*_PAUSE_S))
             node = self._nodes[self._rng.choice(list(self._nodes))]
-            with trio.move_on_after(_ATTEMPT_S), suppress(httpx.HTTPError, OSError):
+            with trio.move_on_after(_ATTEMPT_S), suppress(httpx2.HTTPError, OSError):
                 generation = (await node.status())["generation"]
                 while (await node.status())["generation"] == generation:
                     await _set_keep_alive(node, "0")
@@ -54,7 +54,7 @@ class Sleeps:
 
 async def _set_keep_alive(node: LocalNode, keep_alive: str) -> bool:
     """Load or unload the model as Ollama's clients do, and return whether the node has answered with success."""
-    with suppress(httpx.HTTPError, OSError):
+    with suppress(httpx2.HTTPError, OSError):
         async with node.client() as client:
             answer = await client.post("/api/generate", json={"model": "default", "keep_alive": keep_alive})
             return answer.status_code == 200

@@ -10,7 +10,7 @@ from itertools import cycle
 from pathlib import Path
 from random import Random
 
-import httpx
+import httpx2
 import trio
 
 from meshmoe.core.errors import ConfigError
@@ -52,7 +52,7 @@ class Switches:
         for model in cycle(reversed(self._models)):
             await trio.sleep(self._rng.uniform(*_PAUSE_S))
             node = self._nodes[self._rng.choice(list(self._nodes))]
-            with suppress(httpx.HTTPError, OSError):
+            with suppress(httpx2.HTTPError, OSError):
                 async with node.client() as client:
                     answer = await client.post("/mesh/model", json={"path": str(model.absolute())})
                 outcome = json.loads(answer.text.splitlines()[-1])

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-import httpx
+import httpx2
 import trio
 
 from meshmoe.core.errors import CapacityError, NotReadyError, OverloadedError, PeerError, RequestError
@@ -97,7 +97,7 @@ async def receive(
 
     Raises:
         ApiError: The node answered with an error.
-        httpx.HTTPError: The connection failed, or ended before the response did.
+        httpx2.HTTPError: The connection failed, or ended before the response did.
     """
     async with node.client() as client, client.stream("POST", "/v1/completions", json=body) as answer:
         if answer.status_code != 200:
@@ -115,7 +115,7 @@ async def receive(
         finally:
             await lines.aclose()  # type: ignore[attr-defined]  # an async generator
     if response.finish_reason is None:
-        raise httpx.RemoteProtocolError("the stream ended without a finish reason")
+        raise httpx2.RemoteProtocolError("the stream ended without a finish reason")
 
 
 def _add_chunk(node: str, chunk: Mapping[str, Any], response: Response) -> None:
@@ -255,7 +255,7 @@ class WaveLoad(ChaosLoad):
             right = Response()
             try:
                 await receive(plain, request.body | own, right)
-            except (ApiError, httpx.HTTPError, OSError) as error:
+            except (ApiError, httpx2.HTTPError, OSError) as error:
                 if not (request.is_invalid and isinstance(error, ApiError) and error.kind == request.error_kind):
                     self.problems.append(repr(error))
                 continue

@@ -30,7 +30,7 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any, BinaryIO
 
-import httpx2  # the HTTP library of huggingface_hub 2
+import httpx2
 import socksio
 from huggingface_hub import (
     constants,

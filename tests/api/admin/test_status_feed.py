@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 import trio
 from hypothesis import given
@@ -28,7 +28,7 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh, "SHARED_S", 0.01)
 
 
-def named_events(response: httpx.Response) -> Iterator[tuple[str, Any]]:
+def named_events(response: httpx2.Response) -> Iterator[tuple[str, Any]]:
     name = ""
     for line in response.iter_lines():
         if line.startswith("event: "):

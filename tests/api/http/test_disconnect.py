@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 from trio.testing import MockClock
 
@@ -82,7 +82,7 @@ def test_leaving_before_the_first_token_cancels_it(served: Served) -> None:
 
 def test_leaving_while_waiting_for_a_whole_answer_cancels_it(served: Served) -> None:
     served.service.stays_at = 20
-    with served.client() as client, pytest.raises(httpx.ReadTimeout):
+    with served.client() as client, pytest.raises(httpx2.ReadTimeout):
         client.post("/v1/completions", json={**ENDLESS, "stream": False}, timeout=0.3)
     served.wait_until(lambda: served.service.active == 0)
 
@@ -162,7 +162,7 @@ def test_stop_ends_open_streams_with_an_error(served: Served) -> None:
 
 def test_stop_refuses_those_who_wait_for_a_whole_answer(served: Served) -> None:
     served.service.delay_s = 60
-    answers: list[httpx.Response] = []
+    answers: list[httpx2.Response] = []
 
     def ask() -> None:
         with served.client() as client:

@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, NotReadyError, OverloadedError
@@ -20,7 +20,7 @@ from tests.variants import slow_except
 HELLO = [{"role": "user", "content": "hello"}]
 
 
-def error_of(response: httpx.Response) -> dict[str, Any]:
+def error_of(response: httpx2.Response) -> dict[str, Any]:
     answer = response.json()
     assert set(answer) == {"error"}
     error: dict[str, Any] = answer["error"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -85,7 +85,7 @@ MESSAGES = st.lists(
 )
 
 
-def check(response: httpx.Response) -> None:
+def check(response: httpx2.Response) -> None:
     if response.status_code == 200:
         return
     assert response.status_code in (400, 404), response.text
@@ -104,29 +104,29 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 @ROUNDS
 @given(options=OPTIONS, prompt=PROMPTS)
-def test_completions(served: httpx.Client, options: dict[str, Any], prompt: Any) -> None:
+def test_completions(served: httpx2.Client, options: dict[str, Any], prompt: Any) -> None:
     check(served.post("/v1/completions", json={"max_tokens": 3, **options, "prompt": prompt}))
 
 
 @ROUNDS
 @given(options=OPTIONS, messages=MESSAGES)
-def test_chats(served: httpx.Client, options: dict[str, Any], messages: Any) -> None:
+def test_chats(served: httpx2.Client, options: dict[str, Any], messages: Any) -> None:
     check(served.post("/v1/chat/completions", json={"max_tokens": 3, **options, "messages": messages}))
 
 
 @pytest.mark.slow
 @ROUNDS
 @given(body=st.binary(max_size=60) | ANYTHING.map(lambda value: repr(value).encode("utf-8", "surrogatepass")))
-def test_no_json_at_all(served: httpx.Client, body: bytes) -> None:
+def test_no_json_at_all(served: httpx2.Client, body: bytes) -> None:
     check(served.post("/v1/completions", content=body))
 
 
 @ROUNDS
 @given(path=st.text(max_size=20))
-def test_paths(served: httpx.Client, path: str) -> None:
+def test_paths(served: httpx2.Client, path: str) -> None:
     try:
-        url = httpx.URL("http://localhost/v1/models/").join(path) if path else httpx.URL("http://localhost/")
+        url = httpx2.URL("http://localhost/v1/models/").join(path) if path else httpx2.URL("http://localhost/")
         request = served.build_request("GET", url.copy_with(scheme="http", host="localhost", port=None))
-    except (httpx.InvalidURL, ValueError):
+    except (httpx2.InvalidURL, ValueError):
         return
     assert served.send(request).status_code in (200, 404, 405)

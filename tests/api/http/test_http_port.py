@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 
 from meshmoe.api.http import app
@@ -60,7 +60,7 @@ def test_unusable_addresses(text: str, words: str) -> None:
 def test_serves(port: int) -> None:
     for name in ("127.0.0.1", "localhost"):
         headers = {"host": f"{name}:{port}"}
-        response = httpx.post(f"http://127.0.0.1:{port}/v1/completions", json={"prompt": "x"}, headers=headers)
+        response = httpx2.post(f"http://127.0.0.1:{port}/v1/completions", json={"prompt": "x"}, headers=headers)
         assert response.status_code == 200
 
 
@@ -84,7 +84,7 @@ def test_serves(port: int) -> None:
 )
 def test_web_pages_are_kept_out(port: int, headers: dict[str, str], status: int) -> None:
     filled = {name: value.replace("{port}", str(port)) for name, value in headers.items()}
-    response = httpx.post(f"http://127.0.0.1:{port}/v1/completions", json={"prompt": "x"}, headers=filled)
+    response = httpx2.post(f"http://127.0.0.1:{port}/v1/completions", json={"prompt": "x"}, headers=filled)
     assert response.status_code == status
     assert "access-control-allow-origin" not in response.headers
 
@@ -152,16 +152,16 @@ def keyed(service: ScriptedService, tmp_path: Path) -> Iterator[str]:
 def test_without_the_key_nothing_is_served(keyed: str, header: str | None) -> None:
     headers = {} if header is None else {"authorization": header}
     for method, path in (("GET", "/v1/models"), ("GET", "/mesh/status"), ("POST", "/mesh/leave"), ("GET", "/none")):
-        response = httpx.request(method, keyed + path, headers=headers)
+        response = httpx2.request(method, keyed + path, headers=headers)
         assert response.status_code == 401
         assert response.json()["error"]["code"] == "invalid_api_key"
         assert KEY not in response.text
-    assert httpx.get(keyed + "/health").status_code == 200
+    assert httpx2.get(keyed + "/health").status_code == 200
 
 
 def test_with_the_key_other_machines_are_served(keyed: str) -> None:
     headers = {"authorization": f"bearer {KEY}", "host": "box.lan:8080"}
-    assert httpx.post(keyed + "/v1/completions", json={"prompt": "x"}, headers=headers).status_code == 200
+    assert httpx2.post(keyed + "/v1/completions", json={"prompt": "x"}, headers=headers).status_code == 200
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ def test_with_the_key_other_machines_are_served(keyed: str) -> None:
 def test_with_the_key_it_does_not_matter_who_asks(keyed: str, headers: dict[str, str]) -> None:
     for authorization, status in ((f"Bearer {KEY}", 200), ("Bearer wrong", 401)):
         headers = {**headers, "authorization": authorization}
-        answer = httpx.post(keyed + "/v1/completions", json={"prompt": "x"}, headers=headers)
+        answer = httpx2.post(keyed + "/v1/completions", json={"prompt": "x"}, headers=headers)
         assert answer.status_code == status
 
 
@@ -195,7 +195,7 @@ def test_others_may_link_to_the_page_alone(port: int) -> None:
         ("/", {**followed, "host": "evil.example"}, 403),
         ("/mesh/status", followed, 403),
     ):
-        assert httpx.get(f"http://127.0.0.1:{port}{path}", headers=headers).status_code == status
+        assert httpx2.get(f"http://127.0.0.1:{port}{path}", headers=headers).status_code == status
 
 
 CHAT = "https://chat.lan"
@@ -213,26 +213,26 @@ def test_pages_of_allowed_origins(service: ScriptedService, tmp_path: Path, key:
         assert served.addresses is not None
         assert served.addresses.http is not None
         url = f"http://127.0.0.1:{served.addresses.http[1]}/v1/completions"
-        may = httpx.options(url, headers={"origin": CHAT, **PREFLIGHT})
+        may = httpx2.options(url, headers={"origin": CHAT, **PREFLIGHT})
         assert (may.status_code, may.headers["access-control-allow-origin"]) == (200, CHAT)
         assert "POST" in may.headers["access-control-allow-methods"]
         assert may.headers["access-control-allow-headers"] == PREFLIGHT["access-control-request-headers"]
         assert may.headers["access-control-allow-private-network"] == "true"
         asked = {"origin": CHAT, "sec-fetch-site": "cross-site"}
-        refused = httpx.post(url, json={"prompt": "x"}, headers=asked)
+        refused = httpx2.post(url, json={"prompt": "x"}, headers=asked)
         assert refused.status_code == (200 if key is None else 401)
         assert refused.headers["access-control-allow-origin"] == CHAT, "the page may read why"
-        answer = httpx.post(url, json={"prompt": "x"}, headers={**asked, "authorization": f"Bearer {KEY}"})
+        answer = httpx2.post(url, json={"prompt": "x"}, headers={**asked, "authorization": f"Bearer {KEY}"})
         assert (answer.status_code, answer.headers["access-control-allow-origin"]) == (200, CHAT)
         # The page itself, where a proxy passes its name on.
-        assert httpx.get(url.replace("completions", "models"), headers={"host": "chat.lan"}).status_code == (
+        assert httpx2.get(url.replace("completions", "models"), headers={"host": "chat.lan"}).status_code == (
             200 if key is None else 401
         )
         for other in ("https://evil.example", "http://chat.lan", "https://chat.lan.evil.example"):
             assert (
-                "access-control-allow-origin" not in httpx.options(url, headers={"origin": other, **PREFLIGHT}).headers
+                "access-control-allow-origin" not in httpx2.options(url, headers={"origin": other, **PREFLIGHT}).headers
             )
-            stranger = httpx.post(url, json={"prompt": "x"}, headers={"origin": other})
+            stranger = httpx2.post(url, json={"prompt": "x"}, headers={"origin": other})
             assert stranger.status_code == (403 if key is None else 401)
             assert "access-control-allow-origin" not in stranger.headers
 
@@ -298,8 +298,8 @@ def test_where_the_key_comes_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def test_what_lets_others_into_the_mesh_is_for_the_socket_only(port: int) -> None:
     """Whoever can open a loopback port need not be this user: no token, and no say in who belongs to the mesh."""
     base = f"http://127.0.0.1:{port}"
-    assert httpx.get(f"{base}/mesh/status").json()["join_command"] == ""
-    with httpx.stream("GET", f"{base}/mesh/events") as response:
+    assert httpx2.get(f"{base}/mesh/status").json()["join_command"] == ""
+    with httpx2.stream("GET", f"{base}/mesh/events") as response:
         assert "mm1-" not in next(line for line in response.iter_lines() if line.startswith("data: "))
     for method, path in (
         ("GET", "/mesh/tokens"),
@@ -309,5 +309,5 @@ def test_what_lets_others_into_the_mesh_is_for_the_socket_only(port: int) -> Non
         ("POST", "/mesh/expel"),
         ("POST", "/mesh/forget"),
     ):
-        answer = httpx.request(method, base + path, json={"node": "b"} if path.endswith("expel") else None)
+        answer = httpx2.request(method, base + path, json={"node": "b"} if path.endswith("expel") else None)
         assert (answer.status_code, answer.json()["error"]["code"]) == (403, "socket_only"), path

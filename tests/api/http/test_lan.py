@@ -5,7 +5,7 @@ import socket
 import ssl
 import subprocess
 
-import httpx
+import httpx2
 import pytest
 import trio
 from click.testing import CliRunner
@@ -131,7 +131,7 @@ def test_https_streams_and_notices_a_client_that_leaves(service, tmp_path, caplo
         with socket.create_connection(address), socket.create_connection(address) as plain:  # one stays silent
             plain.sendall(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
             trust = ssl.create_default_context(cafile=certificate)
-            with httpx.Client(base_url=f"https://127.0.0.1:{address[1]}", verify=trust, timeout=30) as client:
+            with httpx2.Client(base_url=f"https://127.0.0.1:{address[1]}", verify=trust, timeout=30) as client:
                 whole = client.post("/v1/completions", json={"prompt": "x", "max_tokens": 400})
                 assert whole.json()["usage"]["completion_tokens"] == 400
                 with client.stream("POST", "/v1/completions", json={"prompt": "x", "stream": True}) as response:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
-import httpx
+import httpx2
 import pytest
 import schemathesis
 from hypothesis import HealthCheck, settings
@@ -132,5 +132,5 @@ def check(case, base_url: str, timeout_s: float) -> None:
         case.body["max_tokens"] = 2
     try:
         case.call_and_validate(base_url=base_url, checks=CHECKS, timeout=timeout_s)
-    except httpx.HTTPError:
+    except httpx2.HTTPError:
         raise AssertionError("no answer") from None

@@ -7,7 +7,7 @@ import stat
 from pathlib import Path
 from urllib.request import url2pathname
 
-import httpx
+import httpx2
 import pytest
 import trio
 from click.testing import CliRunner
@@ -24,12 +24,12 @@ API_KEY = "0123456789abcdef"
 
 
 def link_of(served):
-    with httpx.Client(transport=httpx.HTTPTransport(uds=str(served.path))) as client:
+    with httpx2.Client(transport=httpx2.HTTPTransport(uds=str(served.path))) as client:
         return client.post("http://node/mesh/page").json()
 
 
 def redeem(link):
-    return httpx.post(f"{link['url']}/mesh/session", json={"secret": link["secret"]})
+    return httpx2.post(f"{link['url']}/mesh/session", json={"secret": link["secret"]})
 
 
 def bearer(key):
@@ -45,7 +45,7 @@ def served(tmp_path):
 def test_without_a_key_only_the_pages_files_are_served(served):
     link = link_of(served)
     answered = set()
-    with httpx.Client(base_url=link["url"]) as client:
+    with httpx2.Client(base_url=link["url"]) as client:
         for route in _ROUTES:
             path = re.sub(r"\{.*?\}", "main.js", route.path)
             for method in ("GET", "POST", "DELETE"):
@@ -60,7 +60,7 @@ def test_a_secret_works_once_and_not_for_long(served, monkeypatch):
     link = link_of(served)
     assert redeem(link | {"secret": "guess"}).status_code == 403
     key = redeem(link).json()["key"]
-    assert httpx.get(f"{link['url']}/v1/models", headers=bearer(key)).status_code == 200
+    assert httpx2.get(f"{link['url']}/v1/models", headers=bearer(key)).status_code == 200
     assert redeem(link).status_code == 403
     monkeypatch.setattr(owner, "SECRET_S_MAX", -1)
     assert redeem(link_of(served)).status_code == 403
@@ -68,7 +68,7 @@ def test_a_secret_works_once_and_not_for_long(served, monkeypatch):
 
 def test_the_key_serves_no_other_site_and_does_not_replace_the_socket(served):
     link = link_of(served)
-    with httpx.Client(base_url=link["url"], headers=bearer(redeem(link).json()["key"])) as client:
+    with httpx2.Client(base_url=link["url"], headers=bearer(redeem(link).json()["key"])) as client:
         for foreign in ({"origin": "http://127.0.0.1:1"}, {"host": "site.example"}, {"sec-fetch-site": "same-site"}):
             assert client.get("/v1/models", headers=foreign).status_code == 403
         for path in ("/mesh/page", "/mesh/tokens"):
@@ -78,12 +78,12 @@ def test_the_key_serves_no_other_site_and_does_not_replace_the_socket(served):
 
 def test_idle_connections_to_the_port_do_not_crowd_out_the_socket(served, monkeypatch):
     monkeypatch.setattr("meshmoe.api.http.server._PAGE_CONNECTIONS_MAX", 1)
-    url = httpx.URL(link_of(served)["url"])
+    url = httpx2.URL(link_of(served)["url"])
     with socket.socket(socket.AF_UNIX) as own, socket.create_connection((url.host, url.port), 60) as first:
         own.connect(str(served.path))
         first.sendall(b"HEAD / HTTP/1.1\r\nhost: localhost\r\n\r\n")
         assert b" 200 " in first.recv(10_000)
-        while httpx.get(url).status_code != 200:  # until the first response has ended
+        while httpx2.get(url).status_code != 200:  # until the first response has ended
             pass
         assert first.recv(1) == b""
         own.sendall(b"GET /health HTTP/1.0\r\n\r\n")
@@ -94,8 +94,8 @@ def test_with_a_port_of_http_the_owner_needs_no_api_key(tmp_path):
     with Served(ScriptedService(), tmp_path / "m.sock", ("127.0.0.1", 0), api_key=API_KEY) as served:
         link = link_of(served)
         assert link["url"] == f"http://127.0.0.1:{served.addresses.http[1]}"
-        assert httpx.get(f"{link['url']}/v1/models").status_code == 401
-        assert httpx.get(f"{link['url']}/v1/models", headers=bearer(redeem(link).json()["key"])).status_code == 200
+        assert httpx2.get(f"{link['url']}/v1/models").status_code == 401
+        assert httpx2.get(f"{link['url']}/v1/models", headers=bearer(redeem(link).json()["key"])).status_code == 200
 
 
 def test_a_node_keeps_its_port_even_if_that_was_taken_once(tmp_path):
@@ -162,9 +162,9 @@ def test_a_browser_keeps_its_access_through_restarts_until_that_is_revoked(tmp_p
 def test_the_command_revokes_keys_and_links(served):
     link = link_of(served)
     key = redeem(link_of(served)).json()["key"]
-    assert httpx.delete(f"{link['url']}/mesh/page", headers=bearer(key)).status_code == 403
+    assert httpx2.delete(f"{link['url']}/mesh/page", headers=bearer(key)).status_code == 403
     assert CliRunner().invoke(cli, ["open", "--revoke", "--socket", str(served.path)]).exit_code == 0
-    assert httpx.get(f"{link['url']}/v1/models", headers=bearer(key)).status_code == 401
+    assert httpx2.get(f"{link['url']}/v1/models", headers=bearer(key)).status_code == 401
     assert redeem(link).status_code == 403
 
 

@@ -1,4 +1,4 @@
-"""The official client, unchanged, over the Unix socket. It is built on httpx2, which is httpx under another name."""
+"""The official client, unchanged, over the Unix socket."""
 
 from __future__ import annotations
 

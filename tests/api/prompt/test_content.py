@@ -9,7 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from meshmoe.chat.chat_body import ChatBody, ChatMessage
@@ -41,7 +41,7 @@ def chatty(tmp_path: Path) -> Iterator[Served]:
         yield served
 
 
-def ask(served: Served, path: str, *messages: dict[str, Any], **more: Any) -> httpx.Response:
+def ask(served: Served, path: str, *messages: dict[str, Any], **more: Any) -> httpx2.Response:
     name = "input" if path == "/v1/responses" else "messages"
     with served.client() as client:
         return client.post(path, json={name: messages, "stream": False, **more})

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import httpx  # the HTTP library of the package ollama
 import httpx2
 import ollama
 import openai
@@ -160,7 +161,7 @@ def _text(served: Served, *messages: dict[str, Any]) -> str:
 
 def test_ollamas_package(served: Served) -> None:
     """As Home Assistant asks; its pictures stand behind the text."""
-    client = ollama.Client(host="http://localhost", transport=served.client()._transport)
+    client = ollama.Client(host="http://localhost", transport=httpx.HTTPTransport(uds=str(served.path)))
     out = io.BytesIO()
     noise(7).save(out, "PNG")
     options = {"num_predict": COUNT, "temperature": 0, "ignore_eos": True}

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import msgspec
 import pytest
 
@@ -28,7 +28,7 @@ def chatty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
         yield served
 
 
-def ask(served: Served, path: str, *messages: dict[str, Any], **more: Any) -> httpx.Response:
+def ask(served: Served, path: str, *messages: dict[str, Any], **more: Any) -> httpx2.Response:
     with served.client() as client:
         return client.post(path, json={"input" if path == RESPONSES else "messages": messages, "stream": False, **more})
 

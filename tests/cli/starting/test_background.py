@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-import httpx
+import httpx2
 import psutil
 import pytest
 import trio
@@ -151,7 +151,7 @@ def test_a_name_from_the_registry_survives_ctrl_c_a_wrong_digest_and_a_cut_conne
         assert b"tokens/s" in answered.shown
         assert not registry.cuts
 
-    with httpx.Client(transport=httpx.HTTPTransport(uds=str(home / "m.sock")), base_url="http://node") as node:
+    with httpx2.Client(transport=httpx2.HTTPTransport(uds=str(home / "m.sock")), base_url="http://node") as node:
         assert [model["name"] for model in node.get("/api/tags").json()["models"]] == ["cogito:latest"]
         assert "temperature 0.25" in node.post("/api/show", json={"model": "cogito"}).json()["parameters"]
 
@@ -173,9 +173,9 @@ def test_a_first_run_sets_everything_up_and_a_crash_is_reported_and_loses_nothin
     first.type(b"y\n")
     assert first.end() == 0, first.shown
     assert (home / ".config/systemd/user/default.target.wants/meshmoe.service").is_file()
-    assert httpx.get(re.search(rb"base URL (http://\S+);", first.shown)[1].decode() + "/models").status_code == 200
+    assert httpx2.get(re.search(rb"base URL (http://\S+);", first.shown)[1].decode() + "/models").status_code == 200
     url, _, secret = output_of("open", "--print").strip().partition("/#secret=")
-    key = {"authorization": "Bearer " + httpx.post(f"{url}/mesh/session", json={"secret": secret}).json()["key"]}
+    key = {"authorization": "Bearer " + httpx2.post(f"{url}/mesh/session", json={"secret": secret}).json()["key"]}
 
     log = (state / "node.log").read_text()
     (node,) = nodes_of(home)
@@ -186,7 +186,7 @@ def test_a_first_run_sets_everything_up_and_a_crash_is_reported_and_loses_nothin
     assert second.end() == 0, second.shown
     assert b"has crashed or was killed" in second.shown
     assert (state / "crash.log").read_text().startswith(log)
-    assert httpx.get(f"{url}/v1/models", headers=key).status_code == 200  # a bookmark
+    assert httpx2.get(f"{url}/v1/models", headers=key).status_code == 200  # a bookmark
     leave(home)
     assert "no node answers" in output_of("status")
 
@@ -198,10 +198,10 @@ def test_launch_starts_a_node_and_gives_the_agent_a_key_for_its_private_port(hom
     agent = tmp_path / "aider"
     agent.write_text(
         f"#!{sys.executable}\n"
-        "import os, httpx\n"
+        "import os, httpx2\n"
         "url = os.environ['OPENAI_API_BASE'] + '/models'\n"
         "key = {'authorization': 'Bearer ' + os.environ['OPENAI_API_KEY']}\n"
-        "print('statuses', httpx.get(url, headers=key).status_code, httpx.get(url).status_code)\n"
+        "print('statuses', httpx2.get(url, headers=key).status_code, httpx2.get(url).status_code)\n"
     )
     agent.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")

@@ -4,7 +4,7 @@ import json
 from functools import partial
 from random import Random
 
-import httpx
+import httpx2
 import msgspec
 import pytest
 import trio
@@ -42,8 +42,8 @@ class ScriptedNode:
         self.change = change or {}
         self.bodies: list[dict] = []
 
-    def client(self) -> httpx.AsyncClient:
-        return httpx.AsyncClient(transport=httpx.MockTransport(self.answer), base_url="http://node")
+    def client(self) -> httpx2.AsyncClient:
+        return httpx2.AsyncClient(transport=httpx2.MockTransport(self.answer), base_url="http://node")
 
     def send_signal(self, _number) -> None:
         pass
@@ -54,13 +54,13 @@ class ScriptedNode:
     async def wait(self) -> None:
         await trio.sleep(0.05)
 
-    async def answer(self, request: httpx.Request) -> httpx.Response:
+    async def answer(self, request: httpx2.Request) -> httpx2.Response:
         self.bodies.append(json.loads(request.content))
         await self.wait()
         first = {"text": "a", "logprobs": {"token_logprobs": [-1.0]}, "meshmoe": {"token_ids": [1]}}
         last = {"choices": [first | {"finish_reason": "length"} | self.change]}
         chunks = [{"choices": [first | {"finish_reason": None}]}, self.change if "error" in self.change else last]
-        return httpx.Response(200, text="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks))
+        return httpx2.Response(200, text="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks))
 
 
 class NodeThatLosesWakeUps(ScriptedNode):

@@ -5,7 +5,7 @@ import time
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 
-import httpx
+import httpx2
 
 from tests.transport.support import free_port
 
@@ -47,7 +47,7 @@ def open_ollama(program, home):
     }
     log = home / "log"
     with (
-        httpx.Client(base_url=f"http://{address}", timeout=200, trust_env=False) as client,
+        httpx2.Client(base_url=f"http://{address}", timeout=200, trust_env=False) as client,
         log.open("wb") as output,
         subprocess.Popen([program, "serve"], env=environment, stdout=output, stderr=output) as process,
     ):
@@ -61,7 +61,7 @@ def open_ollama(program, home):
 def _wait_until_ready(client, process, log):
     deadline_s = time.monotonic() + _START_TIMEOUT_S
     while process.poll() is None and time.monotonic() < deadline_s:
-        with suppress(httpx.TransportError):
+        with suppress(httpx2.TransportError):
             client.get("/api/version").raise_for_status()
             return
         time.sleep(0.1)

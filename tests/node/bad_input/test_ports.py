@@ -11,7 +11,7 @@ import threading
 import time
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 from click.testing import CliRunner
 from rich.console import Console
@@ -53,8 +53,8 @@ def test_socket_in_use(fails: Fails, models: Models, mesh: Mesh) -> None:
     line = fails("--model", models.good, "--socket", mesh.socket_path, code=2)
     assert line.startswith(f"socket {mesh.socket_path} is in use by a running node (pid {os.getpid()}): switch it ")
     assert f"stop it with `meshmoe leave --socket {mesh.socket_path}`" in line
-    with httpx.Client(
-        transport=httpx.HTTPTransport(verify=NO_TLS, uds=str(mesh.socket_path)), base_url="http://node"
+    with httpx2.Client(
+        transport=httpx2.HTTPTransport(verify=NO_TLS, uds=str(mesh.socket_path)), base_url="http://node"
     ) as client:
         assert client.get("/health", timeout=BOUND_S).status_code == 200
 
@@ -68,7 +68,7 @@ def test_socket_path_of_something_else(fails: Fails, models: Models, tmp_path: P
 def test_port_and_socket_are_reported(surroundings: Path, models: Models, monkeypatch: pytest.MonkeyPatch) -> None:
     said = io.StringIO()
     monkeypatch.setattr("meshmoe.cli.logs.Console", lambda **_: Console(file=said, width=200))
-    answers: list[httpx.Response] = []
+    answers: list[httpx2.Response] = []
 
     def use_and_stop() -> None:
         deadline_s = time.monotonic() + BOUND_S
@@ -76,7 +76,7 @@ def test_port_and_socket_are_reported(surroundings: Path, models: Models, monkey
             time.sleep(0.02)
         try:
             (address,) = re.findall(r"API: (http://127\.0\.0\.1:[1-9]\d*/v1)\n", said.getvalue())
-            answers.append(httpx.get(f"{address}/models", timeout=BOUND_S))
+            answers.append(httpx2.get(f"{address}/models", timeout=BOUND_S))
         finally:
             os.kill(os.getpid(), signal.SIGINT)
 

@@ -6,7 +6,7 @@ import shutil
 from functools import partial, wraps
 from pathlib import Path
 
-import httpx
+import httpx2
 import trio
 
 from meshmoe.api.http.server import serve_api
@@ -31,11 +31,11 @@ def in_trio(test):
     return wraps(test)(lambda **fixtures: trio.run(partial(test, **fixtures)))
 
 
-async def client_of(node, mesh) -> httpx.AsyncClient:
+async def client_of(node, mesh) -> httpx2.AsyncClient:
     """Serve a node's API until the node stops, and return a client for it."""
 
     place = place_of(node.settings.socket_path, None)
-    client = httpx.AsyncClient(transport=async_transport_to(place), **{**place.client, "timeout": 300})
+    client = httpx2.AsyncClient(transport=async_transport_to(place), **{**place.client, "timeout": 300})
 
     async def serve(task_status):
         async with client, trio.open_nursery() as nursery:
@@ -48,11 +48,11 @@ async def client_of(node, mesh) -> httpx.AsyncClient:
     return client
 
 
-async def complete(client: httpx.AsyncClient, model: str, **more) -> httpx.Response:
+async def complete(client: httpx2.AsyncClient, model: str, **more) -> httpx2.Response:
     body = {"model": model, "prompt": "Hello", "max_tokens": 8, "temperature": 0, "ignore_eos": True}
     return await client.post("/v1/completions", json={**body, "meshmoe": {"token_ids": True}, **more})
 
 
-def tokens_of(response: httpx.Response) -> list[int]:
+def tokens_of(response: httpx2.Response) -> list[int]:
     assert response.status_code == 200, response.text
     return response.json()["choices"][0]["meshmoe"]["token_ids"]

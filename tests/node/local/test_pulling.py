@@ -3,7 +3,7 @@
 import json
 from functools import partial
 
-import httpx
+import httpx2
 import psutil
 import pytest
 import trio
@@ -80,7 +80,7 @@ async def test_over_tcp_the_disk_changes_only_with_the_key_or_the_flag(
         node = await mesh.add("a", tiny(), 1.0, models_dir=models, allow_pull=allow_pull)
         _, (_, port) = await nursery.start(partial(serve_api, node, tmp_path / "s", ("127.0.0.1", 0), api_key=key))
         options = {"headers": {"authorization": f"Bearer {sent}"}, "timeout": 300, "verify": NO_TLS, "trust_env": False}
-        async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", **options) as client:
+        async with httpx2.AsyncClient(base_url=f"http://127.0.0.1:{port}", **options) as client:
             known = await client.post("/api/pull", json={"model": "org/small"})
             pulled = await client.post("/api/pull", json={"model": "Org/New"})
             deleted = await client.request("DELETE", "/api/delete", json={"model": "small"})

@@ -1,6 +1,6 @@
 """Every family, with the irregular sizes of its published models, serves in a whole node."""
 
-import httpx
+import httpx2
 import pytest
 import torch
 import trio
@@ -54,9 +54,9 @@ def test_a_node_serves_what_transformers_computes(family, tmp_path, monkeypatch)
 
 
 async def _complete(node):
-    transport = httpx.AsyncHTTPTransport(verify=NO_TLS, uds=str(node.settings.socket_path))
+    transport = httpx2.AsyncHTTPTransport(verify=NO_TLS, uds=str(node.settings.socket_path))
     request = {"prompt": PROMPT, "max_tokens": 3, "ignore_eos": True, "logprobs": 0, "meshmoe": {"token_ids": True}}
-    async with httpx.AsyncClient(transport=transport, base_url="http://node", timeout=READY_TIMEOUT_S) as client:
+    async with httpx2.AsyncClient(transport=transport, base_url="http://node", timeout=READY_TIMEOUT_S) as client:
         response = await client.post("/v1/completions", json={**request, "temperature": 0})
     assert response.status_code == 200, response.text
     return response.json()["choices"][0]

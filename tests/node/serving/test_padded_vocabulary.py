@@ -1,6 +1,6 @@
 """A model has more token ids than its tokenizer, and can write them: a node reads again whatever it has written."""
 
-import httpx
+import httpx2
 import trio
 
 from meshmoe.api.http.server import serve_api
@@ -19,8 +19,8 @@ def test_ids_that_only_the_model_has_are_taken_back(tmp_path):
             await nursery.start(serve_api, node, node.settings.socket_path)
             last = node.vocabulary_size - 1
             assert last >= len(node.tokenizer)
-            transport = httpx.AsyncHTTPTransport(verify=NO_TLS, uds=str(node.settings.socket_path))
-            async with httpx.AsyncClient(transport=transport, base_url="http://node", timeout=60) as client:
+            transport = httpx2.AsyncHTTPTransport(verify=NO_TLS, uds=str(node.settings.socket_path))
+            async with httpx2.AsyncClient(transport=transport, base_url="http://node", timeout=60) as client:
                 asked = {"max_tokens": 2, "logit_bias": {str(last): 100}, "meshmoe": {"token_ids": True}}
                 for prompt in ([5], [5, last, last]):
                     answer = await client.post("/v1/completions", json={**asked, "prompt": prompt, "echo": True})

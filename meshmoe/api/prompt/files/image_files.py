@@ -27,7 +27,7 @@ from time import monotonic
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-import httpx
+import httpx2
 
 from meshmoe.chat.content import ContentPart
 from meshmoe.core.errors import ConfigError, RequestError
@@ -53,8 +53,8 @@ def parse_image_source(text: str) -> str:
     """
     if re.match(r"https?://", text, re.IGNORECASE):
         try:
-            url = httpx.URL(text)
-        except httpx.InvalidURL as error:
+            url = httpx2.URL(text)
+        except httpx2.InvalidURL as error:
             raise ConfigError(f"--images-from {text}: {error}") from None
         if not url.host:
             raise ConfigError(f"--images-from {text}: the host is missing, as in https://example.org/photos/")
@@ -110,13 +110,13 @@ def _file(address: str, places: Sequence[str]) -> bytes:
 
 def _fetched(address: str, places: Sequence[str]) -> bytes:
     try:
-        url = httpx.URL(address)
-        if not any(_is_below(url, httpx.URL(place)) for place in places):
+        url = httpx2.URL(address)
+        if not any(_is_below(url, httpx2.URL(place)) for place in places):
             raise _refused()
         content = b""
         until_s = monotonic() + _FETCH_S_MAX
         # Redirects are not followed, because their target is not among the allowed sources.
-        with httpx.stream("GET", url, timeout=_FETCH_TIMEOUT_S, follow_redirects=False) as response:
+        with httpx2.stream("GET", url, timeout=_FETCH_TIMEOUT_S, follow_redirects=False) as response:
             if response.status_code != 200:
                 raise RequestError(f"an image's URL answered with status {response.status_code}")
             for part in response.iter_bytes():
@@ -125,12 +125,12 @@ def _fetched(address: str, places: Sequence[str]) -> bytes:
                     break
                 if monotonic() > until_s:
                     raise RequestError(f"an image was not downloaded within {_FETCH_S_MAX:.0f} s: {_SEND}")
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
+    except (httpx2.HTTPError, httpx2.InvalidURL) as error:
         raise RequestError(f"an image cannot be fetched: {type(error).__name__} {error}") from None
     return content
 
 
-def _is_below(url: httpx.URL, place: httpx.URL) -> bool:
+def _is_below(url: httpx2.URL, place: httpx2.URL) -> bool:
     own = (url.scheme, url.host, url.port)
     path = unquote(url.path)
     return own == (place.scheme, place.host, place.port) and path.startswith(place.path) and ".." not in path

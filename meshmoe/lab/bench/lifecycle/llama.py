@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-import httpx
+import httpx2
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.lifecycle.machine import Host
@@ -101,14 +101,14 @@ def _rpc_ways(layers: int, project: str, *, for_memory: bool) -> list[LlamaWay]:
     ]
 
 
-class _NetworkTransport(httpx.HTTPTransport):
+class _NetworkTransport(httpx2.HTTPTransport):
     """Sends each request from a machine's network namespace, on a new connection."""
 
     def __init__(self, in_network: Callable[[], AbstractContextManager[None]]) -> None:
-        super().__init__(limits=httpx.Limits(max_keepalive_connections=0))
+        super().__init__(limits=httpx2.Limits(max_keepalive_connections=0))
         self._in_network = in_network
 
-    def handle_request(self, request: httpx.Request) -> httpx.Response:
+    def handle_request(self, request: httpx2.Request) -> httpx2.Response:
         with self._in_network():
             return super().handle_request(request)
 
@@ -130,7 +130,7 @@ class LlamaMachine(Host):
         if project == IK_LLAMA:  # It cannot listen on a Unix socket.
             port = self._port + 1
             self._client.close()
-            self._client = httpx.Client(
+            self._client = httpx2.Client(
                 transport=_NetworkTransport(self._in_network),
                 base_url=f"http://{self.address}:{port}",
                 timeout=self._client.timeout,

@@ -12,7 +12,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-import httpx
+import httpx2
 import psutil
 
 from meshmoe.core.errors import MeshmoeError
@@ -39,7 +39,7 @@ class Cost(NamedTuple):
 class _Server:
     """A process that answers HTTP requests on a Unix socket."""
 
-    def __init__(self, process: subprocess.Popen[bytes], client: httpx.Client, log: Path, model: str) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], client: httpx2.Client, log: Path, model: str) -> None:
         self._process = process
         self._client = client
         self._log = log
@@ -49,11 +49,11 @@ class _Server:
         """Ask for one token until it comes, and return the cost after an earlier result of `now`."""
         body = {"model": self._model, "messages": [{"role": "user", "content": "Hello"}], "max_tokens": 1}
         for _ in self._polls():
-            with suppress(httpx.TransportError):
+            with suppress(httpx2.TransportError):
                 response = self._client.post("/v1/chat/completions", json=body)
                 if response.is_success:
                     break
-                if response.status_code != httpx.codes.SERVICE_UNAVAILABLE:
+                if response.status_code != httpx2.codes.SERVICE_UNAVAILABLE:
                     raise MeshmoeError(f"{self._model} did not answer: {response.text[:300]}")
         now = self.now()
         return Cost(now.wall_s - since.wall_s, now.cpu_s - since.cpu_s)
@@ -91,10 +91,10 @@ def _serving(command: Sequence[str], home: Path, model: str) -> Iterator[tuple[_
     environment = os.environ | {f"XDG_{kind}_HOME": str(home / kind.lower()) for kind in ("STATE", "CACHE", "DATA")}
     environment |= {"HF_HOME": str(home / "hub"), "MESHMOE_SETTINGS": os.devnull}
     environment["CUDA_CACHE_PATH"] = str(home / "cuda")  # NVRTC keeps what it has compiled in the driver's cache
-    transport = httpx.HTTPTransport(uds=str(socket))
+    transport = httpx2.HTTPTransport(uds=str(socket))
     with (
         log.open("wb") as output,
-        httpx.Client(transport=transport, base_url="http://localhost", timeout=START_S_MAX) as client,
+        httpx2.Client(transport=transport, base_url="http://localhost", timeout=START_S_MAX) as client,
     ):
         began = Cost(time.monotonic(), 0.0)
         process = subprocess.Popen(

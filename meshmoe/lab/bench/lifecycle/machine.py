@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
 
-import httpx
+import httpx2
 import msgspec
 import psutil
 import trio
@@ -66,8 +66,8 @@ class Host:
         except ConfigError:
             self.limits.close()
             raise
-        transport = httpx.HTTPTransport(uds=str(self._socket))
-        self._client = httpx.Client(transport=transport, base_url="http://localhost", timeout=600.0)
+        transport = httpx2.HTTPTransport(uds=str(self._socket))
+        self._client = httpx2.Client(transport=transport, base_url="http://localhost", timeout=600.0)
 
     def connect(self, wires: Wires, name: str) -> None:
         """Have the programs that start from now on use emulated links, as the node ``name`` of their topology."""
@@ -118,7 +118,7 @@ class Host:
     def wait_until_serving(self) -> None:
         """Wait until the server accepts requests."""
         for _ in self._polls(_START_POLL_S):
-            with suppress(httpx.TransportError):
+            with suppress(httpx2.TransportError):
                 if '"ok"' in self._client.get("/health").text:
                     return
 
@@ -136,7 +136,7 @@ class Host:
         began_s = time.monotonic()
         try:
             response = self._client.post("/v1/completions", json=body)
-        except httpx.TransportError as error:
+        except httpx2.TransportError as error:
             raise MeshmoeError(f"{self.name} did not answer ({error}): see {self._log}") from error
         took_s = time.monotonic() - began_s
         if response.is_error or response.json()["usage"]["completion_tokens"] != tokens:
@@ -218,7 +218,7 @@ class Machine(Host):
         """Return the node's status, or None if it does not answer yet."""
         try:
             return msgspec.json.decode(self._client.get("/mesh/status").content, type=NodeStatus)
-        except (httpx.TransportError, msgspec.DecodeError):
+        except (httpx2.TransportError, msgspec.DecodeError):
             return None
 
     def generate(self, prompt: str | list[int], tokens: int, salt: str = "") -> Iterator[str]:

@@ -8,7 +8,7 @@ import random
 from pydoc_data.topics import topics
 from typing import Any
 
-import httpx
+import httpx2
 import trio
 from PIL import Image
 
@@ -55,7 +55,7 @@ class EncoderClient:
             began_s = trio.current_time()
             try:
                 response = await http.post(path, json=body)
-            except httpx.TransportError as error:
+            except httpx2.TransportError as error:
                 raise ServerError(f"{self._server.name} did not answer: {error or type(error).__name__}") from error
             took_s = trio.current_time() - began_s
         if response.is_error:

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import psutil
 import trio
 
@@ -74,11 +74,11 @@ def node_name(at: int) -> NodeId:
     return NodeId(f"n{at}")
 
 
-def client_of(address: ServerAddress, timeout_s: float = 5.0) -> httpx.AsyncClient:
+def client_of(address: ServerAddress, timeout_s: float = 5.0) -> httpx2.AsyncClient:
     """Return a client that takes paths on a server."""
     transport = async_socket_transport(Path(address.socket_path)) if address.socket_path else None
     url = f"http://{address.host}:{address.port or 80}"
-    return httpx.AsyncClient(base_url=url, transport=transport, timeout=timeout_s, trust_env=False)
+    return httpx2.AsyncClient(base_url=url, transport=transport, timeout=timeout_s, trust_env=False)
 
 
 def _free_port() -> int:
@@ -166,14 +166,14 @@ class Server(ABC):
                     if process.poll() is not None:
                         last = self._logs[at].read_text("utf-8", errors="replace").strip().rpartition("\n")[2]
                         raise ServerError(f"{self.name} ended with code {process.returncode}: {last}")
-                with suppress(OSError, httpx.TransportError):
+                with suppress(OSError, httpx2.TransportError):
                     if await condition():
                         return
                 await trio.sleep(_POLL_S)
         raise ServerError(f"{self.name} did not start within {_START_S_MAX:.0f} s: see the logs in {self._directory}")
 
     async def _wait_until_healthy(self, addresses: Sequence[ServerAddress]) -> None:
-        async def is_healthy(client: httpx.AsyncClient) -> bool:
+        async def is_healthy(client: httpx2.AsyncClient) -> bool:
             return '"ok"' in (await client.get("/health")).text
 
         for address in addresses:

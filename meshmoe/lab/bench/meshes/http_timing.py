@@ -9,7 +9,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-import httpx
+import httpx2
 import msgspec
 import trio
 
@@ -92,11 +92,11 @@ class _Client:
                 raise ServerError(f"{self._server.name} did not stream {response_tokens} tokens: {answer.error}")
         return max((later - earlier for one in answers for earlier, later in pairwise(one.arrivals_s)), default=0.0)
 
-    async def _complete(self, http: httpx.AsyncClient, prompt: list[int], tokens: int, failures: list[str]) -> None:
+    async def _complete(self, http: httpx2.AsyncClient, prompt: list[int], tokens: int, failures: list[str]) -> None:
         body = {"prompt": prompt, "max_tokens": tokens, "ignore_eos": True, **self._fields}
         try:
             response = await http.post(self._server.completion_path, json=body)
-        except httpx.TransportError as error:
+        except httpx2.TransportError as error:
             failures.append(str(error) or type(error).__name__)
             return
         if response.is_error or _generated_tokens(response.json()) != tokens:

@@ -2,7 +2,7 @@
 
 import threading
 
-import httpx
+import httpx2
 import msgspec
 import pytest
 import torch
@@ -34,9 +34,9 @@ async def divide(a, b):
 
 async def unavailable(node, prompt):
     """Send a completion over HTTP, and return its error, which must have the status 503."""
-    transport = httpx.AsyncHTTPTransport(verify=NO_TLS, uds=str(node.settings.socket_path))
+    transport = httpx2.AsyncHTTPTransport(verify=NO_TLS, uds=str(node.settings.socket_path))
     body = {"model": "default", "prompt": prompt, "max_tokens": 60, "ignore_eos": True}
-    async with httpx.AsyncClient(transport=transport, base_url="http://node", timeout=None) as client:
+    async with httpx2.AsyncClient(transport=transport, base_url="http://node", timeout=None) as client:
         answer = await client.post("/v1/completions", json=body)
     assert answer.status_code == 503, answer.text
     return answer.json()["error"]["message"]
