@@ -434,7 +434,10 @@ def model_path(path: Path) -> Path:
     """Return a model's absolute path with links resolved, except that a link to a file is kept.
 
     A GGUF file's other parts and its vision encoder are found by its name, and the hub's cache links names to blobs.
+    A link in place of Ollama's ``blobs`` is kept too, because the manifests lie beside it.
     """
+    if path.parent.name == "blobs" and path.name.startswith("sha256-"):
+        return path.parent.parent.resolve() / "blobs" / path.name
     return path.resolve() if path.is_dir() else path.parent.resolve() / path.name
 
 

@@ -21,7 +21,7 @@ from typing import Literal, NamedTuple, get_args
 
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.library.history import KnownModel, ModelHistory
-from meshmoe.library.matching import best_match
+from meshmoe.library.matching import best_match, is_among, is_taken
 from meshmoe.library.recommended import full_name, recommended_as, recommended_model
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.model.files.names import (
@@ -112,18 +112,19 @@ def find(text: str, copies: Sequence[Copy]) -> Copy | None:
 
 
 def _by_short_name(text: str, copies: Sequence[Copy], *, is_strict: bool = False) -> Copy | None:
-    """Match a name without an owner by the API's rules. Not every file of Ollama's is supported, so downloads win."""
+    """Match a name without an owner by the API's rules. A download that was pulled by Ollama's name wins over it."""
+    is_ollamas = is_among(text, (copy.name for copy in copies if copy.place == "ollama"))
     groups = []
     for place in get_args(Place):
         here = [copy for copy in reversed(copies) if copy.place == place]
         groups.append({copy.name: copy for copy in here if "@" in text or "@" not in copy.name})
-        groups.append({alias: copy for copy in here for alias in copy.aliases})
+        groups.append({alias: copy for copy in here for alias in copy.aliases if not is_ollamas})
     if (match := best_match(text, groups, is_strict=is_strict)) is None:
         return None
     found = groups[match[0]][match[1]]
     if found.place == "ollama":
-        downloads = [copy for copy in copies if copy.place == "fetched"]
-        return _by_short_name(text, downloads, is_strict=is_strict) or found
+        downloads = (copy for copy in copies if copy.place == "fetched")
+        return next((copy for copy in downloads if is_taken(found.name, [copy.name, copy.pulled_as])), found)
     return found
 
 

@@ -1,5 +1,7 @@
 """The rules by which the name in a request selects a model.
 
+A model that has exactly the name always wins, wherever it is stored.
+
 Letter case does not matter, and neither do Ollama's ``hf.co/`` prefix and ``:latest`` suffix. The owner and the tag may
 be left out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``. As a last
 resort, a name is read as the short name of a recommended model, or as one from Ollama's library, where ``qwen3:4b``
@@ -77,6 +79,29 @@ def is_among(name: str, names: Iterable[str]) -> bool:
     return _normalized(name) in map(_normalized, names)
 
 
+def is_taken(name: str, names: Iterable[str]) -> bool:
+    """Return whether one of ``names`` is exactly a model's name, so that the model cannot be listed beside it.
+
+    A name that only resembles it takes nothing away. Nor does ``mine`` from Ollama's ``mine:latest``.
+    """
+    return any(_exact_name(name) in _exact_names(other) for other in names)
+
+
+def _exact_name(name: str) -> str:
+    plain = without_host(name).lower()
+    return _normalized(plain) if "/" in plain else plain
+
+
+@lru_cache(maxsize=1024)
+def _exact_names(name: str) -> tuple[str, ...]:
+    """Return the names that a model has in full. One from Ollama's registry also has those that Ollama gives it."""
+    whole = _exact_name(name)
+    if not whole.startswith(f"{LIBRARY_HOST}/"):
+        return (whole,)
+    short = whole.removeprefix(f"{LIBRARY_HOST}/")
+    return whole, short, f"{short}:latest"
+
+
 def best_match(asked: str, groups: Sequence[Collection[str]], *, is_strict: bool = False) -> tuple[int, str] | None:
     """Select a model. The closest match wins, and among equally close ones the earliest group.
 
@@ -91,17 +116,17 @@ def best_match(asked: str, groups: Sequence[Collection[str]], *, is_strict: bool
     """
     whole = _normalized(asked)
     in_ollama = _OLLAMA_LIBRARY.get(whole, whole.replace(":", "-"))
-    # Each attempt compares with one of the `_forms`.
-    attempts = [(0, whole), (1, whole), (0, _normalized(full_name(whole)))]
     if (model := recommended_model(whole)) is not None:
         groups = [[name for name in names if _may_be(model, name)] for names in groups]
+    # Each attempt compares with one of the `_forms`, after the first, which looks for the exact name.
+    attempts = [(None, _exact_name(asked)), (0, whole), (0, _normalized(full_name(whole))), (1, whole)]
     if model is None or not is_strict:
         attempts += [(2, whole), (3, whole)]
     if not is_strict:
         attempts.append((4, in_ollama))
     for level, wanted in attempts:
         for index, names in enumerate(groups):
-            found = [name for name in names if _forms(name)[level] == wanted]
+            found = [name for name in names if _fits(name, level, wanted)]
             if len(found) > 1 and index > 0 and asked not in found:
                 raise RequestError(
                     f"the name {asked!r} fits several models: use one of {listed(found)}",
@@ -111,6 +136,10 @@ def best_match(asked: str, groups: Sequence[Collection[str]], *, is_strict: bool
             if found:
                 return index, asked if asked in found else found[0]
     return None
+
+
+def _fits(name: str, level: int | None, wanted: str) -> bool:
+    return wanted in _exact_names(name) if level is None else _forms(name)[level] == wanted
 
 
 def _may_be(model: RecommendedModel, name: str) -> bool:

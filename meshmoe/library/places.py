@@ -29,12 +29,13 @@ from meshmoe.library.finding import DIGEST_CHARS, Copy, find, of_repository
 from meshmoe.library.history import read_history
 from meshmoe.library.hub.reuse import Stock
 from meshmoe.library.lm_studio import lm_studio_dirs, lm_studio_models
-from meshmoe.library.matching import NAME_CHARS_MAX, best_match
+from meshmoe.library.matching import NAME_CHARS_MAX
 from meshmoe.library.recommended import name_to_pull, recommended_as, recommended_model
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files import local, ownership
 from meshmoe.model.files.names import AmbiguousModelError, HubName, listed, parse_hub_name, short_name_of, stem_of
 from meshmoe.model.files.ollama import ollama_dirs, ollama_models
+from meshmoe.model.files.replacements import replacement_of
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
 from meshmoe.state.paths import (
     MODELS,
@@ -106,11 +107,13 @@ def copies_in(
 
 
 def _hides_another(copy: Copy, others: Sequence[Copy]) -> bool:
-    """Return whether a copy is Ollama's and cannot be served, while its name also stands for another model."""
+    """Return whether a copy is Ollama's and cannot be served, while its name also stands for a known replacement."""
     if copy.place != "ollama":
         return False
-    has_another = recommended_model(copy.name) or best_match(copy.name, [[other.name for other in others]])
-    return bool(has_another) and not can_serve(copy.path)
+    replacement = replacement_of(copy.name).lower()
+    repositories = {other.name.partition(":")[0].lower() for other in others}
+    has_another = recommended_model(copy.name) is not None or replacement in repositories
+    return has_another and not can_serve(copy.path)
 
 
 def can_serve(blob: Path) -> bool:

@@ -29,6 +29,15 @@ def test_a_model_flag_with_the_old_path_finds_the_moved_download() -> None:
     assert choose_model(flags, history, []).model == "/old/m"
 
 
+@pytest.mark.parametrize(("text", "name"), [("llama3.2:1b", "llama3.2:1b"), ("llama3.2", "llama3.2:latest")])
+def test_ollamas_model_is_found_by_its_name_beside_similar_downloads(text: str, name: str) -> None:
+    ollamas = Copy("ollama", name, Path("/blobs/sha256-01"), Path("/blobs"))
+    similar = [download("stranger/Llama3.2-1B-GGUF", "/a"), download("stranger/llama3.2", "/b", aliases=("llama3.2",))]
+    assert find(text, [*similar, ollamas]) == ollamas
+    pulled = download(f"ollama.com/{text}", "/c")
+    assert find(text, [*similar, pulled, ollamas]) == pulled
+
+
 def test_a_directory_that_has_received_another_model_is_not_the_old_one() -> None:
     assert paths_of(known("/to"), [download("org/other", "/to")]) == []
 

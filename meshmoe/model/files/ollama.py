@@ -117,8 +117,8 @@ def read_modelfile(name: str, weights: Path) -> Modelfile:
     directory = weights.parent.parent
     try:
         path = _named_files(directory).get(name)
-        if path is None:  # its blobs are a link to another place
-            return Modelfile(name)
+        if path is None:
+            raise FileNotFoundError(f"{directory} has no manifest for it")
         manifests = _by_weights(path, directory)
         manifest = manifests.get(weights) or next(iter(manifests.values()), None) or _read_manifest(path)
         layers = {layer.media_type.rpartition(".")[2]: layer for layer in manifest.layers or ()}

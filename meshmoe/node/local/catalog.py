@@ -17,7 +17,7 @@ from meshmoe.core.files import model_path
 from meshmoe.encoders.embedding_files.files import kind_of
 from meshmoe.library import hub_cache
 from meshmoe.library.finding import Copy
-from meshmoe.library.matching import NAME_CHARS_MAX, best_match
+from meshmoe.library.matching import NAME_CHARS_MAX, is_taken
 from meshmoe.library.places import copies_in
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.kinds import ModelKind
@@ -58,7 +58,7 @@ class CatalogEntry:
 class Catalog:
     """Finds complete models on disk: downloads in ``models_dir`` unless that is None, and the paths in ``own``.
 
-    Other programs' models come last, and are left out if their names already select one of the others: those in Hugging
+    Other programs' models come last, and are left out if one of the others has exactly their name: those in Hugging
     Face's cache if ``has_hub_cache`` is set, Ollama's in ``ollama_dirs``, and LM Studio's in ``lm_studio_dirs``.
 
     Attributes:
@@ -119,7 +119,8 @@ class Catalog:
             if (other := found.setdefault(entry.name, entry)) is not entry:
                 self._warn_once(f"{path} is not offered as a local model, because {other.path} has its name: rename it")
         for place in ("hub cache", "ollama", "lm studio"):
-            found |= self._of_other_program([copy for copy in copies if copy.place == place], list(found))
+            taken = [*found, *self.pulled_as.values()]
+            found |= self._of_other_program([copy for copy in copies if copy.place == place], taken)
         self._known = found
         return found
 
@@ -128,7 +129,7 @@ class Catalog:
         for copy in copies:
             is_cached = copy.place == "hub cache"
             try:
-                if best_match(copy.name, [taken]) is not None:
+                if is_taken(copy.name, taken):
                     continue
                 entry = None if is_cached and not _is_current(copy) else self._entry(copy.name, model_path(copy.path))
                 if entry is not None and _is_language_model(entry):

@@ -18,7 +18,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_age
 from meshmoe.encoders.embedding_files.files import kind_of
 from meshmoe.library.history import ModelHistory
-from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, not_found
+from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, best_match, is_among, is_default, is_taken, not_found
 from meshmoe.library.places import listed_library_name
 from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels
 from meshmoe.mesh.gossip.store import NodeView
@@ -289,13 +289,9 @@ class ModelRegistry:
         return next(filter(None, short_names), name)
 
     def _own(self) -> dict[str, CatalogEntry]:
-        """Return this node's local models. No download of the mesh's model is one of them, by any program."""
-        taken = [DEFAULT_NAME, *self.mesh_names()]
-        return {
-            name: entry
-            for name, entry in self._scanned.items()
-            if not (best_match(name, [taken]) if entry.is_ollamas or entry.is_cached else is_among(name, taken))
-        }
+        """Return this node's local models, except those with a name of the mesh's model."""
+        taken = [DEFAULT_NAME, *self.mesh_names(), self.listed_name(self.mesh.model_name)]
+        return {name: entry for name, entry in self._scanned.items() if not is_taken(name, taken)}
 
     def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
         """Return the peers' local models by name. The reference comes first, and then the oldest member."""
@@ -303,7 +299,7 @@ class ModelRegistry:
         members = self._node.network.peers.roster.records if self._node.network is not None else {}
         taken = self.mesh_names()
         ordered = [views[node] for node in dict.fromkeys([*members, *views]) if node in views]
-        pairs = [(view, model) for view in ordered for model in view.models if not is_among(model.name, taken)]
+        pairs = [(view, model) for view in ordered for model in view.models if not is_taken(model.name, taken)]
 
         def is_stand_in(pair: tuple[NodeView, LocalModelInfo]) -> bool:
             reference = self.references.get(pair[1].name)
@@ -321,7 +317,7 @@ class ModelRegistry:
             taken = self.mesh_names()
             for record in network.peers.roster.unavailable(network.gossip.view.nodes):
                 for name in record.models or ():
-                    if not is_among(name, taken):
+                    if not is_taken(name, taken):
                         found.setdefault(name, []).append(record)
         return found
 
@@ -350,7 +346,7 @@ class ModelRegistry:
             return {}
         taken = self.mesh_names()
         found = network.peers.roster.only_models(network.gossip.view.nodes)
-        found = {node: [name for name in names if not is_among(name, taken)] for node, names in found.items()}
+        found = {node: [name for name in names if not is_taken(name, taken)] for node, names in found.items()}
         return {node: names for node, names in found.items() if names}
 
     def names_of(self, kind: ModelKind) -> list[str]:
@@ -401,9 +397,9 @@ class ModelRegistry:
         theirs = self._of_peers()
         away = self._unavailable()
         groups = [self.mesh_names(), own, {*theirs, *away}]
-        # A peer's model whose name fits better does not take over a name that has selected another before.
+        # A peer's model whose name fits better takes over no name that has selected another, unless it is exact.
         if (before := self.references.full_name(name)) is not None and any(before in group for group in groups):
-            groups[2] = {before}.intersection(groups[2])
+            groups[2] = {one for one in groups[2] if one == before or is_taken(name, [one]) or is_among(name, [one])}
         match = best_match(name, groups) or self._match_former(name, groups)
         if match is None or match[0] == 2:
             self._require_known_mesh(name)

@@ -1,12 +1,14 @@
 """Which model a name selects, which names can be pulled, and how ``keep_alive`` is read."""
 
 import math
+from itertools import permutations
 
 import pytest
 
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
-from meshmoe.library.matching import best_match
+from meshmoe.library.matching import best_match, is_taken
+from meshmoe.library.recommended import full_name
 from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels, pack, unpack
 from meshmoe.node.local.download import pullable_name
 
@@ -56,6 +58,39 @@ def test_a_name_selects_the_closest_model_and_never_one_of_another_owner_or_tag(
 )
 def test_a_name_from_ollamas_library_selects_only_that_model(asked, name, fits):
     assert best_match(asked, [MESH, [name]]) == ((1, name) if fits else None)
+
+
+SIMILAR = [
+    "llama3.2",
+    "llama3.2:latest",
+    "llama3.2:1b",
+    "llama3.2-1b",
+    "stranger/Llama3.2",
+    "stranger/Llama3.2:1b",
+    "stranger/Llama3.2-1B-GGUF",
+    "stranger/Llama3.2-1B-GGUF:Q8_0",
+    "qwen3.5:4b",
+    "unsloth/Qwen3.5-4B-GGUF:Q4_K_M",
+]
+
+
+def test_an_exact_name_selects_its_model_wherever_similar_ones_are():
+    for name, other in permutations(SIMILAR, 2):
+        assert not is_taken(name, [other])
+        assert best_match(name, [[other], [name]]) == (1, name)
+        assert best_match(name.upper(), [[], [other, name]]) == (1, name)
+
+
+@pytest.mark.parametrize(
+    ("asked", "pulled", "strangers"),
+    [
+        ("llama3.2:1b", "ollama.com/llama3.2:1b", "stranger/llama3.2:1b"),
+        ("llama3.2", "ollama.com/llama3.2", "stranger/llama3.2"),
+        ("minimax-m2.5", full_name("minimax-m2.5"), "stranger/MiniMax-M2.5"),
+    ],
+)
+def test_the_name_by_which_a_model_was_pulled_is_exact_too(asked, pulled, strangers):
+    assert best_match(asked, [[strangers], [pulled]]) == (1, pulled)
 
 
 @pytest.mark.parametrize(
