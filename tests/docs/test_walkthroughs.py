@@ -84,7 +84,7 @@ def test_daily_life(machines: dict[str, Machine]) -> None:
     for machine in machines.values():
         machine.type("meshmoe settings set capacity 60%")
     laptop.start("--model", MODEL)
-    laptop.wait_for_log("check it: ")
+    laptop.wait_for_log("add a machine: ")
     desktop.type(f"meshmoe join --peer {laptop.type('meshmoe token new').strip()}")
     desktop.wait_for_status("laptop alive no service")
     assert_shown(running, laptop.wait_for_status("2 of 2 nodes up", "laptop alive no service"))
