@@ -26,6 +26,7 @@ from meshmoe.api.prompt.infill import can_infill, infill_prompt, with_stop_token
 from meshmoe.api.prompt.request_body import (
     model_messages,
     model_stops,
+    output_check,
     read_request,
     sampling_params,
     schema_of,
@@ -50,6 +51,7 @@ from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields, JsonObjectFo
 from meshmoe.chat.formats.modelfile import REPEAT_LAST_N_DEFAULT, is_base_model
 from meshmoe.chat.reasoning import ON
 from meshmoe.chat.tools.model_formats import MessageReader, Part
+from meshmoe.chat.tools.output_check import OutputCheck
 from meshmoe.chat.tools.partial_calls import arguments_object
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.node.served_model import ServedModel
@@ -252,7 +254,9 @@ async def _complete(
     generations = [
         GenerationRequest(prompt_ids=ids, sampling=params, cache_salt=fields.cache_salt or "", dropped=dropped)
     ]
-    return await respond(request, generations, OllamaDialect(service, body, None, ids), stream=body.stream is not False)
+    dialect = OllamaDialect(service, body, None, ids)
+    dialect.check = output_check(fields, params)
+    return await respond(request, generations, dialect, stream=body.stream is not False)
 
 
 def _sampling(body: OllamaBody, service: ServedModel) -> dict[str, Any]:
@@ -319,6 +323,8 @@ class OllamaDialect(Dialect):
         self._service = service
         self._body = body
         self._reader = reader
+        self.check = OutputCheck()
+        """Checks output that is passed on unparsed."""
         self._whole_text = isinstance(body, GenerateBody)
         self._ids = list(prompt_ids)
         """All token ids so far, which ``/api/generate`` returns as ``context``."""
@@ -359,10 +365,12 @@ class OllamaDialect(Dialect):
         self._ids += [event.token_id for event in tokens]
         if self._reader is not None:
             return self._reader.read_tokens(texts)
+        self.check.add_text("".join(texts))
         return [Part("".join(texts))] if any(texts) else []
 
     def _finish(self, event: FinishEvent) -> list[Part]:
         if self._reader is None:
+            self.check.finish(event.reason, event.text)
             return [Part(event.text)] if event.text else []
         return self._reader.finish(event.text, event.reason)
 

@@ -6,7 +6,7 @@ output is parsed like any other answer. Text around the calls is free, except th
 For JSON schemas:
 
 - Keywords that cannot be enforced (``not``, ``if``, ``uniqueItems``) are rejected. In a format whose arguments are not
-  JSON, they are ignored at the top level and on strings, as is ``format``. Gemma's ignores them everywhere.
+  JSON, they are checked afterwards at the top level and on strings, as is ``format``, and in Gemma's everywhere.
 - If a schema lists ``properties`` and says nothing about additional ones, none are generated.
 - A string that is not escaped cannot contain a tag that would end it or begin the next argument.
 - If a string that is not quoted has a pattern or a limit on its length, and its argument may also be a list or an
@@ -15,7 +15,8 @@ For JSON schemas:
   members, or one that limits their number and allows both listed and other ones.
 - After 64 digits, a number ends as soon as its schema allows. The same applies to a string whose pattern allows digits
   but no letters. Strings and arrays are limited only by ``maxLength``, ``maxItems`` and ``max_tokens``.
-- Non-standard formats (``path``, ``binary``) and patterns with lookahead or lookbehind are not enforced.
+- Non-standard formats (``path``, ``binary``) only describe a value. The lookaheads, lookbehinds and backreferences of a
+  pattern are checked afterwards, by `meshmoe.chat.tools.output_check`.
 """
 
 from __future__ import annotations

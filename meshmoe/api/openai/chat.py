@@ -21,7 +21,14 @@ from meshmoe.api.models import use_model
 from meshmoe.api.openai.completions import ChoicesDialect, ChoiceShape, token_bytes
 from meshmoe.api.prompt.chat_encoder import encode_chat
 from meshmoe.api.prompt.encoder import PromptEncoder, encoder_of
-from meshmoe.api.prompt.request_body import model_stops, read_request, sampling_params, schema_of, tokens_max
+from meshmoe.api.prompt.request_body import (
+    model_stops,
+    output_check,
+    read_request,
+    sampling_params,
+    schema_of,
+    tokens_max,
+)
 from meshmoe.api.response_types import (
     AssistantMessage,
     ChatChoice,
@@ -48,6 +55,7 @@ from meshmoe.chat.control_tokens import without_escapes
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.grammar import grammar, without_calls
 from meshmoe.chat.tools.model_formats import MessageReader, Part, ToolCall, structural_tokens, tool_format_of
+from meshmoe.chat.tools.output_check import CheckedTool
 from meshmoe.chat.tools.partial_calls import PartialCall, arguments_object, withdrawn_keys
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
@@ -151,6 +159,11 @@ async def ask(
     marks = structural_tokens(tokenizer, form, generations[0].sampling.stop) if hide else ()
     if marks:
         generations = [replace(each, sampling=replace(each.sampling, special_tokens=marks)) for each in generations]
+    checked = [
+        CheckedTool(tool.name, tool.parameters or {}, bool(tool.strict))
+        for tool in callable_tools
+        if tool.strict or is_call_required(body)
+    ]
     readers = [
         MessageReader(
             tokenizer,
@@ -162,8 +175,9 @@ async def ask(
             special_tokens=special_tokens(tokenizer, marks) if marks else None,
             json_answer=schema is not None,
             forbidden=forbidden,
+            check=output_check(body, generation.sampling, checked),
         )
-        for _ in generations
+        for generation in generations
     ]
     if reasoning := readers[0].reasoning_marks():
         generations = [replace(each, sampling=replace(each.sampling, reasoning=reasoning)) for each in generations]

@@ -28,6 +28,7 @@ from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
     listed_prompts,
     model_stops,
+    output_check,
     read_request,
     sampling_params,
     schema_of,
@@ -51,6 +52,7 @@ from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, re
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.fields import CHOICES_MAX, TOP_LOGPROBS_MAX, GenerationFields
 from meshmoe.chat.origin import derived_bytes, response_origin
+from meshmoe.chat.tools.output_check import OutputCheck
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import (
     FinishEvent,
@@ -147,6 +149,7 @@ async def completions(request: Request) -> ASGIApp:
                     logprobs=body.logprobs,
                     token_ids=token_ids,
                     scores_prompt=scores_prompt,
+                    check=output_check(body, params),
                 )
             )
     dialect = ChoicesDialect(service, body, "text_completion", "cmpl", shapes, prompt_tokens)
@@ -205,8 +208,10 @@ class CompletionShape(ChoiceShape):
         logprobs: int | None,
         token_ids: bool,
         scores_prompt: bool = False,
+        check: OutputCheck,
     ) -> None:
         super().__init__(index, tokenizer, token_ids=token_ids)
+        self._check = check
         self._echo = echo
         self._logprobs = logprobs
         self._scores_prompt = scores_prompt
@@ -220,17 +225,20 @@ class CompletionShape(ChoiceShape):
     def piece(self, events: list[TokenEvent]) -> list[CompletionChoice]:
         """Return a chunk for the tokens. Tokens without text get one only if logprobs or ids were requested."""
         text = "".join([event.text for event in events])
+        self._check.add_text(text)
         if not text and self._logprobs is None and not self._token_ids:
             return []
         return [*self._scored_echo(events[0]), self._choice(text, events)]
 
     def ending(self, event: FinishEvent) -> list[CompletionChoice]:
         """Return the remaining text and the finish reason."""
+        self._check.finish(event.reason, event.text)
         return [*self._scored_echo(event), self._choice(event.text, [], event)]
 
     def whole(self, tokens: list[TokenEvent], finish: FinishEvent) -> CompletionChoice:
         """Return the complete choice."""
         text = "".join(event.text for event in tokens)
+        self._check.finish(finish.reason, text + finish.text)
         prompt = tokens[0].prompt_scores if tokens else finish.prompt_scores
         return self._choice(self._echo + text + finish.text, tokens, finish, prompt)
 

@@ -19,6 +19,7 @@ from meshmoe.chat.fields import (
     JsonSchema,
     JsonSchemaFormat,
 )
+from meshmoe.chat.tools.output_check import CheckedTool, OutputCheck
 from meshmoe.chat.tools.schemas import closed, without_annotations
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.request_limits import STOP_STRINGS_MAX
@@ -206,11 +207,21 @@ def tokens_max(body: GenerationFields) -> int | None:
 
 
 def schema_of(body: GenerationFields) -> dict[str, Any] | None:
-    """Return the schema that the output must follow, or None. The engine checks whether it can be enforced.
+    """Return the schema for the output's grammar, or None. The engine checks whether it can be enforced.
 
     Raises:
         RequestError: The format is ``json_schema`` but the schema is missing.
     """
+    schema = _sent_schema(body)
+    return None if schema is None else closed(without_annotations(schema))
+
+
+def output_check(body: GenerationFields, sampling: SamplingParams, tools: Sequence[CheckedTool] = ()) -> OutputCheck:
+    """Return the check for what the grammar of one choice cannot enforce. Raises as `schema_of`."""
+    return OutputCheck(_sent_schema(body), tools, has_stops=bool(sampling.stop or sampling.stop_token_ids))
+
+
+def _sent_schema(body: GenerationFields) -> dict[str, Any] | None:
     match body.response_format:
         case JsonObjectFormat(schema=schema) | JsonSchemaFormat(json_schema=JsonSchema(schema=schema)):
             pass
@@ -221,4 +232,4 @@ def schema_of(body: GenerationFields) -> dict[str, Any] | None:
             pass
         case _:
             return None
-    return closed(_ANY_OBJECT if schema is None else without_annotations(schema))
+    return _ANY_OBJECT if schema is None else schema

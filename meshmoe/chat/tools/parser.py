@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 from meshmoe.chat.tools.call_syntax import Ending, ReasoningMarks, ToolCallFormat
 from meshmoe.chat.tools.calls import Calls, calls_in, parse_calls, parser_for
+from meshmoe.chat.tools.output_check import OutputCheck
 from meshmoe.chat.tools.partial_calls import PartialCall, invalid_arguments, is_valid
 from meshmoe.chat.tools.regions import RegionParser, choose_template, has_json_calls
 from meshmoe.chat.tools.schemas import typed
@@ -82,6 +83,7 @@ class MessageReader:
         json_answer: Whether a grammar forces the answer to be one JSON document. Once the answer has begun it is passed
             through unchanged, because a string in it may spell a marker such as ``</think>``.
         forbidden: The names of the tools that must not be called. A call of one is emitted as text.
+        check: Gets the answer and the calls before `read_tokens` and `finish` return them, which raise its errors.
     """
 
     def __init__(
@@ -96,7 +98,9 @@ class MessageReader:
         special_tokens: re.Pattern[str] | None = None,
         json_answer: bool = False,
         forbidden: Container[str] = (),
+        check: OutputCheck | None = None,
     ) -> None:
+        self._check = check or OutputCheck()
         self._json_answer = json_answer and not going_on
         form = None if form is None or not (form.marked or tools) else form
         template, opening = choose_template(tokenizer, form, opening)
@@ -171,6 +175,14 @@ class MessageReader:
                 else:
                     parts[-1:] = [Part(last.content + part.content, last.reasoning + part.reasoning)]
             self.reasoning_tokens += self._reasoning
+        return self._checked(parts)
+
+    def _checked(self, parts: list[Part]) -> list[Part]:
+        for part in parts:
+            if part.call is None:
+                self._check.add_text(part.content)
+            else:
+                self._check.add_call(*part.call)
         return parts
 
     def read(self, text: str) -> list[Part]:
@@ -222,6 +234,11 @@ class MessageReader:
 
     def finish(self, text: str, reason: str) -> list[Part]:
         """Parse the ``text`` and ``reason`` of a `FinishEvent`, and return the remaining parts."""
+        parts = self._checked(self._last_parts(text, reason))
+        self._check.finish(reason)
+        return parts
+
+    def _last_parts(self, text: str, reason: str) -> list[Part]:
         parts = self.read(text)
         if self._parser is None:
             return parts

@@ -223,7 +223,7 @@ _VALUES = ("enum", "const", "default", "examples")
 
 
 def without_annotations(schema: Any) -> Any:
-    """Remove keywords that only annotate a schema: unknown formats, and patterns that a grammar cannot enforce.
+    """Remove what a grammar cannot enforce: unknown formats, and the assertions in patterns; see `_relaxed`.
 
     pydantic emits the formats ``path`` and ``password``, OpenAPI has ``binary``, and zod adds a lookahead pattern to
     ``email``. OpenAPI's ``nullable`` is converted to its JSON Schema equivalent.
@@ -232,6 +232,8 @@ def without_annotations(schema: Any) -> Any:
         return [without_annotations(each) for each in schema]
     if not isinstance(schema, dict):
         return schema
+    if isinstance(schema.get("pattern"), str):
+        schema = {**schema, "pattern": _relaxed(schema["pattern"])}
     found = {
         name: value if name in _VALUES else without_annotations(value)
         for name, value in schema.items()
@@ -240,6 +242,28 @@ def without_annotations(schema: Any) -> Any:
     if found.get("nullable") is True and not found.keys() & {"$defs", "definitions"}:
         return {"anyOf": [{**found, "nullable": False}, {"type": "null"}]}
     return found
+
+
+_PATTERN_PARTS = re.compile(r"\\.|\[(?:\\.|[^\]\\])*\]|\(\?<?[=!]|.", re.DOTALL)
+"""An escape, a character class, the start of a lookahead or lookbehind, or any other character."""
+
+
+def _relaxed(pattern: str) -> str:
+    """Remove lookaheads, lookbehinds and word boundaries, so that a grammar can enforce the rest of a pattern.
+
+    The result matches all that the pattern does, and more. `meshmoe.chat.tools.output_check` refuses the latter.
+    """
+    kept = list[str]()
+    depth = 0
+    for part in _PATTERN_PARTS.findall(pattern):
+        if depth:
+            depth += part.startswith("(") - (part == ")")
+        elif part.startswith("(?") or part in (r"\b", r"\B"):
+            kept.append("(?:)")
+            depth = int(part.startswith("("))
+        else:
+            kept.append(part)
+    return pattern if depth else "".join(kept)
 
 
 @lru_cache(maxsize=256)
@@ -255,12 +279,13 @@ def _is_known(keyword: str, value: str) -> bool:
 def text_patterns(simple: dict[str, Any]) -> list[str]:
     """Return the regular expressions, without anchors, that a string value must match in full.
 
-    ``simple`` is a result of `simple_schemas`. A pattern that a grammar cannot enforce is omitted.
+    ``simple`` is a result of `simple_schemas`. A pattern is `_relaxed`, or omitted if that does not suffice.
     """
     found = []
     if "minLength" in simple or "maxLength" in simple:
         found.append(f"(?s:.{{{simple.get('minLength', 0)},{simple.get('maxLength', '')}}})")
     if isinstance(pattern := simple.get("pattern"), str):
+        pattern = _relaxed(pattern)
         begin = pattern.startswith("^")
         end = pattern.endswith("$") and not pattern.endswith("\\$")
         inner = re.sub(r"(?<!\\)((?:\\\\)*)/", r"\1\/", pattern[begin : len(pattern) - end])

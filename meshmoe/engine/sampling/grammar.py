@@ -2,7 +2,7 @@
 
 A JSON schema is compiled to a grammar over bytes. At each step the grammar masks the tokens after which the output
 could not be completed (Willard and Louf 2023). The llguidance library does this work. It rejects JSON Schema keywords
-that it cannot enforce, so the output is always valid.
+that it cannot enforce.
 
 The mask affects which token is sampled, but not the reported log probabilities.
 

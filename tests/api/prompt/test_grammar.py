@@ -526,7 +526,7 @@ def test_notes_in_schemas() -> None:
     email = {"type": "string", "format": "email", "pattern": r"^(?!\.)[a-z.]+@[a-z.]+$"}
     fields = {"pattern": {"type": "string", "format": "path"}, "format": email, "a": {"pattern": "^b+$", "enum": ["b"]}}
     schema = {"type": "object", "properties": fields, "default": {"format": "path"}}
-    kept = {**fields, "pattern": {"type": "string"}, "format": {"type": "string", "format": "email"}}
+    kept = {**fields, "pattern": {"type": "string"}, "format": {**email, "pattern": "^(?:)[a-z.]+@[a-z.]+$"}}
     assert without_annotations(schema) == {**schema, "properties": kept}
 
 

@@ -1,0 +1,147 @@
+"""A constraint holds, or the request fails."""
+
+import json
+import re
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from meshmoe.chat.tools.output_check import OutputCheck
+from meshmoe.chat.tools.schemas import matches, text_patterns
+from meshmoe.core.errors import RequestError
+from tests.api.chatting import ChattingService
+from tests.api.engine_service import engine_service
+from tests.api.serving import Served
+
+ZIP = {"type": "string", "pattern": "^(?!00000)[0-9]{5}$"}
+SCHEMA = {"type": "object", "properties": {"zip": ZIP}, "required": ["zip"]}
+FORMAT = {"type": "json_schema", "json_schema": {"name": "a", "strict": True, "schema": SCHEMA}}
+MESSAGES = [{"role": "user", "content": "A postal code?"}]
+FUNCTION = {"name": "send", "parameters": SCHEMA, "strict": True}
+CALL = '<tool_call>{"name": "send", "arguments": {"zip": "ZIP"}}</tool_call>'
+ANSWER = '<think>Hm.</think>{"zip": "ZIP"}'
+PLAIN = '{"zip": "ZIP"}'
+
+
+@pytest.fixture(scope="module")
+def chatty(tmp_path_factory):
+    with Served(ChattingService(""), tmp_path_factory.mktemp("api") / "m.sock") as served:
+        yield served
+
+
+@pytest.fixture(scope="module")
+def real(tmp_path_factory):
+    with Served(None, tmp_path_factory.mktemp("engine") / "m.sock", opened=engine_service) as served:
+        yield served
+
+
+def post(served, path, **body):
+    with served.client() as client:
+        return client.post(path, json=body)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize(
+    ("path", "body", "output"),
+    [
+        ("/v1/chat/completions", {"messages": MESSAGES, "response_format": FORMAT}, ANSWER),
+        ("/v1/chat/completions", {"messages": MESSAGES, "tools": [{"type": "function", "function": FUNCTION}]}, CALL),
+        ("/v1/completions", {"prompt": "a", "max_tokens": 99, "response_format": FORMAT}, PLAIN),
+        ("/v1/responses", {"input": "a", "text": {"format": {"type": "json_schema", "schema": SCHEMA}}}, ANSWER),
+        ("/v1/responses", {"input": "a", "tools": [{"type": "function", **FUNCTION}]}, CALL),
+        (
+            "/v1/messages",
+            {"messages": MESSAGES, "tools": [{"name": "send", "input_schema": SCHEMA}], "tool_choice": {"type": "any"}},
+            CALL,
+        ),
+        ("/api/chat", {"messages": MESSAGES, "format": SCHEMA}, ANSWER),
+        ("/api/generate", {"prompt": "a", "raw": True, "format": SCHEMA}, PLAIN),
+    ],
+)
+def test_a_value_that_breaks_a_lookahead_fails_the_request(chatty, path, body, output, stream):
+    chatty.service.answers = [output.replace("ZIP", "60200"), output.replace("ZIP", "00000")]
+    right = post(chatty, path, **body, stream=stream)
+    assert (right.status_code, "does not fit" in right.text) == (200, False)
+    wrong = post(chatty, path, **body, stream=stream)
+    assert "does not fit its schema at /zip" in wrong.text
+    assert stream or wrong.status_code == 400
+
+
+def test_a_stop_string_cannot_leave_half_a_document(chatty):
+    chatty.service.answers = [PLAIN]
+    body = {"messages": MESSAGES, "response_format": {"type": "json_object"}}
+    assert post(chatty, "/v1/chat/completions", **body, stop=["ZIP"]).json()["error"]["param"] == "stop"
+    assert post(chatty, "/v1/chat/completions", **body, stop=["other"]).status_code == 200
+    assert post(chatty, "/v1/chat/completions", **body, stop=["other"], max_tokens=3).status_code == 200
+
+
+def test_the_rest_of_a_pattern_is_enforced(real):
+    answer = post(real, "/v1/chat/completions", messages=MESSAGES, response_format=FORMAT, seed=1, n=3, temperature=2)
+    codes = [json.loads(choice["message"]["content"])["zip"] for choice in answer.json()["choices"]]
+    assert all(re.fullmatch("[0-9]{5}", code) for code in codes)
+
+
+def test_a_schema_that_is_too_complex_is_the_clients_fault(real):
+    schema = {"type": "object", "properties": {f"field_{at}": {"type": "string"} for at in range(600)}}
+    form = {"type": "json_schema", "json_schema": {"schema": schema}}
+    answer = post(real, "/v1/chat/completions", messages=MESSAGES, response_format=form, seed=1, max_tokens=40)
+    assert (answer.status_code, "make more properties required" in answer.text) == (400, True)
+
+
+def fits(value, schema):
+    try:
+        OutputCheck(schema).finish("stop", json.dumps(value))
+    except RequestError as error:
+        assert error.code == "schema_violation"
+        return False
+    return True
+
+
+PARTS = [
+    "a",
+    "b+",
+    "[(a]",
+    r"\(",
+    "(a|b)*",
+    "(?!a)",
+    "(?=.*(b))",
+    "(?<!b)",
+    "(?<=a)",
+    r"\b",
+    "(?![)b](?=a))",
+    "(?:ab)?",
+]
+
+
+@settings(max_examples=150, derandomize=True, deadline=None)
+@given(st.lists(st.sampled_from(PARTS), max_size=4), st.text("ab(", max_size=3))
+def test_the_grammar_and_the_check_together_allow_exactly_what_a_pattern_does(parts, text):
+    schema = {"type": "string", "pattern": f"^{''.join(parts)}$"}
+    (enforced,) = text_patterns(schema)
+    assert (matches(enforced, text) and fits(text, schema)) == bool(re.search(schema["pattern"], text))
+
+
+@pytest.mark.parametrize(
+    ("schema", "right", "wrong"),
+    [
+        ({"pattern": r"^(.)\1$"}, "aa", "ab"),
+        ({**ZIP, "nullable": True}, None, "00000"),
+        ({"items": [ZIP], "additionalItems": False}, ["60200"], ["00000"]),
+        ({"$id": "#/a", "definitions": {"zip": ZIP}, "items": {"$ref": "#/definitions/zip"}}, ["60200"], ["00000"]),
+        ({"properties": {"title": ZIP, "a": {"minimum": 1, "exclusiveMinimum": True}}}, {"a": 2}, {"title": "0"}),
+        ({"uniqueItems": True}, [1, 2], [1, 1]),
+        ({"items": {"anyOf": [{"format": "date"}]}}, ["2027-01-31"], ["Monday"]),
+        ({"format": "path", "pattern": "^(?=a)(a|aa)+(?=c)"}, "ac", "a" * 90),
+    ],
+)
+def test_schemas_as_people_write_them(schema, right, wrong):
+    assert (fits(right, schema), fits(wrong, schema)) == (True, False)
+
+
+def test_a_schema_cannot_make_the_check_take_exponential_time():
+    definitions = {f"d{at}": {"anyOf": 2 * [{"$ref": f"#/$defs/d{at + 1}"}]} for at in range(60)}
+    schema = {"$defs": {**definitions, "d60": ZIP}, "$ref": "#/$defs/d0"}
+    assert fits("60200", schema)
+    with pytest.raises(RequestError, match="too complex"):
+        OutputCheck(schema).finish("stop", '"00000"')
