@@ -71,3 +71,25 @@ def test_packed_experts_are_kept_and_get_their_origin(tmp_path: Path, monkeypatc
 
     trio.run(main)
     assert all(unit.kind == "expert" and unit.expert_id not in kept for unit in fetched)
+
+
+def test_packed_experts_with_digests_are_kept_and_give_the_recorded_tokens(tmp_path: Path, monkeypatch) -> None:
+    """Release 3c902fb4 wrote these directories and generated these tokens. They also have a roster each."""
+    map_small_experts(monkeypatch)
+    unpack("digests", tmp_path)
+    (directory,) = (tmp_path / "st-b" / "models").iterdir()
+    kept = PartialStore.open(directory).stored_experts()
+    assert kept and all(map(origin_of, directory.glob("experts/*")))
+    fetched = []
+    begin = PartialStore.begin
+    monkeypatch.setattr(PartialStore, "begin", lambda store, unit: fetched.append(unit) or begin(store, unit))
+
+    async def main() -> list[int]:
+        async with open_test_mesh(tmp_path) as mesh:
+            await mesh.add("a", tmp_path / "t-qwen3", 0.9, state_dir=tmp_path / "st-a")
+            b = await mesh.add("b", None, 0.2, state_dir=tmp_path / "st-b")
+            await mesh.settle()
+            return [token for token, _ in await written(b, (5, 6, 7), GREEDY)]
+
+    assert trio.run(main) == [183, 10, 10, 10, 10, 10, 131, 131, 109, 10, 131, 136]
+    assert all(unit.kind == "expert" and unit.expert_id not in kept for unit in fetched)
