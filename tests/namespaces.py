@@ -2,12 +2,13 @@
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from meshmoe.core.errors import ConfigError
+from meshmoe.lab.bench.servers.limits import Limits
 from meshmoe.lab.emulation.wires.namespaces import exec_prefix, ip, require_namespaces
 from meshmoe.lab.local_mesh import LocalNode
 
@@ -60,3 +61,13 @@ def two_machines() -> Iterator[TwoMachines]:
     finally:
         for name in machines.names:
             ip("netns", "del", name, check=False)
+
+
+def skip_without_limits(directory):
+    try:
+        with closing(Limits(f"meshmoe-trial-{os.getpid()}", ["memory", "cpu", "blkio"])) as limits:
+            limits.limit_memory(1 << 30)
+            limits.limit_cpu(1.0)
+            limits.limit_reads(directory, 1 << 30)
+    except ConfigError:
+        pytest.skip("this user may not make a control group for memory, CPU time and disk reads")

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import httpx2
-import psutil
 import trio
 
 from meshmoe.client.transport import async_socket_transport
@@ -106,15 +105,6 @@ class LocalNode:
         ]
         start = self.launch or launch
         self._process = start(self.prefix, arguments, {**os.environ, **self._environment}, self.log_path, stdin)
-
-    def pin(self, at: int, count: int) -> None:
-        """Give the ``at``-th of ``count`` nodes cores of its own, right after its start, if there are enough.
-
-        Otherwise the kernel tends to wake a node on the core of the peer that has just sent to it.
-        """
-        process = psutil.Process(self.pid)
-        if hasattr(process, "cpu_affinity") and (each := len(cores := process.cpu_affinity()) // count):
-            process.cpu_affinity(cores[at * each :][:each])
 
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to the process if it still runs."""

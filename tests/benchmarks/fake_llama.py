@@ -1,14 +1,10 @@
-"""Stands in for llama.cpp's server and RPC server, so that ``meshmoe bench rivals`` and ``http`` run without them.
-
-In a directory named ``ik``, it stands in for those of ik_llama.cpp, whose server listens only on TCP.
-"""
+"""Stands in for llama.cpp's server and RPC server, so that ``meshmoe bench http`` runs without them."""
 
 import json
 import socket
 import sys
 from http.server import BaseHTTPRequestHandler
-from pathlib import Path
-from socketserver import BaseRequestHandler, TCPServer, ThreadingTCPServer, ThreadingUnixStreamServer
+from socketserver import BaseRequestHandler, TCPServer, ThreadingTCPServer
 
 
 class Completions(BaseHTTPRequestHandler):
@@ -25,20 +21,15 @@ class Completions(BaseHTTPRequestHandler):
 
 def main():
     values = dict(zip(sys.argv, sys.argv[1:], strict=False))
-    is_ik = Path(sys.argv[0]).parent.name == "ik"
-    TCPServer.allow_reuse_address = True
     if "--help" in sys.argv:
-        sys.exit("--run-time-repack" if is_ik else "--no-repack")
-    if values.get("--port") == "0":
-        sys.exit("system_info: n_threads = 1 / 2 | CPU : SSE3 = 1 | AVX2 = 1 |")
-    if "-m" not in values:
-        TCPServer((values["--host"], int(values["--port"])), BaseRequestHandler).serve_forever()
+        sys.exit("--no-repack")
+    print(*sys.argv[1:], flush=True)
+    TCPServer.allow_reuse_address = True
     for address in filter(None, values.get("--rpc", "").split(",")):
         host, port = address.split(":")
         socket.create_connection((host, int(port)), 10).close()
-    if "--port" in values:
-        ThreadingTCPServer((values["--host"], int(values["--port"])), Completions).serve_forever()
-    ThreadingUnixStreamServer(values["--host"], Completions).serve_forever()
+    handler = Completions if "-m" in values else BaseRequestHandler
+    ThreadingTCPServer((values["--host"], int(values["--port"])), handler).serve_forever()
 
 
 if __name__ == "__main__":

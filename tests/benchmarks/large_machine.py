@@ -123,7 +123,7 @@ def remaining(plan, parts, report):
 
 def ratios(text):
     """Yield a line for each speed that a report has for both steps of a pair. A step's last run counts."""
-    found = re.findall(r"\] ([^:]+): (prefill|decode|burst)[^:|]*: ([\d,.]+) tokens/s", text)
+    found = re.findall(r"\] ([^:]+): \| (prefill|decode|burst)[^|]*\|[^|]*\| ([\d,.]+) \|", text)
     speeds = {(step, row): float(figure.replace(",", "")) for step, row, figure in found}
     for step, baseline in RATIOS:
         for row in ("prefill", "decode", "burst"):

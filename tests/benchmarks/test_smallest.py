@@ -5,12 +5,10 @@ The figures mean nothing at these sizes. Where a benchmark has no option for its
 
 import ast
 import multiprocessing
-import os
 import re
 import shlex
 import subprocess
 import sys
-from contextlib import closing
 from dataclasses import replace
 from importlib import import_module
 from itertools import islice
@@ -19,16 +17,14 @@ from pathlib import Path
 import pytest
 
 from meshmoe.cli.lab.bench.command import bench
-from meshmoe.core.errors import ConfigError
-from meshmoe.lab.bench.lifecycle.limits import Limits
-from tests.namespaces import skip_without_namespaces
+from tests.namespaces import skip_without_limits, skip_without_namespaces
 
 ROOT = Path(__file__).parents[2]
 
 ELSEWHERE = {
     "bench gpu": "tests/lab/bench/test_gpu_llama.py, and an emulated GPU in tests/engine",
     "bench gpu-report": "tests/lab/bench/test_gpu_report.py",
-    "bench lifecycle slower-disk": "the case of slow-disk, with another limit and the slow machine of unequal",
+    "bench start": "tests/lab/bench/test_http.py",
     "bench offload": "tests/lab/bench/test_offload.py",
     "bench http": "tests/lab/bench/test_http.py",
     "bench links": "tests/lab/bench/test_links.py",
@@ -59,36 +55,9 @@ domain = "python"
 """
 
 ONE_TURN = "--turns 1 --max-tokens 8"
-BRIEFLY = "--seconds 1 --directory {directory}"
-LIFECYCLE = f"--layers 4 {BRIEFLY}"
-SHORT_LIFE = {
-    "meshmoe.lab.bench.lifecycle.scenarios.PAUSE_S": 0.5,
-    "meshmoe.lab.bench.lifecycle.scenarios.LAST_REQUESTS": 1,
-    "os.SCHED_IDLE": 0,  # An idle-priority node would not start beside the other benchmarks.
-}
-UNEQUAL = {
-    "meshmoe.lab.bench.lifecycle.unequal._PROMPT_TOKENS": 16,
-    "meshmoe.lab.bench.lifecycle.unequal._RESPONSE_TOKENS": 8,
-    "meshmoe.lab.bench.lifecycle.unequal._QUIET_S": 0.5,
-    "meshmoe.lab.bench.lifecycle.unequal._FOLLOWED_S": 0.5,
-}
-BOTH_PROGRAMS = "--program {llama_bench} --program {ik_llama}"
 PLACEMENT = "meshmoe.lab.bench.placement."
 
 CASES = {
-    "bench rivals": (f"{{gguf}} {BOTH_PROGRAMS} --link gbe --tokens 16 {ONE_TURN} {BRIEFLY}", {}),
-    "bench start": ("{gguf} --program {llama_bench} --turns 1 --seconds 0", {}),
-    "bench lifecycle change": (LIFECYCLE, SHORT_LIFE),
-    "bench lifecycle refetch": (LIFECYCLE, SHORT_LIFE),
-    "bench lifecycle paged": (LIFECYCLE, SHORT_LIFE),
-    "bench lifecycle unequal": (LIFECYCLE, UNEQUAL),
-    "bench lifecycle slow-disk": (LIFECYCLE, UNEQUAL),
-    "bench lifecycle slowdown": (LIFECYCLE, UNEQUAL),
-    "bench chain": (f"--model {{tiny}} --nodes 2 {ONE_TURN}", {}),
-    "bench chain --split tensors": (f"--model {{tiny}} {ONE_TURN}", {"meshmoe.lab.bench.meshes.tensors.TRIES": 1}),
-    "bench draft-model": (f"--model {{tiny}} --draft-model {{tiny}} {ONE_TURN}", {}),
-    "bench draft-model --replay 0.08": (f"--model {{tiny}} --nodes 2 --link lan {ONE_TURN}", {}),
-    "bench prefill": ("--model {tiny} --tokens 40 --turns 1 --machines 2", {}),
     "bench mesh": (f"--topology {{pair}} --links namespaces --adapt 0 --streams 0 {ONE_TURN}", {}),
     "bench watchers": (f"--watchers 1 --pages 1 --streams 1 {ONE_TURN}", {}),
     "bench calls": ("--turns 1 --rounds 100", {"meshmoe.lab.bench.cpu.calls._START_S": 300.0}),
@@ -119,15 +88,13 @@ CASES = {
     "planning": ("--mesh two-gpu-pcs --candidates 4", {"TOLERANCE": float("inf")}),
     "predicted": ("{pair}", {"TEXTS": 1, "TOKENS": 8, "LOOKS_S": 0.0}),
     "rounding": ("{texts} {tiny}", {"WINDOWS_MAX": 1}),
-    "shortcuts relay": (f"{{tiny}} {ONE_TURN}", {}),
-    "shortcuts spreading": (f"{{tiny}} --requests 2 --tokens 8 {ONE_TURN}", {}),
     "weight_transfer": ("{directory}/model.gguf --rate 20mbit", {}),
     "wire": ("", {"TURNS": 1, "ROUNDS": 2}),
 }
 """The further arguments of each benchmark, and the values of its constants. See `shrunk` for integers."""
 
-NEED_NAMESPACES = ("bench mesh", "bench rivals", "one_way", "predicted", "weight_transfer")
-NEED_LIMITS = ("bench lifecycle", "bench rivals", "compact_or_paged", "half_memory")
+NEED_NAMESPACES = ("bench mesh", "one_way", "predicted", "weight_transfer")
+NEED_LIMITS = ("compact_or_paged", "half_memory")
 CHANGE_THEIR_PROCESS = ("compact_or_paged", "group_wire", "wire")
 PRINT_NOTHING = ("bench make-model", "chain_model", "group_models")
 
@@ -136,7 +103,7 @@ def test_every_documented_benchmark_has_a_case():
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     text = "".join(page.read_text(encoding="utf-8") for page in pages)
     documented = {
-        *re.findall(r"meshmoe (bench (?:lifecycle [a-z][\w-]*|[a-z][\w-]*))", text),
+        *re.findall(r"meshmoe (bench [a-z][\w-]*)", text),
         *re.findall(r"tests\.benchmarks\.(?:\w+\.)?(\w+)", text),
     }
     known = [*CASES, *ELSEWHERE, *IMPORTED_ONLY]
@@ -161,19 +128,6 @@ def test_a_benchmark_runs(name, tmp_path_factory, files, monkeypatch, capfd):
         run(words, constants, monkeypatch)
     printed = capfd.readouterr()
     assert name in PRINT_NOTHING or re.search(r"\d", printed.out)
-    assert name != "bench rivals" or "is left out" not in printed.err
-    assert name != "bench rivals" or "built with: SSE3, AVX2" in printed.out + printed.err
-    assert name != "bench rivals" or "| meshmoe / ik_llama.cpp |" in printed.out
-
-
-def skip_without_limits(directory):
-    try:
-        with closing(Limits(f"meshmoe-trial-{os.getpid()}", ["memory", "cpu", "blkio"])) as limits:
-            limits.limit_memory(1 << 30)
-            limits.limit_cpu(1.0)
-            limits.limit_reads(directory, 1 << 30)
-    except ConfigError:
-        pytest.skip("this user may not make a control group for memory, CPU time and disk reads")
 
 
 @pytest.mark.soak
@@ -198,10 +152,6 @@ def files(tmp_path_factory, tiny):
     (directory / "text.txt").write_text("A mesh is a network in which every node relays data. " * 20)
     (directory / "llama-bench").write_text("""#!/bin/sh\necho '[{"avg_ts": 10}]'\n""")
     (directory / "llama-bench").chmod(0o755)
-    (directory / "ik").mkdir()
-    for name in ("llama-server", "ggml-rpc-server", "ik/llama-server", "ik/rpc-server"):
-        (directory / name).write_text(f"#!{sys.executable}\n{Path(__file__).with_name('fake_llama.py').read_text()}")
-        (directory / name).chmod(0o755)
     return {
         "tiny": tiny(),
         "gguf": small_gguf(directory / "small.gguf", "Q4_0", layers=2),
@@ -209,7 +159,6 @@ def files(tmp_path_factory, tiny):
         "pair": directory / "pair.toml",
         "texts": directory,
         "llama_bench": directory / "llama-bench",
-        "ik_llama": directory / "ik",
     }
 
 

@@ -1,14 +1,13 @@
-"""An open-loop load generator: requests are sent on schedule whether or not earlier ones have finished.
+"""The load of ``meshmoe bench mesh``, and its results.
 
-Background prompts can be prefilled alongside them. The results are throughput, latency percentiles, medians over turns
-and ratios between servers. For a mesh, the time per token is also split into link latency and meshmoe's overhead.
+They are throughput, latency percentiles, medians over turns and ratios between servers. The time per token is also
+split into link latency and meshmoe's overhead.
 """
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import mean, median, median_low
 
 import msgspec
@@ -19,19 +18,17 @@ from meshmoe.lab.bench.openai_stream import ServerAddress, StreamedAnswer, ask
 
 @dataclass(frozen=True, slots=True)
 class TimedRequest:
-    """A request and when it is due.
+    """A request to time.
 
     Attributes:
         server: The server to send it to.
         prompt: The prompt.
         max_tokens: The number of tokens to generate.
-        due_s: Seconds after the load began.
     """
 
     server: ServerAddress
     prompt: str
     max_tokens: int
-    due_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -40,69 +37,20 @@ class LoadResult:
 
     Attributes:
         answers: The responses, in request order.
-        beside: The responses to the background prompts.
         took_s: The time from the first request to the last token.
-        late_s: How late this client sent each request.
-        beside_began_s: When the first background prompt was sent, on trio's clock. None if there was none.
     """
 
     answers: list[StreamedAnswer]
-    beside: list[StreamedAnswer] = field(default_factory=list)
     took_s: float = 0.0
-    late_s: list[float] = field(default_factory=list)
-    beside_began_s: float | None = None
 
 
-def poisson_due_s(count: int, rate_per_s: float, seed: int) -> list[float]:
-    """Return ``count`` arrival times of a Poisson process with a mean rate of ``rate_per_s``."""
-    chance = random.Random(seed)
-    now_s = 0.0
-    due_s = []
-    for _ in range(count):
-        now_s += chance.expovariate(rate_per_s)
-        due_s.append(now_s)
-    return due_s
-
-
-async def run_load(
-    requests: Sequence[TimedRequest], beside: Callable[[], Iterator[tuple[ServerAddress, str]]] | None = None
-) -> LoadResult:
-    """Send every request when it is due, and wait for all answers.
-
-    Args:
-        requests: At least one request.
-        beside: Background prompts, sent one at a time for one token each. They start once every request due at time
-            zero has its first token, and stop when all requests are done. The first one always runs to completion.
-    """
+async def run_load(requests: Sequence[TimedRequest]) -> LoadResult:
+    """Send all requests at once, and wait for their answers."""
     began_s = trio.current_time()
-    outcome = LoadResult([StreamedAnswer(began_s) for _ in requests], late_s=[0.0] * len(requests))
-    left = len(requests)
-    all_done = trio.Event()
-
-    async def send(number: int, request: TimedRequest) -> None:
-        nonlocal left
-        await trio.sleep_until(began_s + request.due_s)
-        outcome.late_s[number] = trio.current_time() - began_s - request.due_s
-        await ask(request.server, request.prompt, request.max_tokens, outcome.answers[number])
-        left -= 1
-        if not left:
-            all_done.set()
-
-    async def read_beside(prompts: Iterator[tuple[ServerAddress, str]]) -> None:
-        for answer, request in zip(outcome.answers, requests, strict=True):
-            if not request.due_s:
-                await answer.begun.wait()
-        outcome.beside_began_s = trio.current_time()
-        for server, prompt in prompts:
-            outcome.beside.append(await ask(server, prompt, 1))
-            if all_done.is_set():
-                return
-
+    outcome = LoadResult([StreamedAnswer(began_s) for _ in requests])
     async with trio.open_nursery() as nursery:
-        for number, request in enumerate(requests):
-            nursery.start_soon(send, number, request)
-        if beside is not None:
-            nursery.start_soon(read_beside, beside())
+        for request, answer in zip(requests, outcome.answers, strict=True):
+            nursery.start_soon(ask, request.server, request.prompt, request.max_tokens, answer)
     ends = [answer.arrivals_s[-1] for answer in outcome.answers if answer.arrivals_s]
     outcome.took_s = max(ends, default=trio.current_time()) - began_s
     return outcome
@@ -123,8 +71,6 @@ class LoadFigure(msgspec.Struct, frozen=True, kw_only=True):
         gap_p99_ms: The 99th percentile of the inter-token latency.
         gap_max_ms: The maximum inter-token latency.
         token_ms: The time per token between a stream's first and last token, averaged over streams.
-        beside_p50_ms: The median time to first token of the background prompts, or 0 without any.
-        client_late_p99_ms: How late the load generator sent requests.
         loop_late_p99_ms: The event loop lag of the worst node over the last 30 seconds. None for other servers.
         rounds_per_token: Layers per decoded token that waited for a peer. None for other servers.
         hit_ratio: The share of expert calls served by the node that got the request. None for other servers.
@@ -147,8 +93,6 @@ class LoadFigure(msgspec.Struct, frozen=True, kw_only=True):
     gap_p99_ms: float
     gap_max_ms: float
     token_ms: float
-    beside_p50_ms: float = 0.0
-    client_late_p99_ms: float = 0.0
     loop_late_p99_ms: float | None = None
     rounds_per_token: float | None = None
     hit_ratio: float | None = None
@@ -173,12 +117,10 @@ def summarise(
 ) -> LoadFigure:
     """Summarize one turn, in which servers used ``processor_s`` of CPU time and links carried ``wire_bytes``."""
     whole = [answer for answer in outcome.answers if not answer.error]
-    since_s = outcome.beside_began_s or 0.0
     first_ms = [1e3 * (a.arrivals_s[0] - a.asked_s) for a in whole if a.arrivals_s]
     pairs = [pair for a in whole for pair in zip(a.arrivals_s, a.arrivals_s[1:], strict=False)]
-    gaps_ms = [1e3 * (after - before) for before, after in pairs if after >= since_s]
+    gaps_ms = [1e3 * (after - before) for before, after in pairs]
     tokens = sum(len(answer.arrivals_s) for answer in outcome.answers)
-    beside_ms = [1e3 * (a.arrivals_s[0] - a.asked_s) for a in outcome.beside if a.arrivals_s and not a.error]
     return LoadFigure(
         requests=len(outcome.answers),
         refused=sum(answer.status == 429 for answer in outcome.answers),
@@ -191,8 +133,6 @@ def summarise(
         gap_p99_ms=percentile(gaps_ms, 0.99),
         gap_max_ms=max(gaps_ms, default=0.0),
         token_ms=mean([_token_ms(a) for a in whole if len(a.arrivals_s) > 1] or [0.0]),
-        beside_p50_ms=percentile(beside_ms, 0.5),
-        client_late_p99_ms=1e3 * percentile(outcome.late_s, 0.99),
         loop_late_p99_ms=loop_late_p99_ms,
         processor_ms=1e3 * processor_s / tokens if processor_s is not None and tokens else None,
         wire_bytes=wire_bytes / tokens if wire_bytes is not None and tokens else None,
@@ -210,39 +150,6 @@ def medians(figures: Sequence[LoadFigure]) -> LoadFigure:
     for name in ("refused", "failed"):
         found[name] = sum(getattr(figure, name) for figure in figures)
     return msgspec.convert(found, LoadFigure, strict=False)
-
-
-def load_table(figures: dict[str, LoadFigure]) -> str:
-    """Format a Markdown table with one row per contestant, followed by ratios to the first one."""
-    lines = [
-        (
-            "| | tok/s | first token p50 / p99, ms | between tokens p50 / p99 / max, ms | background prompt, ms "
-            "| loop lag p99, ms | refused, failed |"
-        ),
-        "|---" * 7 + "|",
-    ]
-    for name, f in figures.items():
-        late = "" if f.loop_late_p99_ms is None else f"{f.loop_late_p99_ms:.1f}"
-        beside = f"{f.beside_p50_ms:.0f}" if f.beside_p50_ms else ""
-        lines.append(
-            f"| {name} | {f.tokens_per_s:,.1f} | {f.first_p50_ms:.1f} / {f.first_p99_ms:.1f} "
-            f"| {f.gap_p50_ms:.2f} / {f.gap_p99_ms:.2f} / {f.gap_max_ms:.1f} | {beside} | {late} "
-            f"| {f.refused}, {f.failed} |"
-        )
-    return "\n".join([*lines, *_ratios(figures)])
-
-
-def _ratios(figures: dict[str, LoadFigure]) -> list[str]:
-    (first, base), *others = figures.items()
-    lines = []
-    for name, f in others:
-        if f.tokens_per_s and f.first_p50_ms and f.gap_p99_ms:
-            lines.append(
-                f"\n{first} / {name}: {base.tokens_per_s / f.tokens_per_s:.2f} times the throughput, "
-                f"{base.first_p50_ms / f.first_p50_ms:.2f} times the time to first token, "
-                f"{base.gap_p99_ms / f.gap_p99_ms:.2f} times the p99 inter-token latency"
-            )
-    return lines
 
 
 def _token_ms(answer: StreamedAnswer) -> float:

@@ -6,6 +6,7 @@ connection, and only the needed fields of each event are decoded.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from meshmoe.lab.local_mesh import open_socket_stream
 ANSWER_TIMEOUT_S = 300.0
 """The time limit for a whole response."""
 
+_CALL_S_MAX = 900.0
 _LINE_BYTES_MAX = 8 << 20
 
 
@@ -194,40 +196,70 @@ async def open_stream(server: ServerAddress) -> trio.SocketStream:
         raise connect_failure(error) from None
 
 
+async def call(server: ServerAddress, path: str, body: object = None) -> dict[str, Any]:
+    """Post a body to a path, or get the path if there is no body, and return the JSON object of the response.
+
+    Raises:
+        ServerError: The server cannot be reached, refuses the request, or takes too long.
+    """
+    text = bytearray()
+    try:
+        with trio.fail_after(_CALL_S_MAX):
+            encoded = None if body is None else msgspec.json.encode(body)
+            status = await _request(server, path, encoded, lambda _, data, __: text.extend(data))
+        if status != 200:
+            raise ServerError(f"{server.name} refused a request to {path}: {text[:300].decode(errors='replace')}")
+        return msgspec.json.decode(text, type=dict[str, Any])
+    except (OSError, trio.BrokenResourceError, trio.TooSlowError, h11.ProtocolError, msgspec.MsgspecError) as error:
+        raise ServerError(f"{server.name} did not answer {path}: {str(error) or type(error).__name__}") from error
+
+
 async def _exchange(server: ServerAddress, body: bytes, answer: StreamedAnswer) -> None:
+    text = bytearray()
+
+    def receive(status: int, data: bytes, came_s: float) -> None:
+        answer.status = status
+        text.extend(data)
+        if len(text) > _LINE_BYTES_MAX:
+            raise h11.RemoteProtocolError("a line is not terminated")
+        if status == 200:
+            _take_lines(text, came_s, answer)
+            if answer.arrivals_s:
+                answer.begun.set()
+
+    answer.status = await _request(server, f"{server.prefix}/completions", body, receive)
+    if answer.status != 200:
+        answer.error = _reason(bytes(text)) or f"HTTP {answer.status}"
+
+
+async def _request(
+    server: ServerAddress, path: str, body: bytes | None, receive: Callable[[int, bytes, float], None]
+) -> int:
+    """Send one request and return its status. ``receive`` gets that, each piece of the response and when it came."""
     async with await open_stream(server) as stream:
         connection = h11.Connection(h11.CLIENT)
         headers = [
             ("host", f"{server.host}:{server.port}" if server.port else "localhost"),
             ("content-type", "application/json"),
-            ("content-length", str(len(body))),
+            ("content-length", str(len(body or b""))),
             ("connection", "close"),
         ]
-        request = h11.Request(method="POST", target=f"{server.prefix}/completions", headers=headers)
-        head = connection.send(request)
-        end = connection.send(h11.Data(body))
-        await stream.send_all((head or b"") + (end or b"") + (connection.send(h11.EndOfMessage()) or b""))
-        text = bytearray()
-        came_s = answer.asked_s
+        request = h11.Request(method="GET" if body is None else "POST", target=path, headers=headers)
+        events = request, h11.Data(body or b""), h11.EndOfMessage()
+        await stream.send_all(b"".join(connection.send(event) or b"" for event in events))
+        status = 0
+        came_s = trio.current_time()
         while True:
             event = connection.next_event()
             if event is h11.NEED_DATA:
                 connection.receive_data(await stream.receive_some(1 << 16))
                 came_s = trio.current_time()
             elif isinstance(event, h11.Response):
-                answer.status = event.status_code
+                status = event.status_code
             elif isinstance(event, h11.Data):
-                text += event.data
-                if len(text) > _LINE_BYTES_MAX:
-                    raise h11.RemoteProtocolError("a line is not terminated")
-                if answer.status == 200:
-                    _take_lines(text, came_s, answer)
-                    if answer.arrivals_s:
-                        answer.begun.set()
+                receive(status, bytes(event.data), came_s)
             elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
-                break
-    if answer.status != 200:
-        answer.error = _reason(bytes(text)) or f"HTTP {answer.status}"
+                return status
 
 
 def _take_lines(text: bytearray, came_s: float, answer: StreamedAnswer) -> None:

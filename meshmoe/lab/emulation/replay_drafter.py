@@ -1,4 +1,4 @@
-"""Like `fixed_experts`, but ``--draft-model`` is replaced by a drafter that replays recorded hits.
+"""Runs ``meshmoe``, but with ``--draft-model`` replaced by a drafter that replays recorded hits.
 
 No draft model predicts random weights. This one is told the tokens that a prompt will get, and is right or wrong where
 a real pair of models was. It keeps the CPU busy for as long as a draft would take, but reads no weights, and its
@@ -50,7 +50,7 @@ HITS = {
     ),
 }
 """Where SmolLM2-135M-Instruct predicted SmolLM2-1.7B-Instruct's next token, in 8 bits at temperature 0, for the prompts
-of `meshmoe.lab.bench.meshes.draft_model`."""
+of `meshmoe.lab.bench.servers.texts`."""
 
 _BUSY_WORK = bytes(64 << 10)
 """Hashing this much releases the GIL, as the C library does."""
@@ -115,4 +115,4 @@ def _with_replay(model: LoadedModel, *_: object) -> LoadedModel:
 if __name__ == "__main__":
     vars(model_source)["with_draft_model"] = _with_replay
     cast(Any, PromptLookup).draft = lambda *_: ([], 0)
-    runpy.run_module("meshmoe.lab.emulation.fixed_experts", run_name="__main__")
+    runpy.run_module("meshmoe.cli.main", run_name="__main__")

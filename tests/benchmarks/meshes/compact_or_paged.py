@@ -21,7 +21,7 @@ from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.speculative import OFF
-from meshmoe.lab.bench.lifecycle.limits import Limits
+from meshmoe.lab.bench.servers.limits import Limits
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.packed_files import PackedFiles
@@ -79,7 +79,7 @@ def main():
     limits = Limits(f"meshmoe-compact-{os.getpid()}", ["memory", "blkio"])
     with TemporaryDirectory(dir=directory) as packed:
         if not os.fork():  # A cgroup can be removed only when it is empty.
-            limits.enter()
+            limits.enter(os.getpid())
             trio.run(measure, Checkpoint.open(path), Path(packed), limits)
             os._exit(0)
         _, status = os.wait()

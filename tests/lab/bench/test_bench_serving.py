@@ -1,4 +1,4 @@
-"""``meshmoe bench serve`` and ``mesh`` with real node processes, as small as can be."""
+"""``meshmoe bench mesh`` with real node processes, as small as can be."""
 
 import json
 import os
@@ -57,51 +57,6 @@ def test_a_mesh_over_a_topology_files_links(tmp_path, links):
         assert load["token_ms"] > 2.0 * load["rounds_per_token"] > 0
         assert (load["wire_bytes"] or 0) > 0 if links == "namespaces" else load["wire_bytes"] is None
     assert ("measured" in done.stderr) == (links == "namespaces")
-
-
-@pytest.mark.slow
-def test_a_node_that_reads_prompts_beside_its_streams(tmp_path):
-    make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny")
-    asked = ["serve", "--model", str(tmp_path / "tiny"), "--turns", "1", "--streams", "2", "--max-tokens", "8"]
-    done = CliRunner().invoke(bench, [*asked, "--prefill", "40", "--json"])
-    assert done.exit_code == 0, done.output
-    figure = json.loads(done.stdout)["figures"]["meshmoe"]
-    assert figure["tokens"] == 16
-    assert figure["beside_p50_ms"] > 0
-
-
-@pytest.mark.soak
-def test_how_much_faster_two_machines_read_a_prompt(tmp_path):
-    make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny")
-    asked = [
-        "prefill",
-        "--model",
-        str(tmp_path / "tiny"),
-        "--turns",
-        "1",
-        "--tokens",
-        "40",
-        "--machines",
-        "2",
-        "--json",
-    ]
-    done = CliRunner().invoke(bench, asked)
-    assert done.exit_code == 0, done.output
-    one, two = json.loads(done.stdout)["figures"]
-    assert (one["contestant"], two["contestant"]) == ("meshmoe", "2 boxes")
-    assert min(one["tokens_per_s"], two["tokens_per_s"]) > 0
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("split", ["layers", "experts"])
-def test_one_text_on_a_chain(tmp_path, split):
-    make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny")
-    asked = ["chain", "--model", str(tmp_path / "tiny"), "--split", split, "--turns", "1", "--max-tokens", "8"]
-    done = CliRunner().invoke(bench, [*asked, "--nodes", "2", "--json"])
-    assert done.exit_code == 0, done.output
-    found = [(one["nodes"], one["asked"], one["rounds"] > 0, one["same"]) for one in json.loads(done.stdout)["figures"]]
-    assert found == [(1, 1, False, True), (2, 1, True, True), (2, 2, True, True)]
-    assert "too few for 16 nodes" in str(CliRunner().invoke(bench, [*asked, "--nodes", "16"]).exception)
 
 
 @pytest.mark.parametrize("on_every_disk", [False, True])

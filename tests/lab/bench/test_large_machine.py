@@ -25,9 +25,9 @@ def test_every_benchmark_accepts_its_options_and_no_step_that_has_passed_is_repe
 
 def test_a_ratio_takes_the_last_run_of_each_step():
     text = """
-[    1 s] one node: prefill of 4,096: 900.0 tokens/s
-[    1 s] one node: prefill of 4,096: 400.0 tokens/s
-[    2 s] one node: decode: 40.0 tokens/s
-[    3 s] four nodes: prefill of 4,096: 1,200.0 tokens/s
+[    1 s] one node: | prefill of 4,096, tokens/s | meshmoe, 1 node | 900.0 |
+[    1 s] one node: | prefill of 4,096, tokens/s | meshmoe, 1 node | 400.0 |
+[    2 s] one node: | decode, tokens/s | meshmoe, 1 node | 40.0 |
+[    3 s] four nodes: | prefill of 4,096, tokens/s | meshmoe, 4 nodes on loopback | 1,200.0 |
 """
     assert list(ratios(text)) == ["four nodes against one node, prefill: 3.00×"]

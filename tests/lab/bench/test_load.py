@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import time
+from types import SimpleNamespace
 from typing import cast
 
 import msgspec
@@ -15,11 +16,9 @@ from meshmoe.lab.bench.load import (
     LoadResult,
     MeshFigure,
     TimedRequest,
-    load_table,
     medians,
     mesh_table,
     percentile,
-    poisson_due_s,
     run_load,
     summarise,
 )
@@ -72,7 +71,7 @@ async def send_events(stream, events, pause_s=0.0):
     await stream.send_all(b"0\r\n\r\n")
 
 
-def run(answer, requests, beside=None):
+def run(answer, requests):
     async def main():
         scripted = Scripted(answer)
         async with trio.open_nursery() as nursery:
@@ -80,9 +79,8 @@ def run(answer, requests, beside=None):
             nursery.start_soon(trio.serve_listeners, scripted, [listener])
             server = ServerAddress("scripted", "127.0.0.1", listener.socket.getsockname()[1])
             timed = [TimedRequest(server, *request) for request in requests]
-            prompts = None if beside is None else lambda: ((server, prompt) for prompt in beside)
             with trio.fail_after(60):
-                outcome = await run_load(timed, prompts)
+                outcome = await run_load(timed)
             nursery.cancel_scope.cancel()
         return scripted, outcome
 
@@ -147,43 +145,6 @@ def test_what_fails_is_counted_and_does_not_end_the_load():
     assert figure.hit_ratio == 0.75
 
 
-def test_requests_go_out_when_they_are_due_whatever_became_of_the_earlier_ones():
-    came_s = []
-
-    async def answer(stream, body):
-        came_s.append(time.monotonic())
-        while len(came_s) < 2:  # the first is not answered before the second has come
-            await trio.sleep(0.01)
-        await our_answer(stream, body)
-
-    began_s = time.monotonic()
-    _, outcome = run(answer, [("a", 4, 0.0), ("b", 4, 0.1)])
-    assert came_s[1] - began_s > 0.1
-    assert outcome.took_s > 0.1
-
-
-def test_prompts_beside_begin_with_the_streams_and_end_with_them():
-    async def answer(stream, body):
-        if body["prompt"].startswith("long"):
-            await send_events(stream, [{"choices": [{"text": "x"}]}], 0.02)
-        else:
-            await send_events(stream, [{"choices": [{"text": "x"}]}] * 5, 0.05)
-
-    _, outcome = run(answer, [("short", 5)], (f"long {i}" for i in range(1000)))
-    assert 2 <= len(outcome.beside) < 1000
-    assert outcome.beside_began_s >= outcome.answers[0].arrivals_s[0]
-    figure = summarise(outcome)
-    assert figure.beside_p50_ms > 0
-    assert figure.gap_p50_ms > 0
-
-
-def test_poisson_arrivals_have_their_rate_and_their_seed():
-    due_s = poisson_due_s(2000, 4.0, 7)
-    assert due_s == sorted(due_s) == poisson_due_s(2000, 4.0, 7)
-    assert 450 < due_s[-1] < 550
-    assert due_s != poisson_due_s(2000, 4.0, 8)
-
-
 def test_percentiles():
     assert percentile([], 0.5) == 0
     assert percentile([3.0], 0.99) == 3
@@ -203,14 +164,14 @@ def test_the_cpu_time_of_the_servers_is_measured():
     assert summarise(outcome, wire_bytes=9000.0).wire_bytes == pytest.approx(3000)
     assert summarise(outcome).processor_ms is None
     assert summarise(LoadResult([StreamedAnswer(0.0)]), processor_s=0.006).processor_ms is None
-    known = Contestant("other", (), pids=(os.getpid(),))
+    known = Contestant("other", (), (SimpleNamespace(pid=os.getpid()),))
     before_s = known.processor_s()
     until_s = time.process_time() + 0.1
     while time.process_time() < until_s:
         pass
     assert 0.05 < known.processor_s() - before_s < 1
     assert Contestant("elsewhere", ()).processor_s() is None
-    assert Contestant("dead", (), pids=(1 << 30,)).processor_s() is None
+    assert Contestant("dead", (), (SimpleNamespace(pid=1 << 30),)).processor_s() is None
 
 
 def test_medians_and_tables():
@@ -218,7 +179,6 @@ def test_medians_and_tables():
     assert found.tokens_per_s == pytest.approx(6)
     assert found.gap_p50_ms == found.token_ms == 500
     assert medians([figure(3.0), msgspec.structs.replace(figure(6.0), tokens=figure(3.0).tokens + 1)]).tokens > 0
-    assert "2.00 times the throughput" in load_table({"ours": found, "theirs": figure(3.0)})
     mine = MeshFigure(case="1 in all", contestant="ours", load=found, rtt_ms=100.0)
     assert mine.link_ms == pytest.approx(150)
     assert mine.overhead == pytest.approx(0.7)

@@ -13,10 +13,9 @@ import msgspec
 from meshmoe.cli.lab.bench.console import EXISTING, turns_option
 from meshmoe.cli.lab.bench.cpu import calls, decode, gpu, llama, make_model
 from meshmoe.cli.lab.bench.gpu_report import gpu_report, gpu_serve, gpu_split
-from meshmoe.cli.lab.bench.http import http
-from meshmoe.cli.lab.bench.lifecycle import lifecycle, rivals, start
+from meshmoe.cli.lab.bench.http import http, start
 from meshmoe.cli.lab.bench.offload import offload
-from meshmoe.cli.options import MODEL, option
+from meshmoe.cli.options import option
 
 if TYPE_CHECKING:
     from meshmoe.lab.bench.placement.compare import Gap, Score
@@ -31,7 +30,7 @@ _TOPOLOGY = "The nodes and links: a topology file, or a name such as three-rooms
 
 
 def _contest_options(command: Command) -> Command:
-    """Add the options that ``prefill``, ``serve`` and ``mesh`` share."""
+    """Add the options that choose the contestants of ``mesh``."""
     for add in reversed(
         (
             click.option("--model", type=EXISTING, metavar="DIR", help=_MODEL),
@@ -93,8 +92,6 @@ for command in (calls, decode, llama, make_model):
 for command in (gpu, gpu_report, gpu_serve, gpu_split, offload):
     bench.add_command(command)
 bench.add_command(http)
-bench.add_command(lifecycle)
-bench.add_command(rivals)
 bench.add_command(start)
 
 
@@ -157,156 +154,12 @@ def links(**options: Any) -> None:
 
 @bench.command()
 @_contest_options
-@option("--tokens", type=click.IntRange(1), multiple=True, help="Prompt length in tokens.  [default: 256]")
-@option(
-    "--machines",
-    type=click.IntRange(1, 16),
-    default=1,
-    help="If more than one, also measure a mesh of this many nodes, each with an equal share of the experts.",
-)
-def prefill(**options: Any) -> None:
-    """Measure the prefill speed of a node that holds the whole model.
-
-    Prompts are sent one at a time, and timed until their first token.
-    """
-    from meshmoe.lab.bench.meshes.serving import run_prefill
-
-    run_prefill(**options)
-
-
-@bench.command()
-@click.option("--model", type=MODEL, metavar="DIR", help=_MODEL)
-@option("--nodes", type=click.IntRange(2, 16), multiple=True, help="Number of nodes in the pipeline.  [default: 2, 3]")
-@option(
-    "--split",
-    type=click.Choice(["layers", "experts", "tensors"]),
-    default="layers",
-    help="How to split the model. With experts, each node holds part of every layer, and all nodes compute at once. "
-    "With tensors, one-thread nodes place the experts by themselves, and may form a group.",
-)
-@option(
-    "--link",
-    "links",
-    type=click.Choice(["loopback", "gbe", "lan", "edge", "wifi", "none"]),
-    multiple=True,
-    help="With tensors: the link between the nodes; gbe is 1 Gbit/s, 50 µs each way. With none, each node "
-    "decodes alone at the same time, which shows the most that this machine allows.",
-)
-@click.option("--context", type=click.IntRange(0), default=0, help="With tensors: the length of the prompt.")
-@click.option("--prefill", is_flag=True, help="With tensors: use a new prompt in each turn, and time its prefill too.")
-@click.option("--streams", type=click.IntRange(1, 24), default=1, help="With tensors: concurrent requests.")
-@click.option("--against-pipeline", is_flag=True, help="With tensors: compare with --groups off, not with one node.")
-@click.option("--join", default="", metavar="FLAGS", help=_JOIN)
-@option("--max-tokens", type=click.IntRange(2), default=128, help=_MAX_TOKENS)
-@turns_option()
-@click.option("--json", "as_json", is_flag=True, help=_JSON)
-def chain(**options: Any) -> None:
-    """Compare single-request decoding on a pipeline of nodes with one node.
-
-    Each node of the pipeline holds an equal share of the layers. All nodes run on this machine, on its GPU if it has
-    one, without speculative decoding. Requests alternate between the first and the last node of each pipeline, and
-    their tokens are compared with the single node's.
-    """
-    from meshmoe.lab.bench.meshes.chain import run_chain
-    from meshmoe.lab.bench.meshes.tensors import Trial, run_tensors
-    from meshmoe.model.bundled import bundled_model_dir
-
-    own = {name: options.pop(name) for name in ("context", "prefill", "streams", "against_pipeline")}
-    links = options.pop("links")
-    if options["split"] == "tensors":
-        meshes = options["model"] or bundled_model_dir(), options["nodes"] or (2,), links or ("loopback",)
-        trial = Trial(*meshes, options["join"], options["max_tokens"], options["turns"], **own)
-        run_tensors(trial, as_json=options["as_json"])
-    elif links or own.pop("streams") > 1 or any(own.values()):
-        raise click.UsageError("these options need --split tensors")
-    else:
-        run_chain(**options)
-
-
-@bench.command("draft-model")
-@click.option("--model", type=MODEL, metavar="DIR", required=True, help="The served model.")
-@click.option("--draft-model", type=MODEL, metavar="DIR", help="The draft model.")
-@click.option(
-    "--replay",
-    "replay_share",
-    type=click.FloatRange(0, 1),
-    metavar="SHARE",
-    help="For random weights: instead of a draft model, replay the recorded hits of SmolLM2-135M for SmolLM2-1.7B, "
-    "at this share of a token's time per draft. That pair takes 0.08.",
-)
-@option("--nodes", type=click.IntRange(1, 16), default=1, help="Nodes in the pipeline.")
-@click.option("--link", metavar="PRESET", help="Emulate lan, edge, wifi or wan between them.  [default: loopback]")
-@click.option("--join", default="", metavar="FLAGS", help=_JOIN)
-@click.option("--compare", multiple=True, metavar="FLAGS", help="Also measure a pipeline with these further flags.")
-@option("--drafts", "modes", multiple=True, default=("auto",), help="A speculative decoding mode to measure.")
-@option("--streams", type=click.IntRange(1, 24), default=1, help="Concurrent requests.")
-@option("--max-tokens", type=click.IntRange(8, 128), default=128, help=_MAX_TOKENS)
-@option("--turns", type=click.IntRange(1), default=1, help="Number of repetitions.")
-def draft_model(**options: Any) -> None:
-    """Compare decoding with a draft model against one node without drafts.
-
-    The nodes run on this machine with one thread each. They answer two prompts for code and two for prose, in
-    alternation, and their tokens are compared with the single node's.
-    """
-    from meshmoe.lab.bench.meshes.draft_model import Trial, run_draft_model
-
-    run_draft_model(Trial(**options))
-
-
-@bench.command()
-@_contest_options
-@option("--rate", type=click.FloatRange(0.001), default=4.0, help="Requests per second.")
-@option("--requests", type=click.IntRange(1), default=40, help="Requests per repetition.")
-@click.option(
-    "--streams", type=click.IntRange(1), help="Send this many concurrent requests, instead of --rate and --requests."
-)
-@option("--max-tokens", type=click.IntRange(2), default=64, help=_MAX_TOKENS)
-@click.option(
-    "--prefill",
-    type=click.IntRange(0),
-    default=0,
-    help="Also prefill prompts of this many tokens while the other requests decode.",
-)
-@option("--seed", type=int, default=0, help="Random seed for the arrival times.")
-def serve(**options: Any) -> None:
-    """Load-test a node that holds the whole model.
-
-    Requests arrive as a Poisson process, whether or not earlier ones have finished. With --streams they arrive all at
-    once. The prompts are short, and come from five kinds of text.
-    """
-    from meshmoe.lab.bench.meshes.serving import run_serve
-
-    run_serve(**options)
-
-
-@bench.command()
-@_contest_options
 @option("--topology", default="three-edge-servers", metavar="FILE", help=_TOPOLOGY)
 @option(
     "--links",
     type=click.Choice(["emulated", "namespaces"]),
     default="emulated",
     help="Emulate the links in the nodes' transport, or shape real packets between network namespaces (needs root).",
-)
-@option(
-    "--against-command",
-    "against_commands",
-    multiple=True,
-    metavar="COMMAND",
-    help="Start another OpenAI-compatible server in a namespace, with {host}, {port} and {workers} filled in, and "
-    "measure it in alternation.",
-)
-@click.option(
-    "--against-node",
-    default="",
-    metavar="NAME",
-    help="Run --against-command in this node's namespace.  [default: the first node]",
-)
-@click.option(
-    "--worker-command",
-    default="",
-    metavar="COMMAND",
-    help="First run this command in every other node's namespace, with {host} and {port} filled in.",
 )
 @option(
     "--streams",

@@ -1,139 +1,283 @@
-"""The options of ``meshmoe bench http``."""
+"""``meshmoe bench http``, which times servers, and ``bench start``, which is short for its rows about loading."""
 
 from __future__ import annotations
 
-import shlex
-import sys
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
-from meshmoe.cli.lab.bench.console import EXISTING, turns_option
+from meshmoe.cli.lab.bench.console import EXISTING, builds_of, json_option, split_flags, turns_option
 from meshmoe.cli.options import PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import cache_dir, is_usable
+from meshmoe.core.units import parse_memory_size, parse_rate
+from meshmoe.lab.bench.llama_builds import LLAMA, LlamaBuild
 from meshmoe.lab.bench.output import show_figures
 
-_ROWS = ("prefill", "decode", "burst", "restart")
-_FURTHER_ROWS = ("pause", "image", "embed")
+if TYPE_CHECKING:
+    from meshmoe.lab.bench.servers.machines import Hardware
+    from meshmoe.lab.bench.servers.mesh_server import MeshOptions
+    from meshmoe.lab.bench.servers.rows import Workload
+    from meshmoe.lab.bench.servers.server import Server
 
+_USUAL_ROWS = ("prefill", "decode", "burst", "restart")
+_FURTHER_ROWS = ("concurrent", "pause", "text", "image", "embed", "memory", "reload", "slowed", "join", "crash")
+_LINKS = ("loopback", "gbe", "lan", "edge", "wifi", "wan")
+_NODE = click.IntRange(1, 16)
 
-@click.command("http")
-@click.argument("model", type=EXISTING)
-@option("--nodes", type=click.IntRange(1, 16), default=1, help="Number of nodes. With --program, RPC servers join one.")
-@click.option("--cores", type=click.IntRange(1), help="Cores of each node.  [default: an equal share of all]")
-@option(
-    "--link",
-    type=click.Choice(["loopback", "gbe"]),
-    default="loopback",
-    help="The link between the nodes; gbe is 1 Gbit/s, 50 µs each way, and needs root on Linux.",
-)
-@click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for every node.")
-@click.option("--checkout", type=EXISTING, metavar="DIR", help="Run the nodes from this other checkout of meshmoe.")
-@click.option("--program", type=EXISTING, metavar="DIR", help="Measure llama.cpp's server in this directory instead.")
-@click.option("--program-options", default="", metavar="FLAGS", help="Further flags of llama.cpp's server.")
-@click.option(
-    "--row",
-    "rows",
-    type=click.Choice([*_ROWS, *_FURTHER_ROWS]),
-    multiple=True,
-    help="Measure only this row. Can be repeated.",
-)
-@option("--tokens", "prompt_tokens", type=click.IntRange(1), default=4096, help="Length of the long prompt.")
-@option("--max-tokens", "response_tokens", type=click.IntRange(1), default=128, help="Length of each response.")
-@option("--streams", type=click.IntRange(1, 64), default=8, help="Concurrent requests of a burst.")
-@click.option("--fields", default="{}", metavar="JSON", help='Further fields of each request, as {"temperature": 0}.')
-@turns_option()
-@option("--restarts", type=click.IntRange(1), default=1, help="Number of restarts. The median is reported.")
-@option("--seconds", "warm_up_s", type=click.FloatRange(0), default=10.0, help="Use the server for this long first.")
-@click.option(
+_REPLAYED_TOKENS_MAX = 128
+
+_directory_option = click.option(
     "--directory",
     type=PATH,
     metavar="DIR",
     help="Where to keep the logs, and for a while the nodes' files.  [default: in the cache directory]",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
-def http(
-    model: Path,
-    nodes: int,
-    cores: int | None,
-    link: str,
-    join: str,
-    checkout: Path | None,
-    program: Path | None,
-    program_options: str,
-    rows: tuple[str, ...],
-    fields: str,
-    directory: Path | None,
-    as_json: bool,
-    **options: Any,
-) -> None:
-    """Start a server for MODEL, and time it through HTTP as a client would.
+
+
+@click.command("http")
+@click.argument("model", type=EXISTING)
+@option("--row", "rows", type=click.Choice([*_USUAL_ROWS, *_FURTHER_ROWS]), multiple=True, help="Measure this row.")
+@option("--nodes", "counts", type=_NODE, multiple=True, default=(1,), help="Number of machines.")
+@option(
+    "--link",
+    "links",
+    type=click.Choice(_LINKS),
+    multiple=True,
+    default=("loopback",),
+    help="The link between them. gbe is 1 Gbit/s with 50 µs each way, and the others are a topology's presets.",
+)
+@click.option("--cores", type=click.IntRange(1), help="Cores of each machine.  [default: an equal share of all]")
+@click.option("--memory", metavar="SIZE", help="Limit each machine's memory. Starts then find an empty page cache.")
+@click.option("--disk-rate", metavar="RATE", help="Limit the reads of the first machine's disk, as in 100MB/s.")
+@click.option("--capacity", metavar="SIZE", help="The capacity of each node, if there are several, as in 60%.")
+@click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for every node.")
+@option("--node", "node_flags", type=(_NODE, str), multiple=True, metavar="N FLAGS", help="Further flags for node N.")
+@option("--compare", multiple=True, metavar="FLAGS", help="Also measure nodes with these further flags.")
+@click.option("--files", "owner", type=_NODE, metavar="N", help="Only node N has MODEL, and the others fetch it.")
+@option("--ask", "asked", type=_NODE, default=1, metavar="N", help="The node that gets the requests.")
+@click.option("--unshared", is_flag=True, help="Each node loads MODEL for itself, on request.")
+@click.option("--checkout", type=EXISTING, metavar="DIR", help="Run the nodes from this other checkout of meshmoe.")
+@option(
+    "--program",
+    "programs",
+    type=EXISTING,
+    multiple=True,
+    metavar="DIR",
+    help="Also measure the llama.cpp or ik_llama.cpp in this directory, with RPC servers on several machines.",
+)
+@click.option(
+    "--program-options", multiple=True, metavar="FLAGS", help="Its further flags: once for all, or once for each."
+)
+@option("--tokens", "prompt_tokens", type=click.IntRange(1), multiple=True, default=(4096,), help="Prompt length.")
+@option("--max-tokens", "response_tokens", type=click.IntRange(1), default=128, help="Length of each response.")
+@option("--streams", type=click.IntRange(1, 64), multiple=True, default=(8,), help="Concurrent requests.")
+@click.option("--fields", default="{}", metavar="JSON", help='Further fields of each request, as {"temperature": 0}.')
+@click.option(
+    "--replay",
+    "replay_share",
+    type=click.FloatRange(0, 1),
+    metavar="SHARE",
+    help="For the row text with random weights: all meshes but the first replay SmolLM2-135M's recorded drafts for "
+    "SmolLM2-1.7B, each at this share of a token's time. That pair takes 0.08.",
+)
+@turns_option()
+@option("--restarts", type=click.IntRange(1), default=1, help="Number of restarts or reloads. The median is reported.")
+@option("--seconds", "warm_up_s", type=click.FloatRange(0), default=10.0, help="Use each server for this long first.")
+@click.option("--alternate", is_flag=True, help="Run all servers at once, in turns. This evens out a busy computer.")
+@_directory_option
+@json_option
+def http(model: Path, **options: Any) -> None:
+    """Start servers for MODEL on emulated machines, and time them through HTTP as a client would.
+
+    Each combination of --nodes, --link and --compare is a server, and so is each --program. FLAGS of nodes may begin
+    with variables, such as MESHMOE_RELAY=off. Links and limits need root on Linux.
 
     The first start has empty caches, so it hashes the model and compiles a GPU's kernels. A start ends with the first
-    response, and speeds are measured once all experts are loaded. Requests use the server's default sampling, and each
-    figure counts the whole request. Speculative decoding is off unless --join turns it on, because random weights
-    repeat themselves.
+    token, and speeds are measured once all experts are loaded. Requests use the server's default sampling, and each
+    figure counts the whole request. Speculative decoding is off unless flags turn it on, because random weights repeat
+    themselves.
 
     \b
-    Rows:
-      prefill  a long prompt and one token
-      decode   a prompt of one token and a response
-      burst    concurrent requests with prompts of 128 tokens, counted in generated tokens
-      pause    the longest wait for a next token in a greedy burst; not by default
-      image    the first token after an image of 1024 × 768 pixels; not by default
-      embed    96 texts of 60 words in one request; the only row for an embedding model
-      restart  a start with the first one's caches
+    Rows, of which the first four are the default:
+      prefill     a long prompt and one token
+      decode      a short prompt and a response
+      burst       concurrent requests with prompts of 128 tokens, in generated tokens
+      restart     a start with the first one's caches
+      concurrent  concurrent responses to short prompts
+      pause       the longest wait for a next token in a greedy burst
+      text        decode after real prompts for code and for prose
+      image       the first token after an image of 1024 × 768 pixels
+      embed       96 texts of 60 words in one request, for an embedding model
+      memory      the fullest machine's RAM, and the context
+      reload      the first token after a running node has unloaded the model
+      slowed      prefill and decode, --seconds after the last node has dropped to a fifth of a core
+      join        decode while one more node joins
+      crash       the pause in a response when the last node is killed
+
+    \b
+    Two nodes that a model fits only together, against one that has the memory:
+      meshmoe bench http MODEL.gguf --nodes 1 --nodes 2 --capacity 60% \\
+        --row prefill --row decode --row concurrent --streams 4 --streams 16
     """
-    import trio
+    workload = _workload(options)
+    mesh = _mesh_options(options, workload)
+    builds = builds_of(options["programs"], options["program_options"], "llama-server")
+    model = model.absolute()
+    servers: list[Server] = []
+    for hardware in _hardware(options, workload):
+        capacity = ["--capacity", options["capacity"]] if options["capacity"] and hardware.nodes > 1 else []
+        for compared in ("", *options["compare"]):
+            own = replace(mesh, flags=[capacity, *mesh.flags, split_flags("--compare", compared)])
+            if workload.replay_share is not None and servers:
+                own = _with_replay(own, model, workload)
+            servers.append(_mesh_server(compared, model, hardware, own))
+        for build in builds:
+            servers += _llama_servers(model, hardware, build, workload)
+    _run(servers, workload, alternates=options["alternate"], as_json=options["as_json"])
 
-    from meshmoe.lab.bench.lifecycle.llama import find_llama
-    from meshmoe.lab.bench.meshes.http_servers import LlamaServer, MeshServer, Server, divide_cores, node_name
-    from meshmoe.lab.bench.meshes.http_timing import Workload, figures_table, measure
-    from meshmoe.lab.emulation.wires.wires import open_gigabit
 
-    if program is not None and (join or checkout):
-        raise click.UsageError("--program replaces meshmoe, so give its flags with --program-options")
-    if program is not None and link != "loopback":
-        raise click.UsageError("--link is only for meshmoe: omit it, or use the benchmark `rivals`")
-    if program is None and program_options:
-        raise click.UsageError("--program-options needs --program")
-    if "embed" in rows and (set(rows) != {"embed"} or nodes > 1):
-        raise ConfigError("--row embed is for an embedding model on one node, so it goes without other rows")
+@click.command()
+@click.argument("model", type=EXISTING)
+@click.option("--program", type=EXISTING, metavar="DIR", help="llama.cpp's build/bin. Without it, only meshmoe runs.")
+@click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join`.")
+@option("--llama-flags", default="-c 16384", metavar="FLAGS", help="Further flags of llama.cpp's server.")
+@turns_option(3)
+@option("--seconds", "rest_s", type=click.FloatRange(0), default=5.0, help="Pause before each measurement.")
+@_directory_option
+@json_option
+def start(
+    model: Path,
+    program: Path | None,
+    join: str,
+    llama_flags: str,
+    turns: int,
+    rest_s: float,
+    directory: Path | None,
+    as_json: bool,
+) -> None:
+    """Time the first token of a model that is not loaded: the rows restart and reload of `meshmoe bench http`."""
+    from meshmoe.lab.bench.servers.llama_server import llama_servers
+    from meshmoe.lab.bench.servers.machines import Hardware, divide_cores
+    from meshmoe.lab.bench.servers.mesh_server import MeshOptions
+    from meshmoe.lab.bench.servers.rows import Workload
+
+    workload = Workload(("restart", "reload"), _usable(directory), turns, restarts=turns, rest_s=rest_s)
+    hardware = Hardware(1, divide_cores(1, None))
+    model = model.absolute()
+    servers = [_mesh_server("", model, hardware, MeshOptions([split_flags("--join", join)], is_shared=False))]
+    for build in builds_of([program] if program else [], [llama_flags], "llama-server"):
+        servers += llama_servers(model, hardware, build, build.options)
+    _run(servers, workload, alternates=False, as_json=as_json)
+
+
+def _workload(options: dict[str, Any]) -> Workload:
+    from meshmoe.lab.bench.servers.rows import Workload
+
+    rows = options["rows"] or _USUAL_ROWS
+    if "embed" in rows and (set(rows) - {"embed", "memory", "restart", "reload"} or max(options["counts"]) > 1):
+        raise ConfigError("--row embed is for an embedding model on one node, so it goes without rows that generate")
+    if "crash" in rows and options["asked"] in options["counts"] and options["asked"] > 1:
+        raise ConfigError("--row crash kills the last node: choose another with --ask")
+    if {"slowed", "join", "crash"} & set(rows) and "reload" in rows:
+        raise ConfigError("--row reload is for a model that is not shared: measure it in a run of its own")
+    if options["replay_share"] is not None and (
+        "text" not in rows or options["response_tokens"] > _REPLAYED_TOKENS_MAX
+    ):
+        raise ConfigError(f"--replay needs --row text, and --max-tokens of at most {_REPLAYED_TOKENS_MAX}")
     try:
-        workload = Workload(rows or _ROWS, msgspec.json.decode(fields, type=dict[str, Any]), **options)
+        fields = msgspec.json.decode(options["fields"], type=dict[str, Any])
     except msgspec.MsgspecError as error:
         raise ConfigError(f"--fields is not a JSON object: {error}") from None
+    names = "turns", "restarts", "prompt_tokens", "response_tokens", "streams", "warm_up_s", "replay_share"
+    return Workload(rows, _usable(options["directory"]), fields=fields, **{name: options[name] for name in names})
+
+
+def _usable(directory: Path | None) -> Path:
     directory = (directory or cache_dir() / "http").absolute()
     if not is_usable(directory):
         raise ConfigError(f"{directory} cannot be written: choose another with --directory")
-    shares = divide_cores(nodes, cores)
-    server: Server
-    if program is None:
-        server = MeshServer(model.absolute(), shares, directory, _split("--join", join), checkout)
-    else:
-        flags = ["-np", str(workload.streams), "-kvu", "-c", str(workload.context_tokens)]
-        if "embed" in rows:
-            flags = ["--embeddings", "-ub", "1024"]
-        if "image" in rows and (mmproj := min(model.parent.glob("mmproj*.gguf"), default=None)):
-            flags += ["--mmproj", str(mmproj.absolute())]
-        flags += _split("--program-options", program_options)
-        server = LlamaServer(model.absolute(), shares, directory, flags, find_llama(program))
-    server.embeds = "embed" in rows
-    with ExitStack() as cleanup:
-        if isinstance(server, MeshServer) and link == "gbe":
-            server.wires = cleanup.enter_context(open_gigabit(map(node_name, range(nodes))))
-        figures = trio.run(measure, server, workload)
-    sys.stderr.writelines(f"{line}\n" for line in server.notable_lines())
-    title = f"{server.name}, {model.stem}, {nodes} × {len(shares[0])} cores"
-    show_figures(figures, figures_table(title, figures), as_json, f"the logs are in {directory}\n")
+    return directory
 
 
-def _split(name: str, flags: str) -> list[str]:
+def _mesh_options(options: dict[str, Any], workload: Workload) -> MeshOptions:
+    from meshmoe.lab.bench.servers.mesh_server import MeshOptions
+
+    most = max(options["counts"])
+    numbers = [options["asked"], options["owner"] or 1, *(number for number, _ in options["node_flags"])]
+    if max(numbers) > most:
+        raise ConfigError(f"there is no node {max(numbers)}: raise --nodes, or change --ask, --files or --node")
+    is_shared = not (options["unshared"] or {"embed", "reload"} & set(workload.rows))
+    if options["owner"] and not is_shared:
+        raise ConfigError("--files is for a shared model, because the other nodes fetch it from the mesh: omit it")
+    return MeshOptions(
+        flags=[split_flags("--join", options["join"])],
+        node_flags={number - 1: split_flags("--node", flags) for number, flags in options["node_flags"]},
+        is_shared=is_shared,
+        owner=options["owner"] - 1 if options["owner"] else None,
+        asked=options["asked"] - 1,
+        checkout=options["checkout"],
+    )
+
+
+def _hardware(options: dict[str, Any], workload: Workload) -> Iterator[Hardware]:
+    """Yield the machines for each number of nodes and each link. A machine has the same cores in all of them."""
+    from meshmoe.lab.bench.servers.machines import Hardware, divide_cores
+
     try:
-        return shlex.split(flags)
-    except ValueError as error:
-        raise ConfigError(f"{name}: {error}") from None
+        memory_bytes = parse_memory_size(options["memory"]) if options["memory"] else None
+        disk_bytes_per_s = round(parse_rate(options["disk_rate"])) if options["disk_rate"] else None
+    except ConfigError as error:
+        raise ConfigError(f"--memory or --disk-rate: {error}") from None
+    joining = int("join" in workload.rows)
+    cores = divide_cores(max(options["counts"]) + joining, options["cores"])
+    for nodes in dict.fromkeys(options["counts"]):
+        for link in dict.fromkeys(options["links"] if nodes > 1 else ["loopback"]):
+            limits_cpu = "slowed" in workload.rows
+            yield Hardware(nodes, cores[: nodes + joining], link, memory_bytes, disk_bytes_per_s, limits_cpu)
+
+
+def _with_replay(options: MeshOptions, model: Path, workload: Workload) -> MeshOptions:
+    from meshmoe.lab.bench.servers.rows import SCRIPT_FILE
+    from meshmoe.lab.emulation import replay_drafter
+
+    variable = f"{replay_drafter.SCRIPT_VARIABLE}={workload.directory / SCRIPT_FILE}"
+    flags = [variable, "--draft-model", str(model), "--drafts", "auto"]
+    return replace(options, flags=[flags, *options.flags], module=replay_drafter.__name__)
+
+
+def _mesh_server(compared: str, model: Path, hardware: Hardware, options: MeshOptions) -> Server:
+    from meshmoe.lab.bench.servers.mesh_server import MeshServer
+
+    program = f"meshmoe in {options.checkout.absolute().name}" if options.checkout else "meshmoe"
+    return MeshServer(f"{program} {compared}".strip(), model, hardware, options)
+
+
+def _llama_servers(model: Path, hardware: Hardware, build: LlamaBuild, workload: Workload) -> list[Server]:
+    from meshmoe.lab.bench.servers.llama_server import llama_servers
+
+    slots = max(workload.streams)
+    if "embed" in workload.rows:
+        flags = ["--embeddings", "-ub", "1024"]
+    elif build.project == LLAMA:
+        flags = ["-np", str(slots), "-kvu", "-c", str(workload.context_tokens)]
+    else:  # ik_llama.cpp divides its context among the slots
+        flags = ["-np", str(slots), "-c", str(slots * workload.context_tokens)]
+    if "image" in workload.rows and (mmproj := min(model.parent.glob("mmproj*.gguf"), default=None)):
+        flags += ["--mmproj", str(mmproj)]
+    return llama_servers(model, hardware, build, [*flags, *build.options])
+
+
+def _run(servers: Sequence[Server], workload: Workload, *, alternates: bool, as_json: bool) -> None:
+    import trio
+
+    from meshmoe.lab.bench.servers.timing import measure, results_table
+
+    results = trio.run(lambda: measure(servers, workload, alternates=alternates))
+    title = f"{servers[0].model.stem}, cores per node: {len(servers[0].hardware.cores[0])}"
+    note = f"the logs are in {workload.directory}\n"
+    show_figures(results.figures, results_table(title, results), as_json, note, other_tokens=results.other_tokens)

@@ -13,7 +13,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.bench.llama_builds import IK_LLAMA, LARGE_BATCHES, project_of
+from meshmoe.lab.bench.llama_builds import IK_LLAMA, find_build
 from meshmoe.lab.bench.turns import Progress
 
 _LONG_NAMES = {"-ngl": "--n-gpu-layers", "-ub": "--ubatch-size", "-rtr": "--run-time-repack"}
@@ -45,7 +45,7 @@ class LlamaRunner:
         """``command`` is the program with the user's options, which replace the defaults of the same name."""
         self._program, *options = command
         self._progress = progress
-        self.project = project_of(Path(self._program))
+        self.project = find_build(Path(self._program), Path(self._program).name).project
         words = ["-m", str(model)]
         for name, value in _defaults(self.project, on_gpu=on_gpu):
             if name not in options and _LONG_NAMES[name] not in options:
@@ -96,7 +96,7 @@ class LlamaRunner:
 def _defaults(project: str, *, on_gpu: bool) -> list[tuple[str, str]]:
     if on_gpu:  # ik_llama.cpp's authors advise against repacking here, because the GPU cannot compute the result.
         return [("-ngl", "99")]
-    defaults = [("-ngl", "0"), LARGE_BATCHES]
+    defaults = [("-ngl", "0"), ("-ub", "1024")]
     if project == IK_LLAMA:  # Repacking speeds up some formats and batch sizes, and slows down others.
         defaults.append(("-rtr", "0,1"))
     return defaults

@@ -1,4 +1,4 @@
-"""``meshmoe bench serve``, ``mesh`` and ``prefill``: nodes under load, through their sockets."""
+"""``meshmoe bench mesh``: a topology's nodes under load, through their sockets."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import trio
@@ -15,27 +14,22 @@ import trio
 from meshmoe.core.errors import ConfigError
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.bench.load import (
-    LoadFigure,
     LoadResult,
     MeshFigure,
     TimedRequest,
-    load_table,
     mesh_table,
-    poisson_due_s,
     run_load,
 )
 from meshmoe.lab.bench.meshes.contest import (
     Contestant,
-    Rivals,
     Wanted,
     drafting_ways,
     in_turns,
     mean_rtt_ms,
     open_contestants,
 )
-from meshmoe.lab.bench.openai_stream import ServerAddress
 from meshmoe.lab.bench.output import show_figures, show_progress
-from meshmoe.lab.bench.turns import OPENINGS, characters_for, long_text, short_prompt
+from meshmoe.lab.bench.turns import characters_for, long_text, short_prompt
 from meshmoe.lab.emulation.wires.wires import Wires, open_wires, round_trips
 from meshmoe.lab.local_mesh import Use, adapt
 from meshmoe.library.needs import placement_sizes
@@ -54,108 +48,6 @@ _LAYER_RANGES = "layer ranges"
 """The policy that is meshmoe's planner without DanceMoE's placement as a candidate."""
 
 
-def run_serve(
-    model: Path | None,
-    join: str,
-    compare: tuple[str, ...],
-    against: tuple[str, ...],
-    turns: int,
-    as_json: bool,
-    rate: float,
-    requests: int,
-    streams: int | None,
-    max_tokens: int,
-    prefill: int,
-    seed: int,
-) -> None:
-    """Run ``meshmoe bench serve``. Its ``--help`` describes the arguments."""
-
-    async def run() -> dict[str, LoadFigure]:
-        async with open_contestants(Wanted(model, join, compare, against), None, "", show_progress) as contestants:
-            characters = await characters_for(prefill, contestants[0].count_tokens) if prefill else 0
-            numbers = count(1)
-
-            async def load(contestant: Contestant, turn: int) -> LoadResult:
-                server = contestant.servers[0]
-                wanted = streams or requests
-                due_s = [0.0] * wanted if streams else poisson_due_s(wanted, rate, seed + turn)
-                domains = list(OPENINGS)
-                asked = [
-                    TimedRequest(server, short_prompt(domains[i % 5], turn * wanted + i // 5), max_tokens, due)
-                    for i, due in enumerate(due_s)
-                ]
-
-                def beside() -> Iterator[tuple[ServerAddress, str]]:
-                    while True:
-                        yield server, long_text(next(numbers), characters)
-
-                return await run_load(asked, beside if prefill else None)
-
-            return await in_turns(contestants, turns, load, show_progress)
-
-    figures = trio.run(run)
-    show_figures(figures, load_table(figures), as_json)
-
-
-def run_prefill(
-    model: Path | None,
-    join: str,
-    compare: tuple[str, ...],
-    against: tuple[str, ...],
-    turns: int,
-    as_json: bool,
-    tokens: tuple[int, ...],
-    machines: int,
-) -> None:
-    """Run ``meshmoe bench prefill``. Its ``--help`` describes the arguments."""
-
-    async def run() -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = []
-        async with open_contestants(
-            Wanted(model, join, compare, against, machines=machines), None, "", show_progress
-        ) as contestants:
-            numbers = count(1)
-            for wanted in tokens or (256,):
-                characters = await characters_for(wanted, contestants[0].count_tokens)
-                read: list[int] = []
-
-                async def load(contestant: Contestant, _: int, characters: int = characters) -> LoadResult:
-                    text = long_text(next(numbers), characters)
-                    outcome = await run_load([TimedRequest(contestant.servers[0], text, 1)])
-                    read.append(outcome.answers[0].prompt_tokens)  # noqa: B023 - used within this round of the loop
-                    return outcome
-
-                show_progress(f"prompts of {wanted} tokens")
-                figures = await in_turns(contestants, turns, load, show_progress)
-                mean_tokens = sum(read) / len(read)
-                found += [
-                    {
-                        "contestant": name,
-                        "prompt_tokens": round(mean_tokens),
-                        "first_token_ms": figure.first_p50_ms,
-                        "tokens_per_s": 1e3 * mean_tokens / figure.first_p50_ms,
-                    }
-                    for name, figure in figures.items()
-                ]
-        return found
-
-    figures = trio.run(run)
-    show_figures(figures, _prefill_table(figures), as_json)
-
-
-def _prefill_table(figures: list[dict[str, Any]]) -> str:
-    lines = ["| prompt, tokens | | first token, ms | tok/s | ratio to first row |", "|---|---|---|---|---|"]
-    base = figures[0]
-    for f in figures:
-        base = f if f["contestant"] == base["contestant"] else base
-        share = f["tokens_per_s"] / base["tokens_per_s"]
-        lines.append(
-            f"| {f['prompt_tokens']} | {f['contestant']} | {f['first_token_ms']:.1f} | {f['tokens_per_s']:,.0f} "
-            f"| {share:.2f} |"
-        )
-    return "\n".join(lines)
-
-
 def run_mesh(
     model: Path | None,
     join: str,
@@ -165,9 +57,6 @@ def run_mesh(
     as_json: bool,
     topology: str,
     links: str,
-    against_commands: tuple[str, ...],
-    against_node: str,
-    worker_command: str,
     streams: tuple[int, ...],
     max_tokens: int,
     prompt_tokens: int,
@@ -185,11 +74,8 @@ def run_mesh(
     if any(not parsed.links_of(name) for name in parsed.nodes) and len(parsed.nodes) > 1:
         raise ConfigError(f"--topology: {parsed.name} has a node without a link")
 
-    rivals = Rivals(against_commands, against_node, worker_command)
-    rivals.check(parsed, links == "namespaces")
-
     async def run(wires: Wires | None, placements: Mapping[str, Path]) -> list[MeshFigure]:
-        wanted = Wanted(model, join, compare, against, on_every_disk, settle_s, rivals, placements=placements)
+        wanted = Wanted(model, join, compare, against, on_every_disk, settle_s, placements=placements)
         found: list[MeshFigure] = []
         async with open_contestants(wanted, parsed, topology, show_progress, wires) as contestants:
             if adapt_s:
@@ -292,5 +178,4 @@ async def _mesh_load(
     return LoadResult(
         answers=[answer for outcome in outcomes for answer in outcome.answers],
         took_s=sum(outcome.took_s for outcome in outcomes),
-        late_s=[late_s for outcome in outcomes for late_s in outcome.late_s],
     )

@@ -43,7 +43,7 @@ START_S_MAX = 120.0
 
 _STOP_S_MAX = 10.0
 
-GIGABIT = 'rtt = "0.1ms"\nrate = "1Gbit/s"'
+_GIGABIT = 'rtt = "0.1ms"\nrate = "1Gbit/s"'
 """The benchmarks' link ``gbe``, as a topology file describes it: gigabit Ethernet with 50 µs each way."""
 
 
@@ -135,10 +135,11 @@ def open_wires(topology: Topology, flag: str = "--links namespaces") -> Iterator
             remove_spaces(process.pid)  # in case it was killed before it could clean up
 
 
-def open_gigabit(nodes: Iterable[str]) -> AbstractContextManager[Wires]:
-    """Like `open_wires`, with a `GIGABIT` link between every two nodes."""
-    text = f"[default_link]\n{GIGABIT}\n" + "".join(f"[nodes.{name}]\n" for name in nodes)
-    return open_wires(parse_topology(text, "gbe"), "--link gbe")
+def open_link(link: str, nodes: Iterable[str]) -> AbstractContextManager[Wires]:
+    """Like `open_wires`, with the same link between every two nodes: ``gbe``, or a topology's preset."""
+    shape = _GIGABIT if link == "gbe" else f'preset = "{link}"'
+    text = f"[default_link]\n{shape}\n" + "".join(f"[nodes.{name}]\n" for name in nodes)
+    return open_wires(parse_topology(text, link), f"--link {link}")
 
 
 def _processor_s(process: int) -> float:

@@ -27,10 +27,10 @@ class Limits:
             self.close()
             raise ConfigError(f"cannot limit a node in {group} ({error.strerror}): run as root on Linux") from None
 
-    def enter(self) -> None:
-        """Move the calling process into the groups."""
+    def enter(self, pid: int) -> None:
+        """Move a process into the groups."""
         for group in self._groups.values():
-            (group / "cgroup.procs").write_text(str(os.getpid()), "ascii")
+            (group / "cgroup.procs").write_text(str(pid), "ascii")
 
     def limit_memory(self, size_bytes: int) -> None:
         """Limit the memory, including the page cache."""

@@ -1,1 +1,0 @@
-"""``meshmoe bench lifecycle``: starts, grows, crashes and restarts a mesh at a real model's size."""

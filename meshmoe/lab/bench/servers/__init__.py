@@ -1,0 +1,1 @@
+"""``meshmoe bench http``: starts real servers, and times them through HTTP."""

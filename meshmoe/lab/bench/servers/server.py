@@ -1,0 +1,117 @@
+"""What the servers of ``meshmoe bench http`` have in common: machines, a start, a stop and an address."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import trio
+
+from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, call
+from meshmoe.lab.bench.servers.machines import LOOPBACK, Hardware, Machine, open_machines
+
+START_S_MAX = 900.0
+
+_POLL_S = 0.05
+
+
+class Server(ABC):
+    """The programs behind one HTTP address.
+
+    Attributes:
+        name: Its label in the results.
+        model: The model's file or directory.
+        hardware: Its machines' description.
+        machines: Its machines, while it is `installed`.
+        address: Where the requests go while it runs.
+        completion_path: The route that continues a prompt of token ids.
+    """
+
+    completion_path = "/v1/completions"
+
+    def __init__(self, program: str, model: Path, hardware: Hardware) -> None:
+        self.name = f"{program}, {hardware}"
+        self.model = model
+        self.hardware = hardware
+        self.machines: list[Machine] = []
+        self.address = ServerAddress(self.name)
+
+    @asynccontextmanager
+    async def installed(self, directory: Path) -> AsyncIterator[None]:
+        """Provide machines with empty caches, whose logs stay in ``directory``. Raises as `open_machines`."""
+        with open_machines(self.hardware, directory) as self.machines:
+            yield
+
+    def prepare_start(self) -> None:
+        """Put the model into the page cache, or take it out if it must count toward the machines' memory limits."""
+        if not self.hardware.memory_bytes:
+            _read_into_page_cache(_files([self.model]))
+        else:
+            _drop_from_page_cache(_files([self.model, *(machine.home for machine in self.machines)]))
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Start all programs, and wait until they accept requests. Raises `ServerError` if they do not."""
+
+    async def wait_until_loaded(self) -> None:  # noqa: B027
+        """Wait until no more weights are being loaded. A node serves before that, and more slowly."""
+
+    async def stop(self) -> None:
+        """End all programs in an orderly way."""
+        async with trio.open_nursery() as nursery:
+            for machine in self.machines:
+                nursery.start_soon(machine.stop)
+
+    def notable_lines(self) -> list[str]:
+        """Return the logs' warnings and errors, and their accounts of where a start's time went."""
+        logs = (machine.log.read_text("utf-8", errors="replace") for machine in self.machines)
+        return [line for log in logs for line in log.splitlines() if re.search("WARN|ERROR|Traceback|start took", line)]
+
+    async def wait_for(self, condition: Callable[[], Awaitable[bool]]) -> None:
+        """Poll a condition that may fail to connect. Raises `ServerError` if a program ends, or it takes too long."""
+        with trio.move_on_after(START_S_MAX):
+            while True:
+                for machine in self.machines:
+                    machine.require_running(self.name)
+                with suppress(OSError, ServerError):
+                    if await condition():
+                        return
+                await trio.sleep(_POLL_S)
+        raise ServerError(f"{self.name} is not ready after {START_S_MAX:.0f} s: see {self.machines[0].log}")
+
+    async def _wait_until_healthy(self, address: ServerAddress) -> None:
+        async def is_healthy() -> bool:
+            return bool((await call(address, "/health")).get("status") == "ok")
+
+        await self.wait_for(is_healthy)
+
+
+def free_port() -> int:
+    """Return a port that nothing listens on."""
+    with socket.create_server((LOOPBACK, 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+def _files(paths: Iterable[Path]) -> list[Path]:
+    return [file for path in paths for file in (path, *path.rglob("*")) if file.is_file()]
+
+
+def _read_into_page_cache(files: Iterable[Path]) -> None:
+    for path in files:
+        with path.open("rb") as file:
+            while file.read(1 << 20):
+                pass
+
+
+def _drop_from_page_cache(files: Iterable[Path]) -> None:
+    if sys.platform == "linux":  # memory limits exist only there
+        for path in files:
+            with path.open("rb") as file:
+                os.fdatasync(file.fileno())
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
