@@ -161,7 +161,7 @@ class GpuUse(NamedTuple):
     Attributes:
         name: The GPUs' names.
         memory_bytes: Their total memory.
-        room_bytes: The part of it that experts may use, if the node computes as many layers as fit there whole.
+        capacity_bytes: The part that experts may use, if the node computes as many layers as fit there whole.
         experts: The number of experts in GPU memory.
         expert_bytes: Their size.
         unified_bytes: The part of ``memory_bytes`` that is the machine's RAM.
@@ -169,7 +169,7 @@ class GpuUse(NamedTuple):
 
     name: str
     memory_bytes: int
-    room_bytes: int
+    capacity_bytes: int
     experts: int
     expert_bytes: int
     unified_bytes: int = 0

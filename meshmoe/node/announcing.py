@@ -67,7 +67,7 @@ def announce(
         read_bytes_per_s=worker.rates.read_bytes_per_s if worker is not None else 0,
         maps=worker is not None and worker.maps_experts,
         expert_rows_per_s=worker.rates.expert_rows_per_s if worker is not None else 0,
-        card_bytes=gpu.room_bytes if gpu is not None else 0,
+        card_bytes=gpu.capacity_bytes if gpu is not None else 0,
         memory_bytes_per_s=worker.rates.memory_bytes_per_s if worker is not None else 0,
         arithmetic=network.basis.arithmetic if network.basis is not None else "",
         relays=worker is not None and worker.relay_links is not None,

@@ -54,7 +54,7 @@ def main():
             "start": start,
             "death": lambda mesh=mesh, names=names: mesh.leave(names[1]),
             "one more": lambda mesh=mesh, names=names: mesh.join(names[-1], OwnUse(calls(0))),
-            "other use": lambda mesh=mesh: mesh.used({name: OwnUse(calls(1), turn=1) for name in mesh.planners}),
+            "other use": lambda mesh=mesh: mesh.used({name: OwnUse(calls(1), version=1) for name in mesh.planners}),
         }
         for what, do in deeds.items():
             longest_s, began_s, changes = 0.0, mesh.now, len(mesh.changes)

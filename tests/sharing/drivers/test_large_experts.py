@@ -27,7 +27,7 @@ def test_a_restart_fetches_nothing_and_a_request_outlives_a_holder_that_is_not_k
         b = await mesh.add("b", None, 0.6, membership="wan")
         with trio.fail_after(60):
             while any(set(node.worker.custody.wanted) != set(node.worker.pool.weights()) for node in (a, b)) or (
-                a.worker.pool.used_bytes > a.worker.custody.memory_bytes or not b.worker.custody.wanted
+                a.worker.pool.used_bytes > a.worker.custody.budget.memory_bytes or not b.worker.custody.wanted
             ):
                 await trio.sleep(0.05)
         await mesh.settle()
@@ -66,7 +66,7 @@ def test_new_requests_are_accepted_while_a_lost_peers_experts_are_loaded_again(t
             a = await mesh.add("a", model, 0.6)
             b = await mesh.add("b", None, 0.6)
             with trio.fail_after(60):
-                while a.worker.pool.used_bytes > a.worker.custody.memory_bytes or not a.worker.warm:
+                while a.worker.pool.used_bytes > a.worker.custody.budget.memory_bytes or not a.worker.warm:
                     await trio.sleep(0.05)
             await mesh.settle()
             # With no intakes left for the repair, only a request can bring an expert back.

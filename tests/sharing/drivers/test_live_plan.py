@@ -119,7 +119,7 @@ def test_a_node_with_too_little_memory_serves_from_its_disk_until_another_one_co
             second = await mesh.add("second", bundled_model_dir(), 0.8)
             assert second.status().coverage.paged_bytes == 0
             with trio.fail_after(60):
-                while first.worker.pool.used_bytes > first.worker.custody.memory_bytes:
+                while first.worker.pool.used_bytes > first.worker.custody.budget.memory_bytes:
                     await trio.sleep(0.2)
             await mesh.settle()
             texts += [await written(node, PROMPT, GREEDY) for node in (first, second)]

@@ -354,7 +354,7 @@ def test_a_group_that_measures_slower_ends_and_stays_away(tmp_path, model):
         await until(lambda: not b.status().groups.groups)
         reason = a.status().groups.reasons["b"]
         assert reason.startswith("the group measured 0.80× the speed of one node; next try in ")
-        await until(lambda: not b.worker.placement.sight().graph.edges["a", "b"].get("exchange"))
+        await until(lambda: not b.worker.placement.planner_view().graph.edges["a", "b"].get("exchange"))
 
     run(tmp_path, model, case)
 

@@ -78,7 +78,7 @@ def test_memory_comes_and_the_node_expands_its_experts_and_deletes_its_spares(tm
             a = await mesh.add("a", model, 0.05, cache_dir=tmp_path / "cache-a")
             b = await mesh.add("b", None, 0.6, spare_share=0.1)
             pool = b.worker.pool
-            await until(lambda: len(pool.weights()) >= 28 and pool.used_bytes <= b.worker.custody.memory_bytes)
+            await until(lambda: len(pool.weights()) >= 28 and pool.used_bytes <= b.worker.custody.budget.memory_bytes)
             await mesh.settle()
             assert b.status().custody.compact_layers > 0
             texts = [await written(b, PROMPT, GREEDY)]

@@ -171,7 +171,7 @@ def test_experts_make_room_for_the_trunk(qwen):
     residents = GpuResidentExperts(native, pool, [share], sizes=sizes)
     while fill(residents):
         pass
-    assert share.expert_bytes < residents.used_bytes <= residents.use().room_bytes
+    assert share.expert_bytes < residents.used_bytes <= residents.use().capacity_bytes
     assert all(map(torch.equal, outputs(residents, IDS), outputs(ResidentExperts(native, pool), IDS)))
     assert 0 < residents.used_bytes <= share.expert_bytes
 
