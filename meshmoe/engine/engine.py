@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -20,9 +20,10 @@ from weakref import WeakValueDictionary
 import outcome
 import torch
 import trio
+from msgspec.structs import replace
 from torch import Tensor
 
-from meshmoe.core.errors import OverloadedError
+from meshmoe.core.errors import NotReadyError, OverloadedError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.resources import memory
@@ -47,6 +48,7 @@ from meshmoe.engine.draft_loading import attach_drafters, move_mtp_to_gpu
 from meshmoe.engine.encoder_gpus import lending_vram
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
 from meshmoe.engine.kvcache.disk import KvDisk, KvFiles
+from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
 from meshmoe.engine.remote_interface import LayerCall, PeerStep, RemoteExperts, RemoteLayers
 from meshmoe.engine.runtime.job import Job, Priority
@@ -156,6 +158,8 @@ class Engine:
         compute: The compute thread.
         backend: The backend that runs forward passes on that thread.
         routing: The log of experts that this node's own requests were routed to.
+        kv_epoch: Requests share KV blocks only within one epoch; see `begin_kv_epoch`.
+        before_request: Awaited when a request has been admitted. It may raise `MeshmoeError`.
     """
 
     def __init__(
@@ -174,6 +178,8 @@ class Engine:
         self.compute = compute
         self.backend = backend
         self.routing = backend.routing
+        self.kv_epoch = 0
+        self.before_request: Callable[[], Awaitable[None]] | None = None
         self._clock = clock
         self._context = loaded_context_needs(model)
         self._scheduler = Scheduler(backend, compute, nursery)
@@ -209,6 +215,10 @@ class Engine:
         arrived = perf_counter()
         self._admission.fit(self.backend.routes.width)
         async with self._admission.place(is_accepted=request.is_accepted, client=request.client):
+            if self.before_request is not None:
+                await self.before_request()
+            if self.kv_epoch:
+                request = replace(request, cache_salt=f"{self.kv_epoch} {request.cache_salt}")
             stats = GenerationStats(queue_s=perf_counter() - arrived)
             events = EventQueue(self.limits.events_max, self._scheduler.wake_workers)
             running = Request(
@@ -216,6 +226,7 @@ class Engine:
             )
             failure: Exception | None = None
             async with trio.open_nursery() as nursery:
+                self._running.append(running)
                 nursery.start_soon(self._drive, running)
                 try:
                     yield events
@@ -228,6 +239,20 @@ class Engine:
                     raise failure
                 finally:
                     del failure
+
+    def begin_kv_epoch(self, epoch: int, *, ends_requests: bool) -> None:
+        """Free the prefix cache, and use no KV block of an earlier epoch again, whichever node has it.
+
+        With ``ends_requests``, the running requests fail, because damaged weights may have computed their tokens.
+        """
+        self.kv_epoch = epoch
+        self.compute.job_loop.tell(BlockPool.withdraw_all, self.backend.blocks)
+        if not ends_requests:
+            return
+        for request in self._running:
+            if not request.emitter.finished:
+                request.failure = NotReadyError("damaged weights were found, so this response may be wrong: try again")
+        self._scheduler.wake_workers()
 
     async def compute_experts(
         self,
@@ -449,7 +474,6 @@ class Engine:
         )
 
     async def _drive(self, request: Request) -> None:
-        self._running.append(request)
         try:
             await self._scheduler.serve(request)
         except Exception as error:

@@ -84,6 +84,7 @@ class PackedFiles:
     Attributes:
         root: The parent of all models' directories.
         variant: Names the options that decide on the packed bytes.
+        damaged_files: How many files have turned out to be damaged.
     """
 
     def __init__(self, root: Path, model: str, digest: str, rounding: str) -> None:
@@ -99,6 +100,7 @@ class PackedFiles:
             OSError: The directory cannot be created.
         """
         self.root = root
+        self.damaged_files = 0
         self.variant = f"{rounding}-{LAYOUT}"
         ending = f"{digest[:DIGEST_CHARS]}-{self.variant}"
         name = re.sub(r"[^\w.-]+", "-", model)[:100]
@@ -139,7 +141,7 @@ class PackedFiles:
         except OSError:
             return make()
         try:
-            found = _map(path, origin)  # The previous holder of the lock may have written it.
+            found = self._map(path, origin)  # The previous holder of the lock may have written it.
             if found is not None:
                 return found
             made = make()
@@ -148,7 +150,7 @@ class PackedFiles:
                 system.replace(part, path)
             except OSError:  # The disk is full after all, or the directory was removed.
                 return made
-            return _map(path, origin, is_new=True) or made
+            return self._map(path, origin, is_new=True) or made
         finally:
             with contextlib.suppress(OSError):
                 system.remove(part)
@@ -158,7 +160,7 @@ class PackedFiles:
         """Verify and map the matrices of a file. Returns None if it is missing or damaged. Safe on any thread."""
         self._loaded.add(name)
         ahead = self._ahead.pop(name, None)
-        return _map(self._directory / name, self._origin(name)) if ahead is None else ahead.result()
+        return self._map(self._directory / name, self._origin(name)) if ahead is None else ahead.result()
 
     def repays_copy(self, size_bytes: int) -> bool:
         """Return whether weights of this size should have files even if they fit in RAM, so that they load faster.
@@ -183,8 +185,19 @@ class PackedFiles:
         """Begin to verify and map the trunk's files on other threads, for `load`. `remove_unused_trunk` ends that."""
         mappers = ThreadPoolExecutor(min(_MAPPERS_MAX, cores()), thread_name_prefix="meshmoe-map")
         for path in PackedModel(self._directory, 0.0).trunk_files():
-            self._ahead[path.name] = mappers.submit(_map, path, self._origin(path.name))
+            self._ahead[path.name] = mappers.submit(self._map, path, self._origin(path.name))
         mappers.shutdown(wait=False)
+
+    def _map(self, path: Path, origin: bytes, *, is_new: bool = False) -> Mapping[str, Matrix] | None:
+        """Map the matrices of a file. Returns None if that is not possible, and deletes a damaged file."""
+        with contextlib.suppress(OSError, ForeignFileError):
+            try:
+                return map_matrices(path, origin, is_new=is_new)
+            except DamagedFileError as error:
+                logger.warning("%s: packing these weights again", error)
+                self.damaged_files += 1
+                system.remove(path)
+        return None
 
     def _origin(self, name: str) -> bytes:
         return f"{self._digest} {self.variant} {name}".encode()
@@ -324,14 +337,3 @@ def pack_trunk(
         for kind, stored in zip(kinds, matrices, strict=True)
     )
     return list(files.load(name or _name_of(contents), size_bytes, make).values())
-
-
-def _map(path: Path, origin: bytes, *, is_new: bool = False) -> Mapping[str, Matrix] | None:
-    """Map the matrices of a file. Returns None if that is not possible, and deletes a damaged file."""
-    with contextlib.suppress(OSError, ForeignFileError):
-        try:
-            return map_matrices(path, origin, is_new=is_new)
-        except DamagedFileError as error:
-            logger.warning("%s: packing these weights again", error)
-            system.remove(path)
-    return None

@@ -26,8 +26,10 @@ from meshmoe.model.files.local import is_download
 from meshmoe.model.store.expert_store import ExpertStore, open_expert_store
 from meshmoe.model.store.forms import Conditions
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.network.peers import GossipDriver
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
+from meshmoe.sharing.weights.damage import DamageGuard
 from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.reloader import announce_packed_copy, conditions_of
 from meshmoe.sharing.weights.source import ModelSource
@@ -107,6 +109,10 @@ class EnginePlan:
             )
 
         return await trio.to_thread.run_sync(conditions), scores
+
+    def damage_guard(self, engine: Engine, gossip: GossipDriver | None = None) -> DamageGuard:
+        """Attach a guard against damaged weights to the engine. Only the shared model has ``gossip``."""
+        return DamageGuard(engine, self.files, self.settings.state_dir, self.source.manifest.model_digest, gossip)
 
     def vision(self, fetch: Callable[[Path], Awaitable[None]]) -> VisionService:
         """Create the service that encodes images. ``fetch`` gets an encoder that this node lacks."""

@@ -336,6 +336,7 @@ async def open_worker(
                 pool,
                 custody.intake,
                 engine,
+                plan.damage_guard(engine, network.gossip),
                 custody.reloader.mark_damaged,
                 partial(network.unit_client.fetch, peers=lambda: network.peers.nearest_first(network.peers.serving())),
             ),

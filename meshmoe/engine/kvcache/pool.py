@@ -515,6 +515,15 @@ class BlockPool:
         if own is not None and not own.users and not own.received:
             self._unpublish(self._published[digest])
 
+    def withdraw_all(self) -> None:
+        """Free all published blocks and recurrent states that are not in use."""
+        for block in list(self._published.values()):
+            if not self._blocks[block].users:
+                self._unpublish(block)
+        self.recent.clear()
+        if self.states is not None:
+            self.states.withdraw_all()
+
     def add_to_turn(self, digest: bytes, turn: list[bytes]) -> None:
         """Append a published snapshot to ``turn``, the list of those from which one request can be continued."""
         if digest in self._published:

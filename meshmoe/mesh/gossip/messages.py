@@ -236,6 +236,20 @@ class Links(msgspec.Struct, frozen=True, array_like=True):
     links: Annotated[list[Link], Meta(max_length=LINKS_MAX)]
 
 
+KV_EPOCH_MAX = 1 << 62
+
+
+class KvEpoch(msgspec.Struct, frozen=True, array_like=True):
+    """The latest time at which a node found damaged weights; see `meshmoe.sharing.weights.damage`. Key ``damage``."""
+
+    model_digest: Digest
+    number: Annotated[int, Meta(ge=1, le=KV_EPOCH_MAX)]
+    ends_requests: bool
+    """Whether the weights were in use, so that the requests of earlier epochs must fail."""
+    is_repairing: bool
+    """Whether the entry's owner still has damaged weights loaded."""
+
+
 class Agreement(msgspec.Struct, frozen=True, array_like=True):
     """The digest of the holder map that a node sees. Key ``agreement``; published by the gossip machine itself."""
 
@@ -379,6 +393,7 @@ Value = (
     | SwitchReport
     | SleepReport
     | Grouping
+    | KvEpoch
     | Stored
     | Absent
     | Reach
@@ -393,6 +408,7 @@ _SINGLE: dict[str, type[Value]] = {
     "models": LocalModels,
     "ledger": Ledger,
     "group": Grouping,
+    "damage": KvEpoch,
     "switch": SwitchReport,
     "sleep": SleepReport,
     "stored": Stored,

@@ -30,6 +30,7 @@ from meshmoe.mesh.gossip.messages import (
     Entry,
     Grouping,
     Holdings,
+    KvEpoch,
     Link,
     Links,
     Load,
@@ -356,6 +357,7 @@ class NodeView(msgspec.Struct, frozen=True):
         ledger: Its copy of the mesh's model switches; None if there has been none.
         switch: Its part in a switch.
         group: Its links for tensor parallelism, and the group that it leads; None if it can be in none.
+        damage: The epoch of its KV cache; None unless the mesh has had damaged weights.
         stored: The experts on its disk; None if it does not report them.
         absent: Its records of the members that are not running.
         reach: How it is connected to each peer.
@@ -377,6 +379,7 @@ class NodeView(msgspec.Struct, frozen=True):
     ledger: Ledger | None = None
     switch: SwitchReport | None = None
     group: Grouping | None = None
+    damage: KvEpoch | None = None
     stored: Stored | None = None
     absent: Absent | None = None
     reach: Reach | None = None
@@ -507,7 +510,7 @@ class View:
         match value:
             case NodeInfo():
                 changed = msgspec.structs.replace(shown, info=value)
-            case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent() | Reach():
+            case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent() | Reach() | KvEpoch():
                 changed = msgspec.structs.replace(shown, **{key_of(value): value})
             case SleepReport():
                 changed = msgspec.structs.replace(shown, sleep=value)
@@ -557,6 +560,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "switch": {"switch": None},
     "sleep": {"sleep": None},
     "group": {"group": None},
+    "damage": {"damage": None},
     "stored": {"stored": None},
     "absent": {"absent": None},
     "reach": {"reach": None},

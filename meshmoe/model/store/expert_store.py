@@ -52,6 +52,11 @@ class ExpertStore:
         self._cache = cache
 
     @property
+    def damaged_files(self) -> int:
+        """How many packed or received files, also of the trunk, have turned out to be damaged. It does not block."""
+        return sum(files.damaged_files for files in (self._cache, self.received) if files is not None)
+
+    @property
     def is_from_peers(self) -> bool:
         """Whether the node has received the weights, and may therefore replace and delete their files."""
         return self.received is not None

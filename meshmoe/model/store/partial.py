@@ -87,6 +87,7 @@ class PartialStore(WeightSource):
     Attributes:
         syncs_in_batches: Whether the store's user calls `sync`. Otherwise `map_expert` does so for each expert.
         surprises: The number of times that a unit was lost, or came back after it had been set aside.
+        damaged_files: How many files have turned out to be damaged.
     """
 
     def __init__(self, directory: Path, manifest: Manifest) -> None:
@@ -110,6 +111,7 @@ class PartialStore(WeightSource):
         self._checks = UnitChecks(self.read_unit, (tensor.spec.size_bytes for tensor in manifest.trunk.tensors))
         self.syncs_in_batches = False
         self.surprises = 0
+        self.damaged_files = 0
         self._unrestorable: set[tuple[int, str]] = set()
         """The layers, each with a variant of packing, whose experts must stay as published."""
         self._begin_lock = threading.Lock()
@@ -480,6 +482,7 @@ class PartialStore(WeightSource):
             with suppress(DamagedFileError):
                 verify_file(path)
                 raise ForeignFileError(f"{path} has other weights than its name says")
+        self.damaged_files += 1
         system.remove(path)
 
     def _put_aside(self, unit: UnitName, error: CheckpointError | OSError) -> CheckpointError:

@@ -198,7 +198,9 @@ async def _open_generator(
         serving.meters = meters
         model = ServedModel(entry.name, engine, serving)
         model.fingerprint = fingerprint_of(plan.settings)
-        checks = FileChecks(plan.files, plan.pool, None, engine, _raise_damage, _never_fetched)
+        checks = FileChecks(
+            plan.files, plan.pool, None, engine, plan.damage_guard(engine), _raise_damage, _never_fetched
+        )
         for task in (serving.vision.run, scores.run, checks.run):
             nursery.start_soon(task)
         for watch in (_raise_on_failure, release_pinned_memory):

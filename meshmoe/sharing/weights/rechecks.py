@@ -3,7 +3,8 @@
 The kernels read mapped files directly, so whatever changes such a file changes the tokens. Sizes and times are compared
 every few seconds. Content is read slowly, and only while the node is idle. `meshmoe.sharing.weights.reloader` replaces
 an expert whose mapping is damaged. Custody fetches a lost expert again, and this module a lost trunk. A node whose
-mapped trunk is damaged stops, and packs that file again at its next start.
+mapped trunk is damaged stops, and packs that file again at its next start. `meshmoe.sharing.weights.damage` discards
+what the damaged weights have computed.
 
 With thousands of experts on a busy node, comparing sizes and times takes up to two minutes. Content is read at 16
 MiB/s, after which the node rests nine times as long. Damage on the disk shows only once the operating system has
@@ -13,8 +14,8 @@ dropped its intact copy from the page cache.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack, suppress
 from itertools import islice
 
 import trio
@@ -27,6 +28,7 @@ from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_format import MappedFile
+from meshmoe.sharing.weights.damage import DamageGuard
 from meshmoe.sharing.weights.unit_intake import ExpertIntake
 
 logger = logging.getLogger(__name__)
@@ -59,6 +61,7 @@ class FileChecks:
         pool: ExpertPool,
         intake: ExpertIntake | None,
         engine: Engine,
+        guard: DamageGuard,
         on_damage: Callable[[ExpertId], None],
         fetch: Callable[[PartialStore, UnitName], Awaitable[None]],
     ) -> None:
@@ -69,6 +72,7 @@ class FileChecks:
             pool: The resident experts.
             intake: Reports lost experts to custody; None for a model that is not shared.
             engine: Content is read only while it is idle.
+            guard: Protects requests from the damage that is found.
             on_damage: Receives each resident expert whose weights have changed.
             fetch: Fetches a unit from peers into a store.
         """
@@ -76,6 +80,7 @@ class FileChecks:
         self._pool = pool
         self._intake = intake
         self._engine = engine
+        self._guard = guard
         self._on_damage = on_damage
         self._fetch = fetch
         self._mapped_trunk = [] if engine.model.native is None else engine.model.native.mapped_files
@@ -87,6 +92,7 @@ class FileChecks:
             CheckpointError: The trunk is damaged, and the node computes with weights that are mapped from it.
         """
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._guard.run)
             nursery.start_soon(self._compare_times)
             nursery.start_soon(self._compare_trunk_times)
             nursery.start_soon(self._read_slowly)
@@ -102,13 +108,24 @@ class FileChecks:
         weights = self._pool.get(expert)
         return None if weights is None else MappedFile.of(weights.up)
 
-    async def _check(self, expert: ExpertId) -> None:
-        """Verify the file that an expert is computed from, if there is one, and the file that it was received in."""
-        file = self._file_of(expert)
-        if file is not None and not await trio.to_thread.run_sync(file.is_intact) and file is self._file_of(expert):
-            logger.warning("%s was damaged while in use, so recent responses may be wrong: replacing it", file.path)
-            self._on_damage(expert)
-        await trio.to_thread.run_sync(self._files.verify, UnitName.of_expert(expert))
+    async def _check(self, experts: Iterable[ExpertId]) -> None:
+        """Verify the files that some experts are computed from, if there are any, and those they were received in."""
+        damaged = dict[ExpertId, MappedFile]()
+        async with AsyncExitStack() as repair:
+            for expert in experts:
+                file = self._file_of(expert)
+                if file and not await trio.to_thread.run_sync(file.is_intact) and file is self._file_of(expert):
+                    logger.warning(
+                        "%s was damaged while in use, so recent responses may be wrong: replacing it", file.path
+                    )
+                    if not damaged:
+                        await repair.enter_async_context(self._guard.repairing())
+                    damaged[expert] = file
+                    self._on_damage(expert)
+                await trio.to_thread.run_sync(self._files.verify, UnitName.of_expert(expert))
+            for expert, file in damaged.items():
+                while self._file_of(expert) is file:  # noqa: ASYNC110
+                    await trio.sleep(_LOOK_S / 50)
 
     def _is_modified(self, expert: ExpertId) -> bool:
         """Return whether an expert's mapped file has changed, or its stored one is gone. Blocks briefly."""
@@ -125,8 +142,7 @@ class FileChecks:
             await trio.sleep(_LOOK_S)
             experts = iter(self._pool.weights().keys())
             while some := list(islice(experts, _FILES_WHEN_IDLE if self._is_idle() else _FILES_WHEN_BUSY)):
-                for expert in await trio.to_thread.run_sync(modified, some):
-                    await self._check(expert)
+                await self._check(await trio.to_thread.run_sync(modified, some))
                 await trio.sleep(_LOOK_S)
 
     async def _compare_trunk_times(self) -> None:
@@ -138,7 +154,7 @@ class FileChecks:
             while some := list(islice(files, _FILES_WHEN_BUSY)):
                 await trio.sleep(_LOOK_S)
                 for file in await trio.to_thread.run_sync(modified, some):
-                    await _check_mapped_trunk(file)
+                    await self._check_mapped_trunk(file)
 
     async def _read_slowly(self) -> None:
         files = self._files
@@ -151,11 +167,11 @@ class FileChecks:
                 if (files.is_from_peers and files.has(expert)) or self._file_of(expert) is not None:
                     read_bytes += source.expert_bytes(expert)
                     await self._pause_for(source.expert_bytes(expert))
-                    await self._check(expert)
+                    await self._check([expert])
             for file in self._mapped_trunk:
                 read_bytes += file.size_bytes
                 await self._pause_for(file.size_bytes)
-                await _check_mapped_trunk(file)
+                await self._check_mapped_trunk(file)
             if files.is_from_peers or source.table_bytes:
                 read_bytes += source.trunk_bytes
                 await self._check_trunk()
@@ -166,6 +182,13 @@ class FileChecks:
         while not self._is_idle():  # noqa: ASYNC110
             await trio.sleep(_LOOK_S)
 
+    async def _check_mapped_trunk(self, file: MappedFile) -> None:
+        if not await trio.to_thread.run_sync(file.is_intact):
+            await self._guard.give_up()
+            raise CheckpointError(
+                f"{file.path} was damaged while in use, so recent responses may be wrong: start this node again"
+            )
+
     async def _check_trunk(self) -> None:
         source = self._files.source
         try:
@@ -174,6 +197,7 @@ class FileChecks:
                 await trio.to_thread.run_sync(source.read_verified, _TRUNK, offset_bytes, _TRUNK_STEP_BYTES)
         except CheckpointError as error:
             if source.table_bytes:
+                await self._guard.give_up()
                 raise CheckpointError(f"{error}; this node computes with that file, so start it again") from error
             logger.warning("%s", error)
 
@@ -184,8 +208,7 @@ class FileChecks:
             await trio.sleep(_LOOK_S / 4)
             if store.surprises != seen:
                 seen = store.surprises
-                for expert in self._intake.report_changes():
-                    await self._check(expert)
+                await self._check(self._intake.report_changes())
 
     async def _recover(self, store: PartialStore) -> None:
         """Try to read the units that are set aside, and fetch those that custody does not."""
@@ -207,10 +230,3 @@ class FileChecks:
             pause_s = _LOOK_S if is_over else min(2 * pause_s, _RETRY_S_MAX)
             if is_over:
                 seen = surprises
-
-
-async def _check_mapped_trunk(file: MappedFile) -> None:
-    if not await trio.to_thread.run_sync(file.is_intact):
-        raise CheckpointError(
-            f"{file.path} was damaged while in use, so recent responses may be wrong: start this node again"
-        )
