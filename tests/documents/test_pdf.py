@@ -250,3 +250,28 @@ def test_the_notes_name_the_pages_that_are_missing():
         assert len(document.images) == images
         assert document.notes[0].startswith(f"Pages without usable text have been left out: {missing}")
         assert document.text.endswith(f"[{document.notes[0]}]")
+
+
+SIDE = text_at(72, 700, "The side is") + text_at(144, 700, "144") + text_at(169, 700, "cm long.")
+
+
+@pytest.mark.parametrize("turn", ["", "0 1 -1 0 750 0 cm "])
+@pytest.mark.parametrize(
+    ("drawn", "note"),
+    [
+        ("134 704 m 136 705.5 l 139 698 l 143 711.5 l 165 711.5 l S", "drawn signs"),
+        ("137 705 m 140 698 l S 140 698 m 143 711.5 l S 143 711.5 m 165 711.5 l S", "drawn signs"),
+        ("134 704 m 139 698 l 143 711 l 165 711 l 165 712 l 142 712 l 139 700 l f", "drawn signs"),
+        ("137 703.5 6 0.6 re f", "drawn signs"),
+        ("q 8 0 0 10 134 699 cm /I Do Q", "drawn signs"),
+        (text_at(145, 700, "269"), "printed over each other"),
+        (text_at(144, 701.5, "75"), "printed over each other"),
+        ("144 698.5 m 164 698.5 l S", None),
+        ("62 704 m 62 708 68 708 68 704 c 68 700 62 700 62 704 c f", None),
+        ("143 697 m 165 697 l 167 699 l 167 710 l 165 712 l 143 712 l 141 710 l 141 699 l h S", None),
+        ("300 300 m 340 350 l S", None),
+    ],
+)
+def test_what_is_drawn_into_a_line_gets_a_note_unless_it_is_decoration(drawn, note, turn):
+    notes = parse_document(pdf_of(turn + SIDE + drawn)).notes
+    assert [note in one for one in notes] == ([] if note is None else [True])

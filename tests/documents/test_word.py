@@ -6,8 +6,9 @@ import pytest
 
 from meshmoe.documents.document import UnreadableFileError
 from meshmoe.documents.reader import parse_document
+from meshmoe.documents.word.number_formats import formatted_value
 from meshmoe.documents.word.numbering import formatted
-from tests.documents.writing import word_of
+from tests.documents.writing import with_parts, word_of
 
 
 def text_of(body, **parts):
@@ -213,3 +214,127 @@ def test_a_chart_gives_its_values_and_a_picture_a_note():
     document = parse_document(word_of(paragraph(drawings), chart=f"<ser>{series}</ser>"))
     assert "[Chart]\n| | May | June |\n| Sales | | 12 |\n[Image]" in document.text
     assert document.notes == ["An image or drawing has been left out."]
+
+
+@pytest.mark.parametrize(
+    ("value", "code", "text"),
+    [
+        ("0.12", "0%", "12%"),
+        ("0.12345", "0.0%", "12.3%"),
+        ("4.4000000000000004", "General", "4.4"),
+        ("1.2E-2", "General", "0.012"),
+        ("1234.5", '"$"#,##0.00', "$1,234.50"),
+        ("1234.5", r"#,##0\ [$€-407]", "1,235 €"),
+        ("-1500", r"#,##0_);[Red]\(#,##0\)", "(1,500)"),
+        ("-1500", "0;[Red]0", "-1500"),
+        ("0", '_-* #,##0_-;-* #,##0_-;_-* "-"_-;_-@_-', "-"),
+        ("2500000", '0.0,,"M"', "2.5M"),
+        ("7", ";;;", "7"),
+        ("46023", r"mmm\ yyyy", "Jan 2026"),
+        ("46054", "[$-409]dddd, d mmmm yy;@", "Sunday, 1 February 26"),
+        ("46023.5625", "m/d/yyyy h:mm AM/PM", "1/1/2026 1:30 PM"),
+        ("0.001", "mm:ss", "01:26"),
+        ("#N/A", "0%", "#N/A"),
+    ],
+)
+def test_a_number_format_applies_as_in_a_spreadsheet(value, code, text):
+    assert formatted_value(value, code) == text
+
+
+def numbers(tag, code, *values):
+    points = "".join(f'<pt idx="{at}"><v>{value}</v></pt>' for at, value in enumerate(values))
+    return f"<{tag}><numRef><numCache><formatCode>{code}</formatCode>{points}</numCache></numRef></{tag}>"
+
+
+def chart_of(markup):
+    return parse_document(word_of(paragraph('<w:r><w:drawing><chart r:id="chart"/></w:drawing></w:r>'), chart=markup))
+
+
+YEAR = numbers("cat", "General", 2026)
+AXES = '<axId val="1"/><axId val="2"/>'
+PERCENT_AXIS = '<valAx><axId val="2"/><numFmt formatCode="0%" sourceLinked="0"/></valAx>'
+SHARE = f"<ser>{YEAR}{numbers('val', 'General', 0.125)}</ser>"
+CHARTS = {
+    "| | Jan 2026 |\n| | 12% |": f"<ser>{numbers('cat', 'mmm yyyy', 46023)}{numbers('val', '0%', 0.12)}</ser>",
+    "| | 2030-01-02 |\n| | 5 |": f"<date1904/><lineChart><ser>{numbers('cat', 'General', 46023)}"
+    f'{numbers("val", "General", 5)}</ser>{AXES}</lineChart><dateAx><axId val="1"/></dateAx>',
+    "| | 2026 |\n| | 12.5% |": f"<barChart>{SHARE}{AXES}</barChart>{PERCENT_AXIS}",
+    "| | 2026 |\n| | 0.125 |": f'<barChart><grouping val="percentStacked"/>{SHARE}{AXES}</barChart>{PERCENT_AXIS}',
+    "| | 2026 |\n| | 0.13 |": f'<barChart>{SHARE}<dLbls><numFmt formatCode="0.00"/><showVal/></dLbls></barChart>',
+    "| | 30 (75%) | 10 (25%) |": f"<pieChart><ser>{numbers('val', '0', 30, 10)}</ser>"
+    "<dLbls><showPercent/></dLbls></pieChart>",
+    "| | 2026 |\n| | 310 |": f"<barChart><ser>{YEAR}{numbers('val', '0', 310)}</ser>"
+    f"<extLst><ext><filteredBarSeries>{SHARE}</filteredBarSeries></ext></extLst></barChart>",
+}
+
+
+@pytest.mark.parametrize("table", CHARTS)
+def test_a_chart_gives_the_values_that_it_shows(table):
+    assert chart_of(CHARTS[table]).text.strip() == f"[Chart]\n{table}"
+
+
+@pytest.mark.parametrize("code", ["[h]:mm", "# ?/?", "[&gt;9]0;0.0", "0.0E+00", "yyyy"])
+def test_a_format_that_cannot_be_applied_gets_a_note(code):
+    document = chart_of(f"<ser>{numbers('val', code, '1e20')}</ser>")
+    assert ("| 1e20 |" in document.text, "as they are stored" in document.notes[0]) == (True, True)
+
+
+def bound(path, stored, settings=""):
+    binding = f'<w:dataBinding w:xpath="{path}" w:storeItemID="{{a}}"/>'
+    control = f"<w:sdt><w:sdtPr>{binding}{settings}</w:sdtPr><w:sdtContent>{stored}</w:sdtContent></w:sdt>"
+    data = '<bill xmlns="urn:a" paid="true"><sum>1</sum><sum>8450.00</sum><day>2027-02-01T00:00:00Z</day><none/></bill>'
+    relations = '<Relationships><Relationship Id="a" Target="{}"/></Relationships>'
+    parts = {
+        "word/_rels/document.xml.rels": relations.format("../customXml/item1.xml"),
+        "customXml/item1.xml": data,
+        "customXml/_rels/item1.xml.rels": relations.format("itemProps1.xml"),
+        "customXml/itemProps1.xml": '<datastoreItem itemID="{A}"/>',
+    }
+    return parse_document(with_parts(word_of(paragraph(run("=") + control)), parts))
+
+
+@pytest.mark.parametrize(
+    ("path", "settings", "text"),
+    [
+        ("/a:bill[1]/a:sum[2]", "", "8450.00"),
+        (
+            "/a:bill[1]/a:sum[1]",
+            '<w:dropDownList><w:listItem w:value="1" w:displayText="One"/></w:dropDownList>',
+            "One",
+        ),
+        ("/a:bill/@paid", "<w:checkbox/>", "☒"),
+        ("/a:bill/a:day", '<w:date w:fullDate="2020-01-01T00:00:00Z"/>', "2027-02-01"),
+        ("/a:bill/a:day", '<w:date w:fullDate="2027-02-01T00:00:00Z"/>', "100.00"),
+        ("/a:bill/a:none", "", ""),
+        ("/a:bill/a:none", "<w:showingPlcHdr/>", "100.00"),
+        ("/a:bill/a:missing", "", "100.00"),
+    ],
+)
+def test_a_bound_control_gives_the_value_of_its_data(path, settings, text):
+    assert bound(path, run("100") + run(".00"), settings).text == f"={text}"
+
+
+@pytest.mark.parametrize(
+    ("path", "settings"), [("/*[local-name()='a']", ""), ("/a:bill/a:sum", "<w:repeatingSection/>")]
+)
+def test_a_binding_that_cannot_be_applied_gets_a_note(path, settings):
+    assert "may be out of date" in bound(path, run("100.00"), settings).notes[0]
+
+
+@pytest.mark.parametrize(
+    ("page", "color", "is_shown"),
+    [("FFFFFF", "FFFFFF", False), ("000080", "000080", False), ("000080", "FFFFFF", True)],
+)
+def test_the_color_of_the_page_decides_what_is_visible(page, color, is_shown):
+    colored = f'<r><rPr><color val="{color}"/></rPr><t>secret</t></r>'
+    body = f'<background color="{page}"/><body><p><r><t>700</t></r>{colored}</p></body>'
+    word = word_of("", settings="<w:displayBackgroundShape/>")
+    document = parse_document(with_parts(word, {"word/document.xml": f"<document>{body}</document>"}))
+    assert ("secret" in document.text, not document.notes) == (is_shown, is_shown)
+
+
+def test_white_text_is_quoted_in_a_note_if_only_a_drawing_could_show_it():
+    logo = paragraph('<w:r><w:drawing><anchor behindDoc="1"/></w:drawing></w:r>')
+    section = '<w:sectPr><w:headerReference r:id="header"/></w:sectPr>'
+    document = parse_document(word_of(paragraph("700") + paragraph(WHITE) + section, header=logo))
+    assert document.notes == ['This text has the color of the page, so readers may not see it: "secret"']

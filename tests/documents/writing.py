@@ -52,3 +52,14 @@ def word_of(body, **parts):
         for name, markup in {"document": f"<w:body>{body}</w:body>", **parts}.items():
             archive.writestr(f"word/{name}.xml", f"<w:{name} {spaces}>{markup}</w:{name}>")
     return file.getvalue()
+
+
+def with_parts(word, parts):
+    """Return a Word file with further parts, which are given by their paths. They replace those that it has."""
+    with zipfile.ZipFile(io.BytesIO(word)) as archive:
+        parts = {name: archive.read(name) for name in archive.namelist()} | parts
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w") as archive:
+        for name, content in parts.items():
+            archive.writestr(name, content)
+    return file.getvalue()

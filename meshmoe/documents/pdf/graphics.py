@@ -35,6 +35,7 @@ class Graphics:
     Attributes:
         rules: Thin horizontal and vertical lines.
         images: The areas of the images.
+        strokes: The areas of the slanted lines and curves that are not a frame, a dot or a filled area.
         covers: The areas that could hide earlier text, each after the number of text objects that are drawn before it.
         text_order: The position of each text object among those that are drawn, by its address.
     """
@@ -42,6 +43,7 @@ class Graphics:
     def __init__(self, page: Any) -> None:
         self.rules: list[Box] = []
         self.images: list[Box] = []
+        self.strokes: list[Box] = []
         self.covers: list[tuple[int, Box]] = []
         self.text_order: dict[int, int] = {}
         self._squares: dict[Box, bool] = {}
@@ -102,6 +104,8 @@ class Graphics:
             box = box_around(points)
             if _is_rule(box):
                 self.rules.append(box)
+                if len(points) == 2 and min(box.width, box.height) > 1:  # a steep line, as in a root sign
+                    self.strokes.append(box)
                 continue
             sides = [box_around(pair) for pair in pairwise(points)]
             curves = sum(min(side.width, side.height) > 0.05 for side in sides)
@@ -110,6 +114,8 @@ class Graphics:
             if curves:
                 self._curves += curves
                 self._curve_corners += [box[:2], box[2:]]
+                if not _is_compact(points, box, is_filled=bool(is_filled)):
+                    self.strokes.append(box)
             if is_stroked:
                 self.rules += [side for side in sides if min(side.width, side.height) < 0.5 and _is_rule(side)]
             if is_filled and min(box.width, box.height) > _RULE_WIDTH_MAX:
@@ -121,6 +127,12 @@ class Graphics:
             self._squares[box] = is_stroked or self._squares.get(box, False)
         if is_slanted:
             self._marks.append((box, is_closed))
+
+
+def _is_compact(points: list[tuple[float, float]], box: Box, *, is_filled: bool) -> bool:
+    """Return whether an outline is closed and takes most of its box, as a circle or a rounded rectangle does."""
+    area = abs(sum(x * next_y - y * next_x for (x, y), (next_x, next_y) in pairwise([*points, points[0]]))) / 2
+    return (is_filled or math.dist(points[0], points[-1]) < 0.1) and area > 0.7 * box.width * box.height
 
 
 def _is_rule(box: Box) -> bool:

@@ -25,6 +25,7 @@ from meshmoe.documents.document import (
     with_notes,
 )
 from meshmoe.documents.pdf.annotations import Annotation, take_annotations
+from meshmoe.documents.pdf.doubts import has_overprints, has_unread_signs
 from meshmoe.documents.pdf.fractions import with_fractions
 from meshmoe.documents.pdf.geometry import Box, Word, block, box_around
 from meshmoe.documents.pdf.glyphs import read_glyphs
@@ -61,6 +62,8 @@ class _Page(NamedTuple):
     is_unreadable: bool = False
     pictures: int = 0
     is_recognized: bool = False
+    has_unread_signs: bool = False
+    has_overprints: bool = False
 
 
 def read_pdf(data: bytes, images_max: int, on_page: Callable[[], None]) -> Document:
@@ -136,6 +139,10 @@ def _notes(document: Any, pages: Sequence[_Page], left_out: Sequence[int], image
         notes.append(f"Pages without usable text have been left out: {_ranges(left_out)}. {why}")
     if recognized := [number for number, page in enumerate(pages, 1) if page.is_recognized]:
         notes.append(f"Scanned pages have text from OCR, which may have errors: {_ranges(recognized)}.")
+    if with_signs := [number for number, page in enumerate(pages, 1) if page.has_unread_signs]:
+        notes.append(f"Pages have formulas or drawn signs, which may be missing or misplaced: {_ranges(with_signs)}.")
+    if overprinted := [number for number, page in enumerate(pages, 1) if page.has_overprints]:
+        notes.append(f"Pages have words or figures that are printed over each other: {_ranges(overprinted)}.")
     notes += pictures_note(sum(page.pictures for page in pages))
     if document.get_formtype() == raw.FORMTYPE_XFA_FULL:
         notes.append("The content of this XFA form has been left out. Print it to a PDF with Adobe Reader.")
@@ -195,6 +202,8 @@ def _page_of(page: Any, annotations: Sequence[Annotation]) -> _Page:
     words, watermarks = split_watermarks(words)
     words, rules = with_fractions(words, rules)
     mark_struck(words, rules)
+    has_signs = has_unread_signs(words, _unread_shapes(graphics, annotations, turns), rules)
+    is_overprinted = has_overprints(words)
     written = [annotation for annotation in annotations if annotation.text]
     for annotation in [*written, *_printed_boxes(graphics, written, words, turns)]:
         _insert(words, _word_of(annotation, turns, words))
@@ -204,7 +213,15 @@ def _page_of(page: Any, annotations: Sequence[Annotation]) -> _Page:
     text = page_text(with_level_headings(with_tables(words, rules)))
     if watermarks:
         text += f"\n\n[Written across the page: {' '.join(watermarks)}]"
-    return _Page(text, is_unreadable, len(pictures), is_recognized)
+    return _Page(text, is_unreadable, len(pictures), is_recognized, has_signs, is_overprinted)
+
+
+def _unread_shapes(graphics: Graphics, annotations: Sequence[Annotation], turns: int) -> list[Box]:
+    """Return the strokes and small images that neither a check box, a form field nor the note on drawings explains."""
+    known = [box for box, _ in graphics.check_boxes()] + [annotation.box for annotation in annotations]
+    icons = [box for box in graphics.images if min(box.width, box.height) < _PICTURE_SIDE_MIN]
+    shapes = icons + (graphics.strokes if graphics.drawing is None else [])
+    return [box.upright(turns) for box in shapes if not any(outer.contains(box, 3) for outer in known)]
 
 
 def _is_scan(words: Sequence[Word], pictures: Sequence[Box], sheet: Box) -> bool:

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from typing import Literal, NamedTuple
 from xml.etree.ElementTree import Element
 
 from meshmoe.documents.symbol_fonts import is_symbol_font, shown_text
 from meshmoe.documents.word.package import is_on, number, setting
 
-Color = str | None
-"""Six hexadecimal digits, or None if only a layout of the page would tell."""
-
 _WHITE = "FFFFFF"
 _BLACK = "000000"
 _HIGHLIGHTS = {"white": _WHITE, "black": _BLACK, "yellow": "FFFF00", "red": "FF0000", "green": "00FF00"}
+_HIGHLIGHTS |= {"blue": "0000FF", "cyan": "00FFFF", "magenta": "FF00FF", "lightGray": "C0C0C0", "darkGray": "808080"}
+_HIGHLIGHTS |= {"darkRed": "800000", "darkGreen": "008000", "darkBlue": "000080", "darkYellow": "808000"}
+_HIGHLIGHTS |= {"darkCyan": "008080", "darkMagenta": "800080"}
 
 _CONTRAST_MIN = 4
 """The least difference between two of 256 levels that counts as visible."""
@@ -23,45 +24,68 @@ _HALF_POINTS_MIN = 3
 """Smaller text is a speck."""
 
 _EFFECTS = ("outline", "shadow", "emboss", "imprint", "textOutline/solidFill", "textFill")
-"""These show a text that has its background's color."""
+"""These can show a text that has its background's color."""
 
 
-def page_color(parts: Iterable[Element]) -> Color:
-    """Return the color behind the text, given the document's main part, its headers and its footers."""
-    for part in parts:
-        has_drawing_behind = any(anchor.get("behindDoc") in ("1", "true") for anchor in part.iter("anchor"))
-        has_shape_behind = any("z-index:-" in shape.get("style", "") for shape in part.iterfind(".//pict//*"))
-        if has_drawing_behind or has_shape_behind or part.find("background") is not None:
-            return None
-    return _WHITE
+class Background(NamedTuple):
+    """The color behind a text, as six hexadecimal digits. Unless it ``is_certain``, something else may cover it."""
+
+    color: str
+    is_certain: bool = True
+
+    def doubted(self, has_reason: bool = True) -> Background:
+        """Return a background that only a layout of the page would tell, if there is a reason."""
+        return self._replace(is_certain=False) if has_reason else self
 
 
-def shaded(outer: Color, layers: Iterable[Element], path: str) -> Color:
-    """Return the color behind a text, if the first of the layers that has a shading at ``path`` covers ``outer``."""
+def page_background(main: Element, margins: Iterable[Element], settings: Element) -> Background:
+    """Return what is behind the text, given the document's main part, its headers and footers, and its settings."""
+    color = (setting([main], "background", "color") or _WHITE).upper().replace("AUTO", _WHITE)
+    has_picture = main.find("background//fill") is not None
+    may_be_off = color != _WHITE and not is_on([settings], "displayBackgroundShape")
+    background = Background(_WHITE if may_be_off else color)
+    return background.doubted(has_picture or may_be_off or any(map(_has_drawing_behind, (main, *margins))))
+
+
+def _has_drawing_behind(part: Element) -> bool:
+    has_shape = any("z-index:-" in shape.get("style", "") for shape in part.iterfind(".//pict//*"))
+    return has_shape or any(anchor.get("behindDoc") in ("1", "true") for anchor in part.iter("anchor"))
+
+
+def shaded(outer: Background, layers: Iterable[Element], path: str) -> Background:
+    """Return what is behind a text, if the first of the layers that has a shading at ``path`` covers ``outer``."""
     shading = next((found for layer in layers if (found := layer.find(path)) is not None), None)
     if shading is None or shading.get("val") == "nil":
         return outer
-    if shading.get("val", "clear") != "clear":  # a pattern
-        return None
+    pattern = shading.get("val", "clear")
+    if pattern == "solid":
+        return Background(shading.get("color", "auto").replace("auto", _BLACK))
     fill = shading.get("fill", "auto")
-    return outer if fill == "auto" and shading.get("themeFill") is None else fill
+    background = outer.doubted(shading.get("themeFill") is not None) if fill == "auto" else Background(fill)
+    return background.doubted(pattern != "clear")
 
 
-def is_illegible(layers: Sequence[Element], background: Color) -> bool:
-    """Return whether a run is tiny, or has the color of what is behind it."""
+def legibility(layers: Sequence[Element], background: Background) -> Literal["legible", "doubtful", "illegible"]:
+    """Return whether a run can be seen. It cannot if it is tiny, or has the color of what is behind it."""
     if 0 < number(setting(layers, "sz")) < _HALF_POINTS_MIN:
-        return True
-    color = setting(layers, "color") or "auto"
-    highlight = setting(layers, "highlight") or "none"
-    if highlight == "none":
-        background = shaded(background, layers, "shd")
-    else:
-        background = _HIGHLIGHTS.get(highlight)
+        return "illegible"
+    color = setting(layers, "textFill/solidFill/srgbClr") or setting(layers, "color") or "auto"
+    if highlight := _HIGHLIGHTS.get(setting(layers, "highlight") or ""):
+        background = Background(highlight)
         color = color.replace("auto", _BLACK)  # The automatic color adapts only to a shading.
-    if background is None or not all(re.fullmatch("[0-9A-Fa-f]{6}", one) for one in (color, background)):
-        return False
-    contrast = max(abs(one - other) for one, other in zip(bytes.fromhex(color), bytes.fromhex(background), strict=True))
-    return contrast < _CONTRAST_MIN and not any(is_on(layers, effect) for effect in _EFFECTS)
+    else:
+        background = shaded(background, layers, "shd")
+    if not is_on(layers, "textFill/noFill") and _contrast(color, background.color) >= _CONTRAST_MIN:
+        return "legible"
+    has_effect = any(is_on(layers, effect) for effect in _EFFECTS)
+    return "illegible" if background.is_certain and not has_effect else "doubtful"
+
+
+def _contrast(*colors: str) -> int:
+    """Return the greatest difference between the levels of two colors. The automatic one differs from any."""
+    if not all(re.fullmatch("[0-9A-Fa-f]{6}", color) for color in colors):
+        return 255
+    return max(abs(one - other) for one, other in zip(*map(bytes.fromhex, colors), strict=True))
 
 
 def drawn_text(text: str, layers: Sequence[Element]) -> str:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import zip_longest
+from textwrap import shorten
 from xml.etree.ElementTree import Element
 
 from meshmoe.documents.document import (
@@ -25,9 +26,19 @@ from meshmoe.documents.document import (
     table_text,
     with_notes,
 )
+from meshmoe.documents.word.bindings import Bindings
+from meshmoe.documents.word.charts import graphic_text
 from meshmoe.documents.word.equations import equation_text
 from meshmoe.documents.word.fields import UNKNOWN_NUMBER, Fields, instruction_text
-from meshmoe.documents.word.looks import Color, drawn_text, is_illegible, page_color, script_of, shaded, symbol_text
+from meshmoe.documents.word.looks import (
+    Background,
+    drawn_text,
+    legibility,
+    page_background,
+    script_of,
+    shaded,
+    symbol_text,
+)
 from meshmoe.documents.word.numbering import Numbering, formatted
 from meshmoe.documents.word.package import Package, Styles, is_on, number, setting
 
@@ -39,6 +50,8 @@ _UNSHOWN = {"del", "moveFrom", "rt", "pPr", "rPr", "sdtPr", "sdtEndPr", "tcPr", 
 _IMAGE_TYPES = {"png": "png", "jpg": "jpeg", "jpeg": "jpeg", "gif": "gif", "webp": "webp"}
 _DECORATIONS = ("line", "straightConnector1", "rect", "roundRect")
 """The shapes that only divide or frame the text."""
+
+_QUOTED_CHARS_MAX = 200
 
 _EMBEDDED_NOTE = "An embedded document has been left out. To include it, save the file again with Word."
 _ILLEGIBLE_NOTE = "Text that is tiny, or has the color of its background, has been left out."
@@ -87,17 +100,21 @@ class _Reader:
         self._styles = Styles(package.parse(package.part_named("styles")))
         self._numbering = Numbering(package.parse(package.part_named("numbering")), self._styles)
         self._settings = package.parse(package.part_named("settings"))
-        self._root = package.parse(package.main)
+        self._notes: list[str] = []
+        self._bindings = Bindings(package, self._notes)
+        self._root = self._bindings.apply(package.parse(package.main))
         self._targets = package.targets(package.main)
         self._fields = Fields(_shown(self._root, "fldChar"))
         self._references: dict[str, dict[str | None, str]] = {"footnote": {}, "endnote": {}, "comment": {}}
         """The labels of the notes that the text refers to, by their kinds and ids."""
         self._pictures: list[str] = []
         """The parts of the pictures that have been left out. A drawing has none."""
-        self._notes: list[str] = []
+        self._doubtful: list[str] = []
+        """The texts that show only if something that is not known lies behind them."""
         self._has_words = False
         margins = {one.get("id", "") for one in self._root.iterfind(".//sectPr/*") if one.tag.endswith("Reference")}
-        self._background = page_color([self._root, *(package.parse(self._targets.get(one, "")) for one in margins)])
+        margin_parts = [package.parse(self._targets.get(one, "")) for one in margins]
+        self._background = page_background(self._root, margin_parts, self._settings)
 
     def document(self, images_max: int) -> Document:
         blocks = self._blocks(self._root)
@@ -112,6 +129,9 @@ class _Reader:
             raise UnreadableFileError("has its text in an embedded document: open it in Word, and save it again")
         if UNKNOWN_NUMBER in text:
             self._notes.append(_NUMBERS_NOTE)
+        if self._doubtful:
+            quoted = shorten(" ".join(self._doubtful), _QUOTED_CHARS_MAX, placeholder="...")
+            self._notes.append(f'This text has the color of the page, so readers may not see it: "{quoted}"')
         images = [] if self._has_words else self._images(images_max)
         if not self._has_words and not images:
             raise UnreadableFileError("has no text: if it holds scanned pages, attach them as images")
@@ -128,12 +148,12 @@ class _Reader:
 
     def _open(self, part: str) -> Element:
         self._targets = self._package.targets(part)
-        root = self._package.parse(part)
+        root = self._bindings.apply(self._package.parse(part))
         self._fields = Fields(_shown(root, "fldChar"))
         return root
 
     @contextmanager
-    def _on(self, background: Color) -> Iterator[None]:
+    def _on(self, background: Background) -> Iterator[None]:
         outer = self._background
         self._background = background
         yield
@@ -189,7 +209,7 @@ class _Reader:
 
     def _line(self, paragraph: Element, layers: Sequence[Element]) -> str:
         is_floating = paragraph.find("pPr/framePr") is not None
-        with self._on(shaded(None if is_floating else self._background, layers, "pPr/shd")):
+        with self._on(shaded(self._background.doubted(is_floating), layers, "pPr/shd")):
             return marked(self._runs(paragraph, layers[1:]))
 
     def _paragraph(self, paragraph: Element, carried: str) -> str:
@@ -208,7 +228,7 @@ class _Reader:
     def _table(self, table: Element) -> str:
         styles = self._styles.chain(setting([table], "tblPr/tblStyle"))
         has_bands = any(style.find(".//shd") is not None for style in styles)
-        background = None if has_bands else shaded(self._background, [table], "tblPr/shd")
+        background = shaded(self._background, [table], "tblPr/shd").doubted(has_bands)
         rows = []
         for row in _shown(table, "tr"):
             if row.find("trPr/del") is not None:
@@ -264,9 +284,7 @@ class _Reader:
                 continue
             elif child.tag in ("t", "sym", "symEx"):
                 text = drawn_text(child.text or "", layers) if child.tag == "t" else symbol_text(child)
-                if text.strip() and is_illegible(layers, self._background):
-                    self._notes.append(_ILLEGIBLE_NOTE)
-                    text = " "
+                text = self._legible(text, layers)
                 self._has_words |= bool(text.strip())
                 yield Run(text, script_of(text, layers), is_struck)
             elif child.tag in _CHARACTERS:
@@ -277,6 +295,16 @@ class _Reader:
                 yield self._reference(child)
             elif child.tag in ("drawing", "pict", "object", "contentPart"):
                 yield Run(self._drawing(child))
+
+    def _legible(self, text: str, layers: Sequence[Element]) -> str:
+        """Return a run's text, or a space if no reader can see it."""
+        verdict = legibility(layers, self._background) if text.strip() else "legible"
+        if verdict == "illegible":
+            self._notes.append(_ILLEGIBLE_NOTE)
+            return " "
+        if verdict == "doubtful":
+            self._doubtful.append(text)
+        return text
 
     def _reference(self, reference: Element) -> Run:
         kind = reference.tag.removesuffix("Reference")
@@ -303,7 +331,7 @@ class _Reader:
                 pieces.append(self._text_box(part))
             elif part.tag == "textpath":
                 pieces.append(part.get("string", ""))
-            elif part.tag in ("relIds", "chart") and (text := _graphic_text(self._package.parse(target))):
+            elif part.tag in ("relIds", "chart") and (text := graphic_text(self._package.parse(target), self._notes)):
                 self._has_words = True
                 pieces.append(f"\n{text}\n")
             else:
@@ -318,7 +346,7 @@ class _Reader:
     def _text_box(self, content: Element) -> str:
         outer_fields = self._fields
         self._fields = Fields(_shown(content, "fldChar"))
-        with self._on(None):
+        with self._on(self._background.doubted()):
             text = "\n".join(self._blocks(content))
         self._fields = outer_fields
         return f"\n{text}\n" if text else ""
@@ -328,30 +356,3 @@ def _is_meaningful_shape(drawing: Element) -> bool:
     """Return whether a drawing has handwriting, or a shape such as an arrow or a circle around an answer."""
     has_ink = any(part.tag in ("contentPart", "custGeom") for part in drawing.iter())
     return has_ink or any(shape.get("prst") not in _DECORATIONS for shape in drawing.iter("prstGeom"))
-
-
-def _graphic_text(root: Element) -> str:
-    """Return the words of a diagram or a chart, and the chart's values as a table with a row for each series."""
-    words = ["".join(text.text or "" for text in paragraph.iter("t")) for paragraph in root.iter("p")]
-    rows: list[list[str]] = []
-    latest_categories = None
-    for series in root.iter("ser"):
-        categories = _points(series, "cat") or _points(series, "xVal")
-        if categories != latest_categories:
-            rows.append(["", *categories])
-        latest_categories = categories
-        name = " ".join(value.text or "" for value in series.findall("tx//v"))
-        rows.append([name, *(_points(series, "val") or _points(series, "yVal"))])
-    if root.tag == "chartSpace" and not any(any(row[1:]) for row in rows):
-        return ""
-    lines = [*filter(None, words), *filter(None, [table_text(rows)])]
-    return "\n".join(["[Chart]" if rows else "[Diagram]", *lines]) if lines else ""
-
-
-def _points(series: Element, axis: str) -> list[str]:
-    """Return the values of a series on one axis. The file omits the empty ones."""
-    values: dict[int, str] = {}
-    for point in series.findall(f"{axis}//pt"):
-        index = number(point.get("idx"))
-        values[index] = f"{point.findtext('v', '')} {values.get(index, '')}".strip()
-    return [values.get(index, "") for index in range(max(values, default=-1) + 1)]
