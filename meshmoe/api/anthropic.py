@@ -20,7 +20,7 @@ from meshmoe.api.models import use_model
 from meshmoe.api.openai.chat import ask, call_id
 from meshmoe.api.prompt.chat_encoder import count_chat
 from meshmoe.api.prompt.encoder import encoder_of
-from meshmoe.api.prompt.request_body import read_request, tokens_max
+from meshmoe.api.prompt.request_body import read_request
 from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_event, respond
 from meshmoe.chat.chat_body import (
     CalledFunction,
@@ -332,7 +332,7 @@ class MessagesDialect(Dialect):
 
     def __init__(self, model: str, body: MessagesBody, reader: MessageReader, prompt_tokens: int) -> None:
         self._stop_sequences = body.stop_sequences or ()
-        self._tokens_max = tokens_max(body)
+        self._tokens_max = body.tokens_max
         self._reader = reader
         self._wants_thinking = body.for_chat()["reasoning_effort"] not in (None, "none")
         self._blocks: list[Json] = []

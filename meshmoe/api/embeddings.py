@@ -5,6 +5,7 @@
 - A request has at most 2,048 inputs or documents. The limit for one input is the model's own (``max_seq_length``, which
   is 256 tokens for all-MiniLM-L6-v2), and never above 8,192 tokens. Padding that yields no tokens does not count, but
   an input is refused if its first 4 million characters are almost all padding.
+- The ``num_ctx`` of a Modelfile truncates inputs on every route, as in Ollama.
 - ``dimensions`` keeps the leading dimensions of each vector, before normalization. That suits only models that were
   trained for it, such as Qwen3-Embedding.
 - Reranking returns ``results`` in order of relevance. Each has the document's ``index`` and a ``relevance_score`` from
@@ -45,8 +46,10 @@ from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import dropped_field, while_wanted
 from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported, wrong
+from meshmoe.chat.formats.modelfile import context_tokens_of
 from meshmoe.encoders.embedding.inputs import Limit
 from meshmoe.encoders.embedding_files.description import TOKENS_MAX
+from meshmoe.node.local.catalog import modelfile_of
 
 _INPUTS_MAX = 2048
 """The most inputs or documents in one request, as in OpenAI's API."""
@@ -88,12 +91,11 @@ class OllamaEmbedBody(msgspec.Struct, kw_only=True):
     dimensions: Annotated[int, Meta(ge=0, lt=1 << 31)] | None = None
     options: OllamaOptions | None = None
 
-    @property
-    def limit(self) -> Limit:
-        """Ollama truncates long inputs unless it is told not to."""
+    def limit(self, modelfile_tokens: int | None) -> Limit:
+        """Ollama truncates long inputs unless it is told not to. The request's ``num_ctx`` replaces the Modelfile's."""
         tokens = self.options.num_ctx if self.options is not None else None
         advice = "shorten it, or leave out truncate: false" if self.truncate is False else None
-        return Limit(tokens if tokens is not None and tokens > 0 else TOKENS_MAX, advice)
+        return Limit(tokens if tokens is not None and tokens > 0 else modelfile_tokens or TOKENS_MAX, advice)
 
 
 class Document(msgspec.Struct):
@@ -122,8 +124,11 @@ async def embeddings(request: Request) -> JsonResponse:
     if body.add_special_tokens is False:
         raise unsupported("add_special_tokens", "the model's special tokens are always added to a text")
     inputs = _inputs(body.input)
-    if body.truncate_prompt_tokens:
-        limit = Limit(body.truncate_prompt_tokens if body.truncate_prompt_tokens > 0 else TOKENS_MAX, None)
+    modelfile_tokens = await _modelfile_tokens(request)
+    if body.truncate_prompt_tokens and body.truncate_prompt_tokens > 0:
+        limit = Limit(body.truncate_prompt_tokens, None)
+    elif body.truncate_prompt_tokens or modelfile_tokens:
+        limit = Limit(modelfile_tokens or TOKENS_MAX, None)
     else:
         limit = Limit(TOKENS_MAX, "split it into shorter texts, or send truncate_prompt_tokens: -1")
     embedder = await use_embedder(request, "embed")
@@ -156,7 +161,8 @@ async def ollama_embed(request: Request) -> JsonResponse:
     answer: dict[str, Any] = {"model": selection_of(request).name, "embeddings": []}
     answer["load_duration"] = time.perf_counter_ns() - began_ns
     if inputs:
-        embed = partial(embedder.embed, inputs, body.limit, dimensions=body.dimensions or None, normalize=True)
+        limit = body.limit(await _modelfile_tokens(request))
+        embed = partial(embedder.embed, inputs, limit, dimensions=body.dimensions or None, normalize=True)
         vectors, answer["prompt_eval_count"], dropped_tokens = await _in_turn(request, embed)
         answer |= _truncation(dropped_tokens)
         answer["embeddings"] = await _encode(vectors, Tensor.tolist)
@@ -171,7 +177,8 @@ async def ollama_embeddings(request: Request) -> JsonResponse:
     embedder = await use_embedder(request, "embed")
     if not body.prompt:
         return JsonResponse({"embedding": []})
-    embed = partial(embedder.embed, [body.prompt], body.limit, dimensions=body.dimensions or None)
+    limit = body.limit(await _modelfile_tokens(request))
+    embed = partial(embedder.embed, [body.prompt], limit, dimensions=body.dimensions or None)
     vectors, _, dropped_tokens = await _in_turn(request, embed)
     return JsonResponse({"embedding": vectors[0].tolist(), **_truncation(dropped_tokens)})
 
@@ -200,6 +207,15 @@ async def rerank(request: Request) -> JsonResponse:
             **_truncation(dropped_tokens),
         }
     )
+
+
+async def _modelfile_tokens(request: Request) -> int | None:
+    """Return ``num_ctx`` of the selected model's Modelfile, if any. Raises `CheckpointError` if that is damaged."""
+    entry = selection_of(request).entry
+    if entry is None or not (entry.is_ollamas or entry.modelfile):
+        return None
+    modelfile = entry.modelfile or await trio.to_thread.run_sync(modelfile_of, entry)
+    return None if modelfile is None else context_tokens_of(modelfile)
 
 
 def _truncation(dropped_tokens: int) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from starlette.types import ASGIApp
 from meshmoe.api.models import use_model
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import ContextFile, infill_prompt, with_stop_tokens
-from meshmoe.api.prompt.request_body import read_request, sampling_params, tokens_max
+from meshmoe.api.prompt.request_body import read_request, sampling_params
 from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_event, respond
 from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported
@@ -75,11 +75,12 @@ async def infill(request: Request) -> ASGIApp:
     prompt = await infill_prompt(model, encoder, prefix, body.input_suffix, files, param="model", truncate=True)
     fields = with_stop_tokens(body, prompt.stop_token_ids)
     fields.repetition_penalty = body.repeat_penalty or body.repetition_penalty
+    if body.n_predict is not None:
+        fields.max_completion_tokens = body.n_predict or 1
     params = sampling_params(
         fields,
-        model.sampling,
+        encoder.settings(fields),
         copy=0,
-        max_tokens=tokens_max(body) if body.n_predict is None else body.n_predict or 1,
         room_tokens=model.context_tokens - len(prompt.ids),
         logprobs=None,
     )

@@ -12,13 +12,16 @@ answers 503 until it has a model or has found that its mesh is away, there and o
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 from starlette.requests import Request
 
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import while_wanted
+from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.errors import wrong
+from meshmoe.chat.formats.modelfile import modelfile_in, with_modelfile
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
 from meshmoe.encoders.embedding import Embedder
@@ -28,6 +31,9 @@ from meshmoe.node.served_model import ServedModel
 from meshmoe.status.schema import LocalModelStatus
 
 _PURPOSE = {"generate": "text generation", "embed": "embeddings", "rerank": "reranking"}
+
+_CUSTOMIZED_TOKENIZERS: WeakKeyDictionary[Any, dict[str, Any]] = WeakKeyDictionary()
+"""By a loaded model's tokenizer and the name of a Modelfile. Translating and analyzing a template takes a while."""
 
 
 def registry_of(request: Request) -> ModelRegistry:
@@ -62,7 +68,25 @@ async def use_model(request: Request) -> ServedModel:
         MeshmoeError: It is a model of another kind, does not fit, or cannot be loaded.
     """
     model: ServedModel = await _use(request, "generate")
-    return model
+    modelfile = selection_of(request).modelfile
+    if modelfile is None or modelfile == modelfile_in(model.tokenizer):
+        return model
+    return cast("ServedModel", _CustomizedModel(model, modelfile))
+
+
+class _CustomizedModel:
+    """The shared model with another Modelfile, which changes prompts and settings but needs no weights of its own."""
+
+    def __init__(self, model: ServedModel, modelfile: Modelfile) -> None:
+        self._model = model
+        self.model_name = modelfile.name
+        tokenizers = _CUSTOMIZED_TOKENIZERS.setdefault(model.tokenizer, {})
+        if modelfile_in(tokenizers.get(modelfile.name)) != modelfile:
+            tokenizers[modelfile.name] = with_modelfile(modelfile, model.tokenizer)
+        self.tokenizer = tokenizers[modelfile.name]
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._model, name)
 
 
 async def use_embedder(request: Request, kind: ModelKind) -> Embedder:

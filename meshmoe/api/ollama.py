@@ -24,14 +24,10 @@ from meshmoe.api.openai.chat import ask, call_id, content_logprobs
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import can_infill, infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
-    model_messages,
-    model_stops,
     output_check,
     read_request,
     sampling_params,
     schema_of,
-    system_prompt_of,
-    tokens_max,
 )
 from meshmoe.api.streaming import ChoiceEvent, Dialect, dropped_field, encode_line, model_of, respond
 from meshmoe.chat.chat_body import (
@@ -48,7 +44,7 @@ from meshmoe.chat.content import attachments_of, without_billing_line
 from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported
 from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields, JsonObjectFormat
-from meshmoe.chat.formats.modelfile import REPEAT_LAST_N_DEFAULT, is_base_model
+from meshmoe.chat.formats.modelfile import REPEAT_LAST_N_DEFAULT, has_ollamas_format, is_base_model
 from meshmoe.chat.reasoning import ON
 from meshmoe.chat.tools.model_formats import MessageReader, Part
 from meshmoe.chat.tools.output_check import OutputCheck
@@ -57,6 +53,11 @@ from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.node.served_model import ServedModel
 
 _NANOSECONDS = 1_000_000_000
+
+_API_DEFAULTS = {"repeat_last_n": REPEAT_LAST_N_DEFAULT}
+
+_IMAGE_PLACE = "[img]"
+"""Marks where the next image of a message belongs in its text."""
 
 
 class PastToolCall(msgspec.Struct, frozen=True):
@@ -148,10 +149,11 @@ async def generate(request: Request) -> ASGIApp:
     # Ollama's own clients send every field in every request, so their empty suffix comes with an empty template.
     is_chat = body.template is not None or body.system or body.images or body.context or body.format
     at_end_of_file = body.suffix == "" and not is_chat and can_infill(service.tokenizer)
-    is_bare = is_base_model(service.tokenizer) and not model_messages(service) and not body.images
+    settings = encoder_of(request, service).settings(body)
+    is_bare = is_base_model(service.tokenizer) and not settings.messages and not body.images
     if body.prompt and (body.raw or at_end_of_file or is_bare):
         is_verbatim = body.raw or at_end_of_file or body.context
-        default = "" if is_verbatim else system_prompt_of(request, service)
+        default = "" if is_verbatim else settings.system_prompt
         instructions = str(without_billing_line(body.system or default))
         return await _continue(request, body, "\n\n".join(filter(None, (instructions, body.prompt))))
     system = [ChatMessage("system", body.system)] if body.system else []
@@ -188,8 +190,10 @@ async def _answer(
 ) -> ASGIApp:
     service = await use_model(request)
     service.require_ready()
-    fields = body.for_chat() | _sampling(body, service)
+    fields = body.for_chat() | _sampling(body)
     fields["reasoning_effort"] = fields["reasoning_effort"] or ON
+    if has_ollamas_format(service.tokenizer):
+        messages = [_with_images_first(message) for message in messages]
     asked = ChatBody(
         **fields,
         messages=messages,
@@ -201,6 +205,7 @@ async def _answer(
     )
     context = body.context if isinstance(body, GenerateBody) else None
     encoder = encoder_of(request, service)
+    encoder.api_defaults = _API_DEFAULTS
     encoder.keeps_system_first = isinstance(body, GenerateBody)
     truncate = body.truncate is not False
     generations, (reader,) = await ask(service, encoder, asked, truncate=truncate, context=context or ())
@@ -238,16 +243,16 @@ async def _complete(
     request: Request, body: GenerateBody, ids: tuple[int, ...], stops: Sequence[int] = (), dropped_tokens: int = 0
 ) -> ASGIApp:
     service = await use_model(request)
-    fields = with_stop_tokens(GenerationFields(**_sampling(body, service)), stops)
+    fields = with_stop_tokens(GenerationFields(**_sampling(body)), stops)
+    encoder = encoder_of(request, service)
+    encoder.api_defaults = _API_DEFAULTS
     schema = schema_of(fields)
     params = sampling_params(
         fields,
-        service.sampling,
+        encoder.settings(fields),
         copy=0,
-        max_tokens=tokens_max(fields),
         room_tokens=service.context_tokens - len(ids),
         logprobs=(body.top_logprobs or 0) if body.logprobs else None,
-        template_stops=model_stops(service),
         grammar=None if schema is None else json.dumps(schema),
     )
     dropped = DroppedInput(tokens=dropped_tokens)
@@ -259,7 +264,7 @@ async def _complete(
     return await respond(request, generations, dialect, stream=body.stream is not False)
 
 
-def _sampling(body: OllamaBody, service: ServedModel) -> dict[str, Any]:
+def _sampling(body: OllamaBody) -> dict[str, Any]:
     """Convert a request's options to the fields of `GenerationFields`. Top-level fields fill in missing options."""
     options = body.options or Options()
     fields = {name: getattr(options, name) for name in GenerationFields.__struct_fields__}
@@ -271,11 +276,21 @@ def _sampling(body: OllamaBody, service: ServedModel) -> dict[str, Any]:
         fields["max_tokens"] = num_predict if num_predict > 0 else -1
     if options.repeat_penalty:
         fields["repetition_penalty"] = options.repeat_penalty
-    if fields["repeat_last_n"] is None:
-        fields["repeat_last_n"] = service.sampling.get("repeat_last_n", REPEAT_LAST_N_DEFAULT)
     if body.format:
         fields["response_format"] = JsonObjectFormat(body.format if isinstance(body.format, dict) else None)
     return fields
+
+
+def _with_images_first(message: ChatMessage) -> ChatMessage:
+    """Move a message's images to the places that its text marks, and the others before the text, as Ollama does."""
+    if not isinstance(message.content, list):
+        return message
+    text, *images = message.content
+    pieces = text["text"].split(_IMAGE_PLACE, len(images))
+    parts = [*images[len(pieces) - 1 :], {"type": "text", "text": pieces[0]}]
+    for image, piece in zip(images, pieces[1:], strict=False):
+        parts += [image, {"type": "text", "text": piece}]
+    return msgspec.structs.replace(message, content=parts)
 
 
 def _plain(messages: list[Message]) -> list[ChatMessage]:

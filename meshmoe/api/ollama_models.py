@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
@@ -11,12 +12,22 @@ import trio
 from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
-from meshmoe.api.models import local_models, registry_of, selection_of
+from meshmoe.api.models import local_models, registry_of, selection_of, use_model
 from meshmoe.api.prompt.infill import can_infill
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import defaults_of
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import model_of
+from meshmoe.chat.defaults import Modelfile
+from meshmoe.chat.fields import GenerationFields
+from meshmoe.chat.formats.modelfile import (
+    context_tokens_of,
+    has_ollamas_format,
+    modelfile_in,
+    modelfile_text,
+    ollamas_parameters,
+)
+from meshmoe.chat.settings import resolve_settings
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.node.local.loading import ModelCard
@@ -80,9 +91,8 @@ async def _known_capabilities(request: Request, model: LocalModelStatus, deadlin
         return {"capabilities": _capabilities(model.kind, None)}
     if model.stamp not in _CAPABILITIES_BY_STAMP and trio.current_time() < deadline_s:
         with suppress(MeshmoeError):  # it is on another node, or damaged
-            entry = registry_of(request).select_own(model.name).entry
-            assert entry is not None
-            _CAPABILITIES_BY_STAMP[model.stamp] = _capabilities(model.kind, await registry_of(request).read_card(entry))
+            card = await registry_of(request).card_of(registry_of(request).select_own(model.name))
+            _CAPABILITIES_BY_STAMP[model.stamp] = _capabilities(model.kind, card)
     return {"capabilities": _CAPABILITIES_BY_STAMP[model.stamp]} if model.stamp in _CAPABILITIES_BY_STAMP else {}
 
 
@@ -150,8 +160,10 @@ async def show(request: Request) -> JsonResponse:
     service: Node = request.app.state.service
     selection = selection_of(request)
     if selection.entry is None:
-        is_asleep = state_of(request).model is None and registry_of(request).delays(selection)
-        card = await registry_of(request).card_of(selection) if is_asleep else _mesh_card(service, model_of(request))
+        if state_of(request).model is None and registry_of(request).delays(selection):
+            card = await registry_of(request).card_of(selection)
+        else:
+            card = _mesh_card(service, await use_model(request))
         modified_s = service.started_s
     else:
         card = await registry_of(request).read_card(selection.entry)
@@ -159,12 +171,12 @@ async def show(request: Request) -> JsonResponse:
         own = next((model for model in registry_of(request).status() if model.name == selection.name), None)
         if own is not None and own.context_tokens:  # it is loaded, and its KV cache may hold less than its file allows
             card = card._replace(context_tokens=own.context_tokens)
-    sampling = {**card.sampling, **defaults_of(request).sampling}
+    modelfile = modelfile_in(card.tokenizer) if selection.entry is None else selection.entry.modelfile
     return JsonResponse(
         {
-            "modelfile": "",
-            "parameters": "\n".join(f"{name} {value}" for name, value in sampling.items()),
-            "template": str(getattr(card.tokenizer, "chat_template", None) or "{{ .Prompt }}"),
+            "modelfile": modelfile_text(selection.listed_name, modelfile),
+            **_settings_shown(request, card, modelfile),
+            "template": _template_shown(card.tokenizer, modelfile),
             "details": _details(card.family),
             "model_info": {
                 "general.architecture": card.family,
@@ -176,6 +188,28 @@ async def show(request: Request) -> JsonResponse:
             "modified_at": format_time(modified_s),
         }
     )
+
+
+def _settings_shown(request: Request, card: ModelCard, modelfile: Modelfile | None) -> dict[str, Any]:
+    """Return the parameters, system prompt and messages that a request gets if it has none of its own."""
+    if card.tokenizer is None:
+        tokens = None if modelfile is None else context_tokens_of(modelfile)
+        return {"parameters": f"num_ctx {tokens}" if tokens else ""}
+    settings = resolve_settings(GenerationFields(), defaults_of(request), card)
+    sampling = {name: value for name, value in settings.sampling.items() if (name, value) != ("max_tokens", -1)}
+    lines = [f"{name} {str(value).removesuffix('.0')}" for name, value in ollamas_parameters(sampling).items()]
+    lines += [f"stop {json.dumps(stop, ensure_ascii=False)}" for stop in settings.stops]
+    messages = [{"role": role, "content": content} for role, content in settings.messages]
+    optional = {"system": settings.system_prompt, "messages": messages}
+    return {"parameters": "\n".join(lines), **{name: value for name, value in optional.items() if value}}
+
+
+def _template_shown(tokenizer: Any, modelfile: Modelfile | None) -> str:
+    """Return the template that formats chats. A Go template is shown as it was written, and not as translated."""
+    template = getattr(tokenizer, "chat_template", None)
+    if template and modelfile is not None and not modelfile.renderer and has_ollamas_format(tokenizer):
+        return modelfile.template
+    return str(template or "{{ .Prompt }}")
 
 
 _CAPABILITIES = {"generate": "completion", "embed": "embedding", "rerank": "rerank"}

@@ -28,6 +28,7 @@ from meshmoe.api.ollama_models import NamedModel
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, while_wanted
 from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
+from meshmoe.library.created import remove_created, require_no_created
 from meshmoe.library.matching import NAME_CHARS_MAX, is_among, is_default
 from meshmoe.library.recommended import full_name, recommended_as, recommended_model
 from meshmoe.library.removal import remove_model
@@ -87,6 +88,9 @@ async def pull(request: Request) -> ASGIApp:
 
 def _needs_no_download(asked: str, name: HubName, selection: Selection, registry: ModelRegistry) -> bool:
     """Return whether a pull of ``name`` is satisfied by the model that its text already selects."""
+    is_created = selection.entry is not None and selection.entry.created is not None
+    if (is_created or selection.is_mesh_model) and is_among(asked, [selection.listed_name]):
+        return True
     names = registry.mesh_names() if selection.is_mesh_model else [selection.name]
     if is_among(str(name), names):
         return selection.is_mesh_model  # any other download is updated
@@ -167,12 +171,15 @@ class _PullStream:
 
 
 async def delete(request: Request) -> Response:
-    """Answer ``DELETE /api/delete``: unload a downloaded model of this node and delete its files."""
+    """Answer ``DELETE /api/delete``: unload a downloaded or created model of this node and delete its files."""
     name = decode_json(await request.body(), NamedModel).named
     registry = registry_of(request)
     if not name:
         raise RequestError("model is missing", param="model", code="missing_required_parameter")
     settings = _require_permission(request, "delete")
+    if await trio.to_thread.run_sync(remove_created, settings.models_dir, name):
+        await registry.refresh()
+        return Response()
     selection = await registry.select(name)
     wanted = pullable_name(name)
     is_exact = wanted is None or is_among(str(wanted), [selection.name]) or is_among(name, [selection.name])
@@ -195,6 +202,7 @@ async def delete(request: Request) -> Response:
     elif registry.residency is not None and not await registry.residency.unload(selection.name):
         why = "is answering requests: try again when they have finished"
     else:
+        await trio.to_thread.run_sync(require_no_created, settings.models_dir, [selection.entry.path], selection.name)
         await trio.to_thread.run_sync(remove_model, selection.name, settings.state_dir)
         await registry.refresh()
         return Response()

@@ -11,7 +11,6 @@ from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from meshmoe.chat.content import Content, attachments_of, with_attached, with_audio
-from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields
 from meshmoe.chat.reasoning import ON, effort_of, sets_reasoning, switches_in
@@ -253,12 +252,11 @@ class ChatFields(GenerationFields, kw_only=True):
     extra_body: Any = None
     """An argument of OpenAI's library that some clients send as a field. Only its reasoning switches are read."""
 
-    def with_defaults(self, defaults: RequestDefaults) -> Self:
-        """Also fill in the node's reasoning effort. Raises as `for_chat`."""
-        filled = super().with_defaults(defaults)
-        if not defaults.reasoning or sets_reasoning(self.chat_template_kwargs or {}):
-            return filled
-        return filled if self.for_chat()["reasoning_effort"] else replace(filled, reasoning_effort=defaults.reasoning)
+    def with_reasoning(self, effort: str | None) -> Self:
+        """Fill in a reasoning effort if the request says nothing about reasoning. Raises as `for_chat`."""
+        if not effort or sets_reasoning(self.chat_template_kwargs or {}):
+            return self
+        return self if self.for_chat()["reasoning_effort"] else replace(self, reasoning_effort=effort)
 
     def for_chat(self, effort: str | None = None) -> dict[str, Any]:
         """Return these fields as arguments of `ChatBody`. ``effort`` is the level from the endpoint's own field.

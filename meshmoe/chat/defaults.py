@@ -15,15 +15,11 @@ class RequestDefaults:
         system_prompt: For chats without a system message; empty for none.
         reasoning: ``off``, ``on`` or a level of effort; None for the model's own default.
         sampling: Sampling parameters by the names of their request fields. They replace those that a model recommends.
-        stops: The stop strings of a local model's Modelfile. They are added to those of a request.
-        messages: The role and the content of each message with which that Modelfile begins a chat.
     """
 
     system_prompt: str = ""
     reasoning: str | None = None
     sampling: Mapping[str, float] = field(default_factory=dict)
-    stops: tuple[str, ...] = ()
-    messages: tuple[tuple[str, str], ...] = ()
 
 
 class Modelfile(NamedTuple):
@@ -37,6 +33,7 @@ class Modelfile(NamedTuple):
         system: The default system prompt.
         parameters: The default options, as a JSON object.
         messages: The messages that begin every chat, as a JSON array.
+        is_ollamas: Whether the weights came from Ollama, whose defaults then apply.
     """
 
     name: str
@@ -46,3 +43,4 @@ class Modelfile(NamedTuple):
     system: str = ""
     parameters: str = ""
     messages: str = ""
+    is_ollamas: bool = True

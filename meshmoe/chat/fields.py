@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import datetime
-from typing import Annotated, Any, Self
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
-from msgspec.structs import replace
 
-from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.core.request_limits import LOGIT_BIAS_MAX, STOP_STRINGS_MAX
 
 CHOICES_MAX = 128
@@ -109,7 +107,7 @@ class GenerationFields(msgspec.Struct, kw_only=True):
     response_format: TextFormat | JsonObjectFormat | JsonSchemaFormat | None = None
     meshmoe: Extensions | None = None
 
-    def with_defaults(self, defaults: RequestDefaults) -> Self:
-        """Return the request as if it had sent the node's defaults in the fields that it leaves out."""
-        missing = {name: value for name, value in defaults.sampling.items() if getattr(self, name) is None}
-        return replace(self, **missing)
+    @property
+    def tokens_max(self) -> int | None:
+        """The most tokens to generate, from ``max_completion_tokens`` or ``max_tokens``."""
+        return self.max_tokens if self.max_completion_tokens is None else self.max_completion_tokens

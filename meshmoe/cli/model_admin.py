@@ -20,8 +20,9 @@ from meshmoe.core.errors import CheckpointError, MeshmoeError, NoNodeError, Requ
 from meshmoe.core.files import PACKED
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
+from meshmoe.library.created import remove_created
 from meshmoe.library.finding import DIGEST_CHARS, revision_note
-from meshmoe.library.places import downloads, find_in_ollama, find_named, is_short_name
+from meshmoe.library.places import downloads, find_in_ollama, find_named, is_short_name, own_models_dir
 from meshmoe.mesh.switching.machine import FILES_MISSING
 from meshmoe.native.packed_cache import PackedModel
 from meshmoe.state.paths import MODELS, cache_dirs, data_dir, name_of_store, state_dirs, stores_of
@@ -127,6 +128,9 @@ def remove(name: str, state: Path | None, force: bool = False) -> None:
     """
     from meshmoe.library.removal import remove_model
 
+    if remove_created(own_models_dir(), name):
+        click.echo(f"deleted {name.strip()}, and kept the model whose weights it used")
+        return
     try:
         deleted = remove_model(name, state, force=force)
     except RequestError as error:

@@ -226,6 +226,12 @@ class LoadedModel:
         return self.modules is None or self.modules.divisible
 
 
+def recommended_sampling(generation_config: object) -> dict[str, float]:
+    """Return the sampling parameters that a model's authors recommend."""
+    wishes = {name: getattr(generation_config, name, None) for name in _SAMPLING_FIELDS}
+    return {name: wish for name, wish in wishes.items() if isinstance(wish, int | float) and wish >= 0}
+
+
 def load_model(
     source: WeightSource,
     dtype: torch.dtype | None = None,
@@ -303,7 +309,6 @@ def load_model(
         only_native = "GPUs compute only the model families of the native backend"
         reason = only_native if native is None else f"GPUs do not compute {native.gpu_unsupported}"
         gpus = _without_gpus(GpuError(reason), insists=gpu_wanted)
-    wishes = {name: getattr(module.generation_config, name, None) for name in _SAMPLING_FIELDS}
     drafter = None
     draft_warning = ""
     try:
@@ -338,7 +343,7 @@ def load_model(
         mtp=drafter if isinstance(drafter, MtpModel) else None,
         assistant=drafter if isinstance(drafter, Assistant) else None,
         sizes=own,
-        sampling={name: wish for name, wish in wishes.items() if isinstance(wish, int | float) and wish >= 0},
+        sampling=recommended_sampling(module.generation_config),
         never=(_tokens(module, "suppress_tokens"), _tokens(module, "begin_suppress_tokens")),
         source=source,
         draft_warning=draft_warning,

@@ -21,20 +21,22 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
+from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, UnknownModelError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
 from meshmoe.library import hub_cache
+from meshmoe.library.created import find_created
 from meshmoe.library.finding import DIGEST_CHARS, Copy, find, of_repository
 from meshmoe.library.history import read_history
 from meshmoe.library.hub.reuse import Stock
 from meshmoe.library.lm_studio import lm_studio_dirs, lm_studio_models
-from meshmoe.library.matching import NAME_CHARS_MAX
+from meshmoe.library.matching import NAME_CHARS_MAX, best_match
 from meshmoe.library.recommended import name_to_pull, recommended_as, recommended_model
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files import local, ownership
 from meshmoe.model.files.names import AmbiguousModelError, HubName, listed, parse_hub_name, short_name_of, stem_of
-from meshmoe.model.files.ollama import ollama_dirs, ollama_models
+from meshmoe.model.files.ollama import ollama_dirs, ollama_models, read_modelfile
 from meshmoe.model.files.replacements import replacement_of
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
 from meshmoe.state.paths import (
@@ -73,14 +75,18 @@ def notes_in(directory: Path) -> list[Note]:
 # -- the listing -------------------------------------------------------------------------------------------------------
 
 
+def own_models_dir() -> Path | None:
+    """Return the directory that `remember` writes to. None for a user without a home directory."""
+    with suppress(ConfigError):
+        return data_dir() / MODELS
+    return None
+
+
 def list_copies(state: Path | None = None) -> list[Copy]:
     """List all models on this machine, except those that cannot be read. ``state`` is a further state directory."""
     bundled = bundled_model_dir()
-    models = None
-    with suppress(ConfigError):  # a user without a home directory has no downloads
-        models = data_dir() / MODELS
     states = list(dict.fromkeys(path.resolve() for path in (state, *state_dirs()) if path is not None))
-    found = copies_in(models, states, hub_cache.folders(), ollama_dirs(), lm_studio_dirs())
+    found = copies_in(own_models_dir(), states, hub_cache.folders(), ollama_dirs(), lm_studio_dirs())
     return [Copy("bundled", bundled.name, bundled, bundled), *found]
 
 
@@ -302,6 +308,19 @@ def find_in_ollama(text: str) -> Copy | None:
     return next((copy for copy in list_copies() if copy.place == "ollama" and copy.name.lower() in wanted), None)
 
 
+def modelfile_named(name: str, weights: Path) -> Modelfile | None:
+    """Return the Modelfile that a name has in Ollama's store, if it is one of the names of these weights. Blocks.
+
+    Raises:
+        MeshmoeError: It is damaged, or the name fits several of them.
+    """
+    if not name or weights.parent.name != "blobs":
+        return None
+    names = [one for one, blob in ollama_models([weights.parents[1]]).items() if blob.name == weights.name]
+    match = best_match(name, [(), names])
+    return None if match is None else read_modelfile(match[1], weights)
+
+
 def find_model(named: str) -> Path:
     """Resolve a model argument to a path: as a path, as ``DIRECTORY:TAG``, or else by `find`.
 
@@ -343,11 +362,15 @@ def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
     A copy that may lack files is completed from the hub, except in offline mode or with ``unless_unsure``.
 
     Raises:
-        CheckpointError: The name fits several models here, or in offline mode only other revisions.
+        CheckpointError: The name is a created model's, or fits several here, or in offline mode only other revisions.
     """
     name = parse_hub_name(named)
     if _split_path(named) is not None or (name is None and not is_short_name(named)):
         return None
+    if (created := find_created(own_models_dir(), named)) is not None:
+        raise CheckpointError(
+            f"{created.name} has no weights of its own: give {created.source}, whose weights its requests then use"
+        )
     copies = list_copies()
     try:
         found = find(named, copies)

@@ -20,9 +20,10 @@ import msgspec
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, RequestError
 from meshmoe.core.files import PACKED, at_home, close_with, write_whole
 from meshmoe.core.system import system
+from meshmoe.library.created import require_no_created
 from meshmoe.library.dependents import notes_of, what_depends_on
 from meshmoe.library.finding import DIGEST_CHARS, Copy, removable
-from meshmoe.library.places import USERS, Note, list_copies, own_pointer
+from meshmoe.library.places import USERS, Note, list_copies, own_models_dir, own_pointer
 from meshmoe.model.files import local, ownership
 from meshmoe.model.store.unit_names import (
     MANIFEST_NAME,
@@ -152,6 +153,7 @@ def _require_removable(copies: list[Copy], locks: ExitStack, *, force: bool = Fa
     for directory in sorted({copy.directory for copy in copies}):
         _lock_unused(directory, locks)
     for copy in copies:
+        require_no_created(own_models_dir(), [copy.directory], copy.listed_name)
         if not force:
             _require_not_in_custody(copy)
         _require_known_files(copy)

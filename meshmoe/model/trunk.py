@@ -187,7 +187,7 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None, *, lazy: 
         if experts.kind == "slices":
             owner: Any = experts.module
             owner.slice_count = layer.n_experts
-    model.generation_config = _generation_config(source)
+    model.generation_config = generation_config_of(source)
     _align(model)
     for name, parameter in absent.items():
         path, _, leaf = name.rpartition(".")
@@ -382,7 +382,7 @@ class _LazyTensor:
         return self._reader.tensor(self._weight)[index]
 
 
-def _generation_config(source: WeightSource) -> GenerationConfig:
+def generation_config_of(source: WeightSource) -> GenerationConfig:
     """Read generation_config.json, falling back to config.json as ``from_pretrained`` does."""
     path = source.directory / "generation_config.json"
     options = dict[str, Any]()

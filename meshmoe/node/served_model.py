@@ -14,7 +14,6 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import FINGERPRINT
-from meshmoe.library.modelfile_defaults import pulled_defaults
 from meshmoe.network.network import Network
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService
@@ -146,10 +145,8 @@ class ServedModel:
 
     @_Assignable
     def sampling(self) -> Mapping[str, float]:
-        """The default sampling parameters: the node's, and otherwise those that the model recommends."""
-        model = self._loaded().engine.model
-        pulled = pulled_defaults(model.tokenizer) or RequestDefaults()
-        return {**model.sampling, **pulled.sampling, **self.defaults.sampling}
+        """The sampling parameters that the model's files recommend."""
+        return self._loaded().engine.model.sampling
 
     @property
     def unused_bytes(self) -> int:

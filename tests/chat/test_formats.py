@@ -234,14 +234,18 @@ def test_the_syntax_of_calls_is_recognized_in_a_translated_template(layers, call
     assert tool_format_of(with_both(None, **layers)).call[0] == call
 
 
-def test_stop_strings_count_unless_the_file_has_its_own_template():
+def test_only_the_control_tokens_of_an_unused_template_are_no_stop_strings():
     tokenizer = tokenizer_with(GEMMA)
-    modelfile = Modelfile("m:1", parameters='{"stop": ["USER:", ""]}')
-    assert stops_of(modelfile, tokenizer) == ("USER:",)
+    stops = ("USER:", "<end_of_turn>", "Observation:", "\n")
+    template = "USER: {{ .Prompt }}<end_of_turn>\n"
+    modelfile = Modelfile("m:1", template=template, parameters=json.dumps({"stop": [*stops, ""]}))
+    assert stops_of(modelfile, tokenizer) == stops
+    assert stops_of(modelfile, tokenizer, only_of_format=True) == stops[:2]
     with pytest.raises(CheckpointError, match="stop"):
         stops_of(Modelfile("m:1", parameters='{"stop": [1]}'), tokenizer)
     tokenizer.chat_template = "{{ messages[0].content }}"
-    assert stops_of(modelfile, tokenizer) == ()
+    assert stops_of(modelfile, tokenizer) == ("USER:", "Observation:", "\n")
+    assert stops_of(modelfile._replace(template=""), tokenizer) == stops
 
 
 def test_the_layers_of_a_manifest_are_read_and_damage_is_named(tmp_path):
@@ -259,7 +263,7 @@ def test_the_layers_of_a_manifest_are_read_and_damage_is_named(tmp_path):
     modelfile = read_modelfile("m:1", tmp_path / "blobs/weights")
     assert (modelfile.system, modelfile.renderer) == ("Be\r\nbrief.", "gemma4")
     assert sampling_of(modelfile) == {"top_k": 64, "repetition_penalty": 1.1, "repeat_last_n": 64}
-    assert sampling_of(Modelfile("m:1", parameters='{"num_predict": -2, "seed": 0}')) == {"seed": 0}
+    assert sampling_of(Modelfile("m:1", parameters='{"num_predict": -2, "seed": 0}')) == {"seed": 0, "max_tokens": -1}
     for penalty in ("presence_penalty", "frequency_penalty"):
         assert sampling_of(Modelfile("m:1", parameters=json.dumps({penalty: 1.5})))["repeat_last_n"] == 64
     assert messages_of(modelfile) == (("user", "Hi"),)

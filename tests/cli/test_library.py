@@ -10,11 +10,11 @@ from huggingface_hub.errors import RepositoryNotFoundError
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from meshmoe.chat.formats.modelfile import modelfile_in, sampling_of, stops_of
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.core.errors import RequestError
 from meshmoe.library.finding import Copy, find, removable
 from meshmoe.library.matching import best_match
-from meshmoe.library.modelfile_defaults import pulled_defaults
 from meshmoe.library.places import keep_as_revision, place_for
 from meshmoe.library.recommended import RECOMMENDED, full_name
 from meshmoe.model.checkpoint import Checkpoint
@@ -89,14 +89,15 @@ def test_the_modelfile_is_part_of_the_model_and_an_update_of_it_fetches_no_weigh
     tokenizer = load_tokenizer(opened().directory)
     chat = [{"role": "user", "content": "Why?"}]
     assert tokenizer.apply_chat_template(chat, tokenize=False, add_generation_prompt=True).endswith("Q: Why? A: ")
-    defaults = pulled_defaults(tokenizer)
-    assert (defaults.system_prompt, defaults.sampling, defaults.stops) == ("Be brief.", {"temperature": 0.25}, ("Q:",))
+    modelfile = modelfile_in(tokenizer)
+    assert (modelfile.system, sampling_of(modelfile)) == ("Be brief.", {"temperature": 0.25})
+    assert stops_of(modelfile, tokenizer) == ("Q:",)
 
     registry.publish("tiny", model=LLAMA, template=TEMPLATE)
     registry.ranges.clear()
     assert invoke("pull", "tiny").exit_code == 0
     assert not registry.ranges
-    assert pulled_defaults(load_tokenizer(opened().directory)).system_prompt == ""
+    assert modelfile_in(load_tokenizer(opened().directory)).system == ""
     assert opened().manifest().model_digest != digest
 
 

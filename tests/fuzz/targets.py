@@ -20,6 +20,8 @@ from hypothesis import HealthCheck, Phase, given, settings
 from meshmoe.api.openai.completions import CompletionBody
 from meshmoe.api.prompt.request_body import decode_body, sampling_params
 from meshmoe.chat.chat_body import ChatBody
+from meshmoe.chat.defaults import RequestDefaults
+from meshmoe.chat.settings import resolve_settings
 from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, PeerError, RequestError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
@@ -187,7 +189,8 @@ def http(data: bytes) -> None:
     for kind in (CompletionBody, ChatBody):
         try:
             body = decode_body(data, kind)
-            sampling_params(body, {}, copy=0, max_tokens=body.max_tokens, room_tokens=100, logprobs=None)
+            settings = resolve_settings(body, RequestDefaults(), SimpleNamespace(tokenizer=None, sampling={}))
+            sampling_params(body, settings, copy=0, room_tokens=100, logprobs=None)
         except RequestError as error:
             assert error.http_status in (400, 422)
 

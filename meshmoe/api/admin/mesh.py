@@ -35,6 +35,8 @@ from meshmoe.api.errors import JsonResponse, error_answer
 from meshmoe.api.models import local_models, registry_of
 from meshmoe.api.prompt.request_body import defaults_of, require_model
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching
+from meshmoe.chat.fields import GenerationFields
+from meshmoe.chat.settings import resolve_settings
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.library.dependents import Member, what_depends_on
@@ -102,7 +104,7 @@ def _model(request: Request, name: str) -> dict[str, Any]:
     try:
         # Present only if true. Clients use it to choose between chat and plain completion.
         taught_to_chat = {"chat_template": True} if service.tokenizer.chat_template else {}
-        in_effect = {**service.sampling, **defaults_of(request).sampling}
+        in_effect = resolve_settings(GenerationFields(), defaults_of(request), service).sampling
         sampling = {"sampling": in_effect} if in_effect else {}
         takes_images = service.vision is not None and not service.vision.unsupported_reason
         sees = {"images": True} if takes_images else {}

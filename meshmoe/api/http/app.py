@@ -22,7 +22,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp
 
 from meshmoe import __version__
-from meshmoe.api import ollama, ollama_models, pulling
+from meshmoe.api import ollama, ollama_create, ollama_models, pulling
 from meshmoe.api.admin import keys as api_keys
 from meshmoe.api.admin.choices import ModelChoices, list_choices, one_choice
 from meshmoe.api.admin.fallbacks import mesh_address, mesh_fallbacks
@@ -355,6 +355,8 @@ _ROUTES = [
     Route("/api/ps", ollama_models.running),
     Route("/api/pull", pulling.pull, methods=["POST"]),
     Route("/api/delete", pulling.delete, methods=["DELETE"]),
+    Route("/api/create", ollama_create.create, methods=["POST"]),
+    Route("/api/copy", ollama_create.copy, methods=["POST"]),
     model_route("/api/show", ollama_models.show),
     model_route("/api/chat", ollama.chat),
     model_route("/api/generate", ollama.generate),

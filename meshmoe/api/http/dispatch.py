@@ -181,12 +181,11 @@ def _terms_of(head: RequestHead, registry: ModelRegistry) -> Attempt | None:
 async def _used_copy(state: RequestState, registry: ModelRegistry, failure: Failure | None) -> ExpectedModel | None:
     """Describe the copy that is too small for a forwarded request, or that answers it as the reference."""
     lease = state.lease
-    if lease is None or registry.spreading is None:
+    if lease is None or lease.selection.entry is None or registry.spreading is None:
         return None
     is_reference = state.model is not None and lease.attempt is None
     if not is_reference and failure not in FOR_LENGTH:
         return None
-    assert lease.selection.entry is not None
     return await registry.spreading.describe(lease.selection.entry)
 
 

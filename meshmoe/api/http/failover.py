@@ -169,7 +169,7 @@ class Failover:
         return _NO_PROMPT if self._work is None else self._work.prompt
 
     def _ranked(self) -> list[tuple[Attempt, Holder]]:
-        name, kind, entry, _ = self._selection
+        name, kind, entry, *_ = self._selection
         tokens_max = None if self._work is None else self._work.tokens_max
         begun_on = None if self._bridge.opening is None else self._bridge.opening.model
         return self._spreading.attempts(
@@ -178,7 +178,7 @@ class Failover:
 
     async def _try(self, attempt: Attempt, holder: Holder) -> bool:
         """Have one node answer. Returns whether the response is complete, and otherwise records why not."""
-        name, _, entry, _ = self._selection
+        name, _, entry, *_ = self._selection
         advances = self._bridge.advances
         self._copy = None
         with self._spreading.running(name, self._prompt, holder):
@@ -281,7 +281,7 @@ class Failover:
         self._registry.references.put(name, reference)
 
     def _note_absent_reference(self) -> None:
-        name, _, entry, _ = self._selection
+        name, _, entry, *_ = self._selection
         if (reference := self._spreading.reference(name, entry, self._failures)) is not None:
             try:
                 self._registry.require_present(name, reference.node)

@@ -45,6 +45,8 @@ ROUTE_PERMISSIONS = {
     "/mesh/models/{name:path}": Permission.READ,
     "/mesh/place": Permission.READ,
     "/api/pull": Permission.READ,  # clients pull models that are there already; a download needs CHANGE_MODELS
+    "/api/create": Permission.CHANGE_MODELS,
+    "/api/copy": Permission.CHANGE_MODELS,
     "/api/delete": Permission.CHANGE_MODELS,
     "/mesh/model": Permission.CHANGE_MODELS,
     "/mesh/trace": Permission.ADMINISTER,  # the experts of each token reveal other callers' text

@@ -18,7 +18,6 @@ from starlette.types import ASGIApp
 
 from meshmoe.api.models import registry_of, selection_of
 from meshmoe.api.request_state import STATE_KEY, state_of
-from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.loading import ModelCard
@@ -41,7 +40,6 @@ class _UnloadedModel:
         self.tokenizer = card.tokenizer
         self.context_tokens = card.context_tokens
         self.sampling = card.sampling
-        self.defaults = RequestDefaults()
         self.vision = _UnloadedEncoder() if card.has_vision else None
 
     def require_ready(self) -> None:

@@ -22,12 +22,10 @@ from meshmoe.api.openai.completions import ChoicesDialect, ChoiceShape, token_by
 from meshmoe.api.prompt.chat_encoder import encode_chat
 from meshmoe.api.prompt.encoder import PromptEncoder, encoder_of
 from meshmoe.api.prompt.request_body import (
-    model_stops,
     output_check,
     read_request,
     sampling_params,
     schema_of,
-    tokens_max,
 )
 from meshmoe.api.response_types import (
     AssistantMessage,
@@ -134,17 +132,17 @@ async def ask(
     if follows is None and forbidden and not callable_tools and form is not None:
         follows = without_calls(tokenizer, form, without_escapes(prompt.opening))
     opening = without_escapes(prompt.text if own_template else prompt.opening)
+    settings = encoder.settings(body)
     generations = [
         GenerationRequest(
             prompt_ids=ids,
             sampling=sampling_params(
                 body,
-                service.sampling,
+                settings,
                 copy=copy,
-                max_tokens=tokens_max(body),
                 room_tokens=service.context_tokens - len(ids),
                 logprobs=(body.top_logprobs or 0) if body.logprobs else None,
-                template_stops=prompt.stops + model_stops(service),
+                template_stops=prompt.stops,
                 grammar=follows,
             ),
             progress=bool(body.return_progress),

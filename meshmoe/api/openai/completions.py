@@ -27,12 +27,10 @@ from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
     listed_prompts,
-    model_stops,
     output_check,
     read_request,
     sampling_params,
     schema_of,
-    tokens_max,
 )
 from meshmoe.api.response_types import (
     ChatChoice,
@@ -92,8 +90,9 @@ async def completions(request: Request) -> ASGIApp:
     encoder = encoder_of(request, service)
     prompts = listed_prompts(body.prompt, "prompt", "invalid_type")
     copies = body.n or 1
-    max_tokens = tokens_max(body)
-    only_scores = scores_prompt and max_tokens == 0
+    encoder.api_defaults = {"max_tokens": _MAX_TOKENS_DEFAULT}
+    only_scores = scores_prompt and body.tokens_max == 0
+    settings = encoder.settings(replace(body, max_completion_tokens=1) if only_scores else body)
     if len(prompts) * copies > CHOICES_MAX:
         raise RequestError(
             f"{len(prompts)} prompts with {copies} choices each are more than the limit of {CHOICES_MAX} sequences",
@@ -124,12 +123,10 @@ async def completions(request: Request) -> ASGIApp:
         for copy in range(copies):
             params = sampling_params(
                 fields,
-                service.sampling,
+                settings,
                 copy=copy,
-                max_tokens=_MAX_TOKENS_DEFAULT if max_tokens is None or only_scores else max_tokens,
                 room_tokens=service.context_tokens - len(ids),
                 logprobs=body.logprobs,
-                template_stops=model_stops(service),
                 grammar=None if schema is None else json.dumps(schema),
             )
             generations.append(

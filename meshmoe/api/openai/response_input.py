@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.response_tools import OfferedTool, Toolbox, ToolUpdate, functions_of, joined
-from meshmoe.api.prompt.request_body import tokens_max
 from meshmoe.chat.chat_body import (
     AllowedToolChoice,
     CalledFunction,
@@ -267,7 +266,7 @@ def as_chat(body: ResponsesBody, items: list[Item]) -> ChatBody:
     return ChatBody(
         **{
             **shared,
-            "max_completion_tokens": tokens_max(body) if body.max_output_tokens is None else body.max_output_tokens,
+            "max_completion_tokens": body.tokens_max if body.max_output_tokens is None else body.max_output_tokens,
         },
         messages=_messages(body.instructions, items, _tool_changes(body, items)),
         tools=_tools(body, items),

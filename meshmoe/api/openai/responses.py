@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp
@@ -30,9 +31,11 @@ async def responses(request: Request) -> ASGIApp:
     """Answer ``POST /v1/responses``."""
     body, items, service = await _asked(request)
     chat = as_chat(body, items)
-    generations, (reader,) = await ask(service, encoder_of(request, service), chat, truncate=body.truncation == "auto")
+    encoder = encoder_of(request, service)
+    generations, (reader,) = await ask(service, encoder, chat, truncate=body.truncation == "auto")
     response_id = state_of(request).response_id
-    body = with_found_tools(body, items)
+    sampling = encoder.settings(chat).sampling  # the response reports what was used
+    body = replace(with_found_tools(body, items), temperature=sampling.get("temperature"), top_p=sampling.get("top_p"))
     dialect = ResponsesDialect(service.model_name, body, items, reader, _store_of(request), response_id)
     return await respond(request, generations, dialect, stream=bool(body.stream))
 

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.files.attached_files import with_file_texts
 from meshmoe.api.prompt.files.image_files import image_file
-from meshmoe.api.prompt.request_body import model_messages
 from meshmoe.chat.chat_body import ChatBody, ChatMessage, settled
 from meshmoe.chat.chat_template import ChatImages, Prompt, new_messages, render_chat
 from meshmoe.chat.content import ContentPart, images_in
@@ -51,7 +50,7 @@ async def encode_chat(
         RequestError: The chat cannot be represented for this model, or does not fit into the context.
     """
     if not context:
-        body = replace(body, messages=_with_defaults(service, encoder, body.messages))
+        body = replace(body, messages=_with_defaults(service, encoder, body))
     new = new_messages(body.messages)
     has_vision = service.vision is not None and not service.vision.unsupported_reason
     page_images = page_images_max(service.context_tokens) if has_vision else 0
@@ -98,16 +97,18 @@ async def encode_chat(
     return await encode_from(turns[_stable_cut(low, len(turns))])
 
 
-def _with_defaults(service: ServedModel, encoder: PromptEncoder, messages: list[ChatMessage]) -> list[ChatMessage]:
+def _with_defaults(service: ServedModel, encoder: PromptEncoder, body: ChatBody) -> list[ChatMessage]:
     """Begin a chat with the default system prompt if it has none, and with the messages of the model's Modelfile.
 
     Ollama puts those before the chat's own system prompt, which most of its templates then move to the front. A
     template from the model's files does not, so there the system prompt stays first.
     """
+    settings = encoder.settings(body)
+    messages = body.messages
     is_system = [message.role in ("system", "developer") for message in messages]
-    has_system = any(is_system[:1] if encoder.is_modelfiles_system else is_system)
-    default = [ChatMessage("system", encoder.system_prompt)] if encoder.system_prompt and not has_system else []
-    examples = [ChatMessage(*message) for message in model_messages(service)]
+    has_system = any(is_system[:1] if settings.is_modelfiles_system else is_system)
+    default = [ChatMessage("system", settings.system_prompt)] if settings.system_prompt and not has_system else []
+    examples = [ChatMessage(*message) for message in settings.messages]
     at = 0
     if encoder.keeps_system_first or not is_own_template(template_of(service.tokenizer)):
         at = [*is_system, False].index(False)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -10,10 +10,13 @@ from weakref import WeakKeyDictionary
 import trio
 from starlette.requests import Request
 
-from meshmoe.api.prompt.request_body import defaults_of, system_prompt_of
+from meshmoe.api.prompt.request_body import defaults_of
 from meshmoe.api.request_state import state_of
 from meshmoe.chat.control_tokens import encode_escaped
+from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.chat.errors import context_exceeded, wrong
+from meshmoe.chat.fields import GenerationFields
+from meshmoe.chat.settings import Settings, resolve_settings
 from meshmoe.core.errors import RequestError
 from meshmoe.node.served_model import ServedModel
 
@@ -44,10 +47,10 @@ class TokenizerState:
 def encoder_of(request: Request, model: ServedModel) -> PromptEncoder:
     """Return an encoder for a request's prompts. Raises `MeshmoeError` if the model is not loaded."""
     states: WeakKeyDictionary[Any, TokenizerState] = request.app.state.tokenizers
-    encoder = PromptEncoder(model, states.setdefault(model.tokenizer, TokenizerState()))
+    loaded = state_of(request).model or model  # its tokenizer's vocabulary serves all Modelfiles
+    encoder = PromptEncoder(model, states.setdefault(loaded.tokenizer, TokenizerState()))
     encoder.follows_urls = state_of(request).forwarded is None
-    encoder.system_prompt = system_prompt_of(request, model)
-    encoder.is_modelfiles_system = not defaults_of(request).system_prompt
+    encoder.node_defaults = defaults_of(request)
     return encoder
 
 
@@ -58,13 +61,13 @@ class PromptEncoder:
         follows_urls: Whether images may be loaded from the places of ``--images-from``. Those are meant for this node's
             own clients, and not for those of a peer that forwards a request.
         counts_only: Whether prompts are only counted, so that they need not fit into the context.
-        system_prompt: The node's system prompt, for chats that have none.
-        is_modelfiles_system: Whether it is from a Modelfile. Only a chat's first message can then replace it.
+        node_defaults: Those of the node that the client talks to.
+        api_defaults: The sampling parameters that the request's API has by default.
         keeps_system_first: Whether a chat's system prompt precedes the messages of the model's Modelfile.
     """
 
-    system_prompt = ""
-    is_modelfiles_system = False
+    node_defaults = RequestDefaults()
+    api_defaults: Mapping[str, float] | None = None
     keeps_system_first = False
     follows_urls = True
     counts_only = False
@@ -73,6 +76,10 @@ class PromptEncoder:
         self._service = service
         self._shared = shared or TokenizerState()
         self._one_at_a_time = self._shared.one_at_a_time
+
+    def settings(self, asked: GenerationFields) -> Settings:
+        """Resolve the settings of a request to this model."""
+        return resolve_settings(asked, self.node_defaults, self._service, self.api_defaults)
 
     async def encode(self, text: str, *, special_tokens: bool, param: str) -> tuple[int, ...]:
         """Return the token ids of ``text``.

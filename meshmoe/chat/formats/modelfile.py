@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 import re
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
 
 from meshmoe.chat.defaults import Modelfile
+from meshmoe.chat.fields import StopString
 from meshmoe.chat.formats import SIGNATURE, adds_bos, format_of, is_format_of, is_own_template
 from meshmoe.chat.formats.go_templates import RESULTS_FROM_USER, arrangement_of, fields_in, jinja_of
 from meshmoe.chat.formats.renderers import renderer_template
 from meshmoe.core.errors import CheckpointError
+from meshmoe.core.request_limits import STOP_STRINGS_MAX
 
 T = TypeVar("T")
 
@@ -37,6 +41,8 @@ _ABILITIES = {
 }
 """What a template can do: the fields that show it in Go, and a pattern that shows it in Jinja."""
 
+_CONTROL_TOKEN = re.compile(r"<[^<>]+>|\[[^\[\]]+\]")
+
 _Share = Annotated[float, Meta(ge=0, le=1)]
 _Penalty = Annotated[float, Meta(ge=-2, le=2)]
 
@@ -55,7 +61,11 @@ class _Parameters(msgspec.Struct, rename={"repetition_penalty": "repeat_penalty"
 
 
 class _Stops(msgspec.Struct):
-    stop: list[str] | None = None
+    stop: Annotated[list[StopString], Meta(max_length=STOP_STRINGS_MAX)] | None = None
+
+
+class _Context(msgspec.Struct):
+    num_ctx: int | None = None
 
 
 class _Message(msgspec.Struct):
@@ -69,9 +79,33 @@ def keep_modelfile(modelfile: Modelfile, tokenizer: Any) -> None:
     Raises:
         CheckpointError: Its parameters or messages are invalid.
     """
+    check_modelfile(modelfile)
+    # The digests of models that were pulled from Ollama's registry cover a list without the last field.
+    tokenizer.init_kwargs[_KEY] = list(modelfile[:-1] if modelfile.is_ollamas else modelfile)
+
+
+def check_modelfile(modelfile: Modelfile) -> None:
+    """Raise `CheckpointError` if a Modelfile's parameters or messages are invalid."""
     sampling_of(modelfile)
+    _decode(modelfile, "parameters", _Stops)
+    context_tokens_of(modelfile)
     messages_of(modelfile)
-    tokenizer.init_kwargs[_KEY] = list(modelfile)
+
+
+def add_modelfile(modelfile: Modelfile | None, tokenizer: Any) -> None:
+    """Give a loaded tokenizer a Modelfile and its chat format, in place of any other. Raises `CheckpointError`."""
+    if modelfile is not None and modelfile != modelfile_in(tokenizer):
+        keep_modelfile(modelfile, tokenizer)
+        tokenizer.chat_template = getattr(tokenizer, "template_before_modelfile", tokenizer.chat_template)
+        apply_template(modelfile, tokenizer)
+
+
+def with_modelfile(modelfile: Modelfile, tokenizer: Any) -> Any:
+    """Do `add_modelfile` to a copy of a tokenizer, which shares its vocabulary."""
+    other = copy.copy(tokenizer)
+    other.init_kwargs = dict(tokenizer.init_kwargs)
+    add_modelfile(modelfile, other)
+    return other
 
 
 def modelfile_in(tokenizer: Any) -> Modelfile | None:
@@ -96,19 +130,73 @@ def sampling_of(modelfile: Modelfile) -> dict[str, float]:
     if has_penalty and parameters.repeat_last_n is None:
         parameters.repeat_last_n = REPEAT_LAST_N_DEFAULT
     if parameters.max_tokens is not None and parameters.max_tokens < 1:  # no limit
-        parameters.max_tokens = None
+        parameters.max_tokens = -1
     return {name: value for name, value in msgspec.structs.asdict(parameters).items() if value is not None}
 
 
-def stops_of(modelfile: Modelfile, tokenizer: Any) -> tuple[str, ...]:
+def ollamas_parameters(sampling: Mapping[str, float]) -> dict[str, float]:
+    """Give sampling parameters the names that they have in a Modelfile. This is the inverse of `sampling_of`."""
+    names = dict(zip(_Parameters.__struct_fields__, _Parameters.__struct_encode_fields__, strict=True))
+    return {names[name]: value for name, value in sampling.items()}
+
+
+def context_tokens_of(modelfile: Modelfile) -> int | None:
+    """Return ``num_ctx``, or None if it is not set. Raises `CheckpointError`."""
+    tokens = _decode(modelfile, "parameters", _Context).num_ctx
+    return tokens if tokens is not None and tokens > 0 else None
+
+
+def stops_of(modelfile: Modelfile, tokenizer: Any, *, only_of_format: bool = False) -> tuple[str, ...]:
     """Return the stop strings, given a tokenizer after `apply_template`. Raises `CheckpointError`.
 
-    They belong to the Modelfile's template. A model that uses its GGUF file's template gets none, because they might be
-    part of a response in that format.
+    The control tokens of a Go template that is not used are left out, because they may be part of a response in the
+    format of the file's template. With ``only_of_format``, so is all that does not belong to the chat format.
     """
-    if _files_template(tokenizer) and not is_base_model(tokenizer):
-        return ()
-    return tuple(filter(None, _decode(modelfile, "parameters", _Stops).stop or ()))
+    stops = []
+    for stop in filter(None, _decode(modelfile, "parameters", _Stops).stop or ()):
+        marks = _CONTROL_TOKEN.findall(stop)
+        has_control_token = any(tokenizer.backend_tokenizer.token_to_id(mark) is not None for mark in marks)
+        is_in_template = len(stop.strip()) > 1 and stop.strip() in modelfile.template
+        if has_control_token and is_in_template and _files_template(tokenizer) and not is_base_model(tokenizer):
+            continue
+        if has_control_token or is_in_template or not only_of_format:
+            stops.append(stop)
+    return tuple(stops)
+
+
+def has_ollamas_format(tokenizer: Any) -> bool:
+    """Return whether chats are formatted as by a Go template or a renderer, and not by the file's own template."""
+    modelfile = modelfile_in(tokenizer)
+    return modelfile is not None and bool(modelfile.renderer or (modelfile.template and not _files_template(tokenizer)))
+
+
+def can_translate(template: str) -> bool:
+    """Return whether a Go template uses only what meshmoe can translate."""
+    return jinja_of(template) is not None
+
+
+def parameters_of(modelfile: Modelfile) -> dict[str, Any]:
+    """Return all parameters under Ollama's names, even those without an effect here. Raises `CheckpointError`."""
+    return _decode(modelfile, "parameters", dict[str, Any])
+
+
+def modelfile_text(name: str, modelfile: Modelfile | None) -> str:
+    """Write the file from which ``ollama create`` makes a copy of the model with this name."""
+    lines = [f"FROM {name}"]
+    if modelfile is not None:
+        texts = {"TEMPLATE": modelfile.template, "SYSTEM": modelfile.system, "RENDERER": modelfile.renderer}
+        lines += [f"{command} {_quoted(text)}" for command, text in texts.items() if text]
+        for key, given in parameters_of(modelfile).items():
+            values = given if isinstance(given, list) else [given]
+            lines += [f"PARAMETER {key} {_quoted(value)}" for value in values if value is not None]
+        lines += [f"MESSAGE {role} {_quoted(content)}" for role, content in messages_of(modelfile)]
+    return "\n".join(lines) + "\n"
+
+
+def _quoted(value: object) -> str:
+    if not isinstance(value, str):
+        return json.dumps(value)
+    return f'"""{value}"""' if '"' in value or "\n" in value else f'"{value}"'
 
 
 def is_base_model(tokenizer: Any) -> bool:
@@ -123,6 +211,7 @@ def apply_template(modelfile: Modelfile, tokenizer: Any) -> None:
     the file has none then, the tokenizer gets a template that refuses every chat with the reason. A Go template that
     writes nothing but the prompt makes a base model (`is_base_model`).
     """
+    tokenizer.template_before_modelfile = tokenizer.chat_template
     files_template = _files_template(tokenizer)
     template = modelfile.template
     translated = jinja_of(template) if template else None
@@ -197,7 +286,8 @@ def _probe(tokenizer: Any, template: str, *roles: str) -> str | None:
 
 def _files_template(tokenizer: Any) -> str:
     """Return the tokenizer's template if that is its GGUF file's, and otherwise an empty string."""
-    template: str = tokenizer.chat_template or ""
+    named = tokenizer.chat_template or ""
+    template: str = named.get("default", "") if isinstance(named, dict) else named
     return "" if is_own_template(template) else template
 
 
@@ -205,7 +295,7 @@ def _decode(modelfile: Modelfile, layer: str, kind: type[T], empty: str = "{}") 
     try:
         return msgspec.json.decode(getattr(modelfile, layer) or empty, type=kind)
     except msgspec.DecodeError as error:
-        raise CheckpointError(f"Ollama's {modelfile.name} has invalid {layer} ({error}): pull it again") from None
+        raise CheckpointError(f"Ollama's {modelfile.name} has invalid {layer} ({error}): pull it again") from error
 
 
 def _refusal(modelfile: Modelfile, means: str) -> str:

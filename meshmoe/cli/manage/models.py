@@ -23,8 +23,9 @@ from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNo
 from meshmoe.core.files import require_intact_blob
 from meshmoe.core.ids import in_words
 from meshmoe.core.units import format_size
+from meshmoe.library.created import read_created
 from meshmoe.library.finding import revision_note
-from meshmoe.library.places import can_serve, find_in_ollama, list_copies
+from meshmoe.library.places import can_serve, find_in_ollama, list_copies, own_models_dir
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.model.files.replacements import replacement_of
@@ -111,7 +112,8 @@ def _on_this_machine() -> list[_Listed]:
                     revision = revision_note(copy, copies)
                     path = copy.path.resolve()
                     found.append(_Listed(copy.listed_name, size_bytes, where + note, path, copy.name, revision))
-    return found
+    created = read_created(own_models_dir())
+    return found + [_Listed(one.name, one.size_bytes, f"created from {one.source}") for one in created]
 
 
 def _ollama_note(name: str, path: Path) -> str:

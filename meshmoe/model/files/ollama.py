@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -91,7 +91,7 @@ def ollama_models(directories: Iterable[Path]) -> dict[str, Path]:
     found: dict[str, Path] = {}
     for directory in directories:
         with suppress(OSError):  # it may belong to another user
-            for name, path in _named_files(directory).items():
+            for name, path in manifests_in(directory).items():
                 if (blob := _preferred_weights(name, path, directory)) is not None:
                     found.setdefault(name, blob)
     return found
@@ -112,11 +112,15 @@ def _warn_once(text: str) -> None:
     logger.warning("%s", text)
 
 
-def read_modelfile(name: str, weights: Path) -> Modelfile:
-    """Read the other layers of one of `ollama_models`. Raises `CheckpointError` if one is missing or damaged."""
+def read_modelfile(name: str, weights: Path, named_files: Mapping[str, Path] | None = None) -> Modelfile:
+    """Read the other layers of one of `ollama_models`. ``named_files`` spares listing its store's manifests again.
+
+    Raises:
+        CheckpointError: A layer is missing or damaged.
+    """
     directory = weights.parent.parent
     try:
-        path = _named_files(directory).get(name)
+        path = (named_files or manifests_in(directory)).get(name)
         if path is None:
             raise FileNotFoundError(f"{directory} has no manifest for it")
         manifests = _by_weights(path, directory)
@@ -128,7 +132,12 @@ def read_modelfile(name: str, weights: Path) -> Modelfile:
             config = msgspec.json.decode(_text_of(manifest.config, directory) or "{}", type=_Config)
     except _DAMAGED as error:
         raise CheckpointError(f"Ollama's {name} is damaged ({error}): run `ollama pull {name}`") from None
-    return Modelfile(name, config.model_family, config.renderer, *texts)
+    return _modelfile(name, config, texts)
+
+
+def _modelfile(name: str, config: _Config, texts: Iterable[str]) -> Modelfile:
+    template, system, parameters, messages = texts
+    return Modelfile(name, config.model_family, config.renderer, template, system, parameters, messages)
 
 
 def projector_of(weights: Path) -> Path | None:
@@ -136,7 +145,7 @@ def projector_of(weights: Path) -> Path | None:
     directory = weights.parent.parent
     if weights.parent.name != "blobs" or not weights.name.startswith("sha256-"):
         return None
-    for path in _named_files(directory).values():
+    for path in manifests_in(directory).values():
         with suppress(*_DAMAGED, KeyError):
             for layer in _by_weights(path, directory)[weights].layers or ():
                 if layer.media_type.endswith(".projector"):
@@ -162,7 +171,7 @@ def modelfile_beside(weights: Path) -> Modelfile | None:
     except _DAMAGED as error:
         raise CheckpointError(f"a file beside {weights} is damaged ({error}): delete it, and pull again") from None
     name = short_name_of(HubName(origin.repository, origin.tag))
-    return Modelfile(name, config.model_family, config.renderer, *texts)
+    return _modelfile(name, config, texts)
 
 
 def runner_rank(runner: str) -> int:
@@ -193,7 +202,7 @@ def _read_manifest(path: Path) -> _Manifest:
     return msgspec.json.decode(_read_small(path), type=_Manifest)
 
 
-def _named_files(directory: Path) -> dict[str, Path]:
+def manifests_in(directory: Path) -> dict[str, Path]:
     """Return the manifest or the list of each name. Names ignore letter case, and the newer layout comes first."""
     found: dict[str, tuple[str, Path]] = {}
     for layout in ("manifests-v2", "manifests"):

@@ -5,21 +5,27 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from meshmoe.chat.defaults import Modelfile
+from meshmoe.core.errors import CheckpointError, MeshmoeError
 from meshmoe.core.files import model_path
 from meshmoe.encoders.embedding_files.files import kind_of
 from meshmoe.library import hub_cache
+from meshmoe.library.created import CreatedModel, read_created
 from meshmoe.library.finding import Copy
 from meshmoe.library.matching import NAME_CHARS_MAX, is_taken
 from meshmoe.library.places import copies_in
 from meshmoe.model.files.local import weight_files
+from meshmoe.model.files.ollama import manifests_in, modelfile_beside, read_modelfile
 from meshmoe.model.kinds import ModelKind
 from meshmoe.model.store.unit_names import MANIFEST_NAME
 from meshmoe.state.paths import model_name
@@ -42,6 +48,9 @@ class CatalogEntry:
         is_ollamas: Whether Ollama has downloaded it. It has Ollama's name then.
         is_cached: Whether it is in Hugging Face's cache.
         is_lm_studios: Whether LM Studio has downloaded it.
+        modelfile: Its Modelfile, which the stamp covers. None if it has none, or if that is damaged.
+        created: Its record, if it was created from another model, whose files it uses.
+        has_files: False for a created model whose source is not on this disk. It runs only if the mesh shares that.
     """
 
     name: str
@@ -53,6 +62,9 @@ class CatalogEntry:
     is_ollamas: bool = False
     is_cached: bool = False
     is_lm_studios: bool = False
+    modelfile: Modelfile | None = None
+    created: CreatedModel | None = None
+    has_files: bool = True
 
 
 class Catalog:
@@ -60,6 +72,7 @@ class Catalog:
 
     Other programs' models come last, and are left out if one of the others has exactly their name: those in Hugging
     Face's cache if ``has_hub_cache`` is set, Ollama's in ``ollama_dirs``, and LM Studio's in ``lm_studio_dirs``.
+    The models of `meshmoe.library.created` follow.
 
     Attributes:
         pulled_as: The short names of the downloads that have one, by their full names, as of the latest scan.
@@ -110,7 +123,7 @@ class Catalog:
         own = [*self._own, *filter(os.path.exists, self.added)]
         for name, path in [*fetched.items(), *((None, path) for path in own)]:
             try:
-                entry = self._entry(name or model_name(path), model_path(path))
+                entry = self._entry(name or model_name(path), model_path(path), _pulled_modelfile(path))
             except Exception as error:  # no file, however damaged, may stop the node
                 self._warn_once(f"{path} is not offered as a local model: {error}")
                 continue
@@ -121,17 +134,46 @@ class Catalog:
         for place in ("hub cache", "ollama", "lm studio"):
             taken = [*found, *self.pulled_as.values()]
             found |= self._of_other_program([copy for copy in copies if copy.place == place], taken)
+        for created in read_created(self._models_dir):
+            if not is_taken(created.name, found):
+                found[created.name] = self._of_created(created, found)
         self._known = found
         return found
 
+    def _of_created(self, created: CreatedModel, found: Mapping[str, CatalogEntry]) -> CatalogEntry:
+        """Find the files of a created model: where they were, or else under the name of its source."""
+        source = found.get(created.source)
+        for path in filter(None, (created.path and Path(created.path), source and source.path)):
+            with suppress(OSError, MeshmoeError):
+                if (entry := self._entry(created.name, path, created.modelfile)) is not None:
+                    return replace(entry, modified_s=created.created_s, created=created)
+        return CatalogEntry(
+            created.name,
+            Path(created.path),
+            "generate",
+            created.size_bytes,
+            created.created_s,
+            _stamp(created),
+            modelfile=created.modelfile,
+            created=created,
+            has_files=False,
+        )
+
     def _of_other_program(self, copies: Sequence[Copy], taken: list[str]) -> dict[str, CatalogEntry]:
         found = {}
+        manifests_of = lru_cache(manifests_in)
         for copy in copies:
             is_cached = copy.place == "hub cache"
             try:
                 if is_taken(copy.name, taken):
                     continue
-                entry = None if is_cached and not _is_current(copy) else self._entry(copy.name, model_path(copy.path))
+                if is_cached and not _is_current(copy):
+                    continue
+                modelfile = None
+                if copy.place == "ollama":
+                    with suppress(CheckpointError):  # a request for the model gets this error
+                        modelfile = read_modelfile(copy.name, copy.path, manifests_of(copy.path.parents[1]))
+                entry = self._entry(copy.name, model_path(copy.path), modelfile)
                 if entry is not None and _is_language_model(entry):
                     found[copy.name] = replace(
                         entry,
@@ -149,19 +191,36 @@ class Catalog:
             self._warned.add(text)
             logger.warning("%s", text)
 
-    def _entry(self, name: str, path: Path) -> CatalogEntry | None:
+    def _entry(self, name: str, path: Path, modelfile: Modelfile | None) -> CatalogEntry | None:
         if len(name) > NAME_CHARS_MAX or (path / MANIFEST_NAME).exists():  # a store with only some of the experts
             return None
         stats = [file.stat() for file in weight_files(path)]
         if not stats:
             return None
         stamped = [*stats, *(file.stat() for file in _other_files(path))]
-        stamp = sha256(repr([name, *((stat.st_size, stat.st_mtime_ns) for stat in stamped)]).encode()).hexdigest()[:16]
+        stamp = _stamp(name, modelfile, *((stat.st_size, stat.st_mtime_ns) for stat in stamped))
         known = self._known.get(name)
         if known is not None and (known.stamp, known.path) == (stamp, path):
             return known
         modified_s = max(0, *(int(stat.st_mtime) for stat in stats))
-        return CatalogEntry(name, path, kind_of(path), sum(stat.st_size for stat in stats), modified_s, stamp)
+        size_bytes = sum(stat.st_size for stat in stats)
+        return CatalogEntry(name, path, kind_of(path), size_bytes, modified_s, stamp, modelfile=modelfile)
+
+
+def _stamp(*facts: object) -> str:
+    return sha256(repr(facts).encode()).hexdigest()[:16]
+
+
+def _pulled_modelfile(path: Path) -> Modelfile | None:
+    """Return the Modelfile of a model that was pulled from Ollama's registry, and None for any other."""
+    with suppress(CheckpointError):  # a request for the model gets this error
+        return next(map(modelfile_beside, weight_files(path)), None)
+    return None
+
+
+def modelfile_of(entry: CatalogEntry) -> Modelfile | None:
+    """Return a model's Modelfile, if any. For a damaged one of Ollama's, it blocks and raises `CheckpointError`."""
+    return read_modelfile(entry.name, entry.path) if entry.is_ollamas and entry.modelfile is None else entry.modelfile
 
 
 def _is_current(copy: Copy) -> bool:

@@ -10,9 +10,8 @@ from meshmoe.core.checksums import checksum_of
 from meshmoe.core.system import system
 from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.model.store.manifest import cached_digest, fingerprint
-from meshmoe.node.local.catalog import CatalogEntry, model_files
+from meshmoe.node.local.catalog import CatalogEntry, model_files, modelfile_of
 from meshmoe.state.settings import NodeSettings
 
 _CACHED_BYTES_MIN = 32 << 20
@@ -35,8 +34,8 @@ def revision_of(entry: CatalogEntry, settings: NodeSettings) -> str:
     else:
         others = [*weights, *others]
     facts += [(path.name, _checksum(path, settings.cache_dir)) for path in others]
-    if entry.is_ollamas:
-        facts.append(read_modelfile(entry.name, entry.path))
+    if (modelfile := modelfile_of(entry)) is not None:
+        facts.append(modelfile)
     return _digest(facts)
 
 

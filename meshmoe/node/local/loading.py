@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from meshmoe.chat.defaults import Modelfile
+from meshmoe.chat.formats.modelfile import add_modelfile
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.encoders.embedding import Embedder, memory_needed
@@ -22,21 +23,21 @@ from meshmoe.encoders.vision.mmproj import find_mmproj
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.encoder_gpus import encoder_gpus
 from meshmoe.engine.engine import Engine, open_engine
+from meshmoe.engine.loaded_model import recommended_sampling
 from meshmoe.engine.runtime.thread import ComputeError
-from meshmoe.library.modelfile_defaults import add_modelfile, pulled_defaults
 from meshmoe.library.needs import needs_of
 from meshmoe.library.removal import mark_in_use, note_custody
 from meshmoe.mesh.memory.division import context_loss, divide_memory, usable_offer
 from meshmoe.mesh.memory.lone import resident_bytes, small_cache_bytes, wanted_ram_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.model.store.forms import Conditions, may_write_files
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
+from meshmoe.model.trunk import generation_config_of
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.engine_plan import EnginePlan, plan_engine
-from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.served_model import ServedModel, fingerprint_of
 from meshmoe.node.serving.requests import Meters, Serving
@@ -78,7 +79,7 @@ def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
         dimensions = len(model.pooling) * int(model.config.hidden_size) if is_plain else 0
         dimensions = min(dimensions, model.dimensions_max or dimensions)
         return ModelCard(str(model.config.model_type), model.tokens_max, None, {}, False, dimensions)
-    return card_of(Checkpoint.open(entry.path, cache_dir=cache_dir), _modelfile_of(entry))
+    return card_of(Checkpoint.open(entry.path, cache_dir=cache_dir), modelfile_of(entry))
 
 
 def card_of(source: WeightSource, modelfile: Modelfile | None = None, *, has_vision: bool = False) -> ModelCard:
@@ -88,13 +89,8 @@ def card_of(source: WeightSource, modelfile: Modelfile | None = None, *, has_vis
             has_vision = find_mmproj(source) is not None or not unsupported_reason(source)
     tokenizer = load_tokenizer(source.directory)
     add_modelfile(modelfile, tokenizer)
-    defaults = pulled_defaults(tokenizer)
-    sampling = {} if defaults is None else defaults.sampling
+    sampling = recommended_sampling(generation_config_of(source))
     return ModelCard(source.family, source.context_length, tokenizer, sampling, has_vision)
-
-
-def _modelfile_of(entry: CatalogEntry) -> Modelfile | None:
-    return read_modelfile(entry.name, entry.path) if entry.is_ollamas else None
 
 
 class Reserve(Protocol):
@@ -229,7 +225,7 @@ async def _load_trunk(entry: CatalogEntry, node_settings: NodeSettings, reserve:
         load = partial(load_for_node, settings, source, needs_gpu=False)
         model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
     # It is added afterwards, so that the names of one file share its digest and its packed copy.
-    await trio.to_thread.run_sync(lambda: add_modelfile(_modelfile_of(entry), model.tokenizer))
+    await trio.to_thread.run_sync(lambda: add_modelfile(modelfile_of(entry), model.tokenizer))
     plan = await plan_engine(settings, source, model, wanted_bytes + spare_bytes)
     if can_page and not plan.maps and spare_bytes < 0:  # the disk has no space for the packed experts
         await reserve(min(wanted_bytes, resident_bytes(needs)) + OVERHEAD_BYTES)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 import trio
 
+from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
@@ -76,12 +77,19 @@ class Selection(NamedTuple):
         kind: The requests that it answers.
         entry: Its files, if it is a local model of this node.
         peers: The other nodes that have it as a local model. `meshmoe.node.local.ranking` says which may answer.
+        modelfile: For the mesh's model, the one that the name has on this node, if any.
     """
 
     name: str
     kind: ModelKind = "generate"
     entry: CatalogEntry | None = None
     peers: Sequence[NodeId] = ()
+    modelfile: Modelfile | None = None
+
+    @property
+    def listed_name(self) -> str:
+        """The name of the model with its Modelfile."""
+        return self.name if self.modelfile is None else self.modelfile.name
 
     @property
     def is_mesh_model(self) -> bool:
@@ -220,7 +228,8 @@ class ModelRegistry:
         source = self._node.model_source
         if source is not None and source.path is not None and _is_same_model(path, model_path(source.path)):
             return self.mesh.model_name
-        return next((name for name, entry in self._own().items() if _is_same_model(entry.path, path)), None)
+        same = (name for name, entry in self._own().items() if not entry.created and _is_same_model(entry.path, path))
+        return next(same, None)
 
     def _added_paths(self) -> list[Path]:
         paths = [Path(path) for path in self._usage.paths]
@@ -275,7 +284,7 @@ class ModelRegistry:
         names += filter(None, [source.hub_name, cached_repository(Path(path))])
         same = [entry for entry in self._scanned.values() if _is_same_model(entry.path, self._resolved[1])]
         # Ollama's other names for the file have Modelfiles of their own.
-        return names + [entry.name for entry in same if source.ollama_name in ("", entry.name)]
+        return names + [entry.name for entry in same if source.ollama_name in ("", entry.name) and not entry.created]
 
     def listed_name(self, name: str) -> str:
         """Return the short name with which a model was pulled, or else the model's own name."""
@@ -291,7 +300,8 @@ class ModelRegistry:
     def _own(self) -> dict[str, CatalogEntry]:
         """Return this node's local models, except those with a name of the mesh's model."""
         taken = [DEFAULT_NAME, *self.mesh_names(), self.listed_name(self.mesh.model_name)]
-        return {name: entry for name, entry in self._scanned.items() if not is_taken(name, taken)}
+        usable = [entry for entry in self._scanned.values() if entry.has_files or self._runs_on_shared(entry)]
+        return {entry.name: entry for entry in usable if not is_taken(entry.name, taken)}
 
     def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
         """Return the peers' local models by name. The reference comes first, and then the oldest member."""
@@ -392,7 +402,7 @@ class ModelRegistry:
             await self.refresh()
         if is_default(name):
             self._require_known_mesh(name)
-            return Selection(self.mesh.model_name)
+            return self._select_shared(self.mesh.model_name)
         own = self._own()
         theirs = self._of_peers()
         away = self._unavailable()
@@ -410,11 +420,29 @@ class ModelRegistry:
         if group == 2 and found not in theirs:
             raise self._absence(found, away[found])
         if group == 0:
-            return Selection(self.mesh.model_name)
+            return self._select_shared(found)
         entry = own.get(found)
+        if entry is not None and self._runs_on_shared(entry):
+            return Selection(self.mesh.model_name, modelfile=entry.modelfile)
         holders = theirs.get(found, [])
         kind = holders[0][1].kind if entry is None else entry.kind
         return Selection(found, kind, entry, [node for node, model in holders if model.kind == kind])
+
+    def _select_shared(self, name: str) -> Selection:
+        """Select the mesh's model by one of its names, with the Modelfile that this name has on disk now."""
+        source = self._node.model_source
+        pulled = [one for one in self.mesh_names() if one.startswith(f"{LIBRARY_HOST}/")]
+        for one in (name, source.ollama_name, *pulled) if source is not None else ():
+            entry = self._scanned.get(one)
+            if entry is not None and entry.modelfile is not None and _is_same_model(entry.path, self._resolved[1]):
+                return Selection(self.mesh.model_name, modelfile=entry.modelfile)
+        return Selection(self.mesh.model_name)
+
+    def _runs_on_shared(self, entry: CatalogEntry) -> bool:
+        """Return whether a model was created from the one that the mesh shares, whose weights it then uses."""
+        if entry.created is None or not (names := self.mesh_names()):
+            return False
+        return _is_same_model(entry.path, self._resolved[1]) if entry.has_files else entry.created.source in names
 
     @property
     def shares_none(self) -> bool:
@@ -481,7 +509,7 @@ class ModelRegistry:
         """Return the files of this node's local model that generates text and has exactly this name."""
         await self.refresh()
         entry = self._own().get(name)
-        return entry if entry is not None and entry.kind == "generate" else None
+        return entry if entry is not None and entry.kind == "generate" and not entry.created else None
 
     def select_own(self, name: str) -> Selection:
         """Find the local model that a peer has forwarded a request for, by the name that this node announced.
@@ -491,6 +519,8 @@ class ModelRegistry:
         """
         if (entry := self._own().get(name)) is None:
             raise NotReadyError(f"{name} is no longer on the node that had it: try again")
+        if self._runs_on_shared(entry):
+            return Selection(self.mesh.model_name, modelfile=entry.modelfile)
         return Selection(name, entry.kind, entry)
 
     # -- using a model -----------------------------------------------------------------------------------------------
@@ -586,7 +616,7 @@ class ModelRegistry:
             return await self.read_card(selection.entry)
         if (source := self._node.model_source) is None:
             raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
-        read = partial(card_of, source.source, has_vision=bool(source.encoder_digest))
+        read = partial(card_of, source.source, selection.modelfile, has_vision=bool(source.encoder_digest))
         return await trio.to_thread.run_sync(read, limiter=self._reading, abandon_on_cancel=True)
 
     async def read_card(self, entry: CatalogEntry) -> ModelCard:

@@ -22,8 +22,8 @@ from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.weights import require_ram
 from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import LoadedModel, load_model
-from meshmoe.library.modelfile_defaults import modelfile_named
 from meshmoe.library.needs import DTYPES, needs_of
+from meshmoe.library.places import modelfile_named
 from meshmoe.library.removal import mark_in_use
 from meshmoe.mesh.memory.division import expert_memory_bytes, holds_whole_model
 from meshmoe.mesh.memory.needs import ModelNeeds

@@ -261,7 +261,7 @@ def test_whole_numbers_with_a_point(served: Served) -> None:
     [
         ({}, (0.6, 20, 0.95, 1.05)),
         ({"temperature": 1, "top_k": 0}, (1.0, 0, 0.95, 1.05)),
-        ({"temperature": 0}, (0.0, 0, 1.0, 1.0)),
+        ({"temperature": 0}, (0.0, 20, 0.95, 1.05)),
     ],
 )
 def test_the_models_own_sampling(served: Served, said: dict[str, float], sampled: tuple[float, ...]) -> None:

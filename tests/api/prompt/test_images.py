@@ -19,6 +19,8 @@ import torch
 from PIL import Image
 
 from meshmoe.api.streaming import report
+from meshmoe.chat.defaults import Modelfile
+from meshmoe.chat.formats.modelfile import with_modelfile
 from meshmoe.chat.images import PreparedImage
 from meshmoe.client.answer import NO_TLS
 from meshmoe.encoders.vision.encoder import VisionEncoder
@@ -267,6 +269,27 @@ def test_an_image_beside_the_content_is_read_on_every_api(served: Served, field:
     gains = [found - plain for found, plain in zip(counts(**{field: url(IMAGE)}), counts(), strict=True)]
     assert gains[0] > 0
     assert gains == gains[:1] * len(gains)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"), [("A?", "(IMAGE)A?"), ("A [img] B [img]", "A (IMAGE) B [img]")], ids=["first", "marked"]
+)
+def test_a_go_template_gets_an_image_where_ollama_puts_it(served: Served, monkeypatch, text, expected) -> None:
+    service = served.service
+    customized = with_modelfile(Modelfile("m:1", template="Q: {{ .Prompt }} A:"), service.tokenizer)
+    monkeypatch.setattr(SeeingService, "tokenizer", property(lambda _: customized), raising=False)
+    prompts = []
+    generate = service.generate
+    monkeypatch.setattr(service, "generate", lambda request: prompts.append(request.prompt_ids) or generate(request))
+    before, _, after = expected.partition("(IMAGE)")
+    picture = {"type": "image_url", "image_url": {"url": url(IMAGE)}}
+    parts = [{"type": "text", "text": before}, picture, {"type": "text", "text": after}]
+    attached = {"images": [encoded(IMAGE)]}
+    short = {"stream": False, "options": {"num_predict": 1}}
+    prompt_tokens(served, "/v1/chat/completions", messages=[{"role": "user", "content": parts}], max_tokens=1)
+    prompt_tokens(served, "/api/chat", messages=[{"role": "user", "content": text, **attached}], **short)
+    prompt_tokens(served, "/api/generate", prompt=text, **attached, **short)
+    assert prompts == [prompts[0]] * 3
 
 
 def test_images_outside_user_messages_are_read(served: Served) -> None:

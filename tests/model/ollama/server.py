@@ -22,7 +22,7 @@ class Ollama:
     def post(self, route, **body):
         answer = self._client.post(route, json={"stream": False, **body})
         assert answer.status_code == 200, answer.text
-        return answer.json()
+        return answer.json() if answer.content else None
 
     def create(self, name, checkpoint, **modelfile):
         """Convert the files in a directory, as ``ollama create`` does."""

@@ -23,8 +23,7 @@ from meshmoe.api.prompt.request_body import decode_body
 from meshmoe.chat.chat_body import ChatBody, ChatMessage
 from meshmoe.chat.chat_template import ChatImages, render_chat
 from meshmoe.chat.control_tokens import encode_escaped
-from meshmoe.chat.defaults import RequestDefaults
-from meshmoe.chat.formats.modelfile import apply_template, messages_of
+from meshmoe.chat.formats.modelfile import add_modelfile, apply_template
 from meshmoe.encoders.vision.encoder import VisionEncoder
 from meshmoe.encoders.vision.mmproj import encoder_directory, find_mmproj
 from meshmoe.engine.loaded_model import LoadedModel, load_model
@@ -232,12 +231,9 @@ def assert_same_prompts(ollama, name, chats, **modelfile):
     layers = read_modelfile("derived:latest", file)
     source = Checkpoint.open(file)
     tokenizer = load_tokenizer(source.directory)
-    apply_template(layers, tokenizer)
-    defaults = RequestDefaults(messages=messages_of(layers))
-    service = SimpleNamespace(tokenizer=tokenizer, defaults=defaults, vision=None, context_tokens=512)
+    add_modelfile(layers, tokenizer)
+    service = SimpleNamespace(tokenizer=tokenizer, sampling={}, vision=None, context_tokens=512)
     encoder = PromptEncoder(service)
-    encoder.system_prompt = layers.system
-    encoder.is_modelfiles_system = True
     bos = tokenizer.bos_token or ""
 
     def compare(chat, route, **request):

@@ -24,5 +24,5 @@ def add_to_ollama(root, name, **contents):
         (root / "blobs" / f"sha256-{digest}").write_bytes(content)
         layers.append({"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{digest}"})
     manifest = root / "manifests/registry.ollama.ai/library" / name / "latest"
-    manifest.parent.mkdir(parents=True)
+    manifest.parent.mkdir(parents=True, exist_ok=True)
     manifest.write_text(json.dumps({"layers": layers}))

@@ -1,12 +1,17 @@
 """One of Ollama's downloads follows its Modelfile when a node serves it as a local model."""
 
 import json
+import shutil
 from string import ascii_letters
 
+import gguf
 import pytest
 
+from meshmoe.core.files import model_path
+from meshmoe.model.files.ollama import ollama_models
+from tests.encoders.embedding_files.embedding_models import make_model, write_gguf
 from tests.node.local.ollama_store import add_to_ollama, weights_without_template
-from tests.node.local.support import client_of, in_trio
+from tests.node.local.support import client_of, in_trio, install
 from tests.node.support import open_test_mesh
 
 HELLO = [{"role": "user", "content": "Hi"}]
@@ -20,7 +25,7 @@ ROUTES = [
 
 @pytest.mark.slow
 @in_trio
-async def test_a_response_ends_at_the_modelfiles_stop_strings_and_at_the_requests(tiny, tmp_path):
+async def test_a_response_ends_at_the_requests_stop_strings_or_else_at_the_modelfiles(tiny, tmp_path):
     weights = weights_without_template(tmp_path)
     layers = {"model": weights, "template": b"USER: {{ .Prompt }} ASSISTANT:"}
     stops = list(ascii_letters)
@@ -33,13 +38,15 @@ async def test_a_response_ends_at_the_modelfiles_stop_strings_and_at_the_request
         await mesh.settle()
         for path, body, text_of in ROUTES:
             texts = []
-            for model, stop in (("endless", []), ("endless", stops), ("ending", []), ("ending", ["never"])):
+            for model, stop in (("endless", []), ("endless", stops), ("ending", [])):
                 answer = await client.post(path, json={"model": model, "stop": stop, **GREEDY, **body})
                 assert answer.status_code == 200, answer.text
                 texts.append(text_of(answer.json()))
             whole, *stopped = texts
-            assert stopped == [stopped[0]] * 3
+            assert stopped == [stopped[0]] * 2
             assert len(stopped[0]) < len(whole)
+            replaced = await client.post(path, json={"model": "ending", "stop": ["never"], **GREEDY, **body})
+            assert text_of(replaced.json()) == whole
 
 
 @pytest.mark.slow
@@ -96,3 +103,95 @@ async def test_the_modelfiles_messages_begin_every_chat(tiny, tmp_path):
         for verbatim in ({"raw": True}, {"context": [5, 6]}):
             primed = await result("/api/generate", "primed", prompt="Hi", **verbatim)
             assert primed == await result("/api/generate", "plain", prompt="Hi", **verbatim)
+
+
+TEMPLATE = b"{{ .System }} Q: {{ .Prompt }} A:"
+
+
+async def chatted(client, model, **options):
+    body = {"model": model, "messages": HELLO, "options": GREEDY | options, "stream": False}
+    answer = await client.post("/api/chat", json=body)
+    assert answer.status_code == 200, answer.text
+    return answer.json()["prompt_eval_count"], answer.json()["message"]["content"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_shared", [False, True])
+@in_trio
+async def test_a_model_with_linked_blobs_follows_its_modelfile_as_that_changes(tmp_path, is_shared):
+    layers = {"model": weights_without_template(tmp_path), "template": TEMPLATE}
+    changed = {"system": b"You are a pirate.", "params": b'{"repeat_penalty": 5}', "template": b"> " + TEMPLATE}
+    root = tmp_path / "ollama"
+    add_to_ollama(root, "mine", **layers, system=b"Be brief.")
+    add_to_ollama(root, "plain", **layers)
+    add_to_ollama(root, "control", **layers | changed)
+    (root / "blobs").rename(tmp_path / "drive")
+    (root / "blobs").symlink_to(tmp_path / "drive")
+    blob = model_path(ollama_models([root])["mine:latest"])
+    async with open_test_mesh(tmp_path) as mesh:
+        places = {"models_dir": tmp_path / "models", "ollama_dirs": (root,)}
+        node = await mesh.add("a", blob, 1.0, model_asked="mine" if is_shared else "plain", **places)
+        client = await client_of(node, mesh)
+        await mesh.settle()
+        before = await chatted(client, "mine")
+        assert before[0] > (await chatted(client, "plain"))[0]
+        add_to_ollama(root, "mine", **layers | changed)
+        await node.models.refresh()
+        assert await chatted(client, "mine") == await chatted(client, "control") != before
+
+
+@pytest.mark.slow
+@in_trio
+async def test_ollamas_model_answers_for_its_name_beside_similar_ones(tiny, tmp_path):
+    root = tmp_path / "ollama"
+    for name in ("mine", "control"):
+        add_to_ollama(root, name, model=weights_without_template(tmp_path), template=TEMPLATE)
+    install(tiny(), tmp_path / "models", "stranger/mine")
+    shared = shutil.copytree(tiny(), tmp_path / "mine-GGUF")
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", shared, 1.0, models_dir=tmp_path / "models", ollama_dirs=(root,))
+        client = await client_of(node, mesh)
+        await mesh.settle()
+        listed = {model["name"] for model in (await client.get("/api/tags")).json()["models"]}
+        assert listed == {"mine-GGUF", "stranger/mine", "mine:latest", "control:latest"}
+        assert await chatted(client, "mine") == await chatted(client, "mine:latest") == await chatted(client, "control")
+
+
+@pytest.mark.slow
+@in_trio
+async def test_show_reports_the_settings_that_a_request_gets(tiny, tmp_path):
+    parameters = {"temperature": 0.25, "repeat_penalty": 1.5, "num_predict": 7, "stop": ["THE END"], "num_ctx": 9}
+    layers = {"template": TEMPLATE, "system": b"Be brief.", "params": json.dumps(parameters).encode()}
+    add_to_ollama(tmp_path / "ollama", "mine", model=weights_without_template(tmp_path), **layers)
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models", ollama_dirs=(tmp_path / "ollama",))
+        client = await client_of(node, mesh)
+        shown = (await client.post("/api/show", json={"model": "mine"})).json()
+    assert (shown["system"], shown["template"]) == ("Be brief.", TEMPLATE.decode())
+    own = {"temperature 0.25", "repeat_penalty 1.5", "num_predict 7", 'stop "THE END"'}
+    assert set(shown["parameters"].splitlines()) == own | {"top_k 40", "top_p 0.9", "repeat_last_n 64"}
+    assert {"FROM mine:latest", 'SYSTEM "Be brief."', "PARAMETER num_ctx 9"} < set(shown["modelfile"].splitlines())
+
+
+@pytest.mark.slow
+@in_trio
+async def test_an_embedders_num_ctx_cuts_its_inputs_on_every_route(tiny, tmp_path):
+    write_gguf(make_model(tmp_path / "source", "bert"), tmp_path / "a.gguf", gguf.PoolingType.MEAN)
+    root = tmp_path / "ollama"
+    add_to_ollama(root, "plain", model=(tmp_path / "a.gguf").read_bytes())
+    add_to_ollama(root, "short", model=(tmp_path / "a.gguf").read_bytes(), params=b'{"num_ctx": 8}')
+    text = "the mesh and a node, " * 3
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models", ollama_dirs=(root,))
+        client = await client_of(node, mesh)
+
+        async def answer(path, model, **body):
+            return (await client.post(path, json={"model": model, **body})).json()
+
+        cut = await answer("/api/embed", "plain", input=text, options={"num_ctx": 8})
+        assert (await answer("/api/embed", "short", input=text))["embeddings"] == cut["embeddings"]
+        assert (await answer("/v1/embeddings", "short", input=text))["data"][0]["embedding"] == cut["embeddings"][0]
+        older = await answer("/api/embeddings", "plain", prompt=text, options={"num_ctx": 8})
+        assert await answer("/api/embeddings", "short", prompt=text) == older
+        assert (await answer("/api/embed", "short", input=text, options={"num_ctx": 10}))["prompt_eval_count"] == 10
+        assert (await answer("/api/show", "short"))["parameters"] == "num_ctx 8"
