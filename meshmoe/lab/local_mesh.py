@@ -422,15 +422,18 @@ async def adapt(uses: Sequence[Use], most_s: float) -> float | None:
             calm = 0
             while calm < _CALM_LOOKS:
                 await trio.sleep(1.0)
-                calm = calm + 1 if is_calm([await use.node.status() for use in uses]) else 0
+                statuses = [await use.node.status() for use in uses]
+                is_adapted = all(status["placement"]["adapted"] for status in statuses)
+                calm = calm + 1 if is_adapted and is_calm(statuses) else 0
             nursery.cancel_scope.cancel()
     return None if scope.cancelled_caught else trio.current_time() - began_s
 
 
 def is_calm(statuses: list[dict[str, Any]]) -> bool:
-    """Return whether the placement has adapted, no expert is moving or being prepared, and all nodes agree on it."""
+    """Return whether no node is planning, no expert is moving or being prepared, and all agree on the holders."""
     return all(
         status["placement"]["settled"]
+        and status["placement"]["quiet"]
         and not status["custody"]["intakes"]
         and not status["custody"]["migrations"]
         and status["agreement"]["equal"]

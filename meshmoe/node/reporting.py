@@ -26,6 +26,7 @@ from meshmoe.sharing.drivers.custody.driver import now_s
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
 from meshmoe.status.availability import OwnState
+from meshmoe.status.benefits import add_benefits
 from meshmoe.status.connections import add_connections
 from meshmoe.status.schema import (
     AgreementStatus,
@@ -217,7 +218,13 @@ def _with_gossip(peer: PeerStatus, view: NodeView | None) -> PeerStatus:
             memory_offer=load.offer,
             gpu_served_share=None if load.gpu_served_percent is None else load.gpu_served_percent / 100,
         )
-    speed = {"expert_call_us": info.expert_call_us, "read_bytes_per_s": info.read_bytes_per_s}
+    speed = {
+        "expert_call_us": info.expert_call_us,
+        "read_bytes_per_s": info.read_bytes_per_s,
+        "ram_bytes_per_s": info.memory_bytes_per_s,
+        "disk_bytes_per_s": info.disk_bytes_per_s,
+        "expert_rows_per_s": info.expert_rows_per_s,
+    }
     return replace(peer, software=info.software, slowdown=info.slowdown_percent / 100, **speed, **asdict(info.hardware))
 
 
@@ -262,7 +269,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
     differ = [str(node) for node in others]
     checks = worker.client.checks
     speeds = None if placement.contributions is None else placement.contributions.together
-    return replace(
+    status = replace(
         status,
         coverage=replace(worker.coverage.status(worker.missing_bytes()), paged_bytes=_paged_bytes(status, worker)),
         serving=worker.serving.status(problem, worker.server.rows_served, worker.client),
@@ -286,6 +293,9 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             plan_version=planner.version,
             quiet=planner.quiet,
             settled=custody.settled,
+            adapted=placement.is_adapted,
+            last_move=placement.last_move(),
+            use_by_layer=placement.use_by_layer(),
             decision_ms_max=round(1e3 * placement.longest_pass_s, 3),
             # Convert with the current wall clock, which may have been adjusted since the change.
             exchanges=[replace(each, at_s=each.at_s + time.time() - time.monotonic()) for each in placement.changes],
@@ -312,6 +322,8 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             made=checks.made, differing_bits=checks.differing_bits, disagreements=checks.disagreements
         ),
     )
+    add_benefits(status)
+    return status
 
 
 def _request_routes(record: RouteRecord) -> RequestRoutes:

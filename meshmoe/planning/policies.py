@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.mesh.placement.cost.inputs import Floats, Ints, Mask, MeshCosts, ModelBytes
-from meshmoe.mesh.placement.search.locality import local_placement
+from meshmoe.planning.dancemoe import dancemoe_placement
 
 
 class Policy(Protocol):
@@ -314,15 +314,14 @@ def _spread_groups(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
 class DanceMoE:
     """Allocate slots to layers by entropy, fill them with the most called experts, then repair coverage.
 
-    Source: DanceMoE (arXiv 2508.12851). Its two algorithms are in `meshmoe.mesh.placement.search.locality`, because our
-    planner uses them too.
+    Source: DanceMoE (arXiv 2508.12851). Its two algorithms are in `meshmoe.planning.dancemoe`.
     """
 
     name = "DanceMoE"
 
     def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
         """Fill every node."""
-        return _cover(mesh, local_placement(mesh, demand), demand)  # only where a layer has too few slots
+        return _cover(mesh, dancemoe_placement(mesh, demand), demand)  # only where a layer has too few slots
 
 
 def all_policies() -> tuple[Policy, ...]:

@@ -49,6 +49,9 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         expert_call_us: Its reported time to compute one expert for one token; 0 if unknown.
         layers: The layers whose experts its plan assigns to it, such as ``0-11``; empty while it has no plan.
         read_bytes_per_s: The reported rate at which it reads weights while computing, GPU included; 0 if unknown.
+        ram_bytes_per_s: With a GPU, the same for the experts in its RAM. This and the next two are 0 until measured.
+        disk_bytes_per_s: The rate at which it reads the disk that it pages experts from.
+        expert_rows_per_s: The tokens of a prompt that it computes per second in one expert.
         saves_ms: How much longer a token would take without this node, averaged over all nodes. None if some expert
             would then have no holder, and while it is unknown.
         cpu_cores: CPU cores that it may use. This and the next four are 0 or empty if the node does not report them.
@@ -68,6 +71,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         first_token_s_without, tokens_per_s_without: The speeds of `PlacementStatus` without this node. None for the
             reporting node, while they are unknown, and if the other nodes could not hold the model.
         standby: Why it computes nothing for other nodes; empty if it does.
+        adds: What it adds to the mesh, as a phrase to follow its name. Empty if it is absent or the only node.
         last_seen_s: For an absent member, the Unix time at which it last answered; otherwise None.
         needed_experts: For an absent member, the number of its experts that no running node has.
         short_bytes_without: The memory that the other nodes would lack for the model if it left; 0 without others.
@@ -99,6 +103,9 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     layers: str = ""
     saves_ms: float | None = None
     read_bytes_per_s: int = 0
+    ram_bytes_per_s: int = 0
+    disk_bytes_per_s: int = 0
+    expert_rows_per_s: int = 0
     cpu_cores: int = 0
     ram_bytes: int = 0
     gpu_name: str = ""
@@ -115,6 +122,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     first_token_s_without: float | None = None
     tokens_per_s_without: float | None = None
     standby: str = ""
+    adds: str = ""
     last_seen_s: int | None = None
     needed_experts: int = 0
     short_bytes_without: int = 0

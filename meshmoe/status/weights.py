@@ -112,6 +112,18 @@ class ExchangeStatus(msgspec.Struct, kw_only=True):
     cost_s: float
 
 
+class MoveStatus(msgspec.Struct, kw_only=True):
+    """The last change of plan on which nodes have agreed.
+
+    Attributes:
+        at_s: The Unix time at which this node learned of it.
+        text: What it is predicted to save and how many weights it moves, for people.
+    """
+
+    at_s: int
+    text: str
+
+
 class RouteStatus(msgspec.Struct, kw_only=True):
     """A route on which a request has run.
 
@@ -146,12 +158,17 @@ class PlacementStatus(msgspec.Struct, kw_only=True):
         plan_version: Version of this node's plan; 0 without one.
         quiet: Whether the planner has found no improvement since the last change.
         settled: Number of times that the weights began to follow a new set of plans.
+        adapted: Whether the plan fits this node's requests: it has counted about 1,500 tokens of its present workload,
+            has found no better plan for them, and no weights move. It is false on a node without requests.
         decision_ms_max: Duration of the longest planning pass. Planning runs outside the event loop.
         exchanges: The last 32 plan changes, oldest first.
         expected_ms: Predicted time per token for this node's requests with the current placement; 0 until known.
         first_token_s: Their predicted time to the first token after a prompt of 8,000 tokens; None until known.
         tokens_per_s: Their predicted decode speed on an idle mesh; None until known.
         requests: Where this node's last five requests have run, and why; oldest first.
+        last_move: The mesh's last change of plan since this node started; None if there has been none.
+        use_by_layer: For each MoE layer and each expert, how often the mesh's recent requests have called it, in
+            percent of its layer's mean. Empty until enough tokens have been counted.
     """
 
     rule: str
@@ -164,6 +181,9 @@ class PlacementStatus(msgspec.Struct, kw_only=True):
     first_token_s: float | None = None
     tokens_per_s: float | None = None
     requests: list[RequestRoutes] = []
+    adapted: bool = False
+    last_move: MoveStatus | None = None
+    use_by_layer: list[list[int]] = []
 
 
 class TransferStatus(msgspec.Struct, kw_only=True):

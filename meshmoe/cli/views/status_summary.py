@@ -32,6 +32,9 @@ from meshmoe.status.slowdowns import find_slowdowns
 WIDTH_CHARS = 80
 """Width of the summary in a pipe, which has no width of its own."""
 
+BENEFITS_SHOWN_MAX = 6
+"""The most lines on what the machines add."""
+
 STATE_STYLES = {"alive": "green", "suspect": "yellow", "joining": "cyan", "dead": "red", "left": "dim"}
 
 _SWITCH_OFF = {
@@ -71,7 +74,7 @@ def summary_lines(status: NodeStatus, width: int, height: int | None = None, *, 
         shown.sort(key=lambda i: (not status.peers[i].is_self, status.peers[i].state in ("alive", "left")))
         shown, omitted = sorted(shown[: rows_max - 1]), shown[rows_max - 1 :]
     layers = held_layers(status)
-    rows = [_node_row(status, status.peers[i], layers[i]) for i in shown]
+    rows = [_node_row(status.peers[i], layers[i]) for i in shown]
     lines += [Text(), *table(rows, width, optional=("PING", "WEIGHTS", "RAM", "VRAM", "DEVICE"))]
     if omitted:
         states = Counter(status.peers[i].state for i in omitted)
@@ -112,15 +115,16 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
             yield "Groups", "; ".join(map(_group, groups.groups)), ""
         if groups.blocked:
             yield "Warning", f"no group with {in_words(groups.blocked)}: {groups.reasons[groups.blocked[0]]}", "yellow"
-    for peer in status.peers:
-        if peer.standby:
-            yield "Standby", f"{peer.node} computes nothing for the others, because {peer.standby}", ""
+    for at, text in enumerate(_benefits(status)):
+        yield "" if at else "Machines", text, ""
     if connections := describe_connections(status.peers):
         yield "Network", connections, ""
     for text in _indispensable(status):
         yield "Keep on", text, ""
     if movement := _movement(status):
         yield "Placement", movement, "cyan"
+    if status.placement is not None and (move := status.placement.last_move) is not None:
+        yield "Last move", f"{format_age(time.time() - move.at_s)}: {move.text}", ""
     if status.waits:
         wait = status.waits[0]
         more = len(status.waits) - 1
@@ -159,6 +163,15 @@ def _absent(status: NodeStatus) -> str:
     if len(absent) > len(described):
         described.append(f"{len(absent) - len(described)} more")
     return f"{'; '.join(described)}. If one is gone for good: `meshmoe forget NODE`" if absent else ""
+
+
+def _benefits(status: NodeStatus) -> list[str]:
+    """Say what each machine adds. In a large mesh, those that add no speed come first, and some are left out."""
+    peers = [peer for peer in status.peers if peer.adds]
+    if len(peers) <= BENEFITS_SHOWN_MAX:
+        return [f"{peer.node} {peer.adds}" for peer in peers]
+    shown = sorted(peers, key=lambda peer: not peer.standby)[: BENEFITS_SHOWN_MAX - 1]
+    return [*(f"{peer.node} {peer.adds}" for peer in shown), f"-v lists {len(peers) - len(shown)} more"]
 
 
 def _indispensable(status: NodeStatus) -> Iterator[str]:
@@ -335,11 +348,13 @@ def _movement(status: NodeStatus) -> str:
     return f"changing: {'; '.join(parts)}" if parts else ""
 
 
-def _node_row(status: NodeStatus, peer: PeerStatus, layers: str) -> Row:
+def _node_row(peer: PeerStatus, layers: str) -> Row:
     present = peer.state not in ("dead", "left")
-    gpu_name, gpu_bytes = gpu_of(status, peer)
+    gpu_bytes = peer.gpu_memory_bytes
     own_bytes = gpu_bytes - peer.gpu_unified_bytes  # the rest is in the column RAM
-    device = _VENDOR_WORDS.sub("", gpu_name) or (f"CPU, {plural(peer.cpu_cores, 'core')}" if peer.cpu_cores else "")
+    device = _VENDOR_WORDS.sub("", peer.gpu_name) or (
+        f"CPU, {plural(peer.cpu_cores, 'core')}" if peer.cpu_cores else ""
+    )
     return {
         "NODE": node_cell(peer),
         "STATE": Text(peer.state, STATE_STYLES.get(peer.state, "")),
@@ -351,13 +366,6 @@ def _node_row(status: NodeStatus, peer: PeerStatus, layers: str) -> Row:
         "LAYERS": cell(layers),
         "PING": cell(present and peer.rtt_ms is not None and format_duration(peer.rtt_ms / 1000)),
     }
-
-
-def gpu_of(status: NodeStatus, peer: PeerStatus) -> tuple[str, int]:
-    """Return the name and the memory in bytes of a node's GPU. An older node reports only its own, in ``gpu``."""
-    if peer.is_self and status.gpu is not None:
-        return status.gpu.name, status.gpu.memory_bytes
-    return peer.gpu_name, peer.gpu_memory_bytes
 
 
 def held_layers(status: NodeStatus) -> list[str]:

@@ -1,4 +1,4 @@
-"""Rendering for ``meshmoe status``: the details of ``-v``, the expert map, ``--watch`` and the graph.
+"""Rendering for ``meshmoe status``: the details of ``-v``, ``--watch`` and the graph.
 
 The default one-screen summary is in `meshmoe.cli.views.status_summary`.
 """
@@ -10,7 +10,6 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from string import ascii_uppercase
 from typing import Any
 
 import click
@@ -21,13 +20,13 @@ from rich.live import Live
 from rich.text import Text
 
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.views.drawing import PALETTE
+from meshmoe.cli.views.expert_map import expert_map
 from meshmoe.cli.views.status_summary import (
+    BENEFITS_SHOWN_MAX,
     STATE_STYLES,
     WIDTH_CHARS,
     Row,
     cell,
-    gpu_of,
     held_layers,
     labeled,
     node_cell,
@@ -62,9 +61,6 @@ _PIPE_WIDTH_CHARS = 240
 _ENDED_SHOWN_MAX = 6
 """Number of recent migrations, and of recent plan changes, that ``-v`` lists."""
 
-_GAP_EVERY = 8
-"""The expert map has a space after this many experts."""
-
 _Detail = tuple[str, str, str]
 """The label, text and style of one entry of ``-v``."""
 
@@ -72,7 +68,7 @@ _Detail = tuple[str, str, str]
 def show_status(status: NodeStatus, *, experts: bool = False, verbose: bool = False) -> None:
     """Print the summary, followed by the details if ``verbose``. With ``experts``, print the expert map instead."""
     console = _status_console()
-    for part in heat_map(console, status) if experts else _status_parts(console, status, verbose=verbose):
+    for part in expert_map(console, status) if experts else _status_parts(console, status, verbose=verbose):
         console.print(part)
 
 
@@ -145,6 +141,9 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
         yield from _plan(status.placement, status.serving.decode_tokens_per_s)
         yield from _contributions(status.placement, status.peers)
         yield from _routes(status.placement)
+    for peer in status.peers:
+        if peer.adds and sum(bool(one.adds) for one in status.peers) > BENEFITS_SHOWN_MAX:
+            yield "Machines", f"{peer.node} {peer.adds}", ""
     for peer in status.peers:
         if peer.switch_off_note:
             yield "If off", f"{peer.node}: {peer.switch_off_note}", ""
@@ -300,7 +299,7 @@ def _tables(status: NodeStatus) -> Iterator[list[Row]]:
     yield [
         {
             "NODE": node_cell(peer),
-            "GPU": cell(gpu_of(status, peer)[0]),
+            "GPU": cell(peer.gpu_name),
             "GPU HITS": cell("" if peer.gpu_served_share is None else f"{peer.gpu_served_share:.0%}"),
             "CORES": cell(peer.cpu_cores),
             "READS WEIGHTS": cell(peer.read_bytes_per_s and _gigabytes_per_s(peer.read_bytes_per_s)),
@@ -378,54 +377,6 @@ def format_long_duration(duration_s: float) -> str:
     return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
 
 
-def heat_map(console: Console, status: NodeStatus) -> Iterator[RenderableType]:
-    """Yield the map of which node holds which expert, with its legend.
-
-    A cell is a letter if one node holds the expert, a digit if several do, and ``x`` if none does, so the map is
-    readable without color. On a terminal, a cell also has the color of its first holder.
-    """
-    coverage = status.coverage
-    if coverage is None:
-        note = resting_note(status)
-        yield Text(f"no experts are shared now: {note}") if note else Text("the experts are not known yet", "yellow")
-        return
-    letters = ascii_uppercase + ascii_uppercase.lower()
-    sizes = Counter(holder for experts in coverage.holders_by_layer for holders in experts for holder in holders)
-    legend = Text("held by  ", "dim")
-    for i, peer in enumerate(status.peers):
-        if sizes[i]:
-            legend.append(f"{letters[i % len(letters)]} {peer.node} {sizes[i]}", _style(i)).append("   ")
-    legend.append("2-9 number of holders   ", "").append("x missing", "bold red")
-    yield legend
-    margin = len(f"layer {len(coverage.holders_by_layer) - 1}") + 2
-    widest = max((len(experts) for experts in coverage.holders_by_layer), default=0)
-    free_chars = max(_GAP_EVERY, console.width - margin)
-    in_a_row = min(widest, free_chars // (_GAP_EVERY + 1) * _GAP_EVERY or _GAP_EVERY)
-    header = Text(" " * margin, "dim")
-    for begin in range(0, in_a_row, _GAP_EVERY):
-        header.append(f"{begin:<{_GAP_EVERY}} ", "dim")
-    yield header
-    for layer, experts in enumerate(coverage.holders_by_layer):
-        for begin in range(0, len(experts), in_a_row):
-            name = f"layer {layer}" if begin == 0 else f"  +{begin}"
-            line = Text(f"{name:<{margin}}", "dim")
-            for index in range(begin, min(begin + in_a_row, len(experts))):
-                if index > begin and (index - begin) % _GAP_EVERY == 0:
-                    line.append(" ")
-                holders = experts[index]
-                if not holders:
-                    line.append("x", "bold red")
-                elif len(holders) == 1:
-                    line.append(letters[holders[0] % len(letters)], _style(holders[0]))
-                else:
-                    line.append(str(min(len(holders), 9)), f"bold {_style(holders[0])}")
-            yield line
-
-
-def _style(holder: int) -> str:
-    return PALETTE[holder % len(PALETTE)]
-
-
 def watch_status(client: NodeClient, *, experts: bool, as_json: bool, verbose: bool = False) -> None:
     """Follow the status until interrupted: redraw it on a terminal, or print one line per second in a pipe.
 
@@ -444,7 +395,7 @@ def watch_status(client: NodeClient, *, experts: bool, as_json: bool, verbose: b
         # Use the terminal's alternate screen, so that nothing is left behind afterwards.
         with Live(console=console, screen=True, auto_refresh=False, vertical_overflow="crop") as live:
             for status in statuses:
-                parts = heat_map(console, status) if experts else _status_parts(console, status, verbose=verbose)
+                parts = expert_map(console, status) if experts else _status_parts(console, status, verbose=verbose)
                 live.update(Group(*parts), refresh=True)
 
 

@@ -38,12 +38,13 @@ class Follower(Planner):
 
     def _replan(self, view: PlannerView, now: float, out: list[PlannerEffect]) -> None:
         if not self.version:
-            self._adopt(self._given, None, 0.0, out)
+            self._adopt(self._given, None, None, now, out)
             self._see(view, now)
         self.quiet = True
+        self.use_version = view.use.version
 
     def _is_outdated(self, view: PlannerView, now: float) -> bool:
-        return False
+        return not self.quiet or view.use.version != self.use_version
 
     def _answer(self, peer: NodeId, proposal: PlanProposal, now: float) -> Answer:
         return "loss"

@@ -308,12 +308,29 @@ class Demand(msgspec.Struct, frozen=True, array_like=True):
         return cls(layer, pack_rates(rates_per_s).tobytes().rstrip(b"\0"))
 
 
+class PlanMove(msgspec.Struct, frozen=True, array_like=True):
+    """What an agreed change of plan achieves."""
+
+    before_ns: Annotated[int, Meta(ge=0, lt=1 << 62)]
+    after_ns: Annotated[int, Meta(ge=0, lt=1 << 62)]
+    """The predicted time per token, in the mean over the neighborhood. Both are 0 if some expert had no holder."""
+    moved_bytes: ByteCount
+    """The experts that all nodes together load for it."""
+
+    @property
+    def saved_s(self) -> float:
+        """The seconds per token that it saves. This is negative when nodes shed experts beyond their capacity."""
+        return (self.before_ns - self.after_ns) / 1e9
+
+
 class Plan(msgspec.Struct, frozen=True, array_like=True):
     """The experts that a node should hold under the agreed plan. Its key is ``plan``."""
 
     version: Annotated[int, Meta(ge=0, lt=1 << 62)]
     held: Bitmap
     """A compressed bitmap over all experts; see `meshmoe.mesh.placement.messages.pack_held`."""
+    move: PlanMove | None = None
+    """The change that has led to it, if nodes agreed on one. Only for display."""
 
 
 class ModelOffer(msgspec.Struct, frozen=True, array_like=True):

@@ -1,11 +1,13 @@
 """Tracks how a node's own requests call experts: decayed rates for gossip, and the routing of its latest tokens.
 
 The rates show how busy an expert is, and the routing sets show which experts are called together. After the workload
-changes, old sets would produce a plan for a mixture that never occurs. Each block of tokens is therefore compared with
-the block that the current plan was made for. If two consecutive blocks differ from it, the older sets are discarded.
+changes, old counts would produce a plan for a mixture that never occurs. Each block of tokens is therefore compared
+with the earlier ones. If three consecutive blocks differ, the older counts are discarded. Workloads that keep taking
+turns are one mixture after all, so each further change must last twice as long.
 
-A short history lacks experts that later requests will call, and a plan that is fitted to it would look far better than
-it is. The published rates therefore spread a share of the calls evenly over all experts (`unseen_share`).
+A plan that is fitted to a short history would look far better on that history than it is. The published rates
+therefore spread a share of the calls evenly over all experts (`unseen_share` and `held_out_share`). As the history
+grows, that share falls, and `DemandKeeper.version` asks for another planning pass whenever the history has doubled.
 """
 
 from __future__ import annotations
@@ -14,20 +16,39 @@ import math
 import threading
 import time
 from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.mesh.gossip.messages import Demand, pack_rates
-from meshmoe.mesh.placement.cost.inputs import CALLS_MAX, PROMPT_ROWS, Floats, OwnUse
+from meshmoe.mesh.placement.cost.inputs import CALLS, CALLS_MAX, PROMPT_ROWS, RESPONSE_TOKENS, Floats, OwnUse
 
-BLOCK = 256
-"""Tokens per compared block. On recorded routing, blocks of one domain differ by up to 0.36 in total variation, and
-blocks of different domains by 0.35 to 0.8."""
+BLOCK = 64
+"""Generated tokens per block."""
 
-_CHANGED_MIN = 0.4
-"""The total variation between two blocks' expert calls above which the workload counts as changed."""
+_BLOCK_ROWS_MAX = 2048
+"""A block also ends after this many tokens of prompts, because some workloads generate hardly any."""
+
+_BLOCKS_KEPT = 64
+
+_CHANGED_MIN = 0.27
+"""The `_difference` between a block's expert calls and the earlier ones above which the block differs. On the bundled
+model's responses, it is about 0.1 within a domain, and 0.4 to 0.7 between domains."""
+
+_FIRST_BLOCKS = 3
+"""The history with which a workload is first planned for. So many consecutive blocks must also differ for a change of
+workload, if there has been no other lately."""
+
+_ENOUGH_BLOCKS = 24
+"""The history with which a workload counts as known. On the bundled model, a longer one saves few remote calls."""
+
+_FOLDS = 4
+
+_RARE_SHARE = 0.2
+"""The share of the experts on which rates are checked. A node whose tokens stay at home lacks about that many."""
 
 _NEWS_STEPS = 3
 """A layer's demand is published again when an expert's rate is off by more than this many steps, which is 30%."""
@@ -52,32 +73,82 @@ def unseen_share(counts: Floats) -> float:
     return each * counts.size / (each * counts.size + float(counts.sum()))
 
 
+def held_out_share(blocks: Sequence[Floats]) -> float:
+    """Return the share of calls to spread evenly, so that the rarest experts get as many as new text would give them.
+
+    This is cross-validation on the ``[layers, experts]`` counts of consecutive blocks. The experts that are rarest in
+    all other parts of the history are counted in each part. Unlike `unseen_share`, it allows for tokens of one text
+    calling the same experts again and again.
+    """
+    if len(blocks) < _FIRST_BLOCKS:
+        return 1.0
+    counts = np.reshape(blocks, (len(blocks), -1))
+    folds = [part.sum(axis=0) for part in np.array_split(counts, min(_FOLDS, len(blocks)))]
+    total = counts.sum(axis=0)
+    rare = max(1, round(_RARE_SHARE * total.size))
+    fitted = np.sort(total)[:rare].sum()
+    held_out = sum(fold[np.argsort(total - fold, kind="stable")[:rare]].sum() for fold in folds)
+    even = rare * total.mean()
+    return float(np.clip((held_out - fitted) / (even - fitted), 0.0, 1.0)) if even > fitted else 1.0
+
+
 def smoothed(rates: Floats, unseen: float) -> Floats:
     """Return ``[layers, experts]`` rates with a share of each layer's calls spread evenly over its experts."""
     mixed: Floats = (1 - unseen) * rates + unseen * rates.mean(axis=1, keepdims=True)
     return mixed
 
 
+@dataclass
+class _Block:
+    """Consecutive tokens: when they began, the calls of all and of the generated ones, and how many there are."""
+
+    began_s: float
+    counts: Floats
+    decode_counts: Floats
+    rows: int = 0
+    decode_rows: int = 0
+
+
 class DemandKeeper:
-    """The demand statistics of one node."""
+    """The demand statistics of one node.
+
+    Attributes:
+        version: See `OwnUse.version`.
+    """
 
     def __init__(self, layers: int, experts: int, half_life_s: float, now: float) -> None:
         """Start without demand, sized for the largest MoE layer. ``now`` is in monotonic seconds."""
         self._shape = (layers, experts)
+        self._half_life_s = half_life_s
         self._decay = math.log(2) / half_life_s
         self._counts: Floats = np.zeros(self._shape)
+        self._decode_counts: Floats = np.zeros(self._shape)
+        """The part of the counts that blocks are compared with. Prompts call other experts than responses do."""
         self._first_s = math.inf
         self._counted_s = now
         self._written: deque[NDArray[np.int16]] = deque(maxlen=CALLS_MAX)
         """The routing sets of the latest generated tokens."""
-        self._block: list[NDArray[np.int16]] = []
-        self._planned: Floats | None = None
-        self._differed = False
+        self._block: _Block | None = None
+        self._blocks: deque[_Block] = deque(maxlen=_BLOCKS_KEPT)
+        self._history_blocks = 0
+        """The number of blocks since the workload last changed."""
+        self._held_out: float | None = None
+        self._differing: list[_Block] = []
+        self._differed_s = -math.inf
+        self._changed_blocks = _FIRST_BLOCKS
         self._rows = [0.0, 0.0]  # prefill rows, decode rows
         self.version = 0
-        """See `OwnUse.version`."""
+        self._version_blocks = 0
+        """The history that the latest version stands for."""
+        self._layers_to_publish = 0
+        """How many layers have yet to get their turn in `news` before that version is announced."""
         self._told = np.zeros(self._shape, np.int16)
         self._next = 0
+
+    @property
+    def knows_workload(self) -> bool:
+        """Whether `version` stands for enough tokens of a workload that shows no sign of changing."""
+        return self._version_blocks >= _ENOUGH_BLOCKS and not self._layers_to_publish and not self._differing
 
     def add(self, sets: NDArray[np.int16], at_s: float, *, decode: bool) -> None:
         """Record a forward pass. ``sets`` is ``[tokens, layers, k]``, with -1 where a token called no expert."""
@@ -85,14 +156,19 @@ class DemandKeeper:
             return
         self._fade(at_s)
         self._first_s = min(self._first_s, at_s)
-        self._counts += self._count(sets)
+        counts = self._count(sets)
+        self._counts += counts
         self._rows[decode] += len(sets)
+        block = self._block = self._block or _Block(at_s, np.zeros(self._shape), np.zeros(self._shape))
+        block.counts += counts
+        block.rows += len(sets)
         if decode:
             self._written.extend(sets)
-            self._block.extend(sets)
-            if len(self._block) >= BLOCK:
-                self._compare(self._count(np.stack(self._block)))
-                self._block = []
+            block.decode_counts += counts
+            block.decode_rows += len(sets)
+        if block.decode_rows >= BLOCK or block.rows >= _BLOCK_ROWS_MAX:
+            self._block = None
+            self._end_block(block, at_s)
 
     def rates(self, now: float) -> Floats:
         """Return each expert's rate in calls/s, as ``[layers, experts]``."""
@@ -106,9 +182,9 @@ class DemandKeeper:
         """Return this node's workload for planning."""
         read, written = self._rows
         self._fade(now)
-        unseen = unseen_share(self._counts)
-        calls = np.stack(self._written) if len(self._written) >= BLOCK // 4 else None
-        return OwnUse(calls, read / written if written >= BLOCK else PROMPT_ROWS, self.version, unseen)
+        calls = np.stack(self._written) if len(self._written) >= CALLS else None
+        prompt_rows = read / written if written >= RESPONSE_TOKENS else PROMPT_ROWS
+        return OwnUse(calls, prompt_rows, self.version, self._unseen())
 
     def windows(self, tokens: int) -> NDArray[np.int16]:
         """Return the latest generated tokens' routing as ``[windows, tokens, layers, k]``, in whole windows."""
@@ -121,7 +197,7 @@ class DemandKeeper:
     def news(self, now: float) -> tuple[Demand, ...]:
         """Return the entries to publish. Layers whose rates have changed take turns, a few per call."""
         counted = self.rates(now)
-        rates = pack_rates(smoothed(counted, unseen_share(self._counts))).astype(np.int16)
+        rates = pack_rates(smoothed(counted, self._unseen())).astype(np.int16)
         off = np.abs(rates - self._told).max(axis=1) > _NEWS_STEPS
         layers, experts = self._shape
         order = [(self._next + at) % layers for at in range(layers)]
@@ -129,11 +205,17 @@ class DemandKeeper:
         for layer in some:
             self._told[layer] = rates[layer]
             self._next = (layer + 1) % layers
+        if self._layers_to_publish:
+            # Peers judge a proposal by the published rates: test_a_version_waits_until_its_rates_are_published.
+            self._layers_to_publish = max(0, min(self._layers_to_publish, int(off.sum())) - len(some))
+            self.version += not self._layers_to_publish
         return tuple(Demand(layer, rates[layer].astype(np.uint8).tobytes().rstrip(b"\0")) for layer in some)
 
     def _fade(self, now: float) -> None:
         if now > self._counted_s:
-            self._counts *= math.exp(-self._decay * (now - self._counted_s))
+            kept = math.exp(-self._decay * (now - self._counted_s))
+            self._counts *= kept
+            self._decode_counts *= kept
             self._counted_s = now
 
     def _count(self, sets: NDArray[np.int16]) -> Floats:
@@ -142,19 +224,56 @@ class DemandKeeper:
         counts: Floats = np.bincount(places, minlength=layers * experts).reshape(self._shape).astype(np.float64)
         return counts
 
-    def _compare(self, counts: Floats) -> None:
-        """Compare a block with the one that the plan was made for, and detect a change of workload."""
-        shares = counts / np.maximum(1.0, counts.sum(axis=1, keepdims=True))
-        if self._planned is None:
-            self._planned = shares
-            self.version = self.version + 1
-            return
-        differs = float(np.abs(shares - self._planned).sum(axis=1).mean()) / 2 > _CHANGED_MIN
-        if differs and self._differed:
-            self._planned = shares
-            self.version = self.version + 1
-            self._written = deque(list(self._written)[-2 * BLOCK :], maxlen=CALLS_MAX)
-        self._differed = differs and not self._differed
+    def _unseen(self) -> float:
+        if self._held_out is None:
+            self._held_out = held_out_share([block.counts for block in self._blocks])
+        return max(self._held_out, unseen_share(self._counts))
+
+    def _end_block(self, block: _Block, now: float) -> None:
+        self._blocks.append(block)
+        self._history_blocks += 1
+        self._held_out = None
+        if block.decode_rows >= BLOCK:
+            self._compare(block, now)
+        if self._history_blocks >= max(_FIRST_BLOCKS, 2 * self._version_blocks):
+            self._version_blocks = self._history_blocks
+            self._layers_to_publish = self._shape[0]
+
+    def _compare(self, block: _Block, now: float) -> None:
+        """Compare a block's generated tokens with the earlier ones, and detect a change of workload."""
+        if now > self._differed_s + self._half_life_s:
+            self._changed_blocks = _FIRST_BLOCKS
+        self._differing.append(block)
+        if self._decode_counts.any() and _difference(block.decode_counts, self._decode_counts) > _CHANGED_MIN:
+            self._differed_s = now
+            if len(self._differing) < self._changed_blocks:
+                return
+            self._keep_only(self._differing)
+            # Weights would move back and forth: test_workloads_that_take_turns_become_one_mixture.
+            self._changed_blocks *= 2
+        self._decode_counts += sum(one.decode_counts for one in self._differing)
+        self._differing = []
+
+    def _keep_only(self, blocks: Sequence[_Block]) -> None:
+        """Discard all history before the latest blocks."""
+        self._counts = np.sum([block.counts for block in blocks], axis=0)
+        self._decode_counts = np.zeros(self._shape)
+        self._first_s = blocks[0].began_s
+        self._written = deque(list(self._written)[-sum(block.decode_rows for block in blocks) :], maxlen=CALLS_MAX)
+        self._blocks = deque(blocks, maxlen=_BLOCKS_KEPT)
+        self._history_blocks = len(blocks)
+        self._version_blocks = 0
+
+
+def _difference(one: Floats, other: Floats) -> float:
+    """Return the total variation between two ``[layers, experts]`` counts, less what chance alone would cause.
+
+    That is the share of a layer's calls in which they differ. Chance causes more of it if a model has many experts.
+    """
+    first, second = (np.maximum(1.0, counts.sum(axis=1, keepdims=True)) for counts in (one, other))
+    variance = (one + other) / (first + second) * (1 / first + 1 / second)
+    beyond_chance = np.abs(one / first - other / second) - np.sqrt(2 / np.pi * variance)
+    return float(beyond_chance.sum(axis=1).mean()) / 2
 
 
 class Routed(NamedTuple):

@@ -9,8 +9,9 @@
                                                      <- yes     and waits; or it replies "loss", "busy" or "old"
                                                  DECISION ->    all apply it if all said yes, and otherwise none does
 
-A node plans when the members or their plans have changed, when the predicted time of the present plan has drifted by
-the margin, and every few minutes while there are requests. While weights move, a plan that works is left alone.
+A node plans when the members or their plans have changed, when its workload has changed or its counts have doubled,
+when the predicted time of the present plan has drifted by the margin, and every few minutes while there are requests.
+While weights move, a plan that works is left alone.
 
 Plans are gossiped, so each planning pass starts from the previous result. Views differ, but a proposer must see a gain
 of the margin, and each affected node must also see a gain, so the mesh converges.
@@ -28,7 +29,7 @@ import numpy as np
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
-from meshmoe.mesh.gossip.messages import Plan
+from meshmoe.mesh.gossip.messages import Plan, PlanMove
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes, nearest
 from meshmoe.mesh.placement.cost.request_time import Contributions, contributions, request_times
@@ -50,9 +51,6 @@ from meshmoe.mesh.rendezvous import rendezvous_scores
 
 _FOLLOW_S = 0.5
 """The minimum interval between two `Follow` effects for changes in other nodes' plans."""
-
-_OLD_ANSWERS_MAX = 3
-"""So many "old" replies without any change count as a refusal. Earlier releases reply so to a plan that pages."""
 
 
 @dataclass(frozen=True)
@@ -115,13 +113,13 @@ PlannerEffect = Send | PublishPlan | Changed | Follow
 
 @dataclass
 class _Proposal:
-    """This node's open proposal: each affected node's experts, the missing replies, its deadline and its gain."""
+    """This node's open proposal: each affected node's experts, the missing replies, its deadline and its effect."""
 
     id: int
     held: dict[NodeId, Mask]
     waits: set[NodeId]
     until_s: float
-    gain_s: float
+    move: PlanMove
 
 
 @dataclass(frozen=True)
@@ -132,7 +130,7 @@ class _Promise:
     peer: NodeId
     held: Mask
     until_s: float
-    gain_s: float
+    move: PlanMove
 
 
 @dataclass
@@ -189,7 +187,6 @@ class Planner:
         self._followed: tuple[object, Follow] | None = None
         self._proposal: _Proposal | None = None
         self._promise: _Promise | None = None
-        self._old_answers = 0
         self._rows: dict[NodeId, tuple[Plan, Mask]] = {}
         """The other nodes' published plans, each with its decoded mask."""
         self.held: Mask = np.zeros(model.expert_bytes.shape, bool)
@@ -197,6 +194,10 @@ class Planner:
         """Version of this node's plan; 0 without one."""
         self.quiet = False
         """Whether this node has found no better plan since the last change."""
+        self.use_version = 0
+        """The `OwnUse.version` with which this node last found no better plan."""
+        self.last_move: tuple[float, PlanMove] | None = None
+        """When this node last saw any node's plan change by agreement, and what that achieves."""
         self.report = PlanReport()
         """What the neighbors contribute, as of the last pass that found no better plan."""
 
@@ -246,6 +247,8 @@ class Planner:
         for name, plan in view.plans.items():
             known = self._rows.get(name)
             if name != self._node and (known is None or known[0] != plan):  # versions restart with the process
+                if known is not None and plan.move is not None:
+                    self.last_move = now, plan.move
                 try:
                     self._rows[name] = plan, unpack_held(plan.held, self._model)
                 except ValueError:
@@ -266,7 +269,6 @@ class Planner:
             self._replan_s = now + self._wait_s(view, gone=bool(before - machines.keys()), now=now)
             self._cause = cause
             self._planned_cost_s = None
-            self._old_answers = 0
             self.quiet = False
             self._follow_s = min(self._follow_s, now + _FOLLOW_S)
 
@@ -276,6 +278,9 @@ class Planner:
         if view.moving:
             return False
         if self._planned_cost_s is None:
+            return True
+        # Layer ranges cost the same for every workload: test_a_new_workload_is_planned_for_within_a_minute.
+        if view.use.version != self.use_version:
             return True
         # A better plan can appear while the current one costs the same:
         # test_a_busy_mesh_plans_again_although_its_plan_costs_the_same.
@@ -354,7 +359,7 @@ class Planner:
         elif is_over and not (is_unsure and works(mesh, current)):
             own = shrunk(mesh, current, me)
         if own is not None:
-            self._adopt(own, None, 0.0, out)
+            self._adopt(own, None, None, now, out)
             self._see(view, now)
             return
         # Disturbed or missing speeds would move weights for a gain that is not there:
@@ -364,27 +369,26 @@ class Planner:
         proposed, gain = best_plan(mesh, current, self._rng)
         # A smaller gain may be an error of measurement: test_a_gain_that_may_be_noise_moves_no_weights.
         if gain < SETTINGS.margin:
-            self._rest(mesh, current, now)
+            self._rest(view, mesh, current, now)
             return
         moves = [at for at in range(len(proposed)) if (proposed[at] != current[at]).any()]
         held = {mesh.nodes[at]: proposed[at] for at in moves}
         others = held.keys() - {self._node}
         number = int(self._rng.integers(1, 1 << 62))
-        self._proposal = _Proposal(
-            number, held, set(others), now + SETTINGS.answer_s, _saved_s(mesh, current, proposed)
-        )
+        self._proposal = _Proposal(number, held, set(others), now + SETTINGS.answer_s, _move(mesh, current, proposed))
         versions = self._versions()
         rows = {str(name): PlanRow(versions.get(name, 0), pack_held(each)) for name, each in held.items()}
         out += [Send(peer, PlanProposal(number, rows)) for peer in sorted(others)]
         if not others:
             self._decide(self._proposal, now, out, done=True)
 
-    def _rest(self, mesh: MeshCosts, current: Mask, now: float) -> None:
+    def _rest(self, view: PlannerView, mesh: MeshCosts, current: Mask, now: float) -> None:
         """Keep the present plan until something changes, and update what the status says about it."""
         self._replan_s = np.inf
         self._planned_s = now
         self._planned_cost_s = cost_s(mesh, current, current)
         self.quiet = True
+        self.use_version = view.use.version
         self.report = PlanReport(self._node, mesh, current)
 
     def _may_resume(self, mesh: MeshCosts, current: Mask, last: Mask) -> bool:
@@ -403,10 +407,12 @@ class Planner:
         movers = sorted(proposal.held.keys() - {self._node})
         out += [Send(peer, PlanDecision(proposal.id, done)) for peer in movers]
         if done and self._node in proposal.held:
-            self._adopt(proposal.held[self._node], None, proposal.gain_s, out)
+            self._adopt(proposal.held[self._node], None, proposal.move, now, out)
         self._replan_s = now + SETTINGS.calm_s + SETTINGS.turn_s * float(self._rng.uniform(0, 1 + len(self._rows)))
 
-    def _adopt(self, held: Mask, proposer: NodeId | None, gain_s: float, out: list[PlannerEffect]) -> None:
+    def _adopt(
+        self, held: Mask, proposer: NodeId | None, move: PlanMove | None, now: float, out: list[PlannerEffect]
+    ) -> None:
         """Adopt and publish a new plan for this node."""
         adds = held & ~self.held
         drops = self.held & ~held
@@ -414,7 +420,10 @@ class Planner:
         self.held = held
         self.version = self.version + 1
         self._follow_s = -np.inf
-        out.append(PublishPlan(Plan(self.version, pack_held(held))))
+        out.append(PublishPlan(Plan(self.version, pack_held(held), move)))
+        if move is not None:
+            self.last_move = now, move
+        gain_s = 0.0 if move is None else move.saved_s
         gained = int((adds & ~others).sum())
         given = int((drops & others).sum())
         out.append(Changed(self.version, proposer, _experts(adds), _experts(drops), gained, given, gain_s))
@@ -436,19 +445,12 @@ class Planner:
             case PlanDecision() if (held := self._promise) is not None and (held.id, held.peer) == (message.id, peer):
                 self._promise = None
                 if message.done:
-                    self._adopt(held.held, peer, held.gain_s, out)
+                    self._adopt(held.held, peer, held.move, now, out)
 
     def _refused(self, answer: Answer, now: float) -> None:
-        """Stop proposing if asking again would get the same answer."""
-        if answer == "old":
-            self._old_answers += 1
-        # A peer of an earlier release would be asked forever:
-        # test_a_proposer_gives_up_on_a_peer_that_always_answers_old.
-        is_final = answer == "loss" or self._old_answers >= _OLD_ANSWERS_MAX
-        if is_final and self._view is not None and self._node in self._view.graph:
-            mesh, current = self._part(self._view.mesh(self._model))
-            if answer == "loss" or mesh.is_complete(current):
-                self._rest(mesh, current, now)
+        """Stop proposing if a peer sees no gain, because asking again would get the same answer."""
+        if answer == "loss" and self._view is not None and self._node in self._view.graph:
+            self._rest(self._view, *self._part(self._view.mesh(self._model)), now)
 
     def _answer(self, peer: NodeId, proposal: PlanProposal, now: float) -> Answer:
         """Evaluate a proposal against the current plans, using this node's own view."""
@@ -480,7 +482,7 @@ class Planner:
         if _would_undo(mesh, current, proposed, me):
             return "loss"
         held = proposed[me]
-        self._promise = _Promise(proposal.id, peer, held, now + SETTINGS.promise_s, _saved_s(mesh, current, proposed))
+        self._promise = _Promise(proposal.id, peer, held, now + SETTINGS.promise_s, _move(mesh, current, proposed))
         return "yes"
 
     # -- weights ------------------------------------------------------------
@@ -530,14 +532,13 @@ def _would_undo(mesh: MeshCosts, current: Mask, proposed: Mask, node: int) -> bo
     return not SETTINGS.is_faster(cost_s(mesh, later, current), cost_s(mesh, current, current))
 
 
-def _saved_s(mesh: MeshCosts, current: Mask, proposed: Mask) -> float:
-    """Return the seconds per token that a plan saves. This is negative when nodes shed experts beyond capacity.
-
-    It is 0 if the plan gives an expert its first holder, because the current time then includes a penalty.
-    """
+def _move(mesh: MeshCosts, current: Mask, proposed: Mask) -> PlanMove:
+    """Return what a plan achieves. If it gives an expert its first holder, the current time is only a penalty."""
+    moved_bytes = int(mesh.held_bytes(proposed & ~current).sum())
     if (proposed.any(axis=0) & ~current.any(axis=0)).any():
-        return 0.0
-    return request_times(mesh, current).mean_s(mesh) - request_times(mesh, proposed).mean_s(mesh)
+        return PlanMove(0, 0, moved_bytes)
+    before_ns, after_ns = (round(1e9 * request_times(mesh, held).mean_s(mesh)) for held in (current, proposed))
+    return PlanMove(before_ns, after_ns, moved_bytes)
 
 
 def _experts(mask: Mask) -> tuple[ExpertId, ...]:

@@ -15,6 +15,8 @@ class _PlacementConfig:
             frees memory or adds copies may cost half of this, so that no two changes can undo each other.
         repaid_s: The period within which a plan must repay its transfer. A longer one moves weights for less gain.
         second_copy_worth: How much slower than the fastest plan one may be that gives every expert two holders.
+        burst_worth: How many times the slowest stage of a pipeline counts beside the time of a single request. A
+            higher value moves weights for a smaller gain with concurrent requests.
         peer_speed_trust: A peer gets layers that this node holds only if it takes less than this share of the time.
             Identical machines measure different speeds, and a higher value sends them each other's layers.
         spare_slower_max: A spare route gets no requests if it decodes this many times as slowly as the usual one. A
@@ -45,6 +47,7 @@ class _PlacementConfig:
     margin: float = 0.05
     repaid_s: float = 3600.0
     second_copy_worth: float = 0.3
+    burst_worth: float = 2.0
     peer_speed_trust: float = 0.75
     route_change_s: float = 1.0
     settle_s: float = 10.0

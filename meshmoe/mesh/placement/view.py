@@ -276,8 +276,8 @@ def _between(
         return own[other if one == me else one]
     for end, far in ((one, other), (other, one)):
         told = views[end].links.get(far)
-        if told is not None and told.rtt_us:
-            return (told.least_us or told.rtt_us) / 1e6, told.rate_bytes_per_s or min(own[one][1], own[other][1])
+        if told is not None and told.least_us:
+            return told.least_us / 1e6, told.rate_bytes_per_s or min(own[one][1], own[other][1])
     return max(own[one][0], own[other][0]), min(own[one][1], own[other][1])
 
 
@@ -288,6 +288,16 @@ def _demand(model: ModelBytes, view: NodeView) -> Floats:
             rates = np.array(RATES)[np.frombuffer(told, np.uint8)][: demand.shape[1]]
             demand[layer, : len(rates)] = rates
     return np.where(model.exists, demand, 0.0)
+
+
+def relative_use(model: ModelBytes, views: Mapping[NodeId, NodeView]) -> list[list[int]]:
+    """Return how often all nodes' requests call each expert, in percent of its layer's mean; empty while unknown."""
+    demand = np.sum([_demand(model, view) for view in views.values()], axis=0)
+    layers = [rates[exists] for rates, exists in zip(demand, model.exists, strict=True)]
+    # Rates are published a few layers at a time, and are even until enough tokens have been counted.
+    if not all(rates.any() for rates in layers) or all(np.ptp(rates) == 0 for rates in layers):
+        return []
+    return [np.rint(100 * rates / rates.mean()).astype(int).tolist() for rates in layers]
 
 
 def resident_experts(model: ModelBytes, view: NodeView) -> Mask:

@@ -34,13 +34,15 @@ from meshmoe.mesh.placement.planner import (
     PublishPlan,
     Wake,
 )
-from meshmoe.mesh.placement.view import PlannerView
+from meshmoe.mesh.placement.view import PlannerView, relative_use
 from meshmoe.network.network import Network
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
 from meshmoe.sharing.drivers.pass_budget import PassBudget
 from meshmoe.sharing.drivers.plan_file import PlanFile
 from meshmoe.state.settings import NodeSettings
+from meshmoe.status.benefits import describe_move
 from meshmoe.status.schema import ExchangeStatus
+from meshmoe.status.weights import MoveStatus
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded
 
@@ -54,6 +56,9 @@ _CHANGES_KEPT = 32
 
 _OBSERVE_S = 1.0
 """Interval at which demand is collected and published."""
+
+_USE_S = 10.0
+"""Interval at which the status gets new figures on the experts' use. Each change is sent to all who watch it."""
 
 _VIEW_S = 0.2
 """The shortest interval at which a change of the gossip state wakes the planner."""
@@ -113,6 +118,7 @@ class PlacementDriver:
         self._report_budget = PassBudget(is_computing)
         self._inbox: deque[MessageReceived] = deque()
         self._woken = trio.Event()
+        self._use: tuple[float, list[list[int]]] = -np.inf, []
         for message_type in PLAN_MESSAGES:
             self._messenger.on(message_type, self._received)
 
@@ -127,13 +133,27 @@ class PlacementDriver:
         """Return a snapshot of the mesh for the planner."""
         return self.observer.planner_view(self.keeper.use(time.monotonic()), timing=self.is_timing())
 
+    def use_by_layer(self) -> list[list[int]]:
+        """Return `PlacementStatus.use_by_layer`."""
+        now_s = time.monotonic()
+        if now_s >= self._use[0] + _USE_S:
+            self._use = now_s, relative_use(self.model, self._gossip.view.nodes)
+        return self._use[1]
+
+    def last_move(self) -> MoveStatus | None:
+        """Return `PlacementStatus.last_move`."""
+        if self.planner.last_move is None:
+            return None
+        at_s, move = self.planner.last_move
+        return MoveStatus(at_s=round(at_s + time.time() - time.monotonic()), text=describe_move(move))
+
     def mesh_state(self) -> object:
         """Return the facts whose change cannot wait. Round trips are not among them: they vary with the load."""
         nodes = [
             (name, view.generation, view.suspect, view.info, view.plan and view.plan.version, view.group)
             for name, view in self._gossip.view.nodes.items()
         ]
-        return nodes, self.observer.holders_version(), self.is_moving
+        return nodes, self.observer.holders_version(), self.is_moving, self.keeper.version
 
     async def present(
         self, nodes: Collection[NodeId], prompt_rows: float | None = None, *, budget: PassBudget | None = None
@@ -150,6 +170,12 @@ class PlacementDriver:
     def is_moving(self) -> bool:
         """Whether weights are moving, so that estimates must hold still; see `MovingSignal`."""
         return self.observer.is_moving
+
+    @property
+    def is_adapted(self) -> bool:
+        """Whether this node has counted enough of its workload, and has found no better plan for it."""
+        is_planned = self.planner.quiet and self.planner.use_version == self.keeper.version
+        return is_planned and self.keeper.knows_workload and not self.is_moving
 
     @property
     def serves(self) -> bool:
@@ -173,7 +199,7 @@ class PlacementDriver:
         while True:
             # Gossip first: a proposal is for what nodes hold by now.
             events: list[PlannerEvent] = []
-            is_postponed = self._budget.postpones((self.mesh_state(), self.keeper.version)) and not self._inbox
+            is_postponed = self._budget.postpones(self.mesh_state()) and not self._inbox
             if not is_postponed and self.observer.take_plan_news(self.keeper.version):
                 events.append(self.planner_view())
             if self._inbox:

@@ -13,7 +13,9 @@ from rich.console import Console
 
 from meshmoe.cli.doctor import _node
 from meshmoe.cli.views.drawing import graph_shapes
-from meshmoe.cli.views.status_view import _one_line, heat_map, status_graph
+from meshmoe.cli.views.expert_map import expert_map
+from meshmoe.cli.views.status_view import _one_line, status_graph
+from meshmoe.status.weights import PlacementStatus
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
@@ -74,7 +76,19 @@ def test_no_two_nodes_are_drawn_on_each_other() -> None:
 def test_experts_in_a_pipe(served: Served, invoke: Invoke) -> None:
     lines = invoke("status", "--experts").stdout.splitlines()
     assert lines[0].startswith("held by  A a 4   B b-with-a-longer-name 3   2-9 number of holders   x missing")
-    assert [line.split() for line in lines[2:]] == [["layer", "0", "AABB"], ["layer", "1", "AABx"]]
+    assert lines[1] == "use      not known until more tokens are generated"
+    assert [line.split() for line in lines[3:]] == [["layer", "0", "AABB"], ["layer", "1", "AABx"]]
+
+
+def test_experts_show_their_use() -> None:
+    status = ScriptedService().status()
+    status.placement = PlacementStatus(
+        rule="exchange", plan_version=1, quiet=True, settled=1, decision_ms_max=0.0, exchanges=[]
+    )
+    status.placement.use_by_layer = [[240, 110, 40, 10], [100, 100, 200, 0]]
+    lines = [str(line) for line in expert_map(Console(width=80), status)]
+    assert lines[3:7] == ["layer 0  AABB", "  use    #+-.", "layer 1  AABx", "  use    ++#."]
+    assert "quarter gets 55%" in lines[-1] and "a 69%, b-with-a-longer-name 31%" in lines[-1]
 
 
 def test_experts_held_twice_and_wide_layers() -> None:
@@ -83,7 +97,7 @@ def test_experts_held_twice_and_wide_layers() -> None:
     status.coverage.holders_by_layer = [[[0], [0, 1]] + [[1]] * 30]
     out = io.StringIO()
     console = Console(file=out, force_terminal=True, width=32, color_system=None, highlight=False)
-    for line in heat_map(console, status):
+    for line in expert_map(console, status):
         console.print(line)
     text = out.getvalue()
     assert max(map(len, text.splitlines())) <= 32
@@ -96,7 +110,7 @@ def test_experts_before_they_are_known() -> None:
     status.coverage = None
     out = io.StringIO()
     console = Console(file=out)
-    for line in heat_map(console, status):
+    for line in expert_map(console, status):
         console.print(line)
     assert out.getvalue() == "the experts are not known yet\n"
 

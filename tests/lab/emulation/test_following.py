@@ -18,11 +18,11 @@ FILE = Path(__file__).parents[2] / "processes" / "three-domains.toml"
 def test_nodes_hold_what_a_policy_says_and_stay_with_it(tmp_path):
     topology = parse_topology(FILE.read_text(), str(FILE))
     files = write_placements(topology, None, ["DanceMoE"], "edge-12m", tmp_path)
-    given = np.load(files["DanceMoE"])
+    given = np.load(files["DanceMoE"].path)
 
     async def main():
         async with open_local_mesh(tmp_path) as mesh:
-            mesh.follow(files["DanceMoE"])
+            mesh.follow(files["DanceMoE"].path)
             await mesh.start_topology(topology, str(FILE))
             await trio.sleep(6)  # others have found a better plan by then
             for name, node in mesh.nodes.items():
@@ -35,7 +35,7 @@ def test_nodes_hold_what_a_policy_says_and_stay_with_it(tmp_path):
 
 def test_layer_ranges_are_a_policy_too(tmp_path):
     topology = parse_topology(FILE.read_text(), str(FILE))
-    given = np.load(write_placements(topology, None, ["layer ranges"], "edge-12m", tmp_path)["layer ranges"])
+    given = np.load(write_placements(topology, None, ["layer ranges"], "edge-12m", tmp_path)["layer ranges"].path)
     held = np.stack([given[name] for name in topology.nodes])
     assert held.any(axis=0).all()
     assert held.all(axis=2).any(axis=0).mean() > 0.7  # most layers are whole on some node

@@ -22,6 +22,10 @@ RULES = {
         "False",
         "a_drift_away",
     ),
+    "plan-for-new-counts": Rule(
+        "mesh/placement/planner.py", "if view.use.version != self.use_version:", "if False:", "within_a_minute"
+    ),
+    "changes-back-off": Rule("mesh/placement/demand.py", "self._changed_blocks *= 2", "pass", "take_turns"),
     "plan-on-a-timer": Rule(
         "mesh/placement/planner.py", "now >= self._planned_s + SETTINGS.review_s", "False", "costs_the_same"
     ),
@@ -77,11 +81,11 @@ RULES = {
     "no-plan-that-is-undone": Rule(
         "mesh/placement/planner.py", "if _would_undo(mesh, current, proposed, me):", "if False:", "only_to_drop_it"
     ),
-    "old-answers-end-proposals": Rule(
-        "mesh/placement/planner.py", "self._old_answers >= _OLD_ANSWERS_MAX", "False", "always_answers_old"
-    ),
     "second-copy-has-worth": Rule(
         "mesh/placement/search/plan.py", "SETTINGS.second_copy_worth * once", "0", "sees_no_gain"
+    ),
+    "cuts-can-move": Rule(
+        "mesh/placement/search/plan.py", "SETTINGS.burst_worth * centered.saved_s", "0", "lets_a_burst"
     ),
     "plan-repays-transfer": Rule(
         "mesh/placement/search/plan.py", "* float(lacking) + move_s", "* float(lacking)", "their_kv_cache_too"

@@ -36,15 +36,61 @@ def test_tokens_without_experts_of_the_mesh_ask_for_nothing():
     assert kept.rates(2.0)[1].sum() == 0 and kept.rates(2.0)[0].sum() > 0
 
 
-def test_a_change_of_use_is_noticed_once_and_what_came_before_is_forgotten():
-    kept, turns = keeper(), []
-    for second in range(300):
-        kept.add(spoken(second // 150, second), float(second), decode=True)
-        turns.append(kept.use(float(second)).version)
-    assert turns[149] == turns[60] and turns[-1] == turns[149] + 1
-    changed = turns.index(turns[-1])
-    assert 150 + 51 <= changed <= 150 + 80
-    assert len(kept.windows(10)) == min(1024, 10 * (300 - changed) + 512) // 10
+def versions_of(kept, domains):
+    """Generate ten tokens per second from each domain in turn, and return the version after each second."""
+    versions = []
+    for second, domain in enumerate(domains):
+        kept.add(spoken(domain, second), float(second), decode=True)
+        kept.news(float(second))
+        versions.append(kept.version)
+    return versions
+
+
+def test_each_doubling_of_the_counts_is_announced():
+    versions = versions_of(keeper(), [0] * 400)
+    assert [versions.index(version) + 1 for version in range(1, 6)] == [21, 42, 84, 168, 336]
+
+
+def test_a_workload_is_known_only_after_enough_tokens_and_until_it_changes():
+    kept = keeper()
+    assert not kept.knows_workload
+    versions_of(kept, [0] * 170)
+    assert kept.knows_workload
+    for second in (170, 171):
+        kept.add(spoken(1, second, 64), second, decode=True)
+    assert not kept.knows_workload
+
+
+def test_a_change_of_use_is_noticed_within_256_tokens_and_what_came_before_is_forgotten():
+    kept = keeper(600.0)
+    versions = versions_of(kept, [0] * 200 + [1] * 26)
+    assert versions[-1] == versions[199] + 1
+    fresh = keeper(600.0)
+    versions_of(fresh, [1] * 200)
+    assert np.abs(kept.rates(226.0) - fresh.rates(200.0)).sum() < 0.3 * fresh.rates(200.0).sum()
+    assert len(kept.windows(10)) <= 30
+
+
+def test_workloads_that_take_turns_become_one_mixture():
+    kept = keeper(600.0)
+    versions = versions_of(kept, [second // 40 % 2 for second in range(1000)])
+    assert versions[-1] - versions[400] <= 2
+    assert kept.knows_workload
+
+
+def test_chance_alone_is_no_change_in_a_model_with_many_experts():
+    kept = DemandKeeper(2, 1024, 600.0, 0.0)
+    for second in range(12):
+        kept.add(np.random.default_rng(second).integers(1024, size=(64, 2, 4), dtype=np.int16), second, decode=True)
+    assert len(kept.windows(64)) == 12
+
+
+def test_a_version_waits_until_its_rates_are_published():
+    kept = DemandKeeper(4, 400, 60.0, 0.0)
+    for second in range(3):
+        kept.add(spoken(0, second, 64), 0.0, decode=True)
+    versions = [(kept.news(1.0), kept.version)[1] for _ in range(5)]
+    assert versions == [0, 0, 0, 1, 1]
 
 
 def test_only_changed_demand_is_published_a_few_layers_at_a_time():

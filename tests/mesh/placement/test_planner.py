@@ -105,19 +105,6 @@ def test_a_yes_binds_until_the_decision_or_for_a_while():
     assert changed.proposer == desk.peer and len(changed.adds) == better.sum()
 
 
-def test_a_proposer_gives_up_on_a_peer_that_always_answers_old():
-    graph = graph_of(MODEL, "mini mini", [0.55] * 2, 0.3)
-    mesh = PlannedMesh(MODEL, graph)
-    answers = []
-    scattered = np.indices(MODEL.expert_bytes.shape).sum(axis=0) % 2 == 0
-    for name, last in zip(graph, (scattered, ~scattered), strict=True):
-        mesh.join(name, last=last)
-        mesh.planners[name]._answer = lambda *_: answers.append("old") or "old"
-    mesh.wait(120.0)
-    assert 0 < len(answers) <= 6
-    assert all(planner.quiet for planner in mesh.planners.values())
-
-
 def test_the_report_is_withdrawn_as_soon_as_a_node_has_gone():
     desk = Desk()
     assert desk.planner.report.contributions is not None

@@ -52,6 +52,9 @@ def test_a_new_workload_is_planned_for_within_a_minute():
     mesh.used({name: OwnUse(version=1) for name in mesh.planners})
     mesh.wait(60.0)
     assert (mesh.held() != before).any()
+    for planner in mesh.planners.values():
+        assert planner.use_version == 1
+        assert planner.last_move[1].saved_s > 0
 
 
 def test_a_busy_mesh_plans_again_although_its_plan_costs_the_same():

@@ -194,9 +194,10 @@ def links(**options: Any) -> None:
     "policies",
     multiple=True,
     metavar="NAME",
-    help="Also measure meshes whose experts are placed by this policy, such as uniform, 'EPLB global', DanceMoE or "
-    "'layer ranges': one that keeps all layers at home, as the policy's authors do, and one that may use pipelines.",
+    help="Also measure a mesh whose experts are placed by this policy, such as uniform, 'EPLB global', DanceMoE or "
+    "'layer ranges'. All but the last keep every layer at home, unless the name ends in ' with pipelines'.",
 )
+@click.option("--swap", is_flag=True, help="Then give each node the next one's domain, adapt and measure again.")
 @option("--trace", default="edge-12m", metavar="FILE", help="The recorded routing that --policy uses.")
 @option(
     "--drafts",

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import mean
+from typing import NamedTuple
 
 import msgspec
 import psutil
@@ -82,6 +83,13 @@ def drafting_ways(contestants: Sequence[Contestant], modes: Sequence[str]) -> li
     return found
 
 
+class FixedPlacement(NamedTuple):
+    """A file for `meshmoe.lab.emulation.fixed_plan`, and whether requests may leave the node that received them."""
+
+    path: Path
+    has_pipelines: bool
+
+
 @dataclass(frozen=True)
 class Wanted:
     """The configuration of a comparison.
@@ -93,8 +101,7 @@ class Wanted:
         against: The addresses of servers that already run.
         on_every_disk: Whether every node has the checkpoint, rather than only the first.
         settle_s: See `LocalMesh.start_topology`.
-        placements: Placement files by name. Each adds two meshes whose nodes hold what the file specifies. In the
-            first, all layers run on the node that received the request, and the second may use pipelines.
+        placements: Fixed placements by name, each of which adds a mesh.
     """
 
     model: Path | None
@@ -103,7 +110,7 @@ class Wanted:
     against: Sequence[str] = ()
     on_every_disk: bool = False
     settle_s: float | None = None
-    placements: Mapping[str, Path] = field(default_factory=dict)
+    placements: Mapping[str, FixedPlacement] = field(default_factory=dict)
 
     @property
     def start_timeout_s(self) -> float:
@@ -134,8 +141,8 @@ async def open_contestants(
         meshes: list[tuple[str, str, Path | None]] = [
             (f"meshmoe {extra}".strip(), extra, None) for extra in ("", *wanted.compare)
         ]
-        for name, path in wanted.placements.items():
-            meshes += [(name, "--no-spans", path), (f"{name} with pipelines", "", path)]
+        for name, (path, has_pipelines) in wanted.placements.items():
+            meshes.append((name, "" if has_pipelines else "--no-spans", path))
         for name, extra, placement in meshes:
             progress(f"starting {name}")
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mm-", ignore_cleanup_errors=True))

@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from itertools import count
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import trio
 
@@ -22,6 +23,7 @@ from meshmoe.lab.bench.load import (
 )
 from meshmoe.lab.bench.meshes.contest import (
     Contestant,
+    FixedPlacement,
     Wanted,
     drafting_ways,
     in_turns,
@@ -43,6 +45,9 @@ from meshmoe.state.paths import read_data_file
 
 _ADAPT_TEXTS_FROM = 1000
 """The first number of the prompts used to adapt the placement, chosen so that no measured prompt is among them."""
+
+_WITH_PIPELINES = " with pipelines"
+"""The suffix of a policy whose requests may take any route. The policies' authors keep all layers at home."""
 
 _LAYER_RANGES = "layer ranges"
 """The policy that is meshmoe's planner without DanceMoE's placement as a candidate."""
@@ -66,6 +71,7 @@ def run_mesh(
     drafts: tuple[str, ...],
     policies: tuple[str, ...],
     trace: str,
+    swap: bool = False,
 ) -> None:
     """Run ``meshmoe bench mesh``. Its ``--help`` describes the arguments."""
     for mode in drafts:
@@ -73,31 +79,39 @@ def run_mesh(
     parsed = parse_topology(*read_data_file("topology", topology, "--topology"))
     if any(not parsed.links_of(name) for name in parsed.nodes) and len(parsed.nodes) > 1:
         raise ConfigError(f"--topology: {parsed.name} has a node without a link")
+    if swap and (prompt_tokens or len({node.domain for node in parsed.nodes.values()}) < 2):
+        raise ConfigError("--swap needs a topology whose nodes have different domains, and no --prompt")
 
-    async def run(wires: Wires | None, placements: Mapping[str, Path]) -> list[MeshFigure]:
+    async def measure(contestants: Sequence[Contestant], used: Topology, wires: Wires | None) -> list[MeshFigure]:
+        characters = await characters_for(prompt_tokens, contestants[0].count_tokens) if prompt_tokens else 0
+        found: list[MeshFigure] = []
+        first = 0  # every case has its own prompts, so that prefix caching does not help
+        for case in dict.fromkeys((0, *(streams or (1, 4)))):
+
+            async def load(contestant: Contestant, turn: int, case: int = case, first: int = first) -> LoadResult:
+                begin = first + turn * max(1, case)
+                return await _mesh_load(contestant, used, case, begin, max_tokens, characters)
+
+            words = (f"{case} on each node" if case else "1 in all") + ("" if used is parsed else ", swapped")
+            show_progress(words)
+            figures = await in_turns(contestants, turns, load, show_progress, wires)
+            for contestant in contestants:
+                rtt_ms = await mean_rtt_ms(contestant, used) if contestant.nodes else 0.0
+                figure = figures[contestant.name]
+                found.append(MeshFigure(case=words, contestant=contestant.name, load=figure, rtt_ms=rtt_ms))
+            first += (turns + 1) * max(1, case)
+        return found
+
+    async def run(wires: Wires | None, placements: Mapping[str, FixedPlacement]) -> list[MeshFigure]:
         wanted = Wanted(model, join, compare, against, on_every_disk, settle_s, placements=placements)
+        unchanging = {name for name in placements if not name.endswith(_WITH_PIPELINES)}
         found: list[MeshFigure] = []
         async with open_contestants(wanted, parsed, topology, show_progress, wires) as contestants:
-            if adapt_s:
+            for used in (parsed, _swapped(parsed)) if swap else (parsed,):
                 for contestant in contestants:
-                    await _adapt(contestant, parsed, adapt_s)
-            contestants = drafting_ways(contestants, drafts)
-            characters = await characters_for(prompt_tokens, contestants[0].count_tokens) if prompt_tokens else 0
-            first = 0  # every case has its own prompts, so that prefix caching does not help
-            for case in dict.fromkeys((0, *(streams or (1, 4)))):
-
-                async def load(contestant: Contestant, turn: int, case: int = case, first: int = first) -> LoadResult:
-                    begin = first + turn * max(1, case)
-                    return await _mesh_load(contestant, parsed, case, begin, max_tokens, characters)
-
-                words = f"{case} on each node" if case else "1 in all"
-                show_progress(words)
-                figures = await in_turns(contestants, turns, load, show_progress, wires)
-                for contestant in contestants:
-                    rtt_ms = await mean_rtt_ms(contestant, parsed) if contestant.nodes else 0.0
-                    figure = figures[contestant.name]
-                    found.append(MeshFigure(case=words, contestant=contestant.name, load=figure, rtt_ms=rtt_ms))
-                first += (turns + 1) * max(1, case)
+                    if adapt_s and contestant.name not in unchanging:
+                        await _adapt(contestant, used, adapt_s)
+                found += await measure(drafting_ways(contestants, drafts), used, wires)
         return found
 
     with (
@@ -114,25 +128,37 @@ def run_mesh(
 
 def write_placements(
     topology: Topology, model: Path | None, policies: Sequence[str], trace: str, directory: Path
-) -> dict[str, Path]:
+) -> dict[str, FixedPlacement]:
     """Write each policy's placement to a file for `meshmoe.lab.emulation.fixed_plan`.
 
     Raises:
         ConfigError: There is no such policy, or the recorded routing is of another model.
     """
     known = {policy.name: policy for policy in all_policies()}
-    for name in policies:
+    plain = {name: name.removesuffix(_WITH_PIPELINES) for name in policies}
+    for name in plain.values():
         if name not in known and name != _LAYER_RANGES:
             raise ConfigError(f"--policy: there is no {name!r}: it is one of {', '.join(known)}, {_LAYER_RANGES}")
     sizes = placement_sizes(Checkpoint.open(model or bundled_model_dir()))
     setting = setting_of(topology, profiles_of(topology), sizes, load_recorded(trace))
-    found = policy_placements(setting, [known[name] for name in policies if name in known])
-    if _LAYER_RANGES in policies:
+    found = policy_placements(setting, [known[name] for name in plain.values() if name in known])
+    if _LAYER_RANGES in plain.values():
         found[_LAYER_RANGES] = layer_ranges(setting)
-    files = {name: directory / f"{name}.npz" for name in policies}
-    for name, file in files.items():
-        np.savez(file, **dict(zip(setting.graph, found[name], strict=True)))
-    return files
+    placements = dict[str, FixedPlacement]()
+    for name, policy in plain.items():
+        placements[name] = FixedPlacement(directory / f"{name}.npz", name != policy or policy == _LAYER_RANGES)
+        np.savez(placements[name].path, **dict(zip(setting.graph, found[policy], strict=True)))
+    return placements
+
+
+def _swapped(topology: Topology) -> Topology:
+    """Return the topology in which each node has the domain of the next one."""
+    places = list(topology.nodes.values())
+    nodes = {
+        name: msgspec.structs.replace(place, domain=following.domain)
+        for (name, place), following in zip(topology.nodes.items(), [*places[1:], places[0]], strict=True)
+    }
+    return msgspec.structs.replace(topology, nodes=nodes)
 
 
 def _other_prompts(domain: str) -> Iterator[str]:

@@ -110,7 +110,7 @@ def mesh_of(
         tokens_per_s=float(tokens_per_s.sum()),
         calls=sample,
         context_bytes=sum(machine.context_bytes for machine in machines),
-        wires=_wires(graph, each("row_share"), prompt_rows, lacks_layers),
+        wires=_wires(graph, lacks_layers),
         always_grouped=_always_grouped(graph),
         storing=those("stores_model"),
         saturated=those("saturated"),
@@ -135,9 +135,9 @@ def with_capacity(mesh: MeshCosts, capacity_bytes: Ints) -> MeshCosts:
 
 
 def _always_grouped(graph: nx.Graph[NodeId]) -> frozenset[NodeId]:
-    """Return the nodes on links with the setting ``always``. Released programs state it as an exchange of no cost."""
+    """Return the nodes on links with the setting ``always``."""
     links = graph.edges(data=True)
-    pairs = [(one, other) for one, other, link in links if link.get("always", link.get("exchange") == (0.0, 0.0))]
+    pairs = [(one, other) for one, other, link in links if link.get("always")]
     return frozenset(name for pair in pairs for name in pair)
 
 
@@ -160,7 +160,7 @@ def _divided(model: ModelBytes, machines: list[Machine]) -> tuple[list[Machine],
     return machines, limits, division.context_tokens
 
 
-def _wires(graph: nx.Graph[NodeId], row_share: Floats, prompt_rows: float, lacks_layers: Mask) -> Wires | None:
+def _wires(graph: nx.Graph[NodeId], lacks_layers: Mask) -> Wires | None:
     """Return the links for groups. A member needs the trunk and the KV cache of all of the group's layers."""
     unable = {name for name, lacks in zip(graph, lacks_layers, strict=True) if lacks} - _always_grouped(graph)
     exchanges = nx.get_edge_attributes(graph, "exchange")
@@ -174,7 +174,7 @@ def _wires(graph: nx.Graph[NodeId], row_share: Floats, prompt_rows: float, lacks
     for (a, b), times_s in wired.items():
         pair = [place[a], place[b]], [place[b], place[a]]
         exchange_s[pair], byte_s[pair] = times_s
-    return Wires(exchange_s, byte_s, row_share, prompt_rows)
+    return Wires(exchange_s, byte_s)
 
 
 def _stretched_memory(model: ModelBytes, machines: Sequence[Machine]) -> Ints:

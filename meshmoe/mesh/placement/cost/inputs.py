@@ -28,7 +28,7 @@ Mask = NDArray[np.bool_]
 one node's part of it has the shape ``[layers, experts]``."""
 
 MACHINE_KEY = "box"
-"""The networkx node attribute that holds a node's `Machine`. Callers that build their own graphs rely on its value."""
+"""The networkx node attribute that holds a node's `Machine`."""
 
 HOP_S = 450e-6
 """The overhead of a message with hidden states, beyond the link's delay: encoding, sending, decoding and waking
@@ -261,7 +261,8 @@ class OwnUse:
     Attributes:
         calls: ``[tokens, layers, k]``, the experts that its latest tokens called.
         prompt_rows: Prefill rows per generated token.
-        version: A counter that increases whenever the workload changes, so that the planner gets a new view.
+        version: A counter that increases whenever the workload has changed or its counts have doubled, and the new
+            rates are published. The planner then looks for a better plan.
         unseen: The share of future calls that its past calls do not predict; see `meshmoe.mesh.placement.demand`.
         response_tokens: The length of a response. This and ``prompt_rows`` count only while no node has published its
             requests' lengths.
@@ -280,19 +281,15 @@ class Wires(NamedTuple):
     Attributes:
         exchange_s: ``[from, to]``, the time of a small exchange; infinite if the two nodes cannot be in a group.
         byte_s: ``[from, to]``, the time of each further byte.
-        row_share, prompt_rows, overlap: Have no effect.
     """
 
     exchange_s: Floats
     byte_s: Floats
-    row_share: Floats
-    prompt_rows: float
-    overlap: float = 0.5
 
     def part(self, at: Ints) -> Wires:
         """Return the same for a subset of the nodes."""
         grid = np.ix_(at, at)
-        return self._replace(exchange_s=self.exchange_s[grid], byte_s=self.byte_s[grid], row_share=self.row_share[at])
+        return Wires(self.exchange_s[grid], self.byte_s[grid])
 
 
 class Prefill(NamedTuple):

@@ -9,6 +9,9 @@ from numpy.typing import NDArray
 
 from meshmoe.mesh.placement.cost.inputs import CALLS, CALLS_MAX, Floats, Ints, ModelBytes, OwnUse
 
+_RARE_CALLS = 0.3
+"""A layer's rarest experts together get this many calls per token. With more, a pipeline beats remote calls anyway."""
+
 
 def uniform_calls(model: ModelBytes, seed: int = 0) -> NDArray[np.int16]:
     """Return a routing sample in which all experts are equally likely, for use when none is known."""
@@ -40,7 +43,10 @@ def sample_of(model: ModelBytes, use: OwnUse, demand: Floats) -> tuple[NDArray[n
         return np.where((own >= 0) & (rng.random(own.shape) < use.unseen), anywhere, own), None
     if not totals.any():
         return None, None
-    counts = np.round(CALLS_MAX / 4 * totals / totals.sum()).astype(np.int64)
+    # A slow node generates few tokens, and would be routed by the calls of a fast one:
+    # test_a_slow_node_is_routed_by_its_own_calls_beside_a_fast_one.
+    shares = np.maximum(totals / totals.sum(), (totals > 0) / np.count_nonzero(totals) / 2)
+    counts = np.round(CALLS_MAX / 4 * shares / shares.sum()).astype(np.int64)
     parts = [_drawn(model, rates, count, rng) for rates, count in zip(demand, counts.tolist(), strict=True) if count]
     if not parts:
         return None, None
@@ -53,16 +59,25 @@ def _drawn(model: ModelBytes, rates: Floats, count: int, rng: np.random.Generato
 
     This is systematic sampling: the experts cover a line in random order, each in proportion to its rate, and a token
     takes those at ``k`` evenly spaced points. Drawing ``k`` times without replacement would favor rare experts.
+
+    The calls of rare experts decide how often a token waits for a peer, and chance would miss their number by a fifth.
+    So the rarest experts begin every line in the same order, and the tokens' first points are evenly spaced too.
     """
     layers, experts = rates.shape
     rates = np.where(model.exists, rates + 1e-9 * rates.max(), 0.0)
     share = rates / rates.sum(axis=1, keepdims=True)
-    order = rng.permuted(np.tile(np.arange(experts), (count, 1)), axis=1)
+    rare_first = np.argsort(share, axis=1, kind="stable")
+    rarest = np.take_along_axis(share, rare_first, axis=1).cumsum(axis=1) * model.layer_top_k[:, None] <= _RARE_CALLS
+    shuffled = rng.permuted(np.tile(np.arange(experts, dtype=np.int16), (count, 1)), axis=1)
+    keys = np.where(rarest[:, None], np.int16(-1), shuffled)
+    order = rare_first[np.arange(layers)[:, None, None], np.argsort(keys, axis=2, kind="stable")].reshape(-1, experts)
     lines = np.arange(layers * count)[:, None]
-    until = share[:, order].cumsum(axis=2).reshape(-1, experts) + lines  # all lines end to end
+    until = share[lines // count, order].cumsum(axis=1) + lines  # all lines end to end
     top_k = np.repeat(model.layer_top_k, count)[:, None]
     turns = np.minimum(np.arange(model.top_k), top_k - 1)
-    points = (rng.uniform(1e-6, 1 - 1e-6, lines.shape) + turns) / top_k + lines
-    places = np.searchsorted(until.ravel(), points).reshape(layers, count, -1) % experts
-    sets = order[np.arange(count)[:, None], places].transpose(1, 0, 2)
+    steps = rng.permuted(np.tile(np.arange(count), (layers, 1)), axis=1)
+    first = (steps + rng.uniform(1e-3, 1 - 1e-3, (layers, 1))) / count
+    points = (first.reshape(-1, 1) + turns) / top_k + lines
+    places = np.searchsorted(until.ravel(), points) % experts
+    sets = order[lines, places].reshape(layers, count, -1).transpose(1, 0, 2)
     return np.where(np.arange(model.top_k) < model.layer_top_k[:, None], sets, -1).astype(np.int16)

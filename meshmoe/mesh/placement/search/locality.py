@@ -1,89 +1,81 @@
-"""DanceMoE's placement (arXiv 2508.12851): each node holds the experts that its own requests call most, in all layers.
+"""The placement in which each node holds the experts that its own requests call most, in all layers.
 
 A token then stays on its home node, and waits for the network only in layers where it calls a rare expert. That beats
-layer ranges if the nodes' workloads differ and each fits its node's memory, so the planner considers both.
+layer ranges if the nodes' workloads differ and each fits its node's memory, so the planner considers both. The idea is
+DanceMoE's (`meshmoe.planning.dancemoe`), which divides a node's memory among the layers by entropy. Here, the calls
+that leave their home node are minimized directly.
 
-The paper has two algorithms. The first shares each node's slots over the layers in proportion to the entropy of its
-calls there: where use is spread, more experts are needed for the same coverage. A layer with too few slots for its
-experts takes slots from the layer with the largest surplus. In the second, each node takes the experts that it calls
-most. An expert that nobody took then replaces, on the node with the most duplicates, the least called duplicate.
-
-Where the paper is silent, fractions of slots go to the largest remainders, and slots move between layers on the largest
-node first. Second holders are our addition. They go to the node that loses the fewest calls by making space.
+Every expert needs holders, even one that no node calls. Each node therefore has a price for its memory, which is the
+value of the best expert that it has to leave out. An expert is worth its calls to a node, plus what another node would
+lose by holding it instead. The nodes choose in turn and update their prices, as in an auction.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from meshmoe.mesh.placement.cost.inputs import Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.inputs import Floats, Mask, MeshCosts
+
+_ROUNDS = 12
+
+_STAYS = 1.25
+"""The bonus for an expert at its current holder, so that noise in the counts of rare experts moves few of them."""
+
+_TIE_BREAK = 0.01
+"""Prices cannot divide experts of equal value, so each gets up to this share of the mean value at random."""
 
 
-def local_placement(mesh: MeshCosts, demand: Floats, copies: int = 1) -> Mask:
+def local_placement(mesh: MeshCosts, demand: Floats, copies: int, current: Mask) -> Mask:
     """Return a ``[nodes, layers, experts]`` placement within the nodes' capacities.
 
     Args:
-        mesh: The model's sizes and the capacities. Every expert counts as the largest of its layer.
-        demand: How often each node calls each expert, in the shape of the result.
-        copies: The number of holders that each expert should have. It may get fewer, or none, if slots are short.
+        mesh: The model's sizes and the capacities.
+        demand: How often each node calls each expert, in the shape of the result. Nodes with requests count alike.
+        copies: The number of holders that each expert should have, fewer than the nodes or equal to them. A few may
+            get fewer, or none.
+        current: The current placement.
     """
-    share = demand / np.maximum(demand.sum(axis=2, keepdims=True), 1e-300)
-    slots = _slots_by_entropy(mesh, share)
+    exists = mesh.model.exists
+    sizes = mesh.model.expert_bytes[exists]
+    calls = mesh.model.layer_top_k[:, None] * demand / np.maximum(demand.sum(axis=2, keepdims=True), 1e-300)
+    calls = calls[:, exists]
+    calls = calls + _TIE_BREAK * calls.mean() * np.random.default_rng(0).random(calls.shape)
+    value = calls * np.where(current[:, exists], _STAYS, 1.0) / sizes
+    prices = np.zeros(len(value))
+    chosen = np.zeros(value.shape, bool)
+    for node in _ROUNDS * list(range(len(value))):
+        others = np.delete(value - prices[:, None], node, axis=0)
+        worth = value[node] + _loss_without_holder(others, copies)
+        order = np.argsort(-worth, kind="stable")
+        count = int((np.cumsum(sizes[order]) <= mesh.capacity_bytes[node]).sum())
+        chosen[node] = False
+        chosen[node, order[:count]] = True
+        prices[node] = worth[order[max(0, count - 1) : count + 1]].mean() if count < len(order) else 0.0
     for least in range(1, copies + 1):
-        _even_out(mesh, slots, least)
-    rank = np.argsort(np.where(mesh.model.exists, -share, np.inf), axis=2, kind="stable").argsort(axis=2)
-    held: Mask = rank < slots[:, :, None]
-    for least in range(1, copies + 1):
-        _replace_duplicates(mesh, held, share, least)
+        _add_holders(mesh, chosen, value, least)
+    held = np.zeros_like(current)
+    held[:, exists] = chosen
     return held
 
 
-def _slots_by_entropy(mesh: MeshCosts, share: Floats) -> Ints:
-    """Return the number of experts that each node holds in each layer, as ``[nodes, layers]``."""
-    sizes = mesh.model.expert_bytes.max(axis=1)
-    experts = mesh.model.exists.sum(axis=1)
-    entropy = -(share * np.log(np.maximum(share, 1e-300))).sum(axis=2)
-    weight = np.where(entropy.any(axis=1, keepdims=True), entropy, 1.0)
-    wanted = mesh.capacity_bytes[:, None] * (weight / weight.sum(axis=1, keepdims=True)) / sizes
-    slots: Ints = np.minimum(np.floor(wanted), experts).astype(np.int64)
-    while True:
-        able = (slots < experts) & (sizes <= (mesh.capacity_bytes - slots @ sizes)[:, None])
-        nodes = np.flatnonzero(able.any(axis=1))
-        if not len(nodes):
-            return slots
-        slots[nodes, np.where(able, wanted - slots, -np.inf).argmax(axis=1)[nodes]] += 1
+def _loss_without_holder(others: Floats, copies: int) -> Floats:
+    """Return what other nodes lose by holding each expert so many times, given its value less their price."""
+    if len(others) < copies:
+        return np.zeros(others.shape[1])
+    loss: Floats = np.maximum(0.0, np.partition(-others, copies - 1, axis=0)[copies - 1])
+    return loss
 
 
-def _even_out(mesh: MeshCosts, slots: Ints, copies: int) -> None:
-    """Move slots between layers, until each layer has enough for so many copies of its experts."""
-    sizes = mesh.model.expert_bytes.max(axis=1)
-    experts = mesh.model.exists.sum(axis=1)
-    by_size = np.argsort(-mesh.capacity_bytes, kind="stable")
-    surplus = slots.sum(axis=0) - copies * experts
-    for layer in np.flatnonzero(surplus < 0):
-        while surplus[layer] < 0:
-            able = (slots > 0) & (slots[:, layer, None] < experts[layer]) & (sizes >= sizes[layer]) & (surplus > 0)
-            if not able.any():
-                break
-            giver = np.where(able.any(axis=0), surplus, 0).argmax()
-            node = by_size[able[by_size, giver].argmax()]
-            slots[node, [giver, layer]] += -1, 1
-            surplus[[giver, layer]] += -1, 1
-
-
-def _replace_duplicates(mesh: MeshCosts, held: Mask, share: Floats, copies: int) -> None:
-    """Replace experts that have more than ``copies`` holders by those that have fewer, one per layer at a time."""
-    while True:
-        holders = held.sum(axis=0)
-        duplicates = held & (holders > copies)
-        wanted = ~held & (holders < copies) & mesh.model.exists
-        offered = duplicates.sum(axis=2) * wanted.any(axis=2)  # [node, layer]
-        layer = np.flatnonzero(offered.any(axis=0))
-        if not len(layer):
-            return
-        dropped = np.where(duplicates, share, np.inf)
-        added = np.where(wanted, share, -np.inf)
-        loss = -offered if copies == 1 else dropped.min(axis=2) - added.max(axis=2)
-        node = loss.argmin(axis=0)[layer]
-        held[node, layer, dropped[node, layer].argmin(axis=1)] = False
-        held[node, layer, added[node, layer].argmax(axis=1)] = True
+def _add_holders(mesh: MeshCosts, chosen: Mask, value: Floats, least: int) -> None:
+    """Give each expert with too few holders another one, in place of an expert that has more than enough."""
+    sizes = mesh.model.expert_bytes[mesh.model.exists]
+    free_bytes = mesh.capacity_bytes - chosen @ sizes
+    holders = chosen.sum(axis=0)
+    for expert in np.flatnonzero(holders < least):
+        is_spare = chosen & (holders > least) & (sizes + free_bytes[:, None] >= sizes[expert]) & ~chosen[:, [expert]]
+        if is_spare.any():
+            loss = np.where(is_spare, value - value[:, [expert]], np.inf)
+            node, spare = np.unravel_index(loss.argmin(), loss.shape)
+            chosen[node, [spare, expert]] = False, True
+            holders[[spare, expert]] += -1, 1
+            free_bytes[node] += sizes[spare] - sizes[expert]

@@ -7,9 +7,10 @@ first to experts that no node holds, and then to the most called experts of the 
 In further candidates, each node holds what its own requests call (`meshmoe.mesh.placement.search.locality`), or the
 fastest node that can page holds the whole model. Routes then use its disk wherever that beats a peer.
 
-Candidates are ranked by `cost_s`: the time per request, a penalty for experts with only one holder, and the time to
-move the weights and their layers' KV cache. A plan that works is never replaced by a slower one, so a new node can do
-no harm. One in which working nodes fetch from peers must also save the margin over the best one in which they do not.
+Candidates are ranked by `cost_s`: the time per request, penalties for experts with only one holder and for cuts that
+cannot move (`meshmoe.mesh.placement.search.overlaps`), and the time to move the weights and their layers' KV cache.
+A plan that works is never replaced by a slower one, so a new node can do no harm. One in which working nodes fetch from
+peers must also save the margin over the best one in which they do not.
 """
 
 from __future__ import annotations
@@ -27,16 +28,18 @@ from meshmoe.mesh.placement.cost.request_time import request_times
 from meshmoe.mesh.placement.cost.token_time import LACK_S, token_times
 from meshmoe.mesh.placement.search.layer_ranges import SearchResult, best_results, move_times, own_result, parts_of
 from meshmoe.mesh.placement.search.locality import local_placement
+from meshmoe.mesh.placement.search.overlaps import CenteredRanges, centered_ranges
 from meshmoe.mesh.placement.settings import SETTINGS
 
 
 class _Priced(NamedTuple):
-    """A candidate with its `cost_s`, each home node's time per generated token, and whether a group would form."""
+    """A candidate with its `cost_s`, each home node's time per token, whether a group would form, and better ranges."""
 
     held: Mask
     cost_s: float
     token_s: Floats
     has_group: bool
+    centered: CenteredRanges | None
 
 
 def cost_s(mesh: MeshCosts, held: Mask, current: Mask) -> float:
@@ -64,7 +67,11 @@ def _priced(mesh: MeshCosts, held: Mask, current: Mask) -> _Priced:
     risk = SETTINGS.second_copy_worth * once
     # Moving weights and their KV cache takes time from requests: test_moving_layers_costs_their_kv_cache_too.
     total_s = times.mean_s(mesh) * (1 + risk) + LACK_S * float(lacking) + move_s
-    return _Priced(held, total_s, times.token_s(mesh), bool(times.decode.groups))
+    centered = centered_ranges(mesh, times)
+    if centered is not None:
+        # A burst waits for the slowest stage: test_spare_memory_lets_a_burst_balance_a_pipeline.
+        total_s += SETTINGS.burst_worth * centered.saved_s
+    return _Priced(held, total_s, times.token_s(mesh), bool(times.decode.groups), centered)
 
 
 def works(mesh: MeshCosts, held: Mask) -> bool:
@@ -92,6 +99,7 @@ def best_plan(mesh: MeshCosts, current: Mask, rng: np.random.Generator) -> tuple
         for result in results
         if max(result.kind) == 1
     ]
+    plans += _centered_plans(mesh, current, [unchanged, _cheapest(plans)])
     beside_pager = [current, _cheapest(plans).held, *pipelines[:1]]
     for held in (*_paging_plans(mesh, beside_pager), *_refilled_plans(mesh, current)):
         if not any(np.array_equal(held, plan.held) for plan in (unchanged, *plans)):
@@ -156,8 +164,21 @@ def _searched_plans(
     if mesh.demand is not None and len(mesh.nodes) > 1:
         # If the memory suffices to survive a node's failure, locality must not take that away.
         copies = 2 if mesh.capacity_bytes.sum() >= 2 * mesh.model.total_bytes else 1
-        plans.append(_priced(mesh, local_placement(mesh, mesh.demand, copies), current))
+        plans.append(_priced(mesh, local_placement(mesh, mesh.demand, copies, current), current))
     return plans
+
+
+def _centered_plans(mesh: MeshCosts, current: Mask, plans: Sequence[_Priced]) -> list[_Priced]:
+    """Return the variants of some plans in which a pipeline's nodes overlap at the cuts that balance it."""
+    found = []
+    for plan in plans:
+        if plan.centered is not None:
+            held = plan.held.copy()
+            held[plan.centered.nodes] = plan.centered.layers[:, :, None] & mesh.model.exists
+            held = filled(mesh, held, plan.centered.nodes)
+            if not mesh.backups.any() or mesh.is_complete(held[mesh.backups]):
+                found.append(_priced(mesh, held, current))
+    return found
 
 
 def _gpu_plans(mesh: MeshCosts, current: Mask, rng: np.random.Generator) -> Iterator[Mask]:

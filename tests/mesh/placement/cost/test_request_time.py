@@ -65,14 +65,14 @@ def test_a_measured_cost_of_paging_never_exceeds_one_read_per_call():
 
 def test_a_member_of_a_group_reads_its_disk_even_if_another_has_the_same_experts():
     mesh = mesh_with(machine(0.5, disk_bytes_per_s=0.1e9), machine(0.52))
-    wired = replace(mesh, wires=Wires(np.full((2, 2), 50e-6), np.zeros((2, 2)), np.zeros(2), 0.0))
+    wired = replace(mesh, wires=Wires(np.full((2, 2), 50e-6), np.zeros((2, 2))))
     assert group_times(wired, holding(WHOLE, FRONT), [0, 1])[FRONT].min() > 10e6 / 0.1e9
 
 
 @pytest.mark.parametrize(("slower", "team"), [(3, [0, 1]), (11, [0])])
 def test_a_far_slower_node_is_in_no_group(slower, team):
     mesh = mesh_with(machine(0.7), machine(0.7, 10e9 / slower))
-    wired = replace(mesh, wires=Wires(np.full((2, 2), 50e-6), np.zeros((2, 2)), np.zeros(2), 0.0))
+    wired = replace(mesh, wires=Wires(np.full((2, 2), 50e-6), np.zeros((2, 2))))
     assert wired_team(wired, [0, 1]) == team
     assert wired_team(replace(wired, always_grouped=frozenset("ab")), [0, 1]) == [0, 1]
 
@@ -154,7 +154,7 @@ def test_chunks_grow_while_that_saves_reading_and_a_layer_stays_short(row_share,
 
 def test_a_groups_chunks_are_larger_because_its_layers_are_shorter():
     mesh = mesh_with(*[replace(machine(1.0), row_share=1.0)] * 2)
-    mesh = replace(mesh, wires=Wires(np.full((2, 2), 1e-5), np.full((2, 2), 1e-10), np.ones(2), 0.0))
+    mesh = replace(mesh, wires=Wires(np.full((2, 2), 1e-5), np.full((2, 2), 1e-10)))
     alone = PromptCosts(mesh, layer_costs(mesh, holding(WHOLE, WHOLE), []), 8192)
     grouped = PromptCosts(mesh, layer_costs(mesh, holding(WHOLE, WHOLE), [Group((0, 1), range(8))]), 8192)
     route = np.zeros(8, np.int64)

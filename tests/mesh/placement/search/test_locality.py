@@ -4,13 +4,16 @@ import numpy as np
 import pytest
 
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
-from meshmoe.mesh.placement.cost.inputs import OwnUse
+from meshmoe.mesh.placement.cost.inputs import ModelBytes, OwnUse, count_calls
 from meshmoe.mesh.placement.cost.token_time import token_times
 from meshmoe.mesh.placement.demand import DemandKeeper, smoothed
 from meshmoe.mesh.placement.search.locality import local_placement
 from meshmoe.mesh.placement.view import PlannerView
 from meshmoe.planning.agreed import agreed
+from meshmoe.planning.dancemoe import dancemoe_placement
+from meshmoe.planning.recorded import load_recorded
 from tests.mesh.placement.local_demand import MODEL, demand_of, graph_with, published, routed
+from tests.mesh.placement.meshes import graph_of
 
 
 def stays_home(demand, use=None):
@@ -46,7 +49,7 @@ def test_long_prompts_keep_the_pipeline_if_their_chunks_would_wait():
 def test_every_expert_gets_its_holders_within_the_capacities(share, copies):
     mesh = mesh_of(MODEL, graph_with(share))
     alike = np.stack([published(routed(0, 100))] * 3)
-    held = local_placement(mesh, alike, copies)
+    held = local_placement(mesh, alike, copies, np.zeros(alike.shape, bool))
     assert held.sum(axis=0).min() == copies
     assert ((held * MODEL.expert_bytes).sum(axis=(1, 2)) <= mesh.capacity_bytes).all()
 
@@ -68,12 +71,57 @@ def test_a_lone_users_sample_includes_the_calls_that_it_has_not_seen():
 
 def test_growing_evidence_and_idleness_change_the_unseen_share():
     keeper = DemandKeeper(6, 48, 600.0, 0.0)
-    keeper.add(routed(0, 8), 0.0, decode=False)
+    keeper.add(routed(0, 8), 0.0, decode=True)
     early = keeper.use(0.0)
-    keeper.add(routed(0, 500), 100.0, decode=False)
-    late = keeper.use(100.0)
-    assert early.unseen > 0.2 and late.unseen == 0
+    for tokens in range(64, 72):
+        keeper.add(routed(0, tokens), 100.0, decode=True)
+    assert early.unseen == 1 and keeper.use(100.0).unseen == 0
     assert keeper.use(7200.0).unseen > 0.2
+
+
+@pytest.mark.parametrize("domain", ["prose", "c"])
+def test_published_rates_promise_a_plan_no_fewer_remote_calls_than_new_text_makes(domain):
+    """The bundled model's recorded routing, on a node that lacks the rarest fifth of the experts after four texts."""
+    windows = load_recorded("edge-12m").windows[domain][:, :64].astype(np.int16)
+    shares = []
+    for seed in range(20):
+        shuffled = np.random.default_rng(seed).permutation(windows)
+        keeper = DemandKeeper(8, 32, 600.0, 0.0)
+        for block in shuffled[:4]:
+            keeper.add(block, 0.0, decode=True)
+        counted = keeper.rates(1.0)
+        published = smoothed(counted, keeper.use(1.0).unseen)
+        lacking = counted.ravel().argsort().argsort().reshape(8, 32) < 51
+        real = lacking[np.arange(8)[:, None], shuffled[4:]].mean()
+        shares.append((counted[lacking].sum() / counted.sum(), real, published[lacking].sum() / published.sum()))
+    in_sample, real, promised = np.mean(shares, axis=0)
+    assert in_sample < 0.8 * real
+    assert 0.95 * real < promised < 1.5 * real
+
+
+def test_a_slow_node_is_routed_by_its_own_calls_beside_a_fast_one():
+    demand = demand_of()
+    demand["n01"] *= 200
+    mesh = PlannerView(graph_with(), {}, demand, OwnUse(), True).mesh(MODEL, prompt_rows=0.0)
+    held = local_placement(mesh, mesh.demand, 1, np.zeros(mesh.demand.shape, bool))
+    assert (token_times(mesh, held).at == np.arange(3)[:, None]).all()
+
+
+def test_a_sample_has_as_many_calls_of_rare_experts_as_the_rates_say():
+    demand = {name: smoothed(rates, 0.06) for name, rates in demand_of().items()}
+    mesh = PlannerView(graph_with(), {}, demand, OwnUse(), True).mesh(MODEL)
+    for home in range(3):
+        is_rare = mesh.seen_by(home).calls // 16 != home
+        assert is_rare.mean() == pytest.approx(0.06 * 32 / 48, rel=0.06)
+
+
+def test_fewer_calls_leave_their_home_than_with_dancemoe():
+    windows = load_recorded("edge-12m").windows
+    model = ModelBytes(np.full((8, 32), 1000), 1000, 100, 4)
+    mesh = mesh_of(model, graph_of(model, "pi pi pi", [0.8] * 3, 5.0))
+    demand = np.stack([count_calls(model, np.concatenate(windows[kind])) for kind in ("prose", "arithmetic", "c")])
+    ours = local_placement(mesh, demand, 1, np.zeros(demand.shape, bool))
+    assert demand[~ours].sum() < 0.95 * demand[~dancemoe_placement(mesh, demand)].sum()
 
 
 def test_a_drift_away_from_the_plan_causes_a_planning_pass():
