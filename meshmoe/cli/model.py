@@ -360,7 +360,7 @@ def _show(found: ModelInfo) -> None:
 def _show_profiles(found: ModelInfo) -> None:
     part = "slice" if found.dense else "expert"
     title = f"example machines needed to hold every {part} once, or twice to survive a failure"
-    caption = "`meshmoe plan MODEL` predicts their speeds, and `meshmoe plan FILE MODEL` those of your own machines."
+    caption = "`meshmoe plan MODEL --typical` predicts their speeds, and `meshmoe plan MODEL` those of your mesh."
     table = Table(title=title, title_justify="left", caption=caption, caption_justify="left")
     for heading in ("profile", f"for {part}s", "holds", "once", "twice"):
         table.add_column(heading, justify="left" if heading == "profile" else "right", no_wrap=heading == "profile")

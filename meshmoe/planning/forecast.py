@@ -48,7 +48,7 @@ from meshmoe.planning.gpu_speeds import with_gpu
 from meshmoe.planning.machines import describe, offer_of
 from meshmoe.planning.policies import Policy, all_policies
 from meshmoe.planning.recorded import Recorded, halves
-from meshmoe.planning.topology import Topology, links_of
+from meshmoe.planning.topology import Topology, TopologyNode, links_of
 from meshmoe.state.paths import read_data_file
 
 OURS = "meshmoe"
@@ -223,6 +223,25 @@ def machine_of(profile: Profile, capacity: Capacity, model: ModelBytes) -> Machi
     return with_gpu(machine, profile.gpu_bytes, profile.gpu_rate_bytes_per_s)
 
 
+class KnownMachine(NamedTuple):
+    """A machine for the cost model, and what was assumed about it."""
+
+    machine: Machine
+    notes: list[str]
+
+
+def _described(
+    node: TopologyNode, profile: Profile, model: ModelBytes, needs: ModelNeeds, context_tokens: int | None
+) -> KnownMachine:
+    """Return the machine that a topology's node describes. Raises `ConfigError` if it has too little memory."""
+    offer = offer_of(node, profile, needs, context_tokens)
+    profile, capacity, notes = describe(node, profile, needs, context_tokens)
+    machine = replace(machine_of(profile, capacity, model), offer=offer)
+    if offer is not None and offer.vram_bytes:  # The experts' part of it depends on the other machines.
+        machine = replace(machine, gpu_bytes=offer.vram_bytes)
+    return KnownMachine(machine, notes)
+
+
 def setting_of(
     topology: Topology,
     profiles: Mapping[str, Profile],
@@ -230,11 +249,13 @@ def setting_of(
     recorded: Recorded,
     needs: ModelNeeds | None = None,
     context_tokens: int | None = None,
+    measured: Mapping[NodeId, KnownMachine] | None = None,
 ) -> Setting:
     """Build a setting from a topology file and the two halves of recorded routing.
 
     A node gets the routing of its domain, or of all domains if none was recorded for it. Without ``needs``, the trunk's
-    size is estimated from ``model``. ``context_tokens`` is every node's ``--context``.
+    size is estimated from ``model``. ``context_tokens`` is every node's ``--context``. The ``measured`` nodes
+    need no description.
 
     Raises:
         ConfigError: A node has no capacity or too little RAM, the nodes are not connected, or the routing is from
@@ -255,14 +276,10 @@ def setting_of(
     for name, node in topology.nodes.items():
         profile = profiles[node.profile] if node.profile is not None else Profile()
         try:
-            offer = offer_of(node, profile, needs, context_tokens)
-            profile, capacity, notes[name] = describe(node, profile, needs, context_tokens)
+            known = (measured or {}).get(name) or _described(node, profile, model, needs, context_tokens)
         except ConfigError as error:
             raise ConfigError(f"{topology.name}: node {name} {error}") from None
-        machine = replace(machine_of(profile, capacity, model), offer=offer)
-        if offer is not None and offer.vram_bytes:  # The experts' part of it depends on the other machines.
-            machine = replace(machine, gpu_bytes=offer.vram_bytes)
-        graph.nodes[name][MACHINE_KEY] = machine
+        graph.nodes[name][MACHINE_KEY], notes[name] = known
         kinds = [node.domain] if node.domain in recorded.windows else list(recorded.windows)
         calls.append([halves(recorded.windows[kind]) for kind in kinds if kind is not None])
     fit, judge = (

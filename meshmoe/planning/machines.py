@@ -21,10 +21,10 @@ from meshmoe.planning.topology import TopologyNode
 _SYSTEM_BYTES = 10**9
 """The RAM that an otherwise idle machine needs for itself."""
 
-_USUAL_RATES = {"memory_rate": "51.2GB/s", "disk_rate": "2GB/s"}
+USUAL_RATES = {"memory_rate": "51.2GB/s", "disk_rate": "2GB/s"}
 """The rates of a machine that is described only by its sizes: dual-channel DDR4-3200, and an NVMe disk."""
 
-_USUAL_GPU_RATE = "360GB/s"
+USUAL_GPU_RATE = "360GB/s"
 """That of an RTX 3060. Most GPUs are faster."""
 
 
@@ -66,11 +66,11 @@ def describe(
     Raises:
         ConfigError: Neither gives the machine's memory, or it has too little to take part.
     """
-    rates = {key: getattr(node, key) or getattr(profile, key) for key in _USUAL_RATES}
+    rates = {key: getattr(node, key) or getattr(profile, key) for key in USUAL_RATES}
     capacity = _stated_capacity(node, profile)
     notes = list[str]()
     if capacity is None or node.ram is not None:
-        missing = {key: rate for key, rate in _USUAL_RATES.items() if rates[key] is None}
+        missing = {key: rate for key, rate in USUAL_RATES.items() if rates[key] is None}
         notes += [f"{key} = {rate} is assumed" for key, rate in missing.items()]
         rates |= missing
     gpu = _gpu_of(node, profile, notes)
@@ -151,7 +151,7 @@ def _gpu_of(node: TopologyNode, profile: Profile, notes: list[str]) -> _Gpu:
         gpu = None
     is_unified = gpu is not None and not gpu.memory_bytes
     reads_ram = gpu is not None and is_unified and not gpu.bytes_per_s
-    memory_rate = node.memory_rate or profile.memory_rate or _USUAL_RATES["memory_rate"]
+    memory_rate = node.memory_rate or profile.memory_rate or USUAL_RATES["memory_rate"]
     stated_rate = node.gpu_rate or (memory_rate if reads_ram else None)
     return _Gpu(0, *_usable_gpu(gpu, stated_rate, notes), is_unified, 1 if gpu is None else gpu.units)
 
@@ -162,6 +162,6 @@ def _usable_gpu(gpu: GpuModel | None, rate: str | None, notes: list[str]) -> tup
         return 0, None
     vram_bytes = gpu.memory_bytes and max(1, idle_vram_bytes([gpu.memory_bytes] * gpu.units))
     if rate is None and not gpu.bytes_per_s:
-        notes.append(f"gpu_rate = {_USUAL_GPU_RATE} is assumed")
-        return vram_bytes, _USUAL_GPU_RATE
+        notes.append(f"gpu_rate = {USUAL_GPU_RATE} is assumed")
+        return vram_bytes, USUAL_GPU_RATE
     return vram_bytes, rate or f"{gpu.bytes_per_s:.0f}B/s"

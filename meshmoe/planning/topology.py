@@ -7,7 +7,7 @@ profiles (`meshmoe.core.config`). A link to an unknown node is also reported as 
 from __future__ import annotations
 
 import re
-from itertools import combinations
+from itertools import combinations, count
 
 import msgspec
 import networkx as nx
@@ -17,7 +17,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.units import parse_machine_memory, parse_rate, parse_share
 from meshmoe.planning.gpu_models import parse_gpu
-from meshmoe.state.paths import read_data_file
+from meshmoe.state.paths import read_data_file, shipped_names
 
 LINK_PRESETS: dict[str, LinkShape] = {
     "lan": LinkShape(rtt_s=0.3e-3, rate_bytes_per_s=1e9 / 8),
@@ -27,6 +27,7 @@ LINK_PRESETS: dict[str, LinkShape] = {
 }
 """``lan``: switched gigabit. ``edge``: the DanceMoE paper's rate. ``wifi``: one room away. ``wan``: two sites."""
 
+_MACHINE_KEYS = ("ram", "gpu", "link", "memory_rate", "gpu_rate", "disk_rate")
 
 _DURATION = re.compile(r"\s*(\d+(?:\.\d+)?)\s*(us|ms|s|min|h)\s*\Z", re.IGNORECASE)
 _SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0}
@@ -224,6 +225,48 @@ def _default_links(raw: TopologyFile, names: list[NodeId]) -> dict[tuple[NodeId,
         if shapes := [shape for shape in (own[a], own[b]) if shape is not None]:
             links[_pair(a, b)] = max(shapes, key=lambda shape: shape.rtt_s)
     return links
+
+
+def parse_machine(text: str) -> TopologyNode:
+    """Read a machine from ``--add``: a profile's name, or keys of a node such as ``ram=32GB,gpu=RTX 4070,link=wifi``.
+
+    Raises:
+        ConfigError: A key or a value is wrong, or the machine's memory is not given.
+    """
+    profiles = shipped_names("nodes")
+    values = dict[str, str]()
+    for part in filter(None, map(str.strip, text.split(","))):
+        key, has_value, value = part.partition("=")
+        key, value = (key.strip().lower(), value.strip(" \"'")) if has_value else ("profile", part.lower())
+        if key not in (*_MACHINE_KEYS, "profile") or (key == "profile" and value not in profiles):
+            raise ConfigError(
+                f"--add: {part!r:.60} is not known: give {', '.join(_MACHINE_KEYS)} like ram=32GB,link=wifi, "
+                f"or one of {', '.join(profiles)}"
+            )
+        if key in values:
+            raise ConfigError(f"--add: {key} is given twice: use one --add for each machine")
+        values[key] = value
+    if not values.keys() & {"ram", "profile"}:
+        raise ConfigError("--add: the machine's memory is missing: write it like ram=32GB,gpu=RTX 4070")
+    node = msgspec.convert(values, TopologyNode)
+    try:
+        node.check()
+    except ConfigError as error:
+        raise ConfigError(f"--add: {error}") from None
+    return node
+
+
+def with_machine(topology: Topology, node: TopologyNode) -> Topology:
+    """Add a node called ``new`` beside the first one. To each other node, it has the slower of their two links."""
+    names = (NodeId(f"new-{number}" if number > 1 else "new") for number in count(1))
+    name = next(name for name in names if name not in topology.nodes)
+    own = LinkTable(preset=node.link or "lan").shape()
+    first_links = topology.links_of(next(iter(topology.nodes), name))
+    links = {
+        _pair(name, other): max(own, first_links.get(other, own), key=lambda shape: shape.rtt_s)
+        for other in topology.nodes
+    }
+    return msgspec.structs.replace(topology, nodes=topology.nodes | {name: node}, links=topology.links | links)
 
 
 def _pair(a: NodeId, b: NodeId) -> tuple[NodeId, NodeId]:

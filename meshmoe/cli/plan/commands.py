@@ -19,7 +19,10 @@ from meshmoe.state.paths import shipped_names
 @click.argument("topology", required=False, metavar="[TOPOLOGY]")
 @click.argument("named", required=False, metavar="[MODEL]")
 @click.option(
-    "--model", type=MODEL_OR_NAME, metavar="NAME|DIR", help="The same as MODEL.  [default: the bundled model]"
+    "--model",
+    type=MODEL_OR_NAME,
+    metavar="NAME|DIR",
+    help="The same as MODEL.  [default: the mesh's, or the bundled one]",
 )
 @click.option(
     "--trace",
@@ -31,22 +34,33 @@ from meshmoe.state.paths import shipped_names
     metavar="TOKENS",
     help="Plan for nodes that are started with this --context, such as 128k.  [default: as for `meshmoe join`]",
 )
+@option(
+    "--add",
+    "added",
+    multiple=True,
+    metavar="MACHINE",
+    help='Imagine a further machine: a profile, or keys such as "ram=32GB,gpu=RTX 4070,link=wifi".',
+)
+@click.option("--typical", is_flag=True, help="Compare typical machines, even if a node is running.")
 @click.option("-v", "--verbose", is_flag=True, help="Add the placement, the groups, and other placement policies.")
 @click.option("--json", "as_json", is_flag=True, help="Print the prediction as JSON.")
 @click.option("--graph", type=FILE, metavar="FILE.svg", help="Draw the placement into this file.")
+@socket_option
 def plan(
     topology: str | None, model: Path | str | None, named: str | None = None, context: str | None = None, **options: Any
 ) -> None:
     """Predict what some machines would do with a model, before you buy or download anything.
 
     MODEL is a path, a recommended model, or OWNER/NAME on Hugging Face, of which only the headers are read. TOPOLOGY is
-    a name such as two-gpu-pcs, or a file that describes the machines. Without it, typical machines are compared.
+    a name such as two-gpu-pcs, or a file that describes the machines. Without it, the running mesh's measured machines
+    and links are used, and its model is the default. If no node is running, typical machines are compared.
 
     \b
       meshmoe plan gemma4:26b
+      meshmoe plan gemma4:26b --add "ram=32GB,gpu=RTX 4070"
       meshmoe plan home.toml ggml-org/gpt-oss-120b-GGUF
 
-    Speeds are for requests at the first machine of the file:
+    Speeds are for requests at this machine, or at the first one of the file:
 
     \b
       [nodes.pc]
@@ -62,10 +76,8 @@ def plan(
         if model is not None:
             raise click.UsageError("the model is given twice: keep either MODEL or --model")
         model = MODEL_OR_NAME.convert(named, None, None)
-    if topology is None and model is None:
-        raise click.UsageError("give a model, a topology file, or both")
-    if topology is None and options["graph"] is not None:
-        raise click.UsageError("--graph draws a mesh: give a topology too")
+    if options["typical"] and (topology is not None or options["added"]):
+        raise click.UsageError("--typical compares single machines: leave out TOPOLOGY and --add")
     context_tokens = None if context is None else parse_tokens(context)
     from meshmoe.cli.plan.prediction import run_plan
 

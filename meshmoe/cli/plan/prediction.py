@@ -4,31 +4,37 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
+from functools import reduce
 from pathlib import Path
 from typing import NamedTuple
 
 import click
 import msgspec
+import numpy as np
 from rich.console import Console
 from rich.table import Table
 
+from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_fit import on_hub
 from meshmoe.core.config import Profile, parse_profile
-from meshmoe.core.errors import ConfigError
+from meshmoe.core.errors import ConfigError, NoNodeError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import NodeId, in_words
 from meshmoe.core.units import format_duration, format_size
+from meshmoe.library.hub_cache import repository_of_folder
 from meshmoe.library.needs import needs_of, placement_sizes
 from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
 from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.model.files.local import is_snapshot
 from meshmoe.model.store.partial import open_model
 from meshmoe.planning.drawing import benefit, svg
 from meshmoe.planning.forecast import (
     Forecast,
+    Setting,
     SpeedsForecast,
     allow_groups,
     forecast,
@@ -37,14 +43,16 @@ from meshmoe.planning.forecast import (
     setting_of,
 )
 from meshmoe.planning.recorded import Recorded, even_use, load_recorded
-from meshmoe.planning.topology import Topology, TopologyNode, parse_topology
+from meshmoe.planning.running import PresentMachines, running_mesh
+from meshmoe.planning.topology import Topology, TopologyNode, parse_machine, parse_topology, with_machine
 from meshmoe.state.paths import read_data_file, shipped_names
+from meshmoe.status.schema import NodeStatus
 
-_TRUST = (
-    "These are estimates from data sheets, for one request at a time and without speculative decoding. The first "
-    f"token is that after a prompt of {REPORTED_PROMPT_TOKENS:,} tokens. A running mesh "
-    "measures its machines: see `meshmoe status -v`."
+_SCOPE = (
+    "They are for one request at a time and without speculative decoding. The first token is that after a prompt of "
+    f"{REPORTED_PROMPT_TOKENS:,} tokens."
 )
+_TRUST = f"These are estimates from data sheets. {_SCOPE}"
 _CPU_TRUST = "A CPU's speed is an upper limit, because it assumes the memory's peak bandwidth."
 _GPU_TRUST = (
     "A GPU's speed is scaled from an H200, where it is within 1.5x of measurements. No other GPU has been measured, "
@@ -83,34 +91,102 @@ def run_plan(
     graph: Path | None,
     verbose: bool = False,
     context_tokens: int | None = None,
+    added: Sequence[str] = (),
+    typical: bool = False,
+    socket_path: Path | None = None,
 ) -> None:
     """Run ``meshmoe plan``. Its ``--help`` describes the arguments. A ``model`` that is a string is on the hub."""
-    if topology is None:
-        _survey(_read_model(model, trace, verbose=verbose or as_json), context_tokens, as_json=as_json)
+    imagined = list(map(parse_machine, added))
+    present = None if topology is None else parse_topology(*read_data_file("topology", topology, "TOPOLOGY"))
+    status = None if present is not None or typical or socket_path is None else _status_of(socket_path)
+    if present is None and status is None and (imagined or graph is not None):
+        what = "--add extends" if imagined else "--graph draws"
+        raise click.UsageError(f"{what} a mesh: start a node, or give a topology too")
+    if present is None and model is None:
+        if status is None or status.model is None:
+            raise click.UsageError("give a model, a topology file, or both")
+        known = _read_model(Path(status.model.path), trace, verbose=verbose or as_json, name=status.model.name)
+    else:
+        known = _read_model(model, trace, verbose=verbose or as_json)
+    if present is not None:
+        mesh = PresentMachines(present, {}, {})
+    elif status is not None:
+        mesh = running_mesh(status, known.sizes, known.needs, context_tokens)
+    else:
+        _survey(known, context_tokens, as_json=as_json)
         return
-    parsed = parse_topology(*read_data_file("topology", topology, "TOPOLOGY"))
-    profiles = profiles_of(parsed)
-    known = _read_model(model, trace, verbose=verbose or as_json)
-    try:
-        setting = setting_of(parsed, profiles, known.sizes, known.recorded, known.needs, context_tokens)
-    except ConfigError as error:
-        raise ConfigError(f"cannot plan for {known.title}: {error}") from None
-    allow_groups(setting.graph)
+    whole = reduce(with_machine, imagined, mesh.topology)
+    setting = _setting(mesh, whole, known, context_tokens)
     found = forecast(setting, None if verbose or as_json else ())
     if graph is not None:
-        graph.write_text(svg(parsed, setting, *found[-1]), encoding="utf-8")
+        graph.write_text(svg(whole, setting, *found[-1]), encoding="utf-8")
     if as_json:
         sys.stdout.write(msgspec.json.encode([one for one, _ in found]).decode() + "\n")
-    else:
-        console = Console(highlight=False, markup=False)
-        _show_answer(console, found[-1][0], known, context_tokens)
-        if verbose:
-            _show_details(console, parsed.name, [one for one, _ in found], known.parts)
-        console.print(" ".join([_TRUST, _CPU_TRUST, *([_GPU_TRUST] if setting.mesh().has_gpu.any() else [])]))
+        return
+    console = Console(highlight=False, markup=False)
+    ours = found[-1][0]
+    _show_answer(console, ours, known, context_tokens, _gain(mesh, ours, known, context_tokens) if imagined else "")
+    for reason, names in _by_text(mesh.left_out.items()).items():
+        console.print(f"{names}: left out, because {reason}")
+    if verbose:
+        _show_details(console, whole.name, [one for one, _ in found], known.parts)
+    console.print(_trust(status, mesh, setting))
 
 
-def _read_model(model: Path | str | None, trace: str | None, *, verbose: bool) -> _Model:
-    """Read a model's headers, from the hub if it is not on this machine."""
+def _status_of(socket_path: Path) -> NodeStatus | None:
+    """Return the status of this machine's node, or None if none is running."""
+    try:
+        return msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
+    except NoNodeError:
+        return None
+
+
+def _setting(mesh: PresentMachines, topology: Topology, model: _Model, context_tokens: int | None) -> Setting:
+    """Return the setting of a topology, which may extend a mesh. Raises `ConfigError` if the model does not fit."""
+    if not topology.nodes:
+        reasons = "; ".join(f"{names}: {reason}" for reason, names in _by_text(mesh.left_out.items()).items())
+        raise ConfigError(f"cannot plan for {model.title}: {reasons}; try --add MACHINE, or --typical")
+    profiles = profiles_of(topology)
+    try:
+        setting = setting_of(
+            topology, profiles, model.sizes, model.recorded, model.needs, context_tokens, mesh.measured
+        )
+    except ConfigError as error:
+        raise ConfigError(f"cannot plan for {model.title}: {error}") from None
+    allow_groups(setting.graph)
+    return setting
+
+
+def _gain(mesh: PresentMachines, ours: Forecast, model: _Model, context_tokens: int | None) -> str:
+    """Say what the imagined machines add to the present ones."""
+    names = in_words([node.node for node in ours.nodes if node.node not in mesh.topology.nodes])
+    try:
+        ((present, _),) = forecast(_setting(mesh, mesh.topology, model, context_tokens), ())
+    except ConfigError:
+        return f"Without {names}, the model does not fit."
+    before = present.nodes[0]
+    after = ours.nodes[0]
+    decode = before.token_ms / after.token_ms
+    prefill = (before.first_token_s or 1.0) / (after.first_token_s or 1.0)
+    return f"With {names}, decode is {decode:.1f}× and prefill {prefill:.1f}× as fast as without."
+
+
+def _trust(status: NodeStatus | None, mesh: PresentMachines, setting: Setting) -> str:
+    """Say where the speeds come from, and how far to trust them."""
+    described = np.array([name not in mesh.measured for name in setting.graph])
+    limits = [_CPU_TRUST, *([_GPU_TRUST] if setting.mesh().has_gpu[described].any() else [])]
+    if status is None:
+        return " ".join([_TRUST, *limits])
+    if status.model is None or not any(peer.read_bytes_per_s for peer in status.peers):
+        source = "this mesh's memory and links. Its nodes measure their speeds only while they share a model"
+        return " ".join([f"These are estimates from {source}.", _SCOPE, *limits])
+    source = f"this mesh's memory and links, and from the speeds that it has measured with {status.model.name}"
+    imagined = ["An imagined machine's speeds are from data sheets.", *limits] if described.any() else []
+    return " ".join([f"These are estimates from {source}.", _SCOPE, *imagined])
+
+
+def _read_model(model: Path | str | None, trace: str | None, *, verbose: bool, name: str = "") -> _Model:
+    """Read a model's headers, from the hub if it is not on this machine. ``name`` replaces the name of its path."""
     recorded = load_recorded(trace or "edge-12m")
     with ExitStack() as stack:
         if isinstance(model, str):
@@ -125,12 +201,15 @@ def _read_model(model: Path | str | None, trace: str | None, *, verbose: bool) -
         if verbose and not dense:  # in a dense model every token uses all slices anyway
             click.echo("assuming that all experts are used equally: pass --trace FILE for the real routing", err=True)
     size = format_size(needs.trunk_bytes + needs.expert_bytes)
-    title = f"the bundled test model edge-12m ({size})" if model is None else f"{_name(model)} ({size})"
+    title = f"the bundled test model edge-12m ({size})" if model is None else f"{name or _name(model)} ({size})"
     return _Model(sizes, needs, recorded, "slices" if dense else "experts", title, is_default=model is None)
 
 
 def _name(model: Path | str) -> str:
-    return model if isinstance(model, str) else model.absolute().name
+    if isinstance(model, str):
+        return model
+    path = model.absolute()
+    return repository_of_folder(path.parents[1]) if is_snapshot(path) else path.name
 
 
 def _survey(model: _Model, context_tokens: int | None, *, as_json: bool) -> None:
@@ -151,7 +230,7 @@ def _survey(model: _Model, context_tokens: int | None, *, as_json: bool) -> None
         rows = {one.profile: one.speeds for one in found if one.has_gpu == has_gpu}
         console.print(_speeds_table(title, "profile", rows))
     console.print(f"{_TRUST} {_CPU_TRUST} {_GPU_TRUST}")
-    console.print("For your own machines, describe them in a file: see `meshmoe plan --help`.")
+    console.print("For your own machines, start a node or describe them in a file: see `meshmoe plan --help`.")
 
 
 def _speeds_alone(model: _Model, name: str, profile: Profile, context_tokens: int | None) -> SpeedsForecast | None:
@@ -165,8 +244,8 @@ def _speeds_alone(model: _Model, name: str, profile: Profile, context_tokens: in
         return None
 
 
-def _show_answer(console: Console, ours: Forecast, model: _Model, context_tokens: int | None) -> None:
-    """Say whether the model fits and how fast it is, and then what each machine adds."""
+def _show_answer(console: Console, ours: Forecast, model: _Model, context_tokens: int | None, gain: str) -> None:
+    """Say whether the model fits and how fast it is, and then what each machine adds. ``gain`` is from `_gain`."""
     home = ours.nodes[0]
     machines = in_words([node.node for node in ours.nodes])
     title = f"T{model.title[1:]}" if model.is_default else model.title
@@ -178,6 +257,8 @@ def _show_answer(console: Console, ours: Forecast, model: _Model, context_tokens
         console.print(note)
     first_token = f"{format_duration(home.first_token_s or 0.0)} to the first token"
     console.print(f"Requests at {home.node}: about {1e3 / home.token_ms:,.1f} tokens/s, and {first_token}.")
+    if gain:
+        console.print(gain)
     if model.is_default:
         console.print("To plan for a real model, name it: meshmoe plan TOPOLOGY OWNER/NAME")
     console.print()
