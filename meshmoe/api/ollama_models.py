@@ -61,7 +61,10 @@ async def tags(request: Request) -> JsonResponse:
     """Answer ``GET /api/tags``."""
     service: Node = request.app.state.service
     local = await local_models(request)
-    models = [] if registry_of(request).has_only_unshared else await _mesh_tags(request, service)
+    waiting = registry_of(request).waiting_shared()
+    has_current = bool(service.model_name) or not (waiting or registry_of(request).has_only_unshared)
+    models = await _mesh_tags(request, service) if has_current else []
+    models += [_entry(model.name, service.started_s, model.size_bytes, model.digest) for model in waiting]
     deadline_s = trio.current_time() + _CARDS_S_MAX
     models += [_local_model(request, model) | await _known_capabilities(request, model, deadline_s) for model in local]
     return JsonResponse({"models": models})

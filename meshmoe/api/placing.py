@@ -96,7 +96,7 @@ async def _place_selected(node: Node, selection: Selection) -> ModelPlace:
     on_peer = ModelPlace(name, "peer", f"{name} is on {', '.join(selection.peers)}")
     if entry is None:
         return on_peer
-    if entry.kind != "generate" or (node.models.residency is not None and not node.models.residency.delays(entry)):
+    if entry.kind != "generate" or not node.models.delays(selection):
         return ModelPlace(name, "here", f"{name} runs on this machine")
     found = await _place(node, name, await _read_needs(node, entry.path))
     return on_peer if found.place == "nowhere" and selection.peers else found

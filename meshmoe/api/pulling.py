@@ -199,7 +199,7 @@ async def delete(request: Request) -> Response:
         why = "is in Hugging Face's cache, whose files meshmoe never changes: delete it with `hf cache rm`"
     elif "/" not in selection.name:  # a downloaded model has an owner
         why = "was given by its path or with --local-model, so it is not deleted: remove it yourself"
-    elif registry.residency is not None and not await registry.residency.unload(selection.name):
+    elif not await registry.table.unload(selection.name):
         why = "is answering requests: try again when they have finished"
     else:
         await trio.to_thread.run_sync(require_no_created, settings.models_dir, [selection.entry.path], selection.name)

@@ -56,13 +56,13 @@ class NodeClient:
             return response.read()
 
     @contextmanager
-    def post(self, path: str, body: Any = None) -> Iterator[Iterator[str]]:
+    def post(self, path: str, body: Any = None, method: str = "POST") -> Iterator[Iterator[str]]:
         """Send ``POST path`` with a JSON body. Yields the response's lines as they arrive, without a timeout.
 
         Raises:
             MeshmoeError: There is no node, or it answers with an error.
         """
-        with self._answer("POST", path, b"" if body is None else msgspec.json.encode(body), None) as response:
+        with self._answer(method, path, b"" if body is None else msgspec.json.encode(body), None) as response:
             yield self._lines(response)
 
     def post_events(self, path: str, body: Any) -> Iterator[dict[str, Any]]:

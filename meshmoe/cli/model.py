@@ -16,7 +16,7 @@ from rich.table import Table
 
 from meshmoe.cli.chat.models import describe as describe_listed
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.model_admin import remove, show_list, use
+from meshmoe.cli.model_admin import remove, show_list, unshare, use
 from meshmoe.cli.model_fetch import fetch
 from meshmoe.cli.model_fit import looked_up
 from meshmoe.cli.options import MODEL, PATH, socket_option
@@ -260,6 +260,7 @@ def _require_manifest_or_nothing(target: Path) -> None:
 model.add_command(fetch)
 model.add_command(show_list)
 model.add_command(use)
+model.add_command(unshare)
 model.add_command(remove)
 
 

@@ -66,7 +66,7 @@ def use(name: str, socket_path: Path, force: bool) -> None:
         try:
             _switch(client, {"name": name, "force": force}, console)
         except MeshmoeError as error:
-            is_unknown = isinstance(error, RequestError)
+            is_unknown = isinstance(error, RequestError) and error.code != "model_on_peer"
             if not is_unknown and (unusable is not None or FILES_MISSING not in str(error)):
                 raise
             if unusable is not None:
@@ -78,6 +78,19 @@ def use(name: str, socket_path: Path, force: bool) -> None:
     # Several names in Ollama's store share a file, and each has its own Modelfile.
     asked = {"asked": name} if path.parent.name == "blobs" else {}
     _switch(client, {"path": str(path.absolute()), "force": force, **asked}, console)
+
+
+@click.command()
+@click.argument("name")
+@socket_option
+def unshare(name: str, socket_path: Path) -> None:
+    """Stop sharing a model across the mesh.
+
+    Its files stay on each machine until `meshmoe rm NAME`. Running requests finish first.
+    """
+    with NodeClient(socket_path).post("/mesh/model", {"name": name.strip()}, "DELETE") as lines:
+        answer = msgspec.json.decode("".join(lines))
+    click.echo(f"the mesh no longer shares {answer['model']}")
 
 
 def switch_on_demand(socket_path: Path, model: str | Path) -> str:

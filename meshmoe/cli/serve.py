@@ -195,7 +195,7 @@ async def _live_announced(
         if console.is_terminal:
             nursery.start_soon(suggest)
         if not settings.allow_sleep:
-            nursery.start_soon(stay_awake, lambda: node.status().peers, lambda: node.sleep.is_asleep)
+            nursery.start_soon(stay_awake, lambda: node.status().peers, lambda: node.shared.is_asleep)
         await node.run()
         nursery.cancel_scope.cancel()
 
@@ -243,7 +243,9 @@ async def _announce_each_run(
     """Show the node's progress and announce it, at its start and after each switch. Then set ``announced``."""
 
     async def announce() -> None:
-        if announced.is_set() and node.sleep.delays:  # The model has fallen asleep, which changes nothing for users.
+        if (
+            announced.is_set() and node.shared.is_dormant
+        ):  # The model has fallen asleep, which changes nothing for users.
             return
         await _announce(node, http, log.console(), beacon)
         if not announced.is_set():
@@ -352,7 +354,7 @@ async def _handle_signals(node: Node, console: Console, nursery: trio.Nursery) -
                 leaving = True  # the node is already stopping, and will report why
                 continue
             remove_background_note(node.settings.socket_path)  # A logout may kill it before it has left.
-            if leaving or not (node.ready.is_set() or node.sleep.delays):
+            if leaving or not (node.ready.is_set() or node.shared.is_dormant):
                 node.stop()
                 raise KeyboardInterrupt
             leaving = True

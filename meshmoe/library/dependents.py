@@ -64,7 +64,7 @@ def _needed_digests(state: Path) -> set[str]:
     is_alone = len(member_keys(state)) == 1
     if is_alone and not ledger.preparing and not ledger.loading and not is_running(state):
         return set()
-    if ledger.model is not None:
+    if ledger.decided is not None:
         return ledger.needed()
     with suppress(OSError, CheckpointError):
         return ledger.needed() | {decode_state((state / CUSTODY_FILE).read_bytes()).model_digest}
@@ -78,7 +78,7 @@ def _losses_without(member: Member) -> list[str]:
     if peer is None:
         return []
     losses = []
-    if peer.last_seen_s is not None and status.coverage is None:
+    if peer.last_seen_s is not None and status.coverage is None and status.phase != "asleep":
         losses.append(f"{peer.node} may have weights that {status.node} needs to start")
     if peer.needed_experts:
         losses.append(f"{peer.node} has {peer.needed_experts:,} of the model's {status.part}s that no running node has")

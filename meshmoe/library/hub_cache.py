@@ -7,6 +7,7 @@ and ``.no_exist/COMMIT`` some that it does not have. This module does not import
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -99,3 +100,9 @@ def _published_files(snapshot: Path) -> set[str] | None:
         tree = snapshot.parents[1] / "trees" / f"{snapshot.name}.json"
         return set(msgspec.json.decode(tree.read_bytes(), type=_Tree).files)
     return None
+
+
+def cached_repository(path: Path) -> str:
+    """Return ``owner/name`` for a path in the hub library's cache, and otherwise an empty string."""
+    found = re.search(r"/models--([^/]+?)--([^/]+)/snapshots/", path.as_posix())
+    return f"{found[1]}/{found[2]}" if found else ""

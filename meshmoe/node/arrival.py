@@ -333,9 +333,13 @@ class Arrival:
             except JoinError as error:
                 raise (error if self._is_first else TryAgainError(str(error))) from None
         assert source is not None
-        if wanted is None or wanted.digest != source.manifest.model_digest:
-            return source
-        return dataclasses.replace(source, name=wanted.name, hub_name=wanted.hub_name)
+        digest = source.manifest.model_digest
+        known = self._switcher.history.of_digest(digest)
+        ref = wanted if wanted is not None and wanted.digest == digest else None
+        # A model has the same names on every node, wherever each has its files from.
+        hub_names = ref and ref.hub_name, welcome and welcome.hub_name, source.hub_name, known and known.ref.hub_name
+        hub_name = next((name for name in hub_names if isinstance(name, str) and name), "")
+        return dataclasses.replace(source, name=source.name if ref is None else ref.name, hub_name=hub_name)
 
     async def _open_same_revision(self, welcome: Welcome) -> ModelSource | None:
         """Open this machine's copy of the commit that the mesh has downloaded, unless it has weights from peers."""

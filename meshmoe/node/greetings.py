@@ -8,7 +8,7 @@ from typing import Protocol
 from meshmoe import __version__
 from meshmoe.core.errors import MeshmoeError, StartAgainError
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.switching.records import NO_MODEL, Ledger
+from meshmoe.mesh.switching.records import NAME_CHARS_MAX, NO_MODEL, Ledger
 from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival
 from meshmoe.node.switch.driver import SwitchDriver
@@ -92,6 +92,7 @@ class Greetings:
             weights=self._node.settings.rounding,
             arithmetic=network.basis.arithmetic if network.basis is not None else "",
             model_origin=source.origin,
+            hub_name=source.hub_name[:NAME_CHARS_MAX],
             encoder_digest=source.encoder_digest or None,
             ledger=self._ledger(),
         )

@@ -6,7 +6,7 @@ network starts before the model, so that a new node takes part in membership whi
 When the mesh switches its model, or lets it sleep, the node ends its `Run` and repeats these steps. It waits before
 loading for as long as the model sleeps, and after joining if the mesh shares no model. What exists in each `Phase`:
 
-    in every phase          `Node`: settings, generation, security, models, switcher, sleep, and the API
+    in every phase          `Node`: settings, generation, security, models, switcher, shared, and the API
     in each run             `Run`: arrival, and one stage at a time
     starting                no stage yet
     joining, fetching, idle `Joining`: network, greeter, nursery
@@ -34,7 +34,6 @@ from meshmoe import __version__
 from meshmoe.core.config import LinkShape
 from meshmoe.core.errors import (
     CapacityError,
-    ExpertUnavailableError,
     JoinError,
     MeshmoeError,
     NotReadyError,
@@ -51,7 +50,7 @@ from meshmoe.library.removal import mark_in_use
 from meshmoe.mesh.custody.records import next_generation
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.gossip.messages import ApiAccess
-from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.mesh.gossip.whereabouts import Stored
 from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.network.compatibility import ModelFingerprint, arithmetic_of
 from meshmoe.network.key_directory import KeyDirectory
@@ -61,16 +60,16 @@ from meshmoe.node.announcing import State, announce
 from meshmoe.node.arrival import Arrival, TryAgainError
 from meshmoe.node.greetings import Greetings, has_peer_with_model
 from meshmoe.node.handshake import JoinClient, JoinServer, keep_reconnecting
-from meshmoe.node.local.registry import ModelRegistry
+from meshmoe.node.local.registry import ModelRegistry, new_table
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.mtp_sharing import share_mtp
-from meshmoe.node.reporting import model_status, with_network, with_worker
+from meshmoe.node.reporting import add_needs, model_status, with_network, with_worker
 from meshmoe.node.run import Joining, Loading, Run, Running
 from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
 from meshmoe.node.serving.requests import HistorySample, Meters
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import failure
-from meshmoe.node.switch.sleeping import SleepDriver
+from meshmoe.node.table.shared import SharedDriver
 from meshmoe.node.worker import Worker, open_worker
 from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.weights.source import ModelSource, load_for_node
@@ -118,7 +117,7 @@ class Node(MeshModel):
         network: The network of its run's stage. Like ``model_source``, ``unit_server`` and ``worker``, it is None
             while the stage does not have that part.
         switcher: Takes part in switching the mesh's model.
-        sleep: Takes part in letting it sleep.
+        shared: Attaches the mesh to the shared models in its table.
         models: Finds the model that a request names, and runs those that are not shared.
     """
 
@@ -151,8 +150,8 @@ class Node(MeshModel):
         self.keys = KeyDirectory()
         self.switcher = SwitchDriver(settings, self._end_run, self)
         self._gate = self.switcher.gate
-        self.sleep = SleepDriver(settings, self, self.switcher, self._end_run)
-        self.models = ModelRegistry(mesh=self, host=self, switcher=self.switcher, sleep=self.sleep)
+        self.shared = SharedDriver(self, new_table(settings), self._end_run)
+        self.models = ModelRegistry(mesh=self, host=self, switcher=self.switcher, shared=self.shared)
         assert self.models.memory is not None
         self._memory = self.models.memory
         self.switcher.offer = self._memory.offer
@@ -198,11 +197,14 @@ class Node(MeshModel):
             has_company=self.security is not None and len(self.security.members) > 1,
         )
         own = self._run.arrival.own
-        if settings.model is None and own is not None and last and last.model_digest == own.manifest.model_digest:
-            self.sleep.begin_asleep()
+        is_last = own is not None and last is not None and last.model_digest == own.manifest.model_digest
+        may_sleep = settings.shared_keep_alive_s is not None or self.switcher.ledger.may_sleep
+        if settings.model is None and is_last and may_sleep:
+            self.shared.enter("asleep")
         async with trio.open_nursery() as nursery:
             await nursery.start(self.models.run)
             nursery.start_soon(self.switcher.run)
+            nursery.start_soon(self.shared.run)
             while not self._stop.is_set():
                 await self._run_once(self._run, rng)
                 if not self._stop.is_set():
@@ -219,7 +221,7 @@ class Node(MeshModel):
         self.model_source = stage.model_source if isinstance(stage, Loading) else None
         self.unit_server = stage.unit_server if isinstance(stage, Loading) else None
         self.worker = stage.worker if isinstance(stage, Running) else None
-        if stage is None or (isinstance(stage, Loading) and self.sleep.is_asleep):
+        if stage is None or (isinstance(stage, Loading) and self.shared.is_asleep):
             vars(self).pop("model_name", None)  # an assigned name belongs to the previous run
 
     async def _run_once(self, run: Run, rng: Random) -> None:
@@ -260,19 +262,19 @@ class Node(MeshModel):
             )
             joining = Joining(network, greeter, nursery)
             self._enter(joining)
-            self.sleep.connect(network)
+            self.shared.connect(network)
             self.models.connect(network, nursery)
             if not is_first:  # free the previous model now, while no peer minds the pause
                 gc.unfreeze()
                 gc.collect()
                 system.release_free_memory()
-                self._memory.note_shared_freed()
+                self.shared.note_freed()
             nursery.start_soon(network.run)
             nursery.start_soon(self._announce_regularly, network)
             nursery.start_soon(self.switcher.follow, network)
-            nursery.start_soon(self.sleep.follow, network)
+            nursery.start_soon(self.shared.follow, network)
             yield joining
-            self.sleep.connect(None)
+            self.shared.connect(None)
             if not self._stop.is_set():
                 await network.membership.leave()
             nursery.cancel_scope.cancel()
@@ -286,7 +288,7 @@ class Node(MeshModel):
 
     def _keep_reconnecting(self, run: Run, joining: Joining, source: ModelSource | None) -> None:
         hello = partial(self._greetings.hello, joining.network, source)
-        at_once = self.switcher.ledger.model is not None or self.sleep.is_asleep or source is None
+        at_once = self.switcher.ledger.model is not None or self.shared.is_asleep or source is None
         reconnect = partial(keep_reconnecting, at_once=at_once)
         joining.nursery.start_soon(reconnect, joining.network, joining.greeter, run.arrival.peers, hello, self._heard)
 
@@ -300,8 +302,9 @@ class Node(MeshModel):
         joining.nursery.start_soon(server.run)
         joining.nursery.start_soon(self.switcher.serve, network, server, None)
         self._keep_reconnecting(run, joining, None)
-        self.sleep.enter("empty")
-        await self._rest(Phase.IDLE, joining)
+        self.shared.enter("empty")
+        network.gossip.publish(Stored(()))
+        self._rest(Phase.IDLE, joining)
         while self.switcher.ledger.decided is not None or not has_peer_with_model(network):
             await network.gossip.changes.wait()
         self._end_run()  # A member has been started with a model, which the next run takes.
@@ -309,19 +312,17 @@ class Node(MeshModel):
 
     async def _sleep(self, loading: Loading) -> None:
         """Wait for as long as the model sleeps."""
-        if self.sleep.is_asleep:
-            await self._rest(Phase.ASLEEP, loading)
-            await self.sleep.wait_until_woken()
+        if self.shared.is_asleep:
+            await self.shared.rest(loading.network, loading.model_source)
+            self._rest(Phase.ASLEEP, loading)
+            await self.shared.wait_until_woken()
 
-    async def _rest(self, phase: Phase, stage: Joining) -> None:
+    def _rest(self, phase: Phase, stage: Joining) -> None:
         """Enter a phase in which there is nothing to load."""
-        weights = stage.model_source.source if isinstance(stage, Loading) else None
-        experts = () if weights is None else filter(weights.has_expert, weights.experts())
-        with suppress(ValueError):  # Over 60,000 experts do not fit.
-            stage.network.gossip.publish(Stored(await trio.to_thread.run_sync(layer_bitmaps, experts)))
         stage.nursery.start_soon(self._memory.measure_gpus)
         self.phase = phase
         self._announce(stage.network)
+        self.shared.update()
         self.ready.set()
 
     async def _fetch(self, run: Run, joining: Joining, welcome: Welcome | None) -> Loading:
@@ -330,6 +331,8 @@ class Node(MeshModel):
         nursery = joining.nursery
         self.phase = Phase.FETCHING
         source = await run.arrival.model(welcome, network, nursery)
+        if self.shared.is_dormant and (share := self.shared.shares.get(source.manifest.model_digest)) is not None:
+            source = replace(source, planned=share.planned, share=())
         server = UnitServer(network.messenger, source.source, network.pacer)
         loading = Loading(network, joining.greeter, nursery, source, server)
         self._enter(loading)
@@ -345,12 +348,12 @@ class Node(MeshModel):
         """Load the model, and keep its engine running for the duration of the block."""
         source = loading.model_source
         self.phase = Phase.LOADING
-        self.sleep.enter("waking")
+        share = self.shared.shares.get(source.manifest.model_digest)
         async with AsyncExitStack() as stack:
-            async with self._memory.loading_shared(source):
-                worker = await self._open_worker(loading, welcome, stack)
-                self.sleep.enter("awake")
-                await self.sleep.wait_for_peers()
+            reserve = stack.enter_context(self.shared.opening(source))
+            await self._memory.make_room_for_shared(source, reserve, 0 if share is None else share.ram_bytes)
+            worker = await self._open_worker(loading, welcome, stack)
+            await self.shared.note_open(worker)
             yield Running(loading.network, loading.greeter, loading.nursery, source, loading.unit_server, worker)
 
     async def _open_worker(self, loading: Loading, welcome: Welcome | None, stack: AsyncExitStack) -> Worker:
@@ -381,6 +384,7 @@ class Node(MeshModel):
         self._enter(running)
         self.phase = Phase.SERVING
         self._announce(network)
+        self.shared.update()
         self.ready.set()
         async with trio.open_nursery() as working:
             working.start_soon(worker.run)
@@ -390,7 +394,7 @@ class Node(MeshModel):
                 await run.over.wait()
             finally:
                 if not self._stop.is_set():  # a node that stops keeps its last status
-                    self._set_aside(worker)
+                    self.shared.set_aside(worker)
                     self._enter(loading)
                     self.phase = Phase.STARTING
                     self.ready = trio.Event()
@@ -400,12 +404,6 @@ class Node(MeshModel):
                 await self.switcher.gate.interrupt()
             working.cancel_scope.cancel()
 
-    def _set_aside(self, worker: Worker) -> None:
-        """Keep what the next run needs of a worker whose model falls asleep."""
-        self._memory.note_shared_unloading(worker)
-        if self.sleep.is_asleep:
-            self._run.planned = tuple(worker.custody.wanted)
-
     def _survives(self, error: BaseException) -> bool:
         """Revert a switch whose model has caused an error. Returns whether another run may succeed."""
         if isinstance(error, TryAgainError):
@@ -414,7 +412,7 @@ class Node(MeshModel):
         loading = self.switcher.ledger.loading if self._run.arrival.is_member else None  # a newcomer has no say yet
         if loading is not None and self.model_source is not None and self.switcher.gate.accepting:
             self.switcher.feed(failure(loading, self.settings.node, error))
-        return not self.switcher.gate.accepting or (not self.is_stopping and self.sleep.fail(error))
+        return not self.switcher.gate.accepting or (not self.is_stopping and self.shared.fail(error))
 
     def _end_run(self) -> None:
         """End the current run: in order if it serves, and otherwise by cancelling its start."""
@@ -428,14 +426,16 @@ class Node(MeshModel):
         self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
         self.phase = Phase.STARTING
         kept = self._kept_model()
-        if kept is None or not self.sleep.is_asleep:
-            self.sleep.enter("starting")
-            self._meters = Meters()
+        if kept is None or not self.shared.is_asleep:
+            decided = self.switcher.ledger.decided
+            is_turn = kept is None and decided is not None and decided.is_turn
+            self.shared.enter("waking" if is_turn else "starting")
+            self._meters = self._meters if is_turn else Meters()
         if self.ready.is_set():
             self.ready = trio.Event()
         self._run = Run(self._run.arrival.after(self.network))
         self._enter(None)
-        if kept is not None and self.sleep.is_asleep:  # To clients, it is asleep already.
+        if kept is not None and self.shared.is_asleep:  # To clients, it is asleep already.
             self.model_name = kept.name
             self._run.arrival.own = kept
         self.switcher.end_run(loads=kept is None and self.switcher.ledger.model is not None)
@@ -452,10 +452,10 @@ class Node(MeshModel):
         ledger = self.switcher.ledger
         if source is None or ledger.model_digest not in (None, source.manifest.model_digest):
             return None
-        if ledger.decided is not None and not self.sleep.is_asleep:
+        if ledger.decided is not None and not self.shared.is_asleep:
             return None
         whole = all(map(source.source.has_expert, source.source.experts()))
-        return replace(source, whole=whole, planned=self._run.planned or source.planned)
+        return replace(source, whole=whole)
 
     def stop(self, failure: MeshmoeError | None = None) -> None:
         """Stop the node at once, without handing over its experts."""
@@ -483,7 +483,7 @@ class Node(MeshModel):
         if self._must_wake_to_leave():
             yield LeaveProgress(0, 0, f"waking {self.model_name}, to hand its weights over")
             with trio.move_on_after(_HANDOVER_TIMEOUT_S), suppress(MeshmoeError):
-                await self.sleep.wake_all()
+                await self.shared.wake_all()
         loss = what_depends_on(Member(self.status(), self.settings.node))
         self.phase = Phase.LEAVING
         self.switcher.pause()
@@ -514,7 +514,7 @@ class Node(MeshModel):
         """Return whether the model sleeps, and peers may need weights that only this node has."""
         peers = self.network.peers.serving().values() if self.network is not None else ()
         is_stored = any(view.info is not None and view.info.stores_model for view in peers)
-        return self.sleep.delays and (self.sleep.is_regrouping or bool(peers)) and not is_stored
+        return self.shared.is_dormant and (self.shared.is_regrouping or bool(peers)) and not is_stored
 
     # -- messages to other nodes -------------------------------------------------------------------------------------
 
@@ -556,7 +556,7 @@ class Node(MeshModel):
         """Hold the mesh's current model for one request, so that a switch cannot come between its steps."""
         # A request that has begun before the node leaves may finish.
         model = PinnedModel(
-            self, self.switcher.gate, self._problem if self.phase == Phase.LEAVING else self._own_problem
+            self, self.switcher.gate, self._problem if self.phase == Phase.LEAVING else self.own_problem
         )
         try:
             yield model
@@ -566,9 +566,9 @@ class Node(MeshModel):
     def _problem(self) -> MeshmoeError | None:
         if self.phase == Phase.LEAVING:
             return leaving_error(self.settings.node)
-        return self._own_problem() or (None if self.switcher.gate.accepting else switching_error())
+        return self.own_problem() or (None if self.switcher.gate.accepting else switching_error())
 
-    def _own_problem(self) -> MeshmoeError | None:
+    def own_problem(self) -> MeshmoeError | None:
         """Return the reason why even a request that has begun cannot be served now, or None if it can."""
         if self.phase == Phase.IDLE:
             return NotReadyError("this mesh shares no model: name one, or share one with `meshmoe model use NAME`")
@@ -586,7 +586,7 @@ class Node(MeshModel):
     def is_resting(self) -> bool:
         """Whether it takes requests although no shared model is loaded, because there is none or it sleeps."""
         return self.phase == Phase.IDLE or (
-            self.sleep.is_asleep and bool(self.model_name) and self.phase != Phase.LEAVING
+            self.shared.is_asleep and bool(self.model_name) and self.phase != Phase.LEAVING
         )
 
     @property
@@ -600,15 +600,32 @@ class Node(MeshModel):
         return "" if self.worker is None else self.worker.engine.stall
 
     @property
-    def loss(self) -> str:
-        """Why requests are refused, if that is because no running node has some experts; otherwise empty."""
-        problem = self._problem()
-        return str(problem) if isinstance(problem, ExpertUnavailableError) else ""
+    def known_source(self) -> ModelSource | None:
+        """The files of the shared model, also between two runs while it sleeps."""
+        return self.model_source or (self._run.arrival.own if self.shared.is_asleep else None)
+
+    def refusal(self) -> MeshmoeError | None:
+        """Return why the node does not serve now, or None if it does. Waking a model and taking turns are no reason.
+
+        The status, ``/health`` and ``meshmoe doctor`` report this, and a request gets the same error.
+        """
+        shared = self.shared
+        if self.phase == Phase.LEAVING:
+            return leaving_error(self.settings.node)
+        if (failure := shared.table.machine.wake_failure) is not None:
+            return failure
+        decided = self.switcher.ledger.decided
+        is_turn = decided is not None and decided.is_turn and not self.switcher.gate.accepting
+        if self.phase == Phase.IDLE or is_turn or (shared.is_regrouping and shared.models()):
+            return None
+        if shared.is_dormant and shared.models():
+            return None if shared.dormant is None else shared.dormant.problem()
+        return self._problem()
 
     def status(self) -> NodeStatus:
         """Return a snapshot of the node's status."""
-        problem = None if self.is_resting else self._problem()
-        is_asleep = self.is_resting and self.sleep.is_asleep
+        problem = self.refusal()
+        is_asleep = self.is_resting and self.shared.is_asleep
         source = self.model_source or (self._run.arrival.own if is_asleep else None)
         security = self.security
         word = self.join_token()
@@ -623,7 +640,7 @@ class Node(MeshModel):
             model=model_status(source, self.worker) if source is not None else None,
             peers=[],
             coverage=None,
-            serving=ServingStatus(ready=self.is_resting, reason=str(problem or "")),
+            serving=ServingStatus(ready=problem is None, reason=str(problem or "")),
             transfers=self._run.reading if self.phase == Phase.STARTING else [],
             experts_wanted=0,
             faults={},
@@ -632,6 +649,7 @@ class Node(MeshModel):
             members=len(known.records) if known is not None else 0,
             encoders=self.models.encoder_backends(),
             local_models=self.models.status(),
+            shared_models=self.models.shared_status(),
             switch=self.switcher.status(),
             model_warning=self.switcher.model_warning(),
         )
@@ -639,6 +657,8 @@ class Node(MeshModel):
             status = with_network(status, self.network, self.worker, self.models.only_models())
             if self.worker is not None:
                 status = with_worker(status, self.network, self.worker, problem)
+            elif (dormant := self.shared.dormant) is not None:
+                add_needs(status, self.network, dormant.availability, dormant.on_disk, {})
         if status.model is not None and self.worker is not None and (backend := self.worker.serving.vision.backend):
             status.encoders[status.model.name] = backend
         status.slowdowns = find_slowdowns(status)

@@ -10,7 +10,7 @@ import trio
 from msgspec.structs import asdict, replace
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.core.ids import NodeId
+from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.mesh.custody.events import Adopted
 from meshmoe.mesh.gossip.store import NodeView
@@ -25,7 +25,7 @@ from meshmoe.node.worker import Worker
 from meshmoe.sharing.drivers.custody.driver import now_s
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
-from meshmoe.status.availability import OwnState
+from meshmoe.status.availability import Availability, OwnState
 from meshmoe.status.benefits import add_benefits
 from meshmoe.status.connections import add_connections
 from meshmoe.status.schema import (
@@ -255,15 +255,8 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
     placement = worker.placement
     planner = worker.placement.planner
     lost = custody.availability.lost(view.nodes, OwnState(custody.on_disk, network.peers.lost))
-    absent_total, needs = custody.availability.needs(view.nodes, custody.on_disk)
-    only_models = {NodeId(peer.node): peer.only_models for peer in status.peers}
-    effects = custody.availability.switch_off(view.nodes, _slowdowns_without(network.peers.node, worker), only_models)
-    for peer in status.peers:
-        peer.needed_experts = needs.get(peer.node, 0)
-        peer.short_bytes_without = custody.availability.short_bytes_without(view.nodes, NodeId(peer.node))
-        if (effect := effects.get(NodeId(peer.node))) is not None:
-            peer.switch_off = effect.cost
-            peer.switch_off_note = effect.note
+    slowdowns = _slowdowns_without(network.peers.node, worker)
+    absent_total = add_needs(status, network, custody.availability, custody.on_disk, slowdowns)
     gpu = worker.engine.backend.gpu
     others = (node for node in view.disagreeing() if node != network.peers.node)  # its own digest is published late
     differ = [str(node) for node in others]
@@ -324,6 +317,27 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
     )
     add_benefits(status)
     return status
+
+
+def add_needs(
+    status: NodeStatus,
+    network: Network,
+    availability: Availability,
+    on_disk: frozenset[ExpertId],
+    slowdowns: Mapping[NodeId, float],
+) -> int:
+    """Record what each member is needed for, and return the number of experts that only absent members have."""
+    views = network.gossip.view.nodes
+    absent_total, needs = availability.needs(views, on_disk)
+    only_models = {NodeId(peer.node): peer.only_models for peer in status.peers}
+    effects = availability.switch_off(views, slowdowns, only_models)
+    for peer in status.peers:
+        peer.needed_experts = needs.get(peer.node, 0)
+        peer.short_bytes_without = availability.short_bytes_without(views, NodeId(peer.node))
+        if (effect := effects.get(NodeId(peer.node))) is not None:
+            peer.switch_off = effect.cost
+            peer.switch_off_note = effect.note
+    return absent_total
 
 
 def _request_routes(record: RouteRecord) -> RequestRoutes:

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 
 import trio
 
-from meshmoe.core.ids import ExpertId
 from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival
 from meshmoe.node.handshake import JoinClient
@@ -48,7 +47,6 @@ class Run:
         arrival: Chooses its model and finds the mesh.
         stage: The parts that it has so far; None until it listens.
         reading: The progress of computing its model's digest.
-        planned: The experts that its plan gave to this node when the model fell asleep.
         over: Set when it is to end.
         starting: Cancelled if it is to end before it serves.
     """
@@ -58,4 +56,3 @@ class Run:
     reading: list[TransferStatus] = field(default_factory=list)
     over: trio.Event = field(default_factory=trio.Event)
     starting: trio.CancelScope = field(default_factory=trio.CancelScope)
-    planned: tuple[ExpertId, ...] = ()

@@ -159,7 +159,7 @@ class ServedModel:
         return 0 if self.worker is None else vram_bytes(self.worker.engine)
 
     def require_ready(self) -> None:
-        """Return if a request would be served now. Requests, ``/health``, the status and the metrics all ask this.
+        """Return if a request would be served now, without any wait for the model.
 
         Raises:
             CapacityError: The mesh cannot hold the model; the message says how many bytes are missing.

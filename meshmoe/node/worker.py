@@ -204,6 +204,12 @@ class Worker:
         return held_bytes + self.serving.vision.weight_bytes
 
     @property
+    def booked_bytes(self) -> int:
+        """The RAM that it has taken, or has been promised."""
+        backend = self.engine.backend
+        return self.weights_ram_bytes + self.pool.free_bytes + (backend.kv_cache_bytes if backend.gpu is None else 0)
+
+    @property
     def compact_percent(self) -> int:
         """How small this node keeps the experts if memory is short, in percent of their full packed size."""
         if self.maps_experts:

@@ -1,6 +1,7 @@
 """Whether the mesh has the weights to serve a request now, and whether it would have them without one of its nodes.
 
-Both answers come from gossip and the roster alone, without I/O, so the simulator asks the same code as a real node.
+Sleeping nodes report their disks and their capacities, so both answers hold whether the model is awake or asleep. They
+come from gossip and the roster alone, without I/O, so the simulator asks the same code as a real node.
 """
 
 from __future__ import annotations
@@ -14,7 +15,17 @@ from typing import Literal, NamedTuple
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import ExpertId, NodeId, in_words
 from meshmoe.core.units import format_age, format_size
-from meshmoe.mesh.gossip.roster import Roster, Views, held_bitmaps, is_serving, parts_without, stored_bitmaps
+from meshmoe.mesh.gossip.roster import (
+    Roster,
+    Views,
+    can_page,
+    capacity_of,
+    held_bitmaps,
+    is_dormant,
+    is_serving,
+    parts_without,
+    stored_bitmaps,
+)
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import LayerBitmaps, MemberRecord, layer_bitmaps
 
@@ -32,6 +43,7 @@ class OwnState(NamedTuple):
         has_served: Whether it has seen a holder for every expert since it started.
         can_page: Whether it can load an expert for a request, however full its memory is.
         blocked: The experts that it should load but cannot, because of a problem with its disk.
+        is_dormant: Whether its model sleeps or is waking, so that a request waits for all that the mesh can load.
     """
 
     on_disk: frozenset[ExpertId] = frozenset()
@@ -40,6 +52,7 @@ class OwnState(NamedTuple):
     has_served: bool = False
     can_page: bool = False
     blocked: Collection[ExpertId] = ()
+    is_dormant: bool = False
 
 
 class SwitchOff(NamedTuple):
@@ -85,13 +98,16 @@ class Availability:
         absent = self._roster.absent(views)
         if any(nowhere & self._had(record) for record in absent):
             return ExpertUnavailableError(self._absence(nowhere, absent, views, now_s))
-        if lost := self.lost(views, own):
+        if lost := self._count_lost(nowhere, views, own):
             return ExpertUnavailableError(
-                f"no running node has {self._count(len(lost))} of the model, and no known member had them: start a "
+                f"no running node has {self._count(lost)} of the model, and no known member had them: start a "
                 "node that has the model's files, with --model"
             )
+        if own.is_dormant:
+            missing_bytes = self.missing_bytes(views)
+            return CapacityError(self._shortage(missing_bytes, absent, views, now_s)) if missing_bytes else None
         if own.missing_bytes:
-            return CapacityError(self._shortage(lacking, own.missing_bytes, absent, views, now_s))
+            return CapacityError(self._shortage(own.missing_bytes, absent, views, now_s, lacking))
         blocked = (lacking & self._bits(layer_bitmaps(own.blocked))).bit_count()
         if own.has_served and (own.can_page or not blocked) and self._can_restore(lacking, views, own.on_disk):
             return None
@@ -101,6 +117,19 @@ class Availability:
             )
         counts = f"{lacking.bit_count()} of {self._all.bit_count()}"
         return NotReadyError(f"{counts} {self._part}s are still being loaded: try again in a moment")
+
+    def missing_bytes(self, views: Views) -> int:
+        """Return the capacity that the nodes lack once all have loaded. 0 if one can page, or has not reported yet."""
+        staying = [view for view in views.values() if view.info is None or view.info.state != "leaving"]
+        if any(can_page(view) or not _is_available(view) for view in staying):
+            return 0
+        return self._short_bytes(staying)
+
+    def _count_lost(self, nowhere: int, views: Views, own: OwnState) -> int:
+        """Count the experts that no known member has. Custody, which looks for them, does not run during a sleep."""
+        if not own.is_dormant:
+            return len(self.lost(views, own))
+        return nowhere.bit_count() if all(map(_is_available, views.values())) else 0
 
     def lost(self, views: Views, own: OwnState) -> list[ExpertId]:
         """Return the experts that no known member has, whether it is running or not."""
@@ -145,7 +174,7 @@ class Availability:
         return f"no running node has {count} of the model, only {described}: {advice}"
 
     def _shortage(
-        self, lacking: int, missing_bytes: int, absent: Sequence[MemberRecord], views: Views, now_s: float
+        self, missing_bytes: int, absent: Sequence[MemberRecord], views: Views, now_s: float, lacking: int = 0
     ) -> str:
         advice = "start another node, or raise --capacity"
         if helpful := [record for record in absent if record.capacity_bytes]:
@@ -153,9 +182,10 @@ class Availability:
             advice = f"start {last_seen(helpful, now_s)}, or raise --capacity"
             if cut_off:
                 advice = f"{start_advice(self._roster, views, cut_off, is_one_enough=False)}, or raise --capacity"
+        unheld = f", and no node holds {lacking.bit_count()} {self._part}s" if lacking else ""
         return (
             f"the mesh cannot hold the whole model: {format_size(missing_bytes)} ({missing_bytes} bytes) of "
-            f"capacity are missing, and no node holds {lacking.bit_count()} {self._part}s; {advice}"
+            f"capacity are missing{unheld}; {advice}"
         )
 
     # -- without a node ----------------------------------------------------------------------------------------------
@@ -171,7 +201,7 @@ class Availability:
         ``slowdowns`` has the nodes without which placement expects requests to take longer, each with the factor.
         ``only_models`` has each node's local models that no other node has.
         """
-        serving = [view for view in views.values() if is_serving(view)]
+        serving = list(filter(_is_available, views.values()))
         if self._obstacle(serving):
             return {}
         held = {view.node: self._bits(held_bitmaps(view)) for view in serving}
@@ -198,8 +228,8 @@ class Availability:
 
     def short_bytes_without(self, views: Views, node: NodeId) -> int:
         """Return the memory that the other nodes would lack after a serving node has left. 0 if there are no others."""
-        rest = [view for view in views.values() if is_serving(view) and view.node != node]
-        return self._short_bytes(rest) if rest and node in views and is_serving(views[node]) else 0
+        rest = [view for view in views.values() if _is_available(view) and view.node != node]
+        return self._short_bytes(rest) if rest and node in views and _is_available(views[node]) else 0
 
     def _stranding(self, parts: Sequence[set[NodeId]], serving: Sequence[NodeView]) -> str:
         """Return why some nodes could not serve if the mesh fell into these parts. Empty if all could."""
@@ -215,9 +245,8 @@ class Availability:
             return f"it is the only node; add a machine with {format_size(self._total_bytes)} for {self._part}s"
         nowhere = self._all & ~_union(map(self._has, nodes))
         short_bytes = self._short_bytes(nodes)
-        can_page = any(view.info is not None and view.info.maps for view in nodes)
         more = f"give the others {format_size(short_bytes)} more memory"
-        if short_bytes and not can_page:
+        if short_bytes and not any(map(can_page, nodes)):
             return f"the others cannot hold the model; add a machine, or {more}"
         if not nowhere:
             return ""
@@ -228,8 +257,7 @@ class Availability:
     def _short_bytes(self, nodes: Sequence[NodeView]) -> int:
         """Return the memory that some nodes lack to hold every expert once. Each can only hold whole experts."""
         step_bytes = gcd(*self._layer_bytes.values())
-        capacities = (view.info.capacity_bytes * 100 // view.info.compact_percent for view in nodes if view.info)
-        return max(0, self._total_bytes - sum(size - size % step_bytes for size in capacities))
+        return max(0, self._total_bytes - sum(size - size % step_bytes for size in map(capacity_of, nodes)))
 
     # -- sets of experts ---------------------------------------------------------------------------------------------
 
@@ -255,7 +283,7 @@ class Availability:
         """Return the experts in a running node's memory or on its disk."""
         if view.info is not None and view.info.stores_model and view.info.model_digest == self._digest:
             return self._all
-        if view.info is None or view.info.state == "starting":
+        if view.info is None or (view.info.state == "starting" and view.stored is None):
             record = self._roster.records.get(view.node)
             return 0 if record is None else self._had(record)
         return self._bits(held_bitmaps(view)) | self._bits(stored_bitmaps(view))
@@ -279,6 +307,11 @@ class Availability:
 
 def _union(sets: Iterable[int]) -> int:
     return reduce(or_, sets, 0)
+
+
+def _is_available(view: NodeView) -> bool:
+    """Return whether a node takes part in answering a request, if necessary after waking."""
+    return is_serving(view) or is_dormant(view)
 
 
 def _may_have_more(view: NodeView) -> bool:

@@ -426,6 +426,24 @@ class SlowdownStatus(msgspec.Struct, kw_only=True):
     left_s: int | None = None
 
 
+class SharedModelStatus(msgspec.Struct, kw_only=True):
+    """A model that the mesh shares. Several of them take turns.
+
+    Attributes:
+        name: Its name in requests.
+        digest: The digest of its manifest.
+        size_bytes: The memory that its weights take.
+        is_current: Whether it is its turn, so that it is loaded or asleep.
+        is_default: Whether ``default`` means it.
+    """
+
+    name: str
+    digest: str
+    size_bytes: int
+    is_current: bool
+    is_default: bool
+
+
 class NodeStatus(msgspec.Struct, kw_only=True):
     """Everything that ``meshmoe status`` shows.
 
@@ -463,6 +481,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
         encoders: What computes the embedding, reranking and vision encoders that this node has used, by model name.
         local_models: The models that single nodes run beside the mesh's, this node's first.
+        shared_models: The models that the mesh shares, the default one first.
         switch: The change of model that is in progress, or else the last one; None if there has been none.
         kv_cache: KV blocks in use, those exchanged with peers, and standby copies; None on the transformers backend.
         memory: The division of its memory; None until the model is loaded.
@@ -501,6 +520,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     gpu_warning: str = ""
     encoders: dict[str, str] = {}
     local_models: list[LocalModelStatus] = []
+    shared_models: list[SharedModelStatus] = []
     switch: SwitchStatus | None = None
     kv_cache: KvCacheStatus | None = None
     memory: MemoryStatus | None = None

@@ -110,6 +110,8 @@ class Welcome(Message, frozen=True, tag="welcome"):
     """The mesh's secret and the replying node's record, or null in an insecure mesh."""
     weights: ShortText = "published"
     """As in `Hello`."""
+    hub_name: ShortText = ""
+    """The model's ``owner/name`` if it has come from a cache, from which nothing may be downloaded again."""
     arithmetic: ShortText = ""
     """The id of the sender's arithmetic (`meshmoe.network.compatibility`), or empty until its model is loaded."""
     model_origin: ShortText = ""

@@ -240,7 +240,7 @@ async def test_a_refused_model_is_deleted_or_can_be(tiny, tmp_path, monkeypatch)
 async def test_requests_wait_for_a_switch_and_old_names_are_explained(tiny, tmp_path, monkeypatch):
     first = install(tiny(seed=1), tmp_path / "models", "Org/First")
     second = shutil.copytree(tiny(seed=2), tmp_path / "second")
-    monkeypatch.setattr("meshmoe.node.serving.waiting.WAITING_MAX", 2)
+    monkeypatch.setattr("meshmoe.mesh.table.machine.WAITING_MAX", 2)
     answers = {}
 
     async def ask(name):
@@ -256,12 +256,13 @@ async def test_requests_wait_for_a_switch_and_old_names_are_explained(tiny, tmp_
             await until(lambda: a.switcher.is_switching)
             nursery.start_soon(ask, "default")
             nursery.start_soon(ask, "Org-First")
-            await until(lambda: a.models.residency.queue.length == 2)
+            await until(lambda: a.models.table.machine.waiting_count == 2)
             full = await complete(client, "default")
             assert (full.status_code, "2 requests are waiting" in full.text) == (503, True)
             assert (await client.get("/health")).status_code == 503
         assert (answers["default"].json()["model"], tokens_of(answers["Org-First"])) == ("second", of_first)
 
         await a.switcher.use(first)
+        await client.request("DELETE", "/mesh/model", json={"name": "second"})
         with pytest.raises(RequestError, match="serves 'Org-First' now, not 'second'"):
             await a.models.select("second")

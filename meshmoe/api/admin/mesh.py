@@ -15,10 +15,12 @@ The map of holders is the expensive part, so it is cached until holders, residen
 
 from __future__ import annotations
 
+import copy
 import io
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -34,7 +36,7 @@ from meshmoe.api.callers import Permission, caller_of
 from meshmoe.api.errors import JsonResponse, error_answer
 from meshmoe.api.models import local_models, registry_of
 from meshmoe.api.prompt.request_body import defaults_of, require_model
-from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching
+from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching, while_wanted
 from meshmoe.chat.fields import GenerationFields
 from meshmoe.chat.settings import resolve_settings
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
@@ -52,10 +54,13 @@ async def list_models(request: Request) -> JsonResponse:
     service: Node = request.app.state.service
     registry = registry_of(request)
     local = sorted(await local_models(request), key=lambda model: model.name != registry.default_name)
-    if not registry.has_only_unshared:
+    if not registry.has_only_unshared and not registry.waiting_shared():
         require_model(service, None)
     shared = (service.model_name, *service.model_aliases) if service.model_name else ()
-    models = [_model(request, name) for name in shared] + [_local_model(request, model) for model in local]
+    models = [_model(request, name) for name in shared]
+    models += [_waiting_model(request, model.name) for model in registry.waiting_shared()]
+    models.sort(key=lambda model: model["id"] != registry.default_name)
+    models += [_local_model(request, model) for model in local]
     ids = [model["id"] for model in models] or [None]
     ends = {"first_id": ids[0], "last_id": ids[-1], "has_more": False}
     return JsonResponse({"object": "list", "data": models, **(ends if _is_anthropics(request) else {})})
@@ -67,6 +72,8 @@ async def one_model(request: Request) -> JsonResponse:
     name = request.path_params["name"]
     registry = registry_of(request)
     selection = await registry.select(name)
+    if selection.is_mesh_model and selection.name != service.model_name:
+        return JsonResponse(_waiting_model(request, selection.name))
     if selection.is_mesh_model:
         return JsonResponse(_model(request, name if name in service.model_aliases else service.model_name))
     return JsonResponse(_local_model(request, next(one for one in registry.status() if one.name == selection.name)))
@@ -98,6 +105,12 @@ def _context_fields(request: Request, tokens: int) -> dict[str, Any]:
     return {**anthropics, "max_model_len": tokens, "meta": {"n_ctx": tokens}}
 
 
+def _waiting_model(request: Request, name: str) -> dict[str, Any]:
+    """Describe a shared model that sleeps, or waits for its turn."""
+    model = _listed(request, name, request.app.state.service.started_s)
+    return {**model, "meshmoe": {"kind": "generate", "loaded": False, "shared": True}}
+
+
 def _model(request: Request, name: str) -> dict[str, Any]:
     service: Node = request.app.state.service
     model = _listed(request, name, service.started_s)
@@ -112,7 +125,7 @@ def _model(request: Request, name: str) -> dict[str, Any]:
         return {**model, **_context_fields(request, tokens), "meshmoe": own}
     except MeshmoeError:
         if registry_of(request).delays(Selection(name)):
-            return {**model, "meshmoe": {"kind": "generate", "loaded": False, "shared": True}}
+            return _waiting_model(request, name)
         return model
 
 
@@ -124,11 +137,13 @@ async def health(request: Request) -> JsonResponse:
     """
     service: Node = request.app.state.service
     try:
-        if not getattr(service, "is_resting", False):
+        if registry_of(request).host is None:  # A program's own service has one model, which never sleeps.
             service.require_ready()
+        elif (refusal := service.refusal()) is not None:
+            raise copy.copy(refusal)
     except MeshmoeError as error:
         return JsonResponse({"status": "unavailable", "reason": str(error)}, status_code=503)
-    if reason := getattr(service, "stall", "") or getattr(service, "loss", ""):  # A program's own may have neither.
+    if reason := getattr(service, "stall", ""):
         return JsonResponse({"status": "unavailable", "reason": reason}, status_code=503)
     return JsonResponse({"status": "ok", "reason": ""})
 
@@ -250,8 +265,14 @@ async def mesh_model(request: Request) -> ASGIApp:
 
     The lines are `SwitchStatus` objects. The last one is ``{"done":true,"model":NAME,"switched":BOOL}``, or an error in
     OpenAI's format. A switch that has been proposed continues if the client disconnects.
+
+    ``DELETE`` stops sharing the model with some ``name``, and answers ``{"done":true,"model":NAME}``.
     """
     body = await _body(request, UseModelBody)
+    if request.method == "DELETE":
+        model = registry_of(request).select_shared(body.name)
+        await while_wanted(request, partial(request.app.state.service.switcher.stop_sharing, model.digest))
+        return JsonResponse({"done": True, "model": model.name})
     if body.path:
         caller_of(request).require(Permission.SOCKET, "giving a path")
     if bool(body.path) == bool(body.name) or (body.path and not Path(body.path).is_absolute()):
@@ -268,8 +289,11 @@ async def mesh_model(request: Request) -> ASGIApp:
             wanted = entry.path
         elif (files := (await request.app.state.choices.on_disk(request)).get(body.name)) is not None:
             wanted = files.path
-        elif (known := switcher.history.called(body.name)) is not None:
+        elif (known := await trio.to_thread.run_sync(switcher.history.called, body.name)) is not None:
             wanted = known.ref
+        elif holders := registry_of(request).holders_of(body.name):
+            what = f"{body.name} is on {holders[0]}: run `meshmoe model use` there, or `meshmoe pull` it here first"
+            raise RequestError(what, code="model_on_peer", http_status=409)
         else:
             raise RequestError(f"this mesh has not served a model named {body.name!r}", http_status=404)
 

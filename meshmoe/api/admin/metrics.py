@@ -23,8 +23,8 @@ from starlette.responses import Response
 
 from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.models import registry_of
-from meshmoe.node.local.residency import Residency
 from meshmoe.node.serving.requests import BUCKETS_S, LatencyMeter, Meters
+from meshmoe.node.table.driver import TableDriver
 from meshmoe.status.schema import NodeStatus
 
 
@@ -33,8 +33,8 @@ async def metrics(request: Request) -> Response:
     feed: StatusFeed = request.app.state.feed
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_NodeCollector(await feed.next_status(), request.app.state.service.meters()))
-    if (residency := registry_of(request).residency) is not None:
-        registry.register(_LocalModelCollector(residency))
+    if registry_of(request).host is not None:
+        registry.register(_LocalModelCollector(registry_of(request).table))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
 
@@ -172,13 +172,13 @@ class _NodeCollector(Collector):
 class _LocalModelCollector(Collector):
     """Collects the metrics of the local models that this node has been asked for since it started."""
 
-    def __init__(self, residency: Residency) -> None:
-        self._residency = residency
+    def __init__(self, table: TableDriver) -> None:
+        self._table = table
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metric families."""
-        counts = self._residency.counts
-        slots = self._residency.slots.values()
+        counts = self._table.counts
+        entries = self._table.local_entries
         for key, about in (
             ("requests", "Requests for a local model of this node, including forwarded ones"),
             ("loads", "Times that a local model was loaded"),
@@ -188,8 +188,8 @@ class _LocalModelCollector(Collector):
         memory = GaugeMetricFamily("meshmoe_local_model_memory_bytes", "Reserved memory", labels=["model"])
         tokens = CounterMetricFamily("meshmoe_local_model_tokens", "Tokens of generations", labels=["model", "kind"])
         for name in counts:
-            memory.add_metric([name], sum(slot.memory_bytes for slot in slots if slot.entry.name == name))
-            totals = self._residency.meters[name].totals
+            memory.add_metric([name], sum(entry.memory_bytes for entry in entries if entry.key.name == name))
+            totals = self._table.meters[name].totals
             tokens.add_metric([name, "prompt"], totals.prompt_tokens)
             tokens.add_metric([name, "completion"], totals.completion_tokens)
         yield from (memory, tokens)

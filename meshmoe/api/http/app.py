@@ -378,7 +378,7 @@ _ROUTES = [
     Route("/mesh/history", mesh_history),
     Route("/mesh/trace", mesh_trace),
     Route("/mesh/leave", mesh_leave, methods=["POST"]),
-    Route("/mesh/model", mesh_model, methods=["POST"]),
+    Route("/mesh/model", mesh_model, methods=["POST", "DELETE"]),
     Route("/mesh/place", mesh_place, methods=["POST"]),
     Route("/mesh/models", list_choices),
     Route("/mesh/models/{name:path}", one_choice),

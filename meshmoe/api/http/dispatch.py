@@ -36,6 +36,7 @@ from meshmoe.chat.fields import GenerationFields
 from meshmoe.chat.origin import originating
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.library.matching import DEFAULT_NAME
+from meshmoe.mesh.table.events import ModelsChangedError
 from meshmoe.node.local.forwarding import Output, Write
 from meshmoe.node.local.ranking import FOR_LENGTH, Attempt, Failure
 from meshmoe.node.local.registry import ModelRegistry, Selection
@@ -99,12 +100,15 @@ class _ModelRoute:
             await self._answer_here(request, fields, selection, send, _terms_of(head, registry_of(request)))
             return
         older = fields.name if request.scope["path"].startswith("/api/") and isinstance(fields.name, str) else None
-        selection = await _select(request, fields.model or older)
-        answer_here = partial(self._answer_here, request, fields)
-        if selection.peers:
-            await Failover(request, send, selection, answer_here, is_vector=self._is_queued).run()
-        else:
-            await answer_here(selection, send)
+        while True:
+            selection = await _select(request, fields.model or older)
+            answer_here = partial(self._answer_here, request, fields)
+            with suppress(ModelsChangedError):  # It has only waited so far.
+                if selection.peers:
+                    await Failover(request, send, selection, answer_here, is_vector=self._is_queued).run()
+                else:
+                    await answer_here(selection, send)
+                break
         unloads = _lenient_keep_alive_s(fields.keep_alive) == 0
         if selection.kind == "generate" and request.scope["path"] in PREAMBLES and not unloads:
             await registry_of(request).note_run(selection.name)
@@ -152,15 +156,12 @@ def _noting_limited_context(state: RequestState) -> Iterator[None]:
 
 
 async def _select(request: Request, name: str | None) -> Selection:
-    """Find the model that a request names, after waiting for a switch of the mesh's model to end."""
+    """Find the model that a request names, if necessary after the node has started or the mesh has reconnected."""
     registry = registry_of(request)
-    while True:
-        if registry.must_wait(name):
-            await while_wanted(request, partial(registry.wait, name))
-            state_of(request).has_waited = True
-        selection = await registry.select(name)
-        if not registry.must_wait(name):
-            return selection
+    while (selection := await registry.select_now(name)) is None:
+        await while_wanted(request, registry.wait)
+        state_of(request).has_waited = True
+    return selection
 
 
 def _lenient_keep_alive_s(value: object) -> float | None:

@@ -25,10 +25,10 @@ from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import client_of, watching, while_wanted
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, PeerError, RequestError, cause
 from meshmoe.core.ids import NodeId
+from meshmoe.mesh.table.events import MemoryInUseError
 from meshmoe.node.local.assignments import Prompt
 from meshmoe.node.local.ranking import FOR_LENGTH, LASTING, Attempt, Failure, Holder, Reference
 from meshmoe.node.local.registry import Selection
-from meshmoe.node.local.residency import MemoryInUseError
 from meshmoe.node.local.spreading import CannotStandInError, Spreading
 from meshmoe.transport.messages import ExpectedModel, ForwardedDefaults, Patience, RequestHead, ResponseHead
 
@@ -295,10 +295,10 @@ class Failover:
         A switch makes all nodes reconnect, so the request then waits for its peer to return.
         """
         name = self._selection.name
-        has_switched = self._registry.must_wait(name) or self._registry.forwarding is not self._forwarding
+        has_switched = self._registry.is_unsettled or self._registry.forwarding is not self._forwarding
         async with watching(self._request):
-            if self._registry.must_wait(name):
-                await self._registry.wait(name)
+            if self._registry.is_unsettled:
+                await self._registry.wait()
             deadline_s = trio.current_time() + (_RETURN_S_MAX if has_switched else 0.0)
             while True:
                 try:

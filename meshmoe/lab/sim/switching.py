@@ -68,8 +68,8 @@ class Disk:
 class SwitchWorld:
     """The nodes by name, and their network."""
 
-    def __init__(self, seed: int, machine: type[SwitchMachine] = SwitchMachine) -> None:
-        """Start three to five nodes that serve `FIRST`. Tests pass a faulty ``machine`` to see it caught."""
+    def __init__(self, seed: int, machine: type[SwitchMachine] = SwitchMachine, nodes: int = 0) -> None:
+        """Start so many ``nodes`` with `FIRST`, or three to five. Tests pass a faulty ``machine`` to see it caught."""
         self.rng = Random(seed)
         self.clock = Clock()
         self.machine = machine
@@ -77,7 +77,7 @@ class SwitchWorld:
         self.generations = count(1)
         self.stages: Counter[str] = Counter()
         """How often a node's ledger entered each stage."""
-        names = [NodeId(f"n{number}") for number in range(self.rng.randint(3, 5))]
+        names = [NodeId(f"n{number}") for number in range(nodes or self.rng.randint(3, 5))]
         self.capacities = {name: self.rng.choice((70, 100, 200)) for name in names}
         self.endpoints = {name: Endpoints("10.0.0.1", 1024 + number) for number, name in enumerate(names)}
         self.disks = {name: Disk(weights={FIRST.digest: set(range(EXPERTS))}) for name in names}

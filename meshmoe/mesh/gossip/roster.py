@@ -43,6 +43,26 @@ def is_serving(view: NodeView) -> bool:
     return view.info is not None and view.info.state == "serving" and not view.suspect
 
 
+def is_dormant(view: NodeView) -> bool:
+    """Return whether a node's model sleeps or is waking, and the node can be relied on to load it."""
+    has_slept = view.stored is not None and view.stored.capacity_bytes is not None
+    return has_slept and view.info is not None and view.info.state == "starting" and not view.suspect
+
+
+def capacity_of(view: NodeView) -> int:
+    """Return how much of the experts a node can hold, at their full size, now or once it has woken."""
+    if view.stored is not None and is_dormant(view):
+        return view.stored.capacity_bytes or 0
+    return 0 if view.info is None else view.info.capacity_bytes * 100 // view.info.compact_percent
+
+
+def can_page(view: NodeView) -> bool:
+    """Return whether a node loads experts from its disk as they are needed, now or once it has woken."""
+    if view.stored is not None and is_dormant(view):
+        return view.stored.can_page
+    return view.info is not None and view.info.maps
+
+
 def parts_without(views: Views, node: NodeId) -> list[set[NodeId]]:
     """Return the parts into which the other nodes would fall without one. Those that are leaving connect nothing."""
     staying = {name for name, view in views.items() if view.info is None or view.info.state != "leaving"}
@@ -199,7 +219,8 @@ class Roster:
         # A sleeping node reports its disk once it has opened the model.
         if info.state != "starting" or (view.is_resting and view.stored is not None):
             experts = () if info.stores_model else stored_bitmaps(view)
-            record = replace(record, capacity_bytes=info.capacity_bytes, stores_model=info.stores_model)
+            capacity_bytes = capacity_of(view) if is_dormant(view) else info.capacity_bytes
+            record = replace(record, capacity_bytes=capacity_bytes, stores_model=info.stores_model)
             self._put(replace(record, experts=experts, models={model.name: model.kind for model in view.models}))
         elif known is not None and known.standing is not Standing.FORGOTTEN:  # It has not looked at its disk yet.
             self._put(replace(known, generation=view.generation, standing=Standing.MEMBER, seen_s=now_s))

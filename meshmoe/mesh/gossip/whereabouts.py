@@ -26,9 +26,17 @@ def layer_bitmaps(experts: Iterable[ExpertId]) -> LayerBitmaps:
 
 
 class Stored(msgspec.Struct, frozen=True, array_like=True):
-    """The experts on a node's disk. Its key is ``stored``."""
+    """The experts on a node's disk. Its key is ``stored``.
+
+    Attributes:
+        experts: Those experts.
+        capacity_bytes: How much of the experts it will hold once it has woken; None unless its model has slept.
+        can_page: Whether it will then load further ones from its disk as they are needed.
+    """
 
     experts: LayerBitmaps
+    capacity_bytes: ByteCount | None = None
+    can_page: bool = False
 
 
 class Standing(IntEnum):

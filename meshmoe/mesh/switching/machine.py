@@ -9,6 +9,9 @@
       -> reverted    by any node that cannot load the model, or sees that the mesh cannot hold it: all return
       -> held        by any node that sees every expert in some node's memory
 
+The mesh remembers the models that users have shared. A request for one of them starts a switch too, a *turn*, for which
+the nodes use the weights and the plans that they had before.
+
 A *run* is what other nodes see as one generation of a node, and it has one model from beginning to end. So a node never
 mixes the holdings, claims or hidden states of two models. A node that was away merges the ledger on its return, finds
 that its run has the wrong model, and takes the same way from ``loading``.
@@ -25,7 +28,17 @@ from msgspec.structs import replace
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
 from meshmoe.mesh.memory.division import missing_bytes
-from meshmoe.mesh.switching.records import TEXT_CHARS_MAX, Ledger, ModelRef, Preparation, Switch, SwitchId, SwitchReport
+from meshmoe.mesh.switching.records import (
+    NO_MODEL,
+    TEXT_CHARS_MAX,
+    Ledger,
+    ModelRef,
+    Preparation,
+    SharedRef,
+    Switch,
+    SwitchId,
+    SwitchReport,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +78,16 @@ class Propose:
     wall_ms: int
     forced: bool = False
     may_sleep: bool = False
+    is_turn: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Relist:
+    """A user changes the list of shared models. If ``dropped`` is the current one, the mesh then serves none."""
+
+    models: tuple[SharedRef, ...]
+    wall_ms: int
+    dropped: ModelRef | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,8 +156,8 @@ class Wake:
     """The time from `SwitchMachine.next_deadline` has come."""
 
 
-SwitchEvent = (
-    Propose | LedgerReceived | PeersChanged | RunStarted | ModelChosen | Prepared | Failed | Drained | Coverage | Wake
+SwitchEvent = (Propose | Relist | LedgerReceived | PeersChanged | RunStarted | ModelChosen) | (
+    Prepared | Failed | Drained | Coverage | Wake
 )
 
 
@@ -269,10 +292,15 @@ class SwitchMachine:
 
     def _take_in(self, event: SwitchEvent) -> None:
         match event:
-            case Propose(model, previous, wall_ms, forced, may_sleep):
-                latest = self.ledger.latest
-                number = max(wall_ms, latest.number + 1 if latest is not None else 0)
-                self._record(Ledger(proposed=Switch(number, self._node, model, previous, forced, may_sleep=may_sleep)))
+            case Propose(model, previous, wall_ms, forced, may_sleep, is_turn):
+                number = max(wall_ms, self.ledger.last_id[0] + 1)
+                switch = Switch(number, self._node, model, previous, forced, may_sleep=may_sleep, is_turn=is_turn)
+                self._record(Ledger(proposed=switch))
+            case Relist(models, wall_ms, dropped):
+                number = max(wall_ms, self.ledger.last_id[0] + 1)
+                self.ledger = self.ledger.listing((number, self._node), models)
+                if dropped is not None and self.ledger.model_digest in (None, dropped.digest):
+                    self._record(Ledger(Switch(number, self._node, NO_MODEL, dropped, stage="held")))
             case LedgerReceived(ledger):
                 self._record(ledger)
             case PeersChanged(reports):
@@ -335,6 +363,8 @@ class SwitchMachine:
         elif not late:
             previous = self.ledger.model or proposal.previous
             decided = replace(proposal, stage="loading", previous=previous, previous_may_sleep=self.ledger.may_sleep)
+            if (before := self.ledger.decided) is not None:  # The list takes over what the earlier switch has added.
+                self.ledger = self.ledger.listing(before.id, self.ledger.shared_models)
             self._record(Ledger(decided))
         elif not self._fetching:
             self._fetching = True

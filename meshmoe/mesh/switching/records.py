@@ -78,7 +78,7 @@ SwitchId = tuple[Generation, NodeName]
 
 
 class Switch(msgspec.Struct, frozen=True, array_like=True):
-    """One ``meshmoe model use``, and how far it has come.
+    """One ``meshmoe model use`` or one change of turns, and how far it has come.
 
     Attributes:
         number: The proposer's wall clock in milliseconds, but greater than every number that it has seen.
@@ -88,8 +88,9 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
         forced: Whether the check of the mesh's memory is skipped.
         stage: ``preparing`` and ``refused`` come before the decision, and the other stages after it.
         failure: Why the switch was refused or reverted.
-        may_sleep: Whether the model sleeps when it is idle. Older nodes omit it, so a stage that they write drops it.
+        may_sleep: Whether the model sleeps when it is idle.
         previous_may_sleep: The same for the previous model.
+        is_turn: Whether a request has asked for a model that is shared already. No weights move then.
     """
 
     number: Generation
@@ -101,6 +102,7 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
     failure: Text = ""
     may_sleep: bool = False
     previous_may_sleep: bool = False
+    is_turn: bool = False
 
     @property
     def id(self) -> SwitchId:
@@ -113,14 +115,33 @@ class Switch(msgspec.Struct, frozen=True, array_like=True):
         return self.id, _STAGES.index(self.stage), msgspec.msgpack.encode(self)
 
 
-class Ledger(msgspec.Struct, frozen=True, array_like=True):
-    """The last decided switch, and any later proposal. Its gossip key is ``ledger``.
+class SharedRef(msgspec.Struct, frozen=True, array_like=True):
+    """A model that the mesh shares, and whether it sleeps when it is idle."""
 
-    They are kept apart so that a proposal that fails cannot undo a switch that succeeded elsewhere at the same time.
+    ref: ModelRef
+    may_sleep: bool = False
+
+
+class SharedList(msgspec.Struct, frozen=True, array_like=True):
+    """The models that the mesh shares, the default one first. It includes the switches up to its ``id``."""
+
+    id: SwitchId
+    models: tuple[SharedRef, ...]
+
+
+_LIST_BYTES_MAX = 3072
+"""The models that were shared longest ago are forgotten beyond this size, which holds about 16."""
+
+
+class Ledger(msgspec.Struct, frozen=True, array_like=True):
+    """The last decided switch, any later proposal, and the shared models. Its gossip key is ``ledger``.
+
+    The first two are kept apart so that a proposal that fails cannot undo a switch that has succeeded elsewhere.
     """
 
     decided: Switch | None = None
     proposed: Switch | None = None
+    shared: SharedList | None = None
 
     def __post_init__(self) -> None:
         """Validate the stages. msgspec also calls this when it decodes."""
@@ -139,7 +160,38 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
         proposed = _later(self.proposed, other.proposed)
         if decided is not None and proposed is not None and proposed.id <= decided.id:
             proposed = None
-        return Ledger(decided, proposed)
+        lists = filter(None, (self.shared, other.shared))
+        shared = max(lists, key=lambda one: (one.id, msgspec.msgpack.encode(one)), default=None)
+        return Ledger(decided, proposed, shared)
+
+    @property
+    def last_id(self) -> SwitchId:
+        """The id of the latest record."""
+        return max((one.id for one in (self.latest, self.shared) if one is not None), default=(0, "-"))
+
+    @property
+    def shared_models(self) -> tuple[SharedRef, ...]:
+        """The models that take turns, the default one first. Empty if no switch has been decided."""
+        models = [] if self.shared is None else list(self.shared.models)
+        if (switch := self.decided) is not None:
+            is_listed = self.shared is not None and self.shared.id >= switch.id
+            is_chosen = not is_listed and not switch.is_turn and switch.stage != "reverted"
+            if self.shared is None:
+                models.append(SharedRef(switch.previous, switch.previous_may_sleep))
+            models.insert(0 if is_chosen else len(models), SharedRef(self._outcome, self.may_sleep))
+        by_name: dict[str, SharedRef] = {}
+        for one in models:  # A new revision replaces the model of its name, unless that is still the current one.
+            is_known = any(one.ref.digest == other.ref.digest for other in by_name.values())
+            if one.ref != NO_MODEL and not is_known:
+                is_current = one.ref.digest == self.model_digest
+                by_name.setdefault(one.ref.digest if is_current and one.ref.name in by_name else one.ref.name, one)
+        return tuple(by_name.values())
+
+    def listing(self, switch: SwitchId, models: tuple[SharedRef, ...]) -> Ledger:
+        """Return the ledger with another list of shared models."""
+        while len(models) > 1 and len(msgspec.msgpack.encode(models)) > _LIST_BYTES_MAX:
+            models = models[:-1]
+        return self.merged(Ledger(shared=SharedList(switch, models)))
 
     @property
     def model(self) -> ModelRef | None:

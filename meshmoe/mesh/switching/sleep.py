@@ -20,13 +20,14 @@ being interrupted, and weights from moving.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
 
+from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Generation
 
 SleepStage = Literal["starting", "empty", "waking", "awake", "idle", "drained", "asleep"]
@@ -34,6 +35,9 @@ SleepStage = Literal["starting", "empty", "waking", "awake", "idle", "drained", 
 
 DRAINED_S_MAX = 10.0
 """How long a drained node makes requests wait for its peers, which may see a node that this one cannot."""
+
+REGROUP_S_MAX = 15.0
+"""How long a node waits for its peers to connect again after a sleep or a turn, before it does without them."""
 
 
 class SleepReport(msgspec.Struct, frozen=True, array_like=True):
@@ -45,6 +49,7 @@ class SleepReport(msgspec.Struct, frozen=True, array_like=True):
         wants_memory: Whether it needs the shared model's memory, so that no node waits for its keep-alive time.
         is_pinned: Whether it has work other than requests that keeps the model loaded, such as a switch.
         round: The attempt to fall asleep that its stage belongs to.
+        turns_waited: 0 unless its requests wait for another shared model, and one more for each turn that passes them.
     """
 
     stage: SleepStage = "starting"
@@ -52,6 +57,7 @@ class SleepReport(msgspec.Struct, frozen=True, array_like=True):
     wants_memory: bool = False
     is_pinned: bool = False
     round: Generation = 0
+    turns_waited: Generation = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +68,7 @@ class Use:
         is_running: Whether it has requests that sleeping would interrupt.
         is_pinned: See `SleepReport`.
         is_awaited: Whether requests are waiting for the model.
-        is_settling: Whether it is loading or moving weights. Only the need for memory interrupts that.
+        is_kept: Whether its keep-alive time is running, or weights are moving. The need for memory overrides that.
         wants_memory: See `SleepReport`.
         default_keep_alive_s: The keep-alive time if no node has a ``--shared-keep-alive``; None keeps it loaded.
     """
@@ -70,7 +76,7 @@ class Use:
     is_running: bool = False
     is_pinned: bool = False
     is_awaited: bool = False
-    is_settling: bool = False
+    is_kept: bool = False
     wants_memory: bool = False
     default_keep_alive_s: float | None = None
 
@@ -92,8 +98,9 @@ class SleepMachine:
         self.is_pressed = False
         self._use = Use()
         self._round = 0
-        self._used_s = -math.inf
-        self._asked_keep_alive_s: float | None = None
+        self._peers: Mapping[NodeId, SleepReport] = {}
+        self._expected: set[NodeId] = set()
+        self._expected_until_s = -math.inf
         self._drained_s = 0.0
 
     @property
@@ -103,24 +110,34 @@ class SleepMachine:
         return SleepReport(self.stage, self._own_keep_alive_s, use.wants_memory, use.is_pinned, self._round)
 
     @property
-    def expires_s(self) -> float:
-        """The time until which this node keeps the model awake."""
-        if self.keep_alive_s is None:
-            return math.inf
-        keep_alive_s = self.keep_alive_s if self._asked_keep_alive_s is None else self._asked_keep_alive_s
-        return math.inf if keep_alive_s == math.inf else self._used_s + keep_alive_s
+    def is_regrouping(self) -> bool:
+        """Whether the nodes are about to part or have not met again, so that some only seem to be absent."""
+        return self.stage == "drained" or bool(self._expected)
 
-    def note_use(self, now: float, keep_alive_s: float | None = None) -> None:
-        """Restart the keep-alive time. A request's own ``keep_alive_s`` holds until the model has slept."""
-        self._used_s = now
-        if keep_alive_s is not None:
-            self._asked_keep_alive_s = keep_alive_s
+    @property
+    def are_peers_awake(self) -> bool:
+        """Whether all peers have woken. A node that ran custody before that would fetch their experts."""
+        return not self.is_regrouping and all(peer.stage not in ("asleep", "waking") for peer in self._peers.values())
+
+    def observe(self, peers: Mapping[NodeId, SleepReport], now: float, *, is_parting: bool = False) -> None:
+        """Keep track of the peers that have ended their runs to sleep or, if ``is_parting``, to change models."""
+        gone = {node: report for node, report in self._peers.items() if node not in peers}
+        if parted := [node for node, report in gone.items() if is_parting or "drained" in (self.stage, report.stage)]:
+            self._expected.update(parted)
+            self._expected_until_s = now + REGROUP_S_MAX
+        self._expected -= {node for node, report in peers.items() if report.stage != "drained"}
+        if now >= self._expected_until_s:
+            self._expected.clear()
+        self._peers = peers
+
+    def expect_peers(self, now: float) -> None:
+        """Note that this node's run is ending, and that its peers will be back in the next one."""
+        self._expected.update(self._peers)
+        self._expected_until_s = now + REGROUP_S_MAX
+        self._peers = {}
 
     def enter(self, stage: SleepStage) -> None:
-        """Follow the progress of a run. A request's own keep-alive time ends with the model that it was meant for."""
-        if stage in ("starting", "empty", "asleep"):
-            self._used_s = -math.inf
-            self._asked_keep_alive_s = None
+        """Follow the progress of a run."""
         if stage == "awake" and self.stage != "awake":
             self._round += 1
         self.stage = stage
@@ -153,7 +170,7 @@ class SleepMachine:
         is_committed = self.stage == "drained" and are_idle and latest == self._round
         is_committed = is_committed and now < self._drained_s + DRAINED_S_MAX
         self._round = latest
-        is_kept = use.is_awaited or use.is_settling or now < self.expires_s
+        is_kept = use.is_awaited or use.is_kept
         if use.is_running or use.is_pinned or (is_kept and not self.is_pressed and not is_committed):
             self.enter("awake")
         elif not are_idle or any(peer.round != latest for peer in peers):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -251,9 +250,3 @@ def _other_files(path: Path) -> list[Path]:
     patterns = "*.json", "*.jinja", "*.txt", "*.model", "*mmproj*.gguf", "additional_chat_templates/*", "[0-9]_*/*"
     found = path.parent.glob("*mmproj*.gguf") if path.is_file() else (one for p in patterns for one in path.glob(p))
     return sorted(file for file in found if file.is_file() and not file.name.startswith("."))
-
-
-def cached_repository(path: Path) -> str:
-    """Return ``owner/name`` for a path in the hub library's cache, and otherwise an empty string."""
-    found = re.search(r"/models--([^/]+?)--([^/]+)/snapshots/", path.as_posix())
-    return f"{found[1]}/{found[2]}" if found else ""

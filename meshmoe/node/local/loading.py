@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -41,6 +41,7 @@ from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.served_model import ServedModel, fingerprint_of
 from meshmoe.node.serving.requests import Meters, Serving
+from meshmoe.node.table.driver import Reserve
 from meshmoe.sharing.drivers.memory import release_pinned_memory
 from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.rechecks import FileChecks
@@ -91,28 +92,6 @@ def card_of(source: WeightSource, modelfile: Modelfile | None = None, *, has_vis
     add_modelfile(modelfile, tokenizer)
     sampling = recommended_sampling(generation_config_of(source))
     return ModelCard(source.family, source.context_length, tokenizer, sampling, has_vision)
-
-
-class Reserve(Protocol):
-    """Reserves memory for the model that is being loaded."""
-
-    async def __call__(self, total_bytes: int, /, *, least_bytes: int | None = None) -> int:
-        """Set the model's reservation of RAM, unloading other models if necessary.
-
-        If ``total_bytes`` cannot be had, it gets what there is, provided that this is ``least_bytes`` or more.
-
-        Returns:
-            The bytes that remain spare, which is negative if it got less.
-
-        Raises:
-            CapacityError: It does not fit. The message says how many bytes are missing.
-        """
-
-    async def free_vram(self, is_short: Callable[[], bool]) -> None:
-        """Unload idle models from the GPUs for as long as a function, which may block, returns True."""
-
-    def settle(self, total_bytes: int) -> None:
-        """Replace the reservation with what the loaded model takes."""
 
 
 @asynccontextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -24,36 +24,38 @@ from meshmoe.library.places import listed_library_name
 from meshmoe.mesh.gossip.messages import LocalModelInfo, LocalModels
 from meshmoe.mesh.gossip.store import NodeView
 from meshmoe.mesh.gossip.whereabouts import MemberRecord
+from meshmoe.mesh.switching.records import ModelRef
+from meshmoe.mesh.table.events import Request, SharedModel
+from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.names import LIBRARY_HOST, HubName, listed, parse_hub_name
 from meshmoe.model.kinds import ModelKind
 from meshmoe.network.network import Network
-from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
+from meshmoe.node.local.cards import Cards
+from meshmoe.node.local.catalog import Catalog, CatalogEntry
 from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
-from meshmoe.node.local.loading import ModelCard, Reserve, card_of, open_local_model, read_card
-from meshmoe.node.local.memory import ModelMemory, promised_bytes
+from meshmoe.node.local.listing import Listing
+from meshmoe.node.local.loading import ModelCard, card_of, open_local_model, read_card
+from meshmoe.node.local.memory import ModelMemory
 from meshmoe.node.local.ranking import Attempt
 from meshmoe.node.local.references import References
-from meshmoe.node.local.residency import Residency
 from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
 from meshmoe.node.local.usage import PATHS_MAX, Usage, read_usage, write_usage
-from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, leaving_error, switching_error
+from meshmoe.node.served_model import MeshModel, ServedModel, leaving_error, switching_error
 from meshmoe.node.serving.requests import Meters
-from meshmoe.node.serving.waiting import POLL_S, WaitQueue
 from meshmoe.node.switch.driver import SwitchDriver
-from meshmoe.node.switch.sleeping import SleepDriver
+from meshmoe.node.table.driver import Reserve, TableDriver
+from meshmoe.node.table.shared import SharedDriver, key_of
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.paths import REFERENCES_FILE, model_name
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.availability import last_seen, start_advice
-from meshmoe.status.schema import LocalModelStatus
-from meshmoe.transport.base import next_beat
+from meshmoe.status.schema import LocalModelStatus, SharedModelStatus
 from meshmoe.transport.messages import Patience, RequestHead
 
-_SCAN_INTERVAL_S = 5.0
-"""How often the disk is searched for models to announce. A request for an unknown name searches at once."""
+_DRAIN_POLL_S = 0.05
 
 
 class Host(Protocol):
@@ -78,12 +80,14 @@ class Selection(NamedTuple):
         entry: Its files, if it is a local model of this node.
         peers: The other nodes that have it as a local model. `meshmoe.node.local.ranking` says which may answer.
         modelfile: For the mesh's model, the one that the name has on this node, if any.
+        shared: Which of the mesh's shared models it is; None means the current one.
     """
 
     name: str
     kind: ModelKind = "generate"
     entry: CatalogEntry | None = None
     peers: Sequence[NodeId] = ()
+    shared: SharedModel | None = None
     modelfile: Modelfile | None = None
 
     @property
@@ -93,7 +97,7 @@ class Selection(NamedTuple):
 
     @property
     def is_mesh_model(self) -> bool:
-        """Whether it is the model that the mesh shares."""
+        """Whether the mesh shares it."""
         return self.entry is None and not self.peers
 
 
@@ -103,8 +107,8 @@ class ModelRegistry:
     Without a ``host`` node, there are no local models.
 
     Attributes:
-        residency: The loaded local models. Without ``sleep``, it is None until `run` has started.
-        memory: Lets the shared model give way to them, and them to it; None without ``sleep``.
+        table: Loads and unloads the models, and holds the requests that wait for them.
+        memory: Says where a further model would fit; None without ``shared``.
         spreading: Shares bursts with the peers that have the same model; None until `run` has started.
         references: What the names have meant so far.
         forwarding: Exchanges requests with peers; None until `connect` is called.
@@ -116,66 +120,43 @@ class ModelRegistry:
         mesh: ServedModel,
         host: Host | None = None,
         switcher: SwitchDriver | None = None,
-        sleep: SleepDriver | None = None,
+        shared: SharedDriver | None = None,
     ) -> None:
         self.mesh = mesh
         self.host = host
         self._switcher = switcher
-        self._queue = WaitQueue()
         self._accepted = 0
-        self._sleep = sleep
+        self._shared = shared
         self._usage = Usage()
         self._lists_bundled = False
         """Whether a request has named the bundled model."""
         self._saving = trio.Lock()
-        self.residency: Residency | None = None
-        self.memory: ModelMemory | None = None
-        if sleep is not None and isinstance(mesh, MeshModel):
-            self.residency = self._new_residency()
-            self.memory = ModelMemory(mesh, sleep, self.residency)
-            sleep.is_forwarding = self._is_forwarding
+        self.table = new_table(host and host.settings) if shared is None else shared.table
+        self.table.on_change = self.announce
+        self.memory = ModelMemory(mesh, self.table) if shared is not None and isinstance(mesh, MeshModel) else None
         self.spreading: Spreading | None = None
         self.references = References()
         self.forwarding: Forwarding | None = None
         self.handler: Handler | None = None
-        self._catalog = Catalog(None)
-        self._scanned: dict[str, CatalogEntry] = {}
-        self._scanning = trio.Lock()
-        self._scans_begun = 0
-        self._scan_done = 0
-        """The number of the latest scan that has ended."""
-        self._reading = trio.CapacityLimiter(1)
-        self._resolved = "", Path()
-        """The path of the mesh's model, as given and with links resolved."""
-
-    def _new_residency(self) -> Residency:
-        host = self._node
-        limits = host.settings.local_memory_bytes, host.settings.keep_alive_s
-        residency = Residency(self._open, *limits, lambda: promised_bytes(host.worker))
-        residency.on_change = self.announce
-        residency.queue = self._queue
-        return residency
+        self._listing = Listing(self._note_scan)
+        self._cards = Cards()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
         settings = self._node.settings
         if settings.local_memory_bytes != 0:
-            self._catalog = Catalog.of_node(settings)
+            self._listing.catalog = Catalog.of_node(settings)
         self.references = await trio.to_thread.run_sync(References, settings.state_dir / REFERENCES_FILE)
         self._usage = await trio.to_thread.run_sync(read_usage, settings.state_dir)
-        self._catalog.added = self._added_paths()
-        self.residency = self.residency or self._new_residency()
+        self._listing.catalog.added = self._added_paths()
         async with trio.open_nursery() as nursery:
-            await nursery.start(self.residency.run)
+            await nursery.start(self.table.run, self._open)
             self.spreading = Spreading(self, self._node, nursery)
-            self.residency.on_use = self.spreading.wake
+            self.table.on_use = self.spreading.wake
             self.references.on_change = self.spreading.wake
             nursery.start_soon(self.spreading.run)
+            await nursery.start(self._listing.run)
             task_status.started()
-            while True:
-                await self.refresh()
-                self.spreading.wake()  # A peer may have got one of the loaded models.
-                await next_beat(_SCAN_INTERVAL_S)
 
     def connect(self, network: Network, nursery: trio.Nursery) -> None:
         """Exchange requests with peers over a new network, whose tasks run in ``nursery``."""
@@ -187,18 +168,15 @@ class ModelRegistry:
         return self.host or MeshModel()
 
     async def refresh(self) -> None:
-        """Search the disk for models again, and announce any change."""
-        if self.residency is None or self.spreading is None:
-            return
-        begun = self._scans_begun
-        async with self._scanning:
-            if self._scan_done > begun:  # The requests of a burst share a scan that began after they had arrived.
-                return
-            self._scans_begun += 1
-            self._scanned = await trio.to_thread.run_sync(self._catalog.scan, abandon_on_cancel=True)
-            self._scan_done = self._scans_begun
-        self.residency.keep_only(self._own().values())
+        """Search the disk for models again, and announce any change. A drive that stalls delays this only briefly."""
+        await self._listing.refresh()
+
+    def _note_scan(self) -> None:
+        self.table.keep_only(self._own().values())
+        self._cards.forget_unused()
         self.announce()
+        if self.spreading is not None:
+            self.spreading.wake()  # A peer may have got one of the loaded models.
         if self._node.network is not None:  # A member that has been listed must be remembered, however soon it fails.
             self._node.network.roster.observe()
 
@@ -212,24 +190,32 @@ class ModelRegistry:
             RequestError: Another model has its name.
         """
         path = await trio.to_thread.run_sync(model_path, path)
-        await self.refresh()
-        if (name := self._name_at(path)) is not None:
+        real_path = await trio.to_thread.run_sync(path.resolve)
+        await self._listing.refresh(is_needed=True)
+        if (name := self._name_at(path, real_path)) is not None:
             return name
         name = await trio.to_thread.run_sync(_checked_name, path, self._node.settings.cache_dir)
-        replaced = self._scanned.get(name)  # of two files with one name, the one that was run last is meant
+        replaced = self._listing.entries.get(name)  # of two files with one name, the one that was run last is meant
         others = [one for one in self._usage.paths if Path(one) not in (path, replaced and replaced.path)]
         await self._save(msgspec.structs.replace(self._usage, paths=(str(path), *others)[:PATHS_MAX]))
-        await self.refresh()
-        if self._name_at(path) is None or is_among(name, [DEFAULT_NAME, *self.mesh_names()]):
+        await self._listing.refresh(is_needed=True)
+        if self._name_at(path, real_path) is None or is_among(name, [DEFAULT_NAME, *self.mesh_names()]):
             raise RequestError(f"another model is already named {name!r}: rename {path}", http_status=409)
         return name
 
-    def _name_at(self, path: Path) -> str | None:
+    def _name_at(self, path: Path, real_path: Path) -> str | None:
         source = self._node.model_source
-        if source is not None and source.path is not None and _is_same_model(path, model_path(source.path)):
+        if source is not None and source.path is not None and _is_same_model((path, real_path), source.places):
             return self.mesh.model_name
-        same = (name for name, entry in self._own().items() if not entry.created and _is_same_model(entry.path, path))
-        return next(same, None)
+        found = (
+            name
+            for name, entry in self._own().items()
+            if not entry.created and _is_same_model(self._places(entry), (path, real_path))
+        )
+        return next(found, None)
+
+    def _places(self, entry: CatalogEntry) -> tuple[Path, Path]:
+        return entry.path, self._listing.real_paths[entry.path]
 
     def _added_paths(self) -> list[Path]:
         paths = [Path(path) for path in self._usage.paths]
@@ -263,7 +249,7 @@ class ModelRegistry:
 
     async def _save(self, usage: Usage) -> None:
         self._usage = usage
-        self._catalog.added = self._added_paths()
+        self._listing.catalog.added = self._added_paths()
         with trio.CancelScope(shield=True):  # the client of a finished response may already have gone
             async with self._saving:
                 await trio.to_thread.run_sync(write_usage, self._node.settings.state_dir, self._usage)
@@ -279,19 +265,19 @@ class ModelRegistry:
             return names
         if (origin := parse_hub_name(source.origin)) is not None:
             names += [str(HubName(origin.repository, origin.tag)), source.origin]
-        if self._resolved[0] != (path := source.source.origin):
-            self._resolved = path, model_path(Path(path))
-        names += filter(None, [source.hub_name, cached_repository(Path(path))])
-        same = [entry for entry in self._scanned.values() if _is_same_model(entry.path, self._resolved[1])]
+        names += filter(None, [source.hub_name])
+        same = [one for one in self._listing.entries.values() if _is_same_model(self._places(one), source.places)]
         # Ollama's other names for the file have Modelfiles of their own.
         return names + [entry.name for entry in same if source.ollama_name in ("", entry.name) and not entry.created]
 
     def listed_name(self, name: str) -> str:
         """Return the short name with which a model was pulled, or else the model's own name."""
         names = self.mesh_names() if name == self.mesh.model_name else [name]
-        if any("@" in one and one in self._scanned for one in names):  # the short name means an update of it now
+        if any(
+            "@" in one and one in self._listing.entries for one in names
+        ):  # the short name means an update of it now
             return name
-        short_names = [self._catalog.pulled_as.get(one) for one in names]
+        short_names = [self._listing.catalog.pulled_as.get(one) for one in names]
         if name == self.mesh.model_name:  # another member may have pulled it
             origins = [parse_hub_name(one) for one in names if one.startswith(f"{LIBRARY_HOST}/")]
             short_names += [listed_library_name(origin) for origin in origins if origin is not None]
@@ -300,7 +286,7 @@ class ModelRegistry:
     def _own(self) -> dict[str, CatalogEntry]:
         """Return this node's local models, except those with a name of the mesh's model."""
         taken = [DEFAULT_NAME, *self.mesh_names(), self.listed_name(self.mesh.model_name)]
-        usable = [entry for entry in self._scanned.values() if entry.has_files or self._runs_on_shared(entry)]
+        usable = [entry for entry in self._listing.entries.values() if entry.has_files or self._runs_on_shared(entry)]
         return {entry.name: entry for entry in usable if not is_taken(entry.name, taken)}
 
     def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
@@ -369,19 +355,27 @@ class ModelRegistry:
         views = self._node.network.peers.serving() if self._node.network is not None else {}
         return {node: view for node, view in views.items() if view.takes_requests}
 
-    def must_wait(self, name: str | None) -> bool:
-        """Return whether a request should `wait` before `select`. Only loaded local models answer during a switch."""
-        is_regrouping = self._sleep is not None and self._sleep.is_regrouping
-        if not is_regrouping and (self._switcher is None or not self._switcher.is_switching):
-            return False
-        loaded = filter(self._stays_loaded, self.residency.slots) if self.residency is not None else ()
-        return not is_among(name or DEFAULT_NAME, (entry.name for entry in loaded))
+    @property
+    def is_unsettled(self) -> bool:
+        """Whether the node is starting or reconnecting, so that it does not know all models now."""
+        if self._shared is not None:
+            self._shared.update()
+        return self.table.machine.is_unsettled
 
-    async def wait(self, name: str | None) -> None:
-        """Wait for the mesh to switch its model. Raises `NotReadyError` if the queue is full or that takes too long."""
-        with self._queue.waiting(lambda: "the mesh is switching its model"):
-            while self.must_wait(name):  # noqa: ASYNC110 - rare, and it depends on many things
-                await trio.sleep(POLL_S)
+    async def wait(self) -> None:
+        """Wait while `is_unsettled`. Raises `NotReadyError` if the queue is full or that takes too long."""
+        async with self.table.use(Request(None)):
+            pass
+
+    async def select_now(self, name: str | None) -> Selection | None:
+        """Do what `select` does, but return None if the request has to `wait` first."""
+        try:
+            selection = await self.select(name)
+        except MeshmoeError:
+            if self.is_unsettled:
+                return None
+            raise
+        return None if selection.entry is None and selection.peers and self.is_unsettled else selection
 
     async def select(self, name: str | None) -> Selection:
         """Find the model that a request names. This never starts a download.
@@ -391,15 +385,20 @@ class ModelRegistry:
             MeshmoeError: The node does not know the mesh's model yet, or the node with the model is unavailable.
         """
         name = name or DEFAULT_NAME
-        if self.shares_none and (is_default(name) or is_among(name, self.mesh.model_aliases)):
-            return await self._select_last()
+        if is_default(name) or is_among(name, self.mesh.model_aliases):
+            if shared := self._shared_models():
+                source = self._node.model_source
+                is_loaded = source is not None and key_of(source) == shared[0]
+                modelfile = self._modelfile_of_shared(self.mesh.model_name) if is_loaded else None
+                return Selection(shared[0].name, shared=shared[0], modelfile=modelfile)
+            if self.shares_none:
+                return await self._select_last()
         if self._offers_bundled and is_among(name, [bundled_model_dir().name]):
             self._lists_bundled = True
-            self._catalog.added = self._added_paths()
-        loaded = self.residency.slots if self.residency is not None else ()
-        is_known = is_default(name) or is_among(name, [*self.mesh_names(), *(entry.name for entry in loaded)])
+            self._listing.catalog.added = self._added_paths()
+        is_known = is_default(name) or is_among(name, [*self.mesh_names(), *(one.name for one in self.table.loaded)])
         if not is_known:
-            await self.refresh()
+            await self._listing.refresh(is_needed=self._is_unheard_of(name))
         if is_default(name):
             self._require_known_mesh(name)
             return self._select_shared(self.mesh.model_name)
@@ -410,7 +409,12 @@ class ModelRegistry:
         # A peer's model whose name fits better takes over no name that has selected another, unless it is exact.
         if (before := self.references.full_name(name)) is not None and any(before in group for group in groups):
             groups[2] = {one for one in groups[2] if one == before or is_taken(name, [one]) or is_among(name, [one])}
-        match = best_match(name, groups) or self._match_former(name, groups)
+        match = best_match(name, groups)
+        if (turn := self._waiting_model(name, match)) is not None:
+            match = best_match(turn.hub_name, groups) if match is None and turn.hub_name else match
+            if match is None or match[0] == 0 or not self._fits_one_node(turn, match[1]):
+                return Selection(turn.name, shared=SharedModel(turn.digest, turn.name))
+        match = match or self._match_former(name, groups)
         if match is None or match[0] == 2:
             self._require_known_mesh(name)
         if match is None:
@@ -423,26 +427,114 @@ class ModelRegistry:
             return self._select_shared(found)
         entry = own.get(found)
         if entry is not None and self._runs_on_shared(entry):
-            return Selection(self.mesh.model_name, modelfile=entry.modelfile)
+            return self._select_loaded()._replace(modelfile=entry.modelfile)
         holders = theirs.get(found, [])
         kind = holders[0][1].kind if entry is None else entry.kind
         return Selection(found, kind, entry, [node for node, model in holders if model.kind == kind])
 
     def _select_shared(self, name: str) -> Selection:
         """Select the mesh's model by one of its names, with the Modelfile that this name has on disk now."""
+        return self._select_loaded()._replace(modelfile=self._modelfile_of_shared(name))
+
+    def _modelfile_of_shared(self, name: str) -> Modelfile | None:
         source = self._node.model_source
         pulled = [one for one in self.mesh_names() if one.startswith(f"{LIBRARY_HOST}/")]
         for one in (name, source.ollama_name, *pulled) if source is not None else ():
-            entry = self._scanned.get(one)
-            if entry is not None and entry.modelfile is not None and _is_same_model(entry.path, self._resolved[1]):
-                return Selection(self.mesh.model_name, modelfile=entry.modelfile)
-        return Selection(self.mesh.model_name)
+            entry = self._listing.entries.get(one)
+            if entry is not None and entry.modelfile is not None and self._has_shared_files(entry):
+                return entry.modelfile
+        return None
 
     def _runs_on_shared(self, entry: CatalogEntry) -> bool:
         """Return whether a model was created from the one that the mesh shares, whose weights it then uses."""
         if entry.created is None or not (names := self.mesh_names()):
             return False
-        return _is_same_model(entry.path, self._resolved[1]) if entry.has_files else entry.created.source in names
+        return self._has_shared_files(entry) if entry.has_files else entry.created.source in names
+
+    def _has_shared_files(self, entry: CatalogEntry) -> bool:
+        source = self._node.model_source
+        return source is not None and _is_same_model(self._places(entry), source.places)
+
+    def _is_unheard_of(self, name: str) -> bool:
+        """Return whether only a new search of the disk could find a model of this name."""
+        shared = [model.name for model in self._shared_models()]
+        return best_match(name, [self._listing.entries, self._of_peers(), shared]) is None
+
+    def _select_loaded(self) -> Selection:
+        """Select the model of the current run. Raises `NotReadyError` while the mesh is changing to another."""
+        source = self._node.model_source
+        if self._shared is None or source is None:
+            return Selection(self.mesh.model_name)
+        if key_of(source) != self._shared.current():
+            raise switching_error()
+        return Selection(self.mesh.model_name, shared=key_of(source))
+
+    def _shared_models(self) -> tuple[SharedModel, ...]:
+        return () if self._shared is None else self._shared.models()
+
+    def _waiting_model(self, name: str, match: tuple[int, str] | None) -> ModelRef | None:
+        """Find a name among the shared models that the current run does not have. ``match`` is what it selects else."""
+        if self._switcher is None or not self._shared_models():
+            return None
+        source = self._node.model_source
+        digest = None if source is None else source.manifest.model_digest
+        refs = [one.ref for one in self._switcher.ledger.shared_models if one.ref.digest != digest]
+        by_name = {one: ref for ref in reversed(refs) for one in (ref.name, ref.hub_name) if one}
+        if match is not None and match[0] != 0 and match[1] in by_name:
+            return by_name[match[1]]
+        found = best_match(name, [[] if match is None else [match[1]], by_name])
+        return None if found is None or found[0] == 0 else by_name[found[1]]
+
+    def _fits_one_node(self, model: ModelRef, name: str) -> bool:
+        """Return whether a node has a shared model as a local one too, and the memory to run it alone."""
+        views = self._serving_peers()
+        offers = [view.load.offer for node, _ in self._of_peers().get(name, ()) if (view := views[node]).load]
+        if name in self._own() and self.memory is not None:
+            offers.append(self.memory.offer())
+        size_bytes = model.trunk_bytes + model.expert_bytes_total
+        return any(offer is not None and size_bytes <= offer.free_bytes + (offer.gpu_bytes or 0) for offer in offers)
+
+    def shared_status(self) -> list[SharedModelStatus]:
+        """List the models that the mesh shares, the default one first."""
+        if self._shared is None or self._switcher is None:
+            return []
+        current = self._shared.current()
+        refs = {known.ref.digest: known.ref for known in self._switcher.history.models}
+        refs |= {one.ref.digest: one.ref for one in self._switcher.ledger.shared_models}
+        sizes = {digest: ref.trunk_bytes + ref.expert_bytes_total for digest, ref in refs.items()}
+        return [
+            SharedModelStatus(
+                name=model.name,
+                digest=model.digest,
+                size_bytes=sizes.get(model.digest, 0),
+                is_current=model == current,
+                is_default=place == 0,
+            )
+            for place, model in enumerate(self._shared_models())
+        ]
+
+    def waiting_shared(self) -> list[SharedModelStatus]:
+        """List the shared models that the node's run does not have, unless they are listed as local ones."""
+        local = [*self._own(), *self._of_peers()]
+        others = (model for model in self.shared_status() if model.name != self.mesh.model_name)
+        return [model for model in others if best_match(model.name, [local]) is None]
+
+    def holders_of(self, name: str) -> list[NodeId]:
+        """Return the peers that have a local model of some name."""
+        theirs = self._of_peers()
+        match = best_match(name, [theirs])
+        return [] if match is None else [node for node, _ in theirs[match[1]]]
+
+    def select_shared(self, name: str) -> SharedModel:
+        """Find a name among the shared models alone. Raises `RequestError`."""
+        current = self._shared and self._shared.current()
+        if (ref := self._waiting_model(name, best_match(name, [self.mesh_names()]))) is not None:
+            return SharedModel(ref.digest, ref.name)
+        if current and best_match(name, [self.mesh_names()]):
+            return current
+        shared = [model.name for model in self._shared_models()]
+        known = f"it shares {listed(shared)}" if shared else "it shares none"
+        raise RequestError(f"the mesh does not share {name[:NAME_CHARS_MAX]!r}: {known}", http_status=404)
 
     @property
     def shares_none(self) -> bool:
@@ -468,6 +560,8 @@ class ModelRegistry:
     @property
     def default_name(self) -> str:
         """The model that ``default`` means: the shared one, or else the last one that was run. It may be empty."""
+        if shared := self._shared_models():
+            return shared[0].name
         return self._usage.last_name if self.shares_none else self.mesh.model_name
 
     async def _select_last(self) -> Selection:
@@ -548,12 +642,13 @@ class ModelRegistry:
         attempt: Attempt | None = None,
         *,
         only_describes: bool = False,
+        is_forwarded: bool = False,
     ) -> AsyncIterator[Any]:
         """Hold a model of this node for the duration of the block, loading it if necessary.
 
         It then stays loaded for ``keep_alive_s`` at least. None keeps the previous time. An ``attempt`` sets the
         terms, without which the request waits for memory. A request that ``only_describes`` the shared model does not
-        keep it loaded for longer.
+        keep it loaded for longer. See `Request` for ``is_forwarded``.
 
         Yields:
             A `ServedModel` if its kind is ``generate``, and otherwise an `Embedder`.
@@ -561,89 +656,89 @@ class ModelRegistry:
         Raises:
             MeshmoeError: It does not fit or cannot be loaded, does not meet the terms, or the node is starting.
         """
+        if selection.is_mesh_model and self._shared is None:
+            yield self.mesh
+            return
         if selection.is_mesh_model:
-            sleep = self._sleep
-            async with sleep.hold(self._queue, keep_alive_s, is_use=not only_describes) if sleep else nullcontext():
-                if selection.name != self.mesh.model_name:  # the mesh has switched while the request waited
-                    raise switching_error()
-                with nullcontext(self.mesh) if self.host is None else self.host.pinned() as pinned:
-                    if isinstance(pinned, PinnedModel):
-                        pinned.admit()
-                    yield pinned
+            if (key := self._key_of(selection)) is None:
+                raise switching_error()
+            async with self.table.use(Request(key), keep_alive_s, is_use=not only_describes) as pinned:
+                yield pinned
             return
         assert selection.entry is not None
-        if self.residency is None or self.spreading is None:
+        if self.spreading is None:
             raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
         attempt = attempt or Attempt(self._node.settings.node)
         may_load = attempt.patience is not Patience.LOADED
-        may_wait = attempt.patience is Patience.WAIT
+        request = Request(selection.entry, attempt.patience is Patience.WAIT, is_forwarded)
         if attempt.expected is None:
-            holding = self.residency.use(selection.entry, keep_alive_s, may_wait=may_wait)
+            holding = self.table.use(request, keep_alive_s)
         else:
-            assert self.spreading is not None
             holding = self.spreading.lend(
                 selection.entry,
+                request,
                 attempt.expected,
                 may_load=may_load,
-                may_wait=may_wait,
                 context_tokens_min=attempt.context_tokens_min,
                 keep_alive_s=keep_alive_s if may_load else None,
             )
         async with holding as model:
             yield model
 
+    def _key_of(self, selection: Selection) -> SharedModel | None:
+        """Return which shared model a selection is, if it is one and the mesh's models are known."""
+        if not selection.is_mesh_model or self._shared is None:
+            return None
+        return selection.shared or self._shared.current()
+
     def delays(self, selection: Selection) -> bool:
-        """Return whether `use` would make a request wait for a model of this node to load."""
+        """Return whether `use` would make a request wait for a model of this node."""
         if selection.entry is not None:
-            return self.residency is not None and self.residency.delays(selection.entry)
-        return selection.is_mesh_model and self._sleep is not None and self._sleep.delays
+            return self.table.machine.delays(selection.entry)
+        if self._shared is None or (key := self._key_of(selection)) is None:
+            return False
+        self._shared.update()
+        return self.table.machine.delays(key)
 
     @property
     def shared_expires_s(self) -> int | None:
         """The Unix time at which this node lets the idle shared model sleep; None for never."""
-        return None if self._sleep is None else self._sleep.expires_s
+        key = self._key_of(Selection(""))
+        return None if key is None else self.table.expires_s(key)
 
     async def unload(self, selection: Selection) -> None:
         """Unload a model of this node as soon as it is idle, unless it is the shared one and must stay loaded."""
-        if selection.is_mesh_model and self._sleep is not None:
-            await self._sleep.unload()
-        elif self.residency is not None:
-            await self.residency.unload(selection.name)
+        if self._shared is not None and (key := self._key_of(selection)) is not None:
+            await self._shared.unload(key)
+        else:
+            await self.table.unload(selection.name)
 
     async def card_of(self, selection: Selection) -> ModelCard:
         """Describe a model of this node without loading it. Raises `MeshmoeError`."""
         if selection.entry is not None:
             return await self.read_card(selection.entry)
-        if (source := self._node.model_source) is None:
-            raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
+        source = self._node.model_source
+        key = selection.shared
+        if key is not None and self._switcher is not None and (source is None or key != key_of(source)):
+            source = await self._switcher.open_shared(key.digest)
+        if source is None:
+            raise NotReadyError(f"node {self._node.settings.node} has no files of {selection.name} yet: try again")
         read = partial(card_of, source.source, selection.modelfile, has_vision=bool(source.encoder_digest))
-        return await trio.to_thread.run_sync(read, limiter=self._reading, abandon_on_cancel=True)
+        return await self._cards.get((key_of(source), selection.modelfile), read)
 
     async def read_card(self, entry: CatalogEntry) -> ModelCard:
         """Describe a local model without loading it. Raises `CheckpointError`."""
-        cache_dir = self._node.settings.cache_dir
-        return await trio.to_thread.run_sync(read_card, entry, cache_dir, limiter=self._reading, abandon_on_cancel=True)
-
-    def _stays_loaded(self, entry: CatalogEntry) -> bool:
-        slot = self.residency.slots.get(entry) if self.residency is not None else None
-        return slot is not None and slot.state == "loaded"
+        return await self._cards.get(entry, partial(read_card, entry, self._node.settings.cache_dir))
 
     async def drain(self, timeout_s: float) -> None:
         """Wait until the `accepted` requests have been answered, by whichever node, and unload all models."""
         with trio.move_on_after(timeout_s):
             while self._accepted or (self.forwarding and not self.forwarding.is_idle):  # noqa: ASYNC110 - once
-                await trio.sleep(POLL_S)
-            if self.residency is not None:
-                await self.residency.drain()
+                await trio.sleep(_DRAIN_POLL_S)
+            await self.table.drain()
 
     def _open(self, entry: CatalogEntry, reserve: Reserve, meters: Meters) -> Any:
         return open_local_model(entry, self._node.settings, reserve, meters)
-
-    def _is_forwarding(self) -> bool:
-        """Return whether a response to a peer may have begun. One that has not is sent again after a reconnection."""
-        if self.forwarding is None or self.forwarding.is_idle or self.residency is None:
-            return False
-        return any(slot.users and slot.state == "loaded" for slot in self.residency.slots.values())
 
     async def _serve_peer(self, head: RequestHead, body: bytes, write: Write) -> None:
         if head.path == PRELOAD_PATH:
@@ -666,10 +761,9 @@ class ModelRegistry:
         """Return what computes this node's loaded embedding models, and the vision encoders of its unshared models."""
         backends = {}
         for name, entry in sorted(self._own().items()):
-            slot = self.residency.slots.get(entry) if self.residency is not None else None
-            if slot is None or slot.state != "loaded":
+            if (model := self.table.loaded.get(entry)) is None:
                 continue
-            encoder = slot.model.vision if entry.kind == "generate" else slot.model
+            encoder = model.vision if entry.kind == "generate" else model
             if encoder is not None and encoder.backend:
                 backends[name] = encoder.backend
         return backends
@@ -678,14 +772,13 @@ class ModelRegistry:
         described = []
         for _, entry in sorted(self._own().items()):
             info = _info_of(entry)
-            slot = self.residency.slots.get(entry) if self.residency is not None else None
-            if slot is not None and slot.state == "loaded":
-                context_tokens = slot.model.context_tokens if entry.kind == "generate" else slot.model.tokens_max
+            if (model := self.table.loaded.get(entry)) is not None:
+                context_tokens = model.context_tokens if entry.kind == "generate" else model.tokens_max
                 info = msgspec.structs.replace(
                     info,
-                    memory_bytes=slot.memory_bytes,
+                    memory_bytes=self.table.machine.entries[entry].memory_bytes,
                     context_tokens=context_tokens,
-                    expires_s=slot.expires_s,
+                    expires_s=self.table.expires_s(entry),
                     offer=None if self.spreading is None else self.spreading.offer(entry),
                 )
             described.append(info)
@@ -728,6 +821,13 @@ def _status_of(node: NodeId, model: LocalModelInfo) -> LocalModelStatus:
     return LocalModelStatus(node=node, **fields)
 
 
-def _is_same_model(entry: Path, mesh: Path) -> bool:
-    """Compare paths. An entry is a directory if that holds one model, while the mesh's may be the GGUF file in it."""
-    return mesh.resolve() == entry.resolve() or (mesh.parent == entry and mesh.suffix.lower() == ".gguf")
+def _is_same_model(entry: tuple[Path, Path], mesh: tuple[Path, Path]) -> bool:
+    """Compare two `ModelSource.places`. An entry may be a directory, while the mesh's is the one GGUF file in it."""
+    return mesh[1] == entry[1] or (mesh[0].parent == entry[0] and mesh[0].suffix.lower() == ".gguf")
+
+
+def new_table(settings: NodeSettings | None) -> TableDriver:
+    """Create a node's table of models, or one that stays empty for a program's own service."""
+    if settings is None:
+        return TableDriver(ModelTable(0.0, 0))
+    return TableDriver(ModelTable(settings.keep_alive_s, settings.local_memory_bytes, settings.shared_keep_alive_s))

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from meshmoe.core.errors import NotReadyError, PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.gossip.messages import LocalModelInfo, ModelOffer
+from meshmoe.mesh.table.events import Request
 from meshmoe.model.kinds import ModelKind
 from meshmoe.network.network import Network
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
@@ -31,7 +32,7 @@ from meshmoe.node.local.forwarding import Forwarding
 from meshmoe.node.local.identity import identity_of, revision_of
 from meshmoe.node.local.ranking import Attempt, Failure, Failures, Holder, Reference, rank
 from meshmoe.node.local.references import References
-from meshmoe.node.local.residency import Residency
+from meshmoe.node.table.driver import TableDriver
 from meshmoe.node.worker import Worker
 from meshmoe.state.settings import NodeSettings
 from meshmoe.transport.messages import CONTEXT_UNKNOWN, ExpectedModel, RequestHead
@@ -57,7 +58,7 @@ _LOAD_BYTES_PER_S = 500e6
 class _Registry(Protocol):
     """The part of `meshmoe.node.local.registry.ModelRegistry` that spreading uses."""
 
-    residency: Residency | None
+    table: TableDriver
     forwarding: Forwarding | None
     references: References
 
@@ -344,9 +345,8 @@ class Spreading:
 
     async def preload(self, entry: CatalogEntry) -> None:
         """Load a model for a peer's burst, unless models in use hold the memory. Raises `MeshmoeError`."""
-        residency = self._registry.residency
-        if residency is not None and self._host.phase != "leaving":
-            async with residency.use(entry, may_wait=False):
+        if self._host.phase != "leaving":
+            async with self._registry.table.use(Request(entry, may_wait=False)):
                 pass
 
     async def require_revision(self, entry: CatalogEntry, expected: ExpectedModel) -> None:
@@ -360,10 +360,10 @@ class Spreading:
     async def lend(
         self,
         entry: CatalogEntry,
+        request: Request,
         expected: ExpectedModel,
         *,
         may_load: bool = False,
-        may_wait: bool = True,
         context_tokens_min: int = 0,
         keep_alive_s: float | None = None,
     ) -> AsyncIterator[Any]:
@@ -374,13 +374,13 @@ class Spreading:
                 context than both the model and ``context_tokens_min``.
             MeshmoeError: It does not fit or cannot be loaded.
         """
-        residency = self._registry.residency
-        if residency is None or (residency.delays(entry) and not may_load):
+        table = self._registry.table
+        if table.machine.delays(entry) and not may_load:
             raise self._refusal(f"has unloaded {entry.name}", Failure.BUSY)
         await self.require_revision(entry, expected)
         self._lent[entry] += 1
         try:
-            async with residency.use(entry, keep_alive_s, may_wait=may_wait) as model:
+            async with table.use(request, keep_alive_s) as model:
                 if (expected.identity or not expected.revision) and await self.identity(entry) != expected.identity:
                     raise self._refusal(f"computes {entry.name} with other files or bits", Failure.OTHER_COPY)
                 if entry.kind == "generate" and model.context_tokens < context_tokens_min and model.context_is_limited:
@@ -407,12 +407,10 @@ class Spreading:
         return self._models[entry]
 
     def _loaded(self) -> dict[CatalogEntry, Any]:
-        slots = self._registry.residency.slots if self._registry.residency is not None else {}
-        return {entry: slot.model for entry, slot in slots.items() if slot.state == "loaded"}
+        return self._registry.table.loaded
 
     def _users(self, entry: CatalogEntry) -> int:
-        slot = self._registry.residency.slots.get(entry) if self._registry.residency is not None else None
-        return 0 if slot is None else slot.users
+        return self._registry.table.requests(entry)
 
     def _serving(self, name: str) -> dict[NodeId, LocalModelInfo]:
         """Return the serving peers that have a model of this name."""

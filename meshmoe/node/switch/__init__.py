@@ -1,4 +1,4 @@
-"""Carries out model switches on a node. `meshmoe.mesh.switching` has the protocol, and `sleeping` drives that of sleep.
+"""Carries out model switches on a node. `meshmoe.mesh.switching` has the protocol.
 
 The stages, which the command and the status show:
 
@@ -10,8 +10,8 @@ The stages, which the command and the status show:
 - ``held``: The switch is complete.
 
 New requests wait while the nodes drain and load: up to 256 of them, for up to 5 minutes. Beyond that they get a 503. A
-switch can be started only through a node's local socket. After it, the old name means a local model if a node has
-downloaded it, and otherwise gets a 404 that explains the switch.
+switch can be started only through a node's local socket. After it, the old model stays shared, and takes
+turns with the new one.
 
 If the model is damaged, unsupported or too large, or a disk is full, the switch is ``refused`` with the reason, and no
 request is interrupted. ``--force`` skips the check of the mesh's total memory. If the mesh cannot load the model after

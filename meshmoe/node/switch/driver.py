@@ -26,6 +26,7 @@ from meshmoe.core.errors import (
     NotReadyError,
     RequestError,
 )
+from meshmoe.core.ids import in_words
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.finding import candidates_for
 from meshmoe.library.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
@@ -34,6 +35,7 @@ from meshmoe.library.removal import note_custody
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.machine import (
     DEFAULT,
+    FILES_MISSING,
     Admit,
     Coverage,
     Drained,
@@ -44,6 +46,7 @@ from meshmoe.mesh.switching.machine import (
     PeersChanged,
     Prepare,
     Propose,
+    Relist,
     Restart,
     RunStarted,
     Share,
@@ -52,11 +55,12 @@ from meshmoe.mesh.switching.machine import (
     SwitchMachine,
     Wake,
 )
-from meshmoe.mesh.switching.records import EXPERTS_MAX, NO_MODEL, Ledger, ModelRef, Switch, SwitchId
+from meshmoe.mesh.switching.records import EXPERTS_MAX, NO_MODEL, Ledger, ModelRef, SharedRef, Switch, SwitchId
+from meshmoe.mesh.table.machine import WAIT_S_MAX
 from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.network import Network
 from meshmoe.node.served_model import MeshModel, RequestGate
-from meshmoe.node.serving.waiting import WAIT_S_MAX
 from meshmoe.node.switch.preparing import Candidate, Preparer, describe, failure, try_model
 from meshmoe.sharing.weights.source import ModelSource, open_last_model, open_model
 from meshmoe.sharing.weights.unit_server import UnitServer
@@ -88,6 +92,7 @@ class SwitchDriver:
         machine: The state machine that makes the decisions.
         gate: Counts the running requests, and stops new ones before a run ends.
         offer: Returns the memory that the node would have for another model; None to ask its worker.
+        can_end_turn: Returns whether the current model has served the requests that it was loaded for.
     """
 
     def __init__(self, settings: NodeSettings, restart: Callable[[], None], host: MeshModel | None = None) -> None:
@@ -104,6 +109,7 @@ class SwitchDriver:
         self.machine = SwitchMachine(DEFAULT, settings.node, self._history.ledger)
         self.gate = RequestGate()
         self.offer: Callable[[], MemoryOffer | None] = lambda: None
+        self.can_end_turn: Callable[[], bool] = lambda: True
         self._assignment = _Assignment(None)
         self._candidates: dict[str, Candidate] = {}
         """The models that are kept open for a switch, by digest."""
@@ -181,7 +187,8 @@ class SwitchDriver:
         logger.log(logging.WARNING if switch.failure else logging.INFO, "%s", _story(switch))
         if ledger.decided is not switch:
             return
-        self.keep_choice(None)
+        if not switch.is_turn:
+            self.keep_choice(None)
         for ref in (switch.previous, switch.model):
             if ref == NO_MODEL:
                 continue
@@ -202,14 +209,20 @@ class SwitchDriver:
         while True:
             switching = self.ledger.preparing or self.ledger.loading or self.is_switching
             await trio.sleep(POLL_S if switching else 10 * POLL_S)
-            if self.is_switching:
-                with suppress(MeshmoeError):
-                    self._host.require_ready()
-                    self._loading_until_s = -math.inf
+            if self.is_switching and self._has_loaded():
+                self._loading_until_s = -math.inf
             if not self.gate.accepting and self.gate.is_idle:
                 self.feed(Drained())
             self.feed(self._coverage() if self.ledger.loading is not None else Wake())
             self._close_unneeded()
+
+    def _has_loaded(self) -> bool:
+        """Return whether the new model serves, or the switch is over and waiting would not make it."""
+        try:
+            self._host.require_ready()
+        except MeshmoeError as error:
+            return self.ledger.loading is None and not isinstance(error, NotReadyError)
+        return True
 
     def _close_unneeded(self) -> None:
         """Close the models that the mesh no longer needs, so that `meshmoe model rm` can delete them."""
@@ -341,7 +354,7 @@ class SwitchDriver:
             self.feed(failure(switch, self._settings.node, error))
             return None
         await trio.lowlevel.checkpoint()
-        preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed)
+        preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed, self.can_end_turn)
         self._assignment.fetch = preparer.fetch
         try:
             await preparer.run(candidate, self._host.worker, in_service=in_service, offer=self.offer())
@@ -379,6 +392,12 @@ class SwitchDriver:
         weights = candidate.source.source
         whole = all(map(weights.has_expert, weights.experts()))
         return replace(candidate.source, name=model.name, whole=whole)
+
+    async def open_shared(self, digest: str) -> ModelSource | None:
+        """Do what `open_known` does for a model that is waiting for its turn."""
+        refs = (one.ref for one in self.ledger.shared_models if one.ref.digest == digest)
+        ref = next(refs, None)
+        return None if ref is None else await self.open_known(ref)
 
     def paths_to_try(self, known: KnownModel) -> list[Path]:
         """Return the path that a model was served from, or if its files are gone, where else they may be. Blocks."""
@@ -439,7 +458,7 @@ class SwitchDriver:
             self._require_run()
             if ref.experts > EXPERTS_MAX:
                 raise CheckpointError(f"{ref.name} has more than {EXPERTS_MAX} experts: use `meshmoe join --new-mesh`")
-            self.feed(Propose(ref, previous, time.time_ns() // 1_000_000, forced, may_sleep))
+            self.feed(Propose(ref, previous, _wall_ms(), forced, may_sleep))
             switch = self.ledger.proposed
         else:
             if (pending := self.ledger.preparing) is not None:
@@ -447,10 +466,69 @@ class SwitchDriver:
             self.keep_choice(None)
             ref = previous
             switch = self.ledger.loading
+            models = self.ledger.shared_models
+            if models and models[0].ref.digest != ref.digest:  # It has only had its turn, and becomes the default.
+                first = sorted(models, key=lambda one: one.ref.digest != previous.digest)
+                self.feed(Relist(tuple(first), _wall_ms()))
         if switch is not None:
             await self._outcome(switch.id, ref)
         await self.save()
         return ref.name, switch is not None
+
+    async def take_turn(self, digest: str) -> None:
+        """Switch to another shared model. Returns once that is loaded, or another switch has come first.
+
+        Raises:
+            MeshmoeError: The mesh cannot load it.
+        """
+        ledger = self.ledger
+        wanted = next((one for one in ledger.shared_models if one.ref.digest == digest), None)
+        if wanted is None or ledger.model_digest == digest or ledger.preparing or ledger.loading or self._paused:
+            return
+        ref = wanted.ref
+        can_page = ref.expert_bytes_max >= SIZE_BYTES_MIN  # It may have been shared although it does not fit.
+        self.feed(Propose(ref, ledger.model or NO_MODEL, _wall_ms(), can_page, wanted.may_sleep, is_turn=True))
+        own = self.ledger.last_id
+        while switch := next(
+            (one for one in (self.ledger.decided, self.ledger.proposed) if one and one.id == own), None
+        ):
+            if switch.failure:
+                raise self._turn_error(switch)
+            if switch.stage == "held" or self._paused:
+                return
+            await trio.sleep(POLL_S)
+
+    def _turn_error(self, switch: Switch) -> MeshmoeError:
+        network = self._host.network
+        absent = [] if network is None else network.peers.roster.absent(network.gossip.view.nodes)
+        words = f"the mesh cannot load {switch.model.name}: {switch.failure}"
+        if absent:
+            words += f"; start {in_words([record.node for record in absent])}"
+        elif FILES_MISSING in switch.failure:
+            words += "; share it again with `meshmoe model use NAME`"
+        return NotReadyError(words)
+
+    async def stop_sharing(self, digest: str) -> None:
+        """Take a model off the mesh's list, and wait until this node has unloaded it. Its files stay.
+
+        Raises:
+            MeshmoeError: The node is starting or leaving, or a switch is in progress.
+        """
+        others = [one for one in self.ledger.shared_models if one.ref.digest != digest]
+        if others and self.ledger.model_digest == digest:
+            with suppress(MeshmoeError):  # The mesh then serves none until a request asks again.
+                await self.take_turn(others[0].ref.digest)
+        while (switch := self.ledger.preparing or self.ledger.loading) is not None and not self._paused:
+            if not switch.is_turn:
+                raise RequestError(f"the mesh is switching to {switch.model.name}: try again then", http_status=409)
+            await trio.sleep(POLL_S)
+        current = self.ledger.model or self._require_run()
+        listed = self.ledger.shared_models or (SharedRef(current),)
+        dropped = next((one.ref for one in listed if one.ref.digest == digest), None)
+        self.feed(Relist(tuple(one for one in listed if one.ref is not dropped), _wall_ms(), dropped))
+        await self.save()
+        while self.machine.report.model_digest in (digest, None) and not self._paused:  # noqa: ASYNC110 - rare
+            await trio.sleep(POLL_S)
 
     def _require_run(self) -> ModelRef:
         """Return the current run's model, or refuse a command that comes while there is none."""
@@ -536,10 +614,16 @@ class SwitchDriver:
         return status
 
 
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
 def _story(switch: Switch) -> str:
     """Describe a switch's stage in one line."""
     new = switch.model.name
     old = switch.previous.name
+    if switch.model == NO_MODEL:
+        return f"the mesh no longer shares {old}"
     if switch.previous == NO_MODEL and switch.stage != "held":
         return (
             f"the mesh cannot share {new}: {switch.failure}" if switch.failure else f"{switch.stage} {new} on all nodes"

@@ -42,6 +42,8 @@ logger = logging.getLogger(__name__)
 REPORT_S = 0.5
 """The interval between progress reports, and between attempts to get the trunk."""
 
+_TURN_POLL_S = 0.05
+
 _EXPERTS_AT_ONCE = 4
 """Experts that are fetched concurrently, so that the link stays busy while one is verified and written."""
 
@@ -143,8 +145,13 @@ class Preparer:
         switch: Switch,
         machine: SwitchMachine,
         feed: Callable[[SwitchEvent], None],
+        can_end_turn: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Create the preparer for the proposal ``switch``. ``feed`` delivers progress and failure to the machine."""
+        """Create the preparer for the proposal ``switch``. ``feed`` delivers progress and failure to the machine.
+
+        It is ready for a turn only once ``can_end_turn`` returns True.
+        """
+        self._can_end_turn = can_end_turn
         self._settings = settings
         self._network = network
         self._server = server
@@ -163,7 +170,7 @@ class Preparer:
 
     def fetch(self, share: Sequence[int]) -> None:
         """Start fetching the trunk and these experts, now that the model is known to fit the mesh."""
-        self._share = share
+        self._share = () if self._switch.is_turn else share
         self._may_fetch.set()
 
     async def run(
@@ -206,6 +213,10 @@ class Preparer:
             candidate = Candidate(await self._fetch_trunk(nursery))
             self._done_bytes = candidate.source.source.trunk_bytes
             self._report(**self._has(candidate))
+        if self._switch.is_turn:
+            while not self._can_end_turn():  # noqa: ASYNC110 - rare, and one task
+                await trio.sleep(_TURN_POLL_S)
+            return candidate
         if candidate.arithmetic is None and not in_service:
             _, arithmetic = await trio.to_thread.run_sync(try_model, self._settings, candidate.source)
             candidate = replace(candidate, arithmetic=arithmetic)

@@ -14,7 +14,7 @@ import trio
 
 from meshmoe.chat.tokenizers import template_problem
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, PeerError, brief
-from meshmoe.core.files import PACKED, lock_directory, write_whole
+from meshmoe.core.files import PACKED, lock_directory, model_path, write_whole
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.process.start_phases import start_phase
 from meshmoe.core.units import format_size
@@ -22,6 +22,7 @@ from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.weights import require_ram
 from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.library.hub_cache import cached_repository
 from meshmoe.library.needs import DTYPES, needs_of
 from meshmoe.library.places import modelfile_named
 from meshmoe.library.removal import mark_in_use
@@ -70,8 +71,9 @@ class ModelSource:
         path: The path that a user gave for the model; None if its weights came from peers.
         hub_name: Its name on a hub without a commit, where ``origin`` is empty because nothing may be downloaded.
         share: After a switch, the experts that this node has prepared to hold, unless it can hold all of them.
-        planned: After a sleep, the experts that this node held before it.
+        planned: After a sleep or another model's turn, the experts that this node held before it.
         ollama_name: The name in Ollama's store whose Modelfile is part of it; empty if there is none.
+        places: Its `model_path`, and that with all links resolved. They are found once, because a drive may stall.
     """
 
     source: WeightSource
@@ -85,6 +87,7 @@ class ModelSource:
     share: tuple[ExpertId, ...] = ()
     planned: tuple[ExpertId, ...] = ()
     ollama_name: str = ""
+    places: tuple[Path, Path] = (Path(), Path())
 
     @property
     def store(self) -> PartialStore | None:
@@ -133,14 +136,28 @@ async def open_checkpoint(
 
     with start_phase("digest"):
         manifest = await trio.to_thread.run_sync(lambda: checkpoint.manifest(report, cache_dir=cache_dir))
-    origin = ""
-    with suppress(OSError, ValueError):
-        origin = (directory / ORIGIN_FILE).read_text(encoding="utf-8").strip()
-    encoder = await trio.to_thread.run_sync(partial(checkpoint.encoder_digest, cache_dir=cache_dir))
-    name = model_name(directory)
-    return ModelSource(
-        checkpoint, manifest, name, whole=True, origin=origin, encoder_digest=encoder.hex(), path=directory
-    )
+
+    def describe() -> ModelSource:
+        origin = ""
+        with suppress(OSError, ValueError):
+            origin = (directory / ORIGIN_FILE).read_text(encoding="utf-8").strip()
+        return ModelSource(
+            checkpoint,
+            manifest,
+            model_name(directory),
+            whole=True,
+            origin=origin,
+            encoder_digest=checkpoint.encoder_digest(cache_dir=cache_dir).hex(),
+            path=directory,
+            hub_name=cached_repository(Path(checkpoint.origin)),
+            places=_places_of(Path(checkpoint.origin)),
+        )
+
+    return await trio.to_thread.run_sync(describe)
+
+
+def _places_of(path: Path) -> tuple[Path, Path]:
+    return model_path(path), path.resolve()
 
 
 def _check_memory(settings: NodeSettings, source: WeightSource) -> None:
@@ -215,7 +232,8 @@ async def _stored_model(store: PartialStore, name: str, path: Path | None = None
     layout = await trio.to_thread.run_sync(lambda: store.layout)
     whole = len(store.stored_experts()) == len(layout.experts())
     encoder = expected_digest(store.directory / ENCODER)
-    return ModelSource(store, store.manifest, name, whole=whole, encoder_digest=encoder, path=path)
+    places = await trio.to_thread.run_sync(_places_of, store.directory)
+    return ModelSource(store, store.manifest, name, whole=whole, encoder_digest=encoder, path=path, places=places)
 
 
 def load_for_node(

@@ -65,11 +65,21 @@ def sooner(monkeypatch):
     monkeypatch.setattr(streaming, "SILENCE_S_MAX", 0.02)
 
 
+def make_requests_wait(monkeypatch, is_switching):
+    """Have requests wait as for a switch, for as long as a function returns True."""
+
+    async def select_now(registry, name):
+        return None if is_switching() else await registry.select(name)
+
+    monkeypatch.setattr(ModelRegistry, "select_now", select_now)
+    monkeypatch.setattr(ModelRegistry, "wait", lambda _: trio.sleep(0.01))
+
+
 @pytest.fixture(params=["switch", "prefill", "call"])
 def held(request, served, service, monkeypatch):
     service.is_held = True
     if request.param == "switch":
-        monkeypatch.setattr(ModelRegistry, "must_wait", lambda *_: service.is_held)
+        make_requests_wait(monkeypatch, lambda: service.is_held)
     elif request.param == "call":
         service.at = 80
         service.idles = True
@@ -173,7 +183,7 @@ def test_the_other_streams(held, service, path, keep_alive, last):
 @pytest.mark.parametrize("path", BODIES)
 def test_an_error_after_a_long_wait_is_an_event(served, service, monkeypatch, path):
     service.is_held = True
-    monkeypatch.setattr(ModelRegistry, "must_wait", lambda *_: service.is_held)
+    make_requests_wait(monkeypatch, lambda: service.is_held)
     body = {**BODIES[path], "stream": True, "model": "unknown"}
     with served.client() as client, client.stream("POST", path, json=body) as response:
         service.is_held = False
@@ -225,6 +235,6 @@ def test_only_a_request_that_has_waited_may_exceed_the_engines_queue(served, ser
         client.post("/v1/completions", json={"prompt": "Hi", "n": 9, "max_tokens": 1})
         assert sorted(request.is_accepted for request in service.requests) == [False] * 8 + [True]
         waits = iter([True, True])
-        monkeypatch.setattr(ModelRegistry, "must_wait", lambda *_: next(waits, False))
+        make_requests_wait(monkeypatch, lambda: next(waits, False))
         client.post("/v1/completions", json={"prompt": "Hi"})
     assert service.requests[-1].is_accepted

@@ -1,4 +1,4 @@
-"""Meshes of nodes with the real registry, residency, ranking, dispatch and failover, in virtual time.
+"""Meshes of nodes with the real registry, table, ranking, dispatch and failover, in virtual time.
 
 Only the models, the disks and the wires are played. A model's answer names everything that would change a real one:
 its revision, its machine's arithmetic, and the number of tokens that its context allows.
@@ -23,9 +23,10 @@ from meshmoe.api.models import use_model
 from meshmoe.chat.errors import context_exceeded
 from meshmoe.core.errors import CheckpointError, MeshmoeError, PeerError, RequestError
 from meshmoe.mesh.gossip.roster import Roster
-from meshmoe.node.local import registry, residency, spreading
+from meshmoe.node.local import registry, spreading
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.registry import ModelRegistry
+from meshmoe.node.table import driver
 
 PATH = "/v1/completions"
 MODEL_BYTES = 100
@@ -64,6 +65,7 @@ class PlayedNode:
             machine=machine,
             local_memory_bytes=max(1, machine.memory * MODEL_BYTES),
             keep_alive_s=300.0,
+            shared_keep_alive_s=None,
             images_from=(),
             state_dir=mesh.directory / name,
         )
@@ -198,7 +200,7 @@ def _catalog_of(settings):
     entries = {
         name: CatalogEntry(name, Path(revision), "generate", MODEL_BYTES, 0, "0" * 16) for name, revision in models
     }
-    return SimpleNamespace(scan=lambda: entries)
+    return SimpleNamespace(scan=lambda: entries, pulled_as={})
 
 
 def _revision_of(entry, settings):
@@ -206,6 +208,8 @@ def _revision_of(entry, settings):
 
 
 class _Model(SimpleNamespace):
+    unused_bytes = vram_bytes = 0
+
     @property
     def context_is_limited(self):
         return self.context_tokens < WHOLE_CONTEXT
@@ -244,7 +248,7 @@ def _played_machines():
         patch.object(ModelRegistry, "read_card", _no_card),
         patch.object(spreading, "revision_of", _revision_of),
         patch.object(spreading, "identity_of", lambda _, s, is_native, revision: f"{revision} {s.machine.arithmetic}"),
-        patch.object(residency, "free_memory", lambda _: None),
-        patch.object(residency, "memory", lambda: SimpleNamespace(available_bytes=1 << 40)),
+        patch.object(driver, "free_memory", lambda _: None),
+        patch.object(driver, "memory", lambda: SimpleNamespace(available_bytes=1 << 40)),
     ):
         yield

@@ -13,7 +13,7 @@ async def until(condition):
 
 
 def loaded(node):
-    return [entry.name for entry in node.models.residency.slots]
+    return [entry.key.name for entry in node.models.table.local_entries]
 
 
 async def expected_tokens(path, node):

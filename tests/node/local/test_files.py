@@ -60,8 +60,8 @@ async def test_a_download_gets_a_packed_copy_only_if_the_meshs_model_would(tiny,
             client = await client_of(node, mesh)
             for name, path in paths.items():
                 assert tokens_of(await complete(client, name)) == await expected_tokens(path, node)
-            slots = node.models.residency.slots.items()
-            return {entry.name for entry, slot in slots if slot.model.worker.engine.model.files.expert_files()}
+            loaded = node.models.table.loaded.items()
+            return {entry.name for entry, model in loaded if model.worker.engine.model.files.expert_files()}
 
     assert await packed_with("on") == {"Org/Small", "Org/Cached"}
     gc.collect()  # Until then, the stopped node holds its lock on the copies, which a real process's exit would free.

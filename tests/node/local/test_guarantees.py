@@ -181,19 +181,19 @@ async def test_a_stream_without_a_seed_goes_on_at_its_own_node_but_on_no_other_r
         await home.knows("attic")
         await home.knows("other")
         async with home.interrupted(seed=None) as answers:
-            home.desk.models.residency._budget_bytes = None  # The memory has become free.
+            home.desk.models.table.machine.bookings.budget_bytes = None  # The memory has become free.
             await home.mesh.remove(home.attic)
         assert len(answers[0][0]) == 200
-        assert not other.models.residency.meters[model].totals.completion_tokens
+        assert not other.models.table.meters[model].totals.completion_tokens
 
-        home.desk.models.residency._budget_bytes = 1
-        await home.desk.models.residency.unload(model)
+        home.desk.models.table.machine.bookings.budget_bytes = 1
+        await home.desk.models.table.unload(model)
         await until(lambda: [one.node for one in home.desk.models.status()] == ["desk", "other"])
         path, body = home.request()
         refused = await home.client.post(path, json=body)
         assert refused.status_code == 503
         assert "are missing: raise --local-memory" in refused.json()["error"]["message"]
-        assert not other.models.residency.counts[model]["loads"]
+        assert not other.models.table.counts[model]["loads"]
 
 
 @pytest.mark.parametrize("model", ["Org/Small"])
@@ -222,7 +222,7 @@ async def test_a_cancellation_arrives_even_if_a_message_is_lost_or_the_clients_n
 
         def is_idle():
             engine = home.desk.worker.engine.stats()
-            users = [slot.users for slot in home.attic.models.residency.slots.values()]
+            users = [entry.requests for entry in home.attic.models.table.local_entries]
             return not home.held and not any(users) and not engine.active and home.attic.models.forwarding.is_idle
 
         async with home.interrupted():

@@ -72,7 +72,7 @@ async def compare_placements(directory, modelfile, options):
         expected = [await chat(client, name) for name in ("tutor", "base")]
         assert expected[0] != expected[1]
         if "device" in options:
-            assert all(slot.model.vram_bytes for slot in alone.models.residency.slots.values())
+            assert all(model.vram_bytes for model in alone.models.table.loaded.values())
         await mesh.remove(alone)
 
         first = await mesh.add("first", blob, 1.0, model_asked="tutor", ollama_dirs=(store,), **options)
@@ -113,12 +113,12 @@ async def test_an_idle_model_gives_its_gpu_to_the_next_and_the_last_frees_it(tin
         client = await client_of(node, mesh)
         for name, path in paths.items():
             tokens = tokens_of(await complete(client, name))
-            (slot,) = node.models.residency.slots.values()
-            assert (slot.entry.name, slot.model.vram_bytes > 0) == (name, True)
-            assert tokens == await expected_tokens(path, slot.model)
+            ((entry, model),) = node.models.table.loaded.items()
+            assert (entry.name, model.vram_bytes > 0) == (name, True)
+            assert tokens == await expected_tokens(path, model)
             if name == "O/A":
                 gpu.take(gpu.free_bytes() - RESERVE_BYTES_MIN)
-        await node.models.residency.unload("O/B")
+        await node.models.table.unload("O/B")
         assert gpu.count("bytes") == 0
 
 
@@ -131,7 +131,7 @@ async def test_a_model_that_was_unloaded_resumes_from_its_saved_kv_cache(tmp_pat
         client = await client_of(node, mesh)
         first = await complete(client, "small", prompt=[5] * 40)
         await until(lambda: list(tmp_path.glob(f"**/{KV_FILES}/*/*.block")))
-        await node.models.residency.unload("Org/Small")
+        await node.models.table.unload("Org/Small")
         again = await complete(client, "small", prompt=[5] * 40)
         assert tokens_of(again) == tokens_of(first)
         assert again.json()["usage"]["prompt_tokens_details"]["cached_tokens"] > 0

@@ -141,7 +141,7 @@ def test_an_equal_copy_spares_the_wait_for_memory(tmp_path, was_loaded):
         attic = await mesh.start("attic", Machine((FINDER,)))
         responses = await overlapping(desk, DURING_A_CHAT)
         assert responses[1] == (200, ["Org/Finder", "1", "x86", 200])
-        assert (attic.answered, other.models.residency.counts["Org/Finder"]["loads"]) == (1, 0)
+        assert (attic.answered, other.models.table.counts["Org/Finder"]["loads"]) == (1, 0)
 
     play(tmp_path, scenario)
 

@@ -69,7 +69,7 @@ async def test_each_name_is_answered_by_its_own_model_on_whichever_node_has_it(t
         await until(lambda: any(model.memory_bytes for model in b.models.status()))
         assert [model["name"] for model in (await there.get("/api/ps")).json()["models"]][1:] == ["Org/Small"]
         assert 'meshmoe_local_model_loads_total{model="Org/Small"} 1.0' in (await here.get("/metrics")).text
-        model = next(iter(a.models.residency.slots.values())).model
+        model = next(iter(a.models.table.loaded.values()))
         assert model.worker.engine.backend.threads.size == 2
         trunk, tokenizer = weakref.ref(model.worker.engine.model.trunk), weakref.ref(model.tokenizer)
         stopped = await there.post("/api/generate", json={"model": "small", "keep_alive": 0})
@@ -108,13 +108,13 @@ async def test_a_forwarded_request_survives_or_reports_what_happens_to_its_nodes
         answer = await complete(client, "small")
         assert (answer.headers["x-meshmoe-node"], tokens_of(answer)) == ("c", await expected_tokens(small, a))
 
-        (slot,) = c.models.residency.slots.values()
+        (entry,) = c.models.table.local_entries
         endless = {"model": "small", "prompt": "Hi", "n": 128, "max_tokens": 500, "ignore_eos": True, "stream": True}
         async with client.stream("POST", "/v1/completions", json=endless) as response:
             await anext(response.aiter_lines())
-            assert slot.users == 1
-        await until(lambda: not slot.users)
-        assert c.models.residency.meters["Org/Small"].totals.completion_tokens < 128 * 500
+            assert entry.users == 1
+        await until(lambda: not entry.users)
+        assert c.models.table.meters["Org/Small"].totals.completion_tokens < 128 * 500
 
         async with client.stream("POST", "/v1/completions", json=endless) as response:
             lines = response.aiter_lines()
@@ -174,7 +174,7 @@ async def test_a_hundred_loads_return_their_memory_threads_and_files(tiny, tmp_p
             before, now = await after(7), await after(100)
         finally:
             gc.unfreeze()
-    assert node.models.residency.counts["Org/Small"]["loads"] == 110
+    assert node.models.table.counts["Org/Small"]["loads"] == 110
     objects, rss_bytes, files, threads = (late - early for early, late in zip(before, now, strict=True))
     assert (objects < 2000, rss_bytes < 20 << 20, files <= 0, threads <= 1) == (True,) * 4, (before, now)
 
@@ -206,7 +206,7 @@ async def test_a_copy_that_gets_damaged_fails_over_to_its_own_revision(tiny, tmp
 
         _, expected = await ask()
         await until(lambda: desk.models.references.get(name))
-        await desk.models.residency.unload(name)
+        await desk.models.table.unload(name)
         weights = next(own.glob("*.safetensors"))
         weights.write_bytes(weights.read_bytes()[:-1000])
         assert [await ask(), await ask()] == [("attic", expected)] * 2

@@ -88,11 +88,13 @@ async def test_a_burst_uses_the_equal_copies_and_survives_their_failure(tiny, tm
             return client.post("/v1/embeddings", json={"model": "vectors", "input": [f"text {n}"] * 16})
 
         await generate(0)
-        (slot,) = a.models.residency.slots.values()
-        slot.model.context_tokens = 48  # as if this node had little memory
+        (model,) = a.models.table.loaded.values()
+        model.context_tokens = 48  # as if this node had little memory
         alone = []
         for n in range(8):
-            await until(lambda: not slot.users)  # a response can arrive before its request has released the model
+            await until(
+                lambda: not a.models.table.local_entries[0].users
+            )  # a response can arrive before its request has released the model
             alone.append(tokens_of(await generate(n)))
         assert loaded(b) == []
         await burst(generate)

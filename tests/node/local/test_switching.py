@@ -28,4 +28,4 @@ async def test_names_keep_their_models_when_the_mesh_switches_to_a_local_one(tin
         assert [tokens_of(await complete(client, name)) for name in names] == before
         assert tokens_of(await complete(client, "default")) == before[1]
         await until(lambda: sorted(loaded(a)) == ["Org/First", "Org/Small"])
-        assert a.models.residency.counts["Org/Small"]["loads"] == 1
+        assert a.models.table.counts["Org/Small"]["loads"] == 1

@@ -9,7 +9,6 @@ from meshmoe.api.http import precheck, vector_queue
 from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.encoders.embedding import Embedder
 from meshmoe.node.local import forwarding, registry
-from meshmoe.node.serving import waiting
 from tests.encoders.embedding_files.embedding_models import make_model
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, in_trio, install
@@ -67,7 +66,7 @@ async def test_a_peer_takes_the_askers_defaults_and_a_flood_of_embedding_request
     released = hold_loading(monkeypatch)
     monkeypatch.setattr(vector_queue, "_RUNNING_MAX", 2)
     monkeypatch.setattr(vector_queue, "_REQUESTS_MAX", 12)
-    monkeypatch.setattr(waiting, "WAITING_MAX", 4)
+    monkeypatch.setattr("meshmoe.mesh.table.machine.WAITING_MAX", 4)
     monkeypatch.setattr(forwarding, "_EXCHANGES_MAX", 8)
     install(tiny(seed=1), tmp_path / "models", "Org/Small")
     install(make_model(tmp_path / "bert"), tmp_path / "models", "Org/Vectors")
@@ -130,7 +129,7 @@ async def test_a_forwarded_query_passes_a_book_in_every_queue(tiny, tmp_path, mo
                 nursery.start_soon(embed, "a " * 500)
             await until(lambda: b.models._accepted == 30)
             nursery.start_soon(embed, "a a")
-            await until(lambda: [slot.users for slot in a.models.residency.slots.values()] == [17])
+            await until(lambda: [entry.requests for entry in a.models.table.local_entries] == [17])
             released.set()
         assert list(a.status().encoders.values()) == ["native on the CPU"]
     del lengths[0]  # Loading computes a sample.

@@ -6,6 +6,8 @@ import logging
 import time
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
 from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
@@ -29,8 +31,9 @@ class Inventory:
         """Publish the experts on disk, forget the members that left and are replaced, and log an outage once."""
         if on_disk is not self._published:
             self._published = on_disk
+            before = self._network.gossip.view.nodes[self._network.peers.node].stored or Stored(())
             with suppress(ValueError):  # Over 60,000 experts do not fit. Peers then go by the resident ones.
-                self._network.gossip.publish(Stored(layer_bitmaps(on_disk)))
+                self._network.gossip.publish(replace(before, experts=layer_bitmaps(on_disk)))
         peers = self._network.peers
         views = peers.view.nodes
         if self._availability.is_self_sufficient(views):

@@ -8,8 +8,8 @@ import trio
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import Memory
 from meshmoe.node import node as node_module
-from meshmoe.node.local import residency
-from meshmoe.node.switch import sleeping
+from meshmoe.node.table import driver
+from meshmoe.node.worker import Worker
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh
@@ -18,14 +18,11 @@ pytestmark = pytest.mark.slow
 
 
 async def all_asleep(*nodes):
-    await until(lambda: all(node.phase == "asleep" and not node.sleep.is_regrouping for node in nodes))
+    await until(lambda: all(node.phase == "asleep" and not node.shared.is_regrouping for node in nodes))
 
 
 async def put_to_sleep(client, *nodes):
     await client.post("/api/generate", json={"model": "default", "keep_alive": 0})
-    for node in nodes:
-        if not node.sleep.is_asleep:  # Otherwise this keep-alive time would hold after it has woken.
-            node.sleep.machine.note_use(trio.current_time(), 0.0)
     await all_asleep(*nodes)
 
 
@@ -38,11 +35,14 @@ async def test_a_mesh_sleeps_and_any_node_wakes_it_without_moving_weights(tiny, 
         here = await client_of(a, mesh)
         there = await client_of(b, mesh)
         expected = tokens_of(await complete(here, "default"))
-        await until(lambda: not a.sleep.is_in_use)
-        expires_s = a.sleep.machine.expires_s
+        (entry,) = a.models.table.machine.entries.values()
+        await until(lambda: not entry.users)
+        used_s = entry.used_s
         assert (await here.post("/api/show", json={"model": "default"})).status_code == 200
-        await until(lambda: not a.sleep.is_in_use)
-        assert a.sleep.machine.expires_s == expires_s, "a client that polls must not keep the model awake"
+        await until(lambda: not entry.users)
+        assert entry.used_s == used_s, "a client that polls must not keep the model awake"
+        needs = [peer.switch_off for peer in b.status().peers]
+        assert needs == ["service", "service"]
         trunks = [weakref.ref(node.worker.model.trunk) for node in (a, b)]
 
         for client in (there, here):
@@ -54,6 +54,7 @@ async def test_a_mesh_sleeps_and_any_node_wakes_it_without_moving_weights(tiny, 
             assert (await client.get("/api/ps")).json()["models"] == []
             assert (await complete(client, "default", temperature="hot")).status_code == 400
             assert [peer.state for peer in b.status().peers] == ["alive", "alive"]
+            await until(lambda: [peer.switch_off for peer in b.status().peers] == needs)
             assert (a.phase, b.phase) == ("asleep", "asleep")
 
             assert tokens_of(await complete(client, "default")) == expected
@@ -64,6 +65,9 @@ async def test_a_mesh_sleeps_and_any_node_wakes_it_without_moving_weights(tiny, 
         await put_to_sleep(here, a, b)
         await mesh.remove(a)
         await until(lambda: not b.network.peers.serving())
+        health = await there.get("/health")
+        assert (health.status_code, "start a" in health.text, b.phase) == (503, True, "asleep")
+        assert not b.status().serving.ready
         assert "start a" in (await complete(there, "default")).text
         a = await mesh.add("a", None, 0.6, peers=(), shared_keep_alive_s=3600.0)
         await until(lambda: b.worker is not None and b.status().serving.ready)
@@ -76,7 +80,7 @@ async def test_only_a_model_that_was_shared_on_those_terms_sleeps(tiny, tmp_path
         node = await mesh.add("a", tiny(), 1.0, keep_alive_s=0.0)
         client = await client_of(node, mesh)
         await client.post("/api/generate", json={"model": "default", "keep_alive": 0})
-        assert (node.sleep.may_sleep, node.phase) == (False, "serving")
+        assert (node.models.table.machine.may_sleep, node.phase) == (False, "serving")
 
         await client.post("/mesh/model", json={"path": str(tiny(seed=1)), "may_sleep": True})
         await all_asleep(node)
@@ -91,7 +95,7 @@ async def test_only_a_model_that_was_shared_on_those_terms_sleeps(tiny, tmp_path
 
         with monkeypatch.context() as patch:
             patch.setattr(node_module, "load_for_node", fail)
-            patch.setattr(sleeping, "_RETRY_S", 1.0)
+            patch.setattr("meshmoe.mesh.table.machine.RETRY_S", 1.0)
             refused = await complete(client, "default")
             assert (refused.status_code, "there is no memory" in refused.text) == (503, True)
         await trio.sleep(1.0)
@@ -99,7 +103,7 @@ async def test_only_a_model_that_was_shared_on_those_terms_sleeps(tiny, tmp_path
 
         await all_asleep(node)
         await node.switcher.use(tiny())
-        assert (node.sleep.may_sleep, node.phase) == (False, "serving")
+        assert (node.models.table.machine.may_sleep, node.phase) == (False, "serving")
 
 
 @in_trio
@@ -114,19 +118,17 @@ async def test_the_shared_model_and_another_take_turns_in_memory_that_holds_one(
         await until(b.models.status)
         small = tokens_of(await complete(client, "small"))
         shared = tokens_of(await complete(client, "default"))
-        await a.models.residency.unload("Org/Small")
+        await a.models.table.unload("Org/Small")
         size_bytes = 1 << 30
 
         def memory():
-            is_free = a.worker is None and not any(slot.model for slot in a.models.residency.slots.values())
+            is_free = a.worker is None and not a.models.table.loaded
             return Memory(2 * size_bytes, size_bytes if is_free else 0)
 
-        part_of = a.models.memory._part_of
-        monkeypatch.setattr(a.models.memory, "_part_of", lambda one: part_of(one)._replace(ram_bytes=size_bytes))
-        monkeypatch.setattr(
-            residency._Reservation, "settle", lambda one, _: setattr(one._slot, "memory_bytes", size_bytes)
-        )
-        monkeypatch.setattr(residency, "memory", memory)
+        settle = driver.Reserve.settle
+        monkeypatch.setattr(Worker, "booked_bytes", size_bytes)
+        monkeypatch.setattr(driver.Reserve, "settle", lambda one, _: settle(one, size_bytes))
+        monkeypatch.setattr(driver, "memory", memory)
         assert tokens_of(await complete(client, "small")) == small
         await all_asleep(a, b)
         assert tokens_of(await complete(client, "default")) == shared

@@ -4,8 +4,10 @@ import gc
 import math
 import weakref
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import wraps
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -13,9 +15,11 @@ from trio.testing import MockClock
 
 from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError
 from meshmoe.core.resources import Memory
-from meshmoe.node.local import residency
+from meshmoe.mesh.table.events import Request
+from meshmoe.mesh.table.machine import ModelTable
 from meshmoe.node.local.catalog import CatalogEntry
-from meshmoe.node.local.residency import FREE_BYTES_MIN, Residency
+from meshmoe.node.table import driver
+from meshmoe.node.table.driver import FREE_BYTES_MIN, TableDriver
 
 A, B, C = (CatalogEntry(name, Path(name), "generate", 100, 0, "") for name in "abc")
 HUGE = CatalogEntry("huge", Path(), "generate", 1000, 0, "")
@@ -23,11 +27,13 @@ LOAD_S = 2.0
 
 
 class Machine:
-    """Has a residency with memory for two of the models, and logs what happens to them."""
+    """Has a table with memory for two of the models, and logs what happens to them."""
 
     def __init__(self):
         self.log, self.broken, self.promised_bytes, self.total_bytes = [], None, 0, 250
-        self.models = Residency(self.open, None, 300.0, lambda: self.promised_bytes)
+        self.models = TableDriver(ModelTable(300.0, None))
+        measure = self.models.measure
+        self.models.measure = lambda: replace(measure(), promised_bytes=self.promised_bytes)
         self.used_bytes = 0
 
     @asynccontextmanager
@@ -39,33 +45,33 @@ class Machine:
         self.log.append(f"+{entry.name}")
         self.used_bytes += entry.size_bytes
         try:
-            yield entry.name
+            yield SimpleNamespace(name=entry.name, unused_bytes=0, vram_bytes=entry.size_bytes)
         finally:
             self.used_bytes -= entry.size_bytes
             self.log.append(f"-{entry.name}")
 
     async def ask(self, entry, keep_alive_s=None, takes_s=1.0):
-        async with self.models.use(entry, keep_alive_s) as model:
-            assert model == entry.name
+        async with self.models.use(Request(entry), keep_alive_s) as model:
+            assert model.name == entry.name
             await trio.sleep(takes_s)
-            assert self.log.count(f"+{model}") > self.log.count(f"-{model}"), "it was unloaded while in use"
+            assert self.log.count(f"+{entry.name}") > self.log.count(f"-{entry.name}"), "it was unloaded while in use"
 
 
 @pytest.fixture
 def machine(monkeypatch):
     made = Machine()
-    monkeypatch.setattr(residency, "memory", lambda: Memory(0, FREE_BYTES_MIN + made.total_bytes - made.used_bytes))
-    monkeypatch.setattr(residency, "free_memory", lambda _: None)
+    monkeypatch.setattr(driver, "memory", lambda: Memory(0, FREE_BYTES_MIN + made.total_bytes - made.used_bytes))
+    monkeypatch.setattr(driver, "free_memory", lambda _: None)
     return made
 
 
 def simulated(test):
-    """Run an async test beside its machine's residency, on a clock that skips all waiting."""
+    """Run an async test beside its machine's table, on a clock that skips all waiting."""
 
     async def main(arguments):
         machine = arguments["machine"]
         async with trio.open_nursery() as machine.nursery:
-            await machine.nursery.start(machine.models.run)
+            await machine.nursery.start(machine.models.run, machine.open)
             await test(**arguments)
             machine.nursery.cancel_scope.cancel()
 
@@ -92,7 +98,7 @@ async def test_a_model_is_unloaded_when_it_has_been_idle_for_its_time(machine):
     await trio.sleep(8)
     assert machine.log == ["+a", "+b", "-a"]
     await trio.sleep(80_000)
-    assert [slot.expires_s for slot in machine.models.slots.values()] == [None]
+    assert list(map(machine.models.expires_s, machine.models.loaded)) == [None]
 
 
 @simulated
@@ -100,7 +106,7 @@ async def test_a_request_right_after_one_with_no_keep_alive_gets_a_loaded_model(
     for _ in range(3):
         await machine.ask(A, keep_alive_s=0)
     await trio.sleep(1)
-    assert not machine.models.slots
+    assert not machine.models.machine.entries
 
 
 @simulated
@@ -124,7 +130,7 @@ async def test_models_in_use_stay_and_are_named(machine):
     machine.nursery.start_soon(machine.ask, B, None, 100)
     await trio.sleep(10)
     with pytest.raises(CapacityError, match=r"\(50 bytes\) are missing.*requests to (a, b|b, a) to finish"):
-        async with machine.models.use(C, may_wait=False):
+        async with machine.models.use(Request(C, may_wait=False)):
             pass
     assert not await machine.models.unload("a")
     await trio.sleep(100)
@@ -142,6 +148,53 @@ async def test_a_model_waits_for_busy_ones_and_is_not_overtaken(machine):
 
 
 @simulated
+async def test_a_small_model_passes_a_large_one_that_waits(machine):
+    machine.total_bytes = 150
+    machine.nursery.start_soon(machine.ask, A, None, 100)
+    await trio.sleep(10)
+    machine.nursery.start_soon(machine.ask, B)
+    await trio.sleep(10)
+    await machine.ask(replace(C, size_bytes=30))
+    assert machine.log == ["+a", "+c"]
+    await trio.sleep(100)
+    assert machine.log[2:] == ["-a", "+b"]
+
+
+@simulated
+async def test_waiting_requests_take_no_steps(machine, monkeypatch):
+    machine.total_bytes = 150
+    for entry, count in ((A, 1), (B, 1), (A, 200)):
+        for _ in range(count):
+            machine.nursery.start_soon(machine.ask, entry, None, 1000)
+        await trio.sleep(10)
+    woken = set()
+    trio.lowlevel.add_instrument(type("Steps", (), {"before_task_step": lambda _, task: woken.add(task)})())
+    await trio.sleep(100)
+    assert len(woken) < 5
+
+
+@simulated
+async def test_an_idle_model_gives_up_its_vram(machine):
+    @asynccontextmanager
+    async def open_on_gpu(entry, reserve, meters):
+        await reserve.free_vram(lambda: bool(machine.used_bytes))
+        async with machine.open(entry, reserve, meters) as model:
+            yield model
+
+    machine.models = TableDriver(ModelTable(math.inf, None))
+    await machine.nursery.start(machine.models.run, open_on_gpu)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(trio.to_thread, "run_sync", _at_once)
+        await machine.ask(A)
+        await machine.ask(B)
+    assert machine.log == ["+a", "-a", "+b"]
+
+
+async def _at_once(function):
+    return function()
+
+
+@simulated
 async def test_the_wait_and_the_queue_are_bounded(machine, monkeypatch):
     machine.total_bytes = 150
     machine.nursery.start_soon(machine.ask, A, None, 1000)
@@ -149,8 +202,8 @@ async def test_the_wait_and_the_queue_are_bounded(machine, monkeypatch):
     with pytest.raises(NotReadyError, match="b needs memory that requests to a hold, and this request has waited"):
         await machine.ask(B)
     await machine.ask(A)
-    assert (machine.log, machine.models.queue.length) == (["+a"], 0)
-    monkeypatch.setattr("meshmoe.node.serving.waiting.WAITING_MAX", 1)
+    assert (machine.log, machine.models.machine.waiting_count) == (["+a"], 0)
+    monkeypatch.setattr("meshmoe.mesh.table.machine.WAITING_MAX", 1)
     machine.nursery.start_soon(machine.ask, B)
     await trio.sleep(1)
     with pytest.raises(NotReadyError, match="1 requests are waiting already"):
@@ -166,8 +219,8 @@ async def test_memory_that_the_mesh_will_take_is_left_to_it(machine):
 
 @simulated
 async def test_the_budget_holds_although_more_is_free(machine):
-    machine.models = Residency(machine.open, 150, 300.0, lambda: 0)
-    await machine.nursery.start(machine.models.run)
+    machine.models = TableDriver(ModelTable(300.0, 150))
+    await machine.nursery.start(machine.models.run, machine.open)
     await machine.ask(A)
     await machine.ask(B)
     assert machine.log == ["+a", "-a", "+b"]
@@ -198,11 +251,11 @@ async def test_a_model_whose_files_are_gone_is_unloaded(machine):
 
 
 def test_a_model_that_was_frozen_with_the_nodes_objects_is_still_freed(monkeypatch):
-    calls, marker = [], residency._Cycle()
+    calls, marker = [], driver._Cycle()
     for name in ("collect", "unfreeze", "freeze"):  # the real ones take a second in a test process
         monkeypatch.setattr(gc, name, lambda name=name: calls.append(name))
-    residency.free_memory(weakref.ref(marker))
-    residency.free_memory(lambda: None)
+    driver.free_memory(weakref.ref(marker))
+    driver.free_memory(lambda: None)
     assert calls == ["collect", "unfreeze", "collect", "freeze", "collect"]
 
 
@@ -212,11 +265,11 @@ def test_a_model_that_fits_its_budget_with_a_small_context_loads_for_a_request_t
         yield await reserve(2 * entry.size_bytes, least_bytes=entry.size_bytes)
 
     async def main():
-        models = Residency(open_model, 150, 300.0, lambda: 0)
+        models = TableDriver(ModelTable(300.0, 150))
         async with trio.open_nursery() as nursery:
-            await nursery.start(models.run)
-            async with models.use(A, may_wait=False) as spare_bytes:
-                assert (spare_bytes, models.slots[A].memory_bytes) == (-50, 150)
+            await nursery.start(models.run, open_model)
+            async with models.use(Request(A, may_wait=False)) as spare_bytes:
+                assert (spare_bytes, models.machine.entries[A].memory_bytes) == (-50, 150)
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))

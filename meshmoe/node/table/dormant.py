@@ -1,0 +1,93 @@
+"""What a node knows and publishes about its shared model while that sleeps."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import trio
+
+from meshmoe.core.errors import CapacityError, MeshmoeError
+from meshmoe.core.ids import ExpertId
+from meshmoe.library.needs import needs_of
+from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.mesh.memory.division import holdable_bytes
+from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.model.store.forms import may_write_files
+from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.network.network import Network
+from meshmoe.node.worker import Worker
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.offers import idle_offer
+from meshmoe.state.settings import NodeSettings
+from meshmoe.status.availability import Availability, OwnState
+
+
+class Share(NamedTuple):
+    """A node's part in a shared model that has closed, which it takes up again when the model opens.
+
+    Attributes:
+        planned: The experts that its plan gave to it.
+        capacity_bytes, can_page: See `Stored`.
+        ram_bytes: The RAM that it had taken, or had been promised.
+    """
+
+    planned: tuple[ExpertId, ...]
+    capacity_bytes: int
+    can_page: bool
+    ram_bytes: int
+
+    @classmethod
+    def of(cls, worker: Worker) -> Share:
+        """Return the part that a worker has now."""
+        capacity_bytes = worker.custody.budget.memory_bytes * 100 // worker.compact_percent
+        return cls(tuple(worker.custody.wanted), capacity_bytes, worker.maps_experts, worker.booked_bytes)
+
+
+@dataclass(frozen=True, slots=True)
+class DormantModel:
+    """A shared model that sleeps, in one run of a node."""
+
+    network: Network
+    availability: Availability
+    on_disk: frozenset[ExpertId]
+
+    def problem(self) -> MeshmoeError | None:
+        """Return why a request would be refused after waking the model, or None if it would be served."""
+        own = OwnState(self.on_disk, is_dormant=True)
+        return self.availability.problem(self.network.gossip.view.nodes, own, time.time())
+
+
+async def publish_dormant(
+    settings: NodeSettings, network: Network, source: ModelSource, share: Share | None
+) -> DormantModel:
+    """Tell the mesh what this node has of a sleeping model. ``share`` is None if this process has not loaded it."""
+    weights = source.source
+
+    def survey() -> tuple[Availability, frozenset[ExpertId], Stored]:
+        needs = needs_of(weights, settings.weights, settings.dtype)
+        # Capacities count the experts as they are packed in memory.
+        stored_bytes = sum(layer.expert_bytes * layer.n_experts for layer in weights.layers)
+        layer_bytes = [layer.expert_bytes * needs.expert_bytes // stored_bytes for layer in weights.layers]
+        sizes = {expert: layer_bytes[expert.layer] for expert in weights.experts()}
+        digest = source.manifest.model_digest
+        availability = Availability(settings.node, digest, sizes, weights.architecture.part, network.peers.roster)
+        on_disk = frozenset(filter(weights.has_expert, sizes))
+        own = share or _expected_share(settings, source, needs)
+        return availability, on_disk, Stored(layer_bitmaps(on_disk), own.capacity_bytes, own.can_page)
+
+    availability, on_disk, stored = await trio.to_thread.run_sync(survey)
+    with suppress(ValueError):  # Over 60,000 experts do not fit.
+        network.gossip.publish(stored)
+    return DormantModel(network, availability, on_disk)
+
+
+def _expected_share(settings: NodeSettings, source: ModelSource, needs: ModelNeeds) -> Share:
+    has_files = may_write_files(settings.packed_copy, is_from_peers=source.store is not None)
+    try:
+        capacity_bytes = holdable_bytes(idle_offer(settings), needs)
+    except CapacityError:
+        capacity_bytes = 0
+    return Share((), capacity_bytes, has_files and needs.expert_bytes_max >= SIZE_BYTES_MIN, 0)
