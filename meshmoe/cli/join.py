@@ -45,7 +45,7 @@ from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, SocketInUseError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, at_home, cache_dir, is_usable, private_dir, settings_path
 from meshmoe.core.ids import NodeId, node_id
-from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit
+from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, limit_memory
 from meshmoe.core.starting import remove_background_note, starting_note
 from meshmoe.core.system import system
 from meshmoe.core.system.base import BACKGROUND_VARIABLE
@@ -126,6 +126,7 @@ def join(  # noqa: D103 - the help text stands above
     context: str | None = None,
     spare_experts: float = 0.4,
     local_memory: str | None,
+    memory: str | None = None,
     keep_alive: str,
     state: Path | None,
     links: str | None,
@@ -166,6 +167,7 @@ def join(  # noqa: D103 - the help text stands above
         socket_path = state / SOCKET_NAME
     if not is_dry_run() and (elsewhere := settle(state)) is not None:
         warnings.append(elsewhere)
+    limit_memory(None if memory is None else parse_size(memory))
     local_memory_bytes = None
     if local_memory is not None:
         local_memory_bytes = 0 if local_memory == "off" else parse_size(local_memory)

@@ -227,6 +227,11 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             help="A further model that requests may name, beside those from `meshmoe model fetch`.",
         ),
         click.option(
+            "--memory",
+            metavar="SIZE",
+            help="The most RAM for this node and all its models. It sizes them as on a machine with that much.",
+        ),
+        click.option(
             "--local-memory",
             metavar="SIZE",
             help="Reserve this much memory for local models, which this node runs alone beside the mesh's model, and "

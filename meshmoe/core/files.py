@@ -441,15 +441,15 @@ def model_path(path: Path) -> Path:
     return path.resolve() if path.is_dir() else path.parent.resolve() / path.name
 
 
-def close_with(owner: object, descriptors: Iterable[int]) -> None:
-    """Close file descriptors when their owner is garbage-collected. Errors are ignored, as no caller is left."""
+def close_with(owner: object, descriptors: Iterable[int]) -> Callable[[], object]:
+    """Close file descriptors when their owner is garbage-collected, or when the result is called. It ignores errors."""
 
     def close(descriptors: list[int]) -> None:
         for descriptor in descriptors:
             with suppress(OSError):
                 os.close(descriptor)
 
-    weakref.finalize(owner, close, list(descriptors))
+    return weakref.finalize(owner, close, list(descriptors))
 
 
 def lock_directory(directory: Path, owner: object, waits: Callable[[], object] | None = None) -> None:

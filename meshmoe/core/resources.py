@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 
+import psutil
+
 from meshmoe.core.system import Memory, system
 
 _DESCRIPTORS_WANTED = 65_536
@@ -13,9 +15,22 @@ DESCRIPTORS_MIN = 192
 """The process itself needs about 60 descriptors, each peer 12, and each local client one."""
 
 
+_limit_bytes: int | None = None
+
+
+def limit_memory(size_bytes: int | None) -> None:
+    """Have `memory` report a machine on which this process can get only so much. None lifts that limit."""
+    global _limit_bytes
+    _limit_bytes = size_bytes
+
+
 def memory() -> Memory:
     """Return the most memory that this process may use, and how much of that is available now."""
-    return system.memory()
+    found = system.memory()
+    if _limit_bytes is None:
+        return found
+    left_bytes = max(0, _limit_bytes - psutil.Process().memory_info().rss)
+    return Memory(min(found.total_bytes, _limit_bytes), min(found.available_bytes, left_bytes))
 
 
 def unified_free_bytes() -> int:

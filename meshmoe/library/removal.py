@@ -11,9 +11,11 @@ import hashlib
 import os
 import re
 import shutil
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Literal
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -64,8 +66,11 @@ class Removed(msgspec.Struct, frozen=True):
 # -- protecting a model ------------------------------------------------------------------------------------------------
 
 
+_locks = WeakKeyDictionary[object, list[Callable[[], object]]]()
+
+
 def mark_in_use(path: Path, owner: object) -> None:
-    """Protect a model from `remove_model` until ``owner`` is garbage-collected or the process ends.
+    """Protect a model from `remove_model` until `release_in_use`, or at most for as long as ``owner`` exists.
 
     Nothing is written into a directory that meshmoe did not fill, because nothing is deleted from one either.
     """
@@ -74,8 +79,14 @@ def mark_in_use(path: Path, owner: object) -> None:
         if users is not None:
             users.mkdir(exist_ok=True)
             descriptor = system.open_to_write(users / _LOCK_FILE)
-            close_with(owner, [descriptor])
+            _locks.setdefault(owner, []).append(close_with(owner, [descriptor]))
             system.lock(descriptor, shared=True)
+
+
+def release_in_use(owner: object) -> None:
+    """End the protection that `mark_in_use` has given for an owner."""
+    for close in _locks.pop(owner, ()):
+        close()
 
 
 def note_custody(path: Path, node_state: Path, digest: str) -> None:

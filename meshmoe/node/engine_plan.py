@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -16,7 +18,7 @@ from meshmoe.core.files import PACKED
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.encoder_gpus import encoder_gpus
-from meshmoe.engine.engine import Engine, EngineLimits
+from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import needs_of_loaded
@@ -29,6 +31,7 @@ from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.peers import GossipDriver
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
+from meshmoe.sharing.remote.client import Client
 from meshmoe.sharing.weights.damage import DamageGuard
 from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.reloader import announce_packed_copy, conditions_of
@@ -41,6 +44,22 @@ _log = logging.getLogger(__name__)
 
 DISK_FREE_BYTES = 10 << 30
 """The most disk space that must remain free after packed weights are written to the cache."""
+
+
+class OpenEngine(NamedTuple):
+    """A running engine without experts.
+
+    Attributes:
+        engine: The engine.
+        conditions: What decides the experts' forms.
+        scores: The file of their scores, which the caller runs.
+        ahead: Maps them meanwhile, if that is worth it.
+    """
+
+    engine: Engine
+    conditions: Conditions
+    scores: ExpertScoresFile
+    ahead: ExpertsAhead | None
 
 
 @dataclass(slots=True)
@@ -71,7 +90,25 @@ class EnginePlan:
     limits: EngineLimits
     pool: ExpertPool
 
-    async def load_ahead(self, nursery: trio.Nursery) -> ExpertsAhead | None:
+    @asynccontextmanager
+    async def open(
+        self, client: Client | None = None, *, passes_on: bool = False, is_alone: bool
+    ) -> AsyncIterator[OpenEngine]:
+        """Keep the engine running for the duration of the block.
+
+        Args:
+            client: Calls the experts of peers, if the model is shared.
+            passes_on: Whether it also sends them layers.
+            is_alone: Whether this node will hold all experts.
+        """
+        async with trio.open_nursery() as nursery:
+            ahead = await self._load_ahead(nursery) if is_alone else None
+            remote_layers = client if passes_on else None
+            async with open_engine(self.model, self.pool, client, self.limits, remote_layers=remote_layers) as engine:
+                yield OpenEngine(engine, *await self._start(engine), ahead)
+            nursery.cancel_scope.cancel()
+
+    async def _load_ahead(self, nursery: trio.Nursery) -> ExpertsAhead | None:
         """Map all experts while a GPU's engine starts, on a node that will hold all of them."""
         if not self.model.gpus or not self.maps or self.files.is_from_peers:
             return None
@@ -81,12 +118,8 @@ class EnginePlan:
         nursery.start_soon(ahead.run)
         return ahead
 
-    async def start(self, engine: Engine) -> tuple[Conditions, ExpertScoresFile]:
-        """Prepare a new engine for its experts, and take the GPUs that it has failed to start on out of `offer`.
-
-        Returns:
-            What decides the experts' forms, and the file of their scores, which the caller runs.
-        """
+    async def _start(self, engine: Engine) -> tuple[Conditions, ExpertScoresFile]:
+        """Prepare a new engine for its experts, and take the GPUs that it has failed to start on out of `offer`."""
         settings = self.settings
         source = self.source
         scores = ExpertScoresFile(engine.backend, settings.state_dir, source.manifest.model_digest)

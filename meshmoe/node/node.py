@@ -60,6 +60,7 @@ from meshmoe.node.announcing import State, announce
 from meshmoe.node.arrival import Arrival, TryAgainError
 from meshmoe.node.greetings import Greetings, has_peer_with_model
 from meshmoe.node.handshake import JoinClient, JoinServer, keep_reconnecting
+from meshmoe.node.local.catalog import small_files_stamp
 from meshmoe.node.local.registry import ModelRegistry, new_table
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.mtp_sharing import share_mtp
@@ -163,6 +164,8 @@ class Node(MeshModel):
         self._emulated: EmulatedTransport | None = None
         self._listened: Endpoints | None = None
         """The ports of the previous run."""
+        self._stamp: object = None
+        """The state of the shared model's small files, which each load reads again, when the model was opened."""
         self._stop = trio.Event()
         self._failure: MeshmoeError | None = None
         self._meters = Meters()
@@ -311,11 +314,19 @@ class Node(MeshModel):
         await trio.sleep_forever()
 
     async def _sleep(self, loading: Loading) -> None:
-        """Wait for as long as the model sleeps."""
+        """Wait for as long as the model sleeps. If the user has updated its files meanwhile, switch to those."""
+        source = loading.model_source
+        stamp = partial(small_files_stamp, source.path if source.store is None else None)
+        if not self.shared.is_asleep or self._stamp is None:
+            self._stamp = await trio.to_thread.run_sync(stamp)
         if self.shared.is_asleep:
             await self.shared.rest(loading.network, loading.model_source)
             self._rest(Phase.ASLEEP, loading)
             await self.shared.wait_until_woken()
+            if source.path is not None and await trio.to_thread.run_sync(stamp) != self._stamp:
+                logger.info("the files of %s have changed", source.name)
+                await self.switcher.use(source.path, may_sleep=self.switcher.ledger.may_sleep, asked=source.ollama_name)
+                self._stamp = None
 
     def _rest(self, phase: Phase, stage: Joining) -> None:
         """Enter a phase in which there is nothing to load."""
@@ -426,6 +437,9 @@ class Node(MeshModel):
         self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
         self.phase = Phase.STARTING
         kept = self._kept_model()
+        ended = self.model_source
+        if ended is not None and self.switcher.ledger.model_digest not in (None, ended.manifest.model_digest):
+            self.switcher.set_aside(ended)
         if kept is None or not self.shared.is_asleep:
             decided = self.switcher.ledger.decided
             is_turn = kept is None and decided is not None and decided.is_turn
@@ -615,8 +629,11 @@ class Node(MeshModel):
         if (failure := shared.table.machine.wake_failure) is not None:
             return failure
         decided = self.switcher.ledger.decided
-        is_turn = decided is not None and decided.is_turn and not self.switcher.gate.accepting
-        if self.phase == Phase.IDLE or is_turn or (shared.is_regrouping and shared.models()):
+        if self.switcher.gate.accepting:
+            is_passing = self.worker is not None and shared.table.machine.sleep.is_regrouping
+        else:
+            is_passing = decided is not None and decided.is_turn
+        if self.phase == Phase.IDLE or is_passing:
             return None
         if shared.is_dormant and shared.models():
             return None if shared.dormant is None else shared.dormant.problem()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
@@ -105,6 +105,8 @@ class ServedModel:
         """Wrap an engine and the `Serving` that runs requests on it. Without them, the model is not loaded."""
         self._name = name
         self._gate = RequestGate()
+        self.book_for: Callable[[GenerationRequest], Awaitable[None]] | None = None
+        """Books the memory that a request needs before it starts."""
         if engine is not None and serving is not None:
             self.worker = _LocalWorker(engine, serving)
 
@@ -185,6 +187,7 @@ class ServedModel:
             self.context_tokens = self.context_tokens
             self.sampling = self.sampling
         self.worker = None
+        self.book_for = None
 
     def _problem(self) -> MeshmoeError | None:
         """Return the reason why a request cannot be served now, or None if it can."""
@@ -203,6 +206,8 @@ class ServedModel:
         if serving is not self._loaded().serving:  # the request was made for the previous model
             raise switching_error()
         self.admit()
+        if self.book_for is not None:
+            await self.book_for(request)
         with trio.CancelScope() as scope:
             self._gate.generations.add(scope)
             try:

@@ -17,7 +17,7 @@ from meshmoe.core.resources import memory
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.gpu_division import GpuRoom
-from meshmoe.engine.engine import Engine, open_engine
+from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.needs import placement_sizes
 from meshmoe.mesh.custody.rule import NodeRun
@@ -277,9 +277,7 @@ async def open_worker(
     # Spot checks compare single experts, so a node that makes them does not send layers to peers.
     passes_on = shares_layers and not settings.spot_check
     is_alone = not settings.peers and not network.membership.present()
-    ahead = await plan.load_ahead(nursery) if is_alone else None
-    async with open_engine(model, pool, client, plan.limits, remote_layers=client if passes_on else None) as engine:
-        conditions, expert_scores = await plan.start(engine)
+    async with plan.open(client, passes_on=passes_on, is_alone=is_alone) as (engine, conditions, expert_scores, ahead):
         server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)
         if model.modules is not None:
             releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)

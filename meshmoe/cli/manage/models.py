@@ -143,6 +143,9 @@ def _with_mesh(models: list[_Listed], status: NodeStatus) -> list[_Listed]:
         own = next((one for one in models if one.path in (path, path.parent)), _Listed(served.name, 0, ""))
         mesh = own._replace(size_bytes=served.trunk_bytes + served.expert_bytes_total, where="served by the mesh")
         models = [mesh, *(one for one in models if one.name != mesh.name)]
+    for shared in status.shared_models:
+        if all(shared.name != one.name for one in models):
+            models.append(_Listed(shared.name, shared.size_bytes, "shared by the mesh"))
     holders: dict[tuple[str, int], list[str]] = {}
     for local in status.local_models:
         if all(local.name not in (one.name, one.full_name) for one in models):

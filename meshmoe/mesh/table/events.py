@@ -85,7 +85,7 @@ class Opening:
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """An opening model asks for its turn to load, and for RAM. It gets `Grant` or `Refuse`.
+    """An opening model asks for its turn to load and for RAM, or an open one for more. It gets `Grant` or `Refuse`.
 
     Attributes:
         key: The model.

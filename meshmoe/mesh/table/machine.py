@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError
-from meshmoe.mesh.switching.sleep import SleepMachine, SleepReport, Use
+from meshmoe.mesh.switching.sleep import SleepMachine, SleepReport, SleepStage, Use
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.entries import Entry, Need
 from meshmoe.mesh.table.events import (
@@ -100,13 +100,16 @@ class ModelTable:
     @property
     def report(self) -> SleepReport:
         """What the node publishes. Only its next run reports that it is asleep, so that peers can tell them apart."""
-        is_parting = self.sleep.stage == "asleep" and not self.mesh.is_connected
         next_turn = self._next_turn()
         return replace(
             self.sleep.report,
-            stage="drained" if is_parting else self.sleep.stage,
+            stage=self._stage,
             turns_waited=0 if next_turn is None else 1 + next_turn.turns_missed,
         )
+
+    @property
+    def _stage(self) -> SleepStage:
+        return "drained" if self.sleep.stage == "asleep" and not self.mesh.is_connected else self.sleep.stage
 
     @property
     def may_sleep(self) -> bool:
@@ -182,6 +185,7 @@ class ModelTable:
                 yield from self._follow_mesh(event, now)
             case events.Entered(stage):
                 self.is_dormant = stage in ("asleep", "waking")
+                self.wake_failure = None
                 self.sleep.enter(stage)
                 if stage == "waking":
                     self.sleep.expect_peers(now)
@@ -234,7 +238,7 @@ class ModelTable:
     def _admits(self, entry: Entry, request: Request) -> bool:
         if entry.state != "open":
             return False
-        is_held_back = self.sleep.stage == "drained"
+        is_held_back = self._stage == "drained"
         if entry.is_shared:
             is_held_back |= self.sleep.is_pressed and not entry.is_fresh
             return entry.key == self.mesh.current and not self.mesh.is_loading and not is_held_back

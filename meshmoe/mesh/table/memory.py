@@ -77,12 +77,12 @@ class Bookings:
                 yield from self._free_ram(entry, entries, measured, earlier, may_sleep=may_sleep)
             if entry in self.needs:
                 # A model that has taken some memory could not give it up to one that passes it.
-                entry.has_turn = bool(entry.memory_bytes)
+                entry.has_turn = entry.state == "opening" and bool(entry.memory_bytes)
                 earlier.append(entry)
 
     def _grant(self, entry: Entry, spare_bytes: int) -> Grant:
         del self.needs[entry]
-        entry.has_turn = True
+        entry.has_turn = entry.state == "opening"
         return Grant(entry.key, spare_bytes)
 
     def _free_vram(
@@ -104,7 +104,9 @@ class Bookings:
     ) -> Iterator[TableEffect]:
         need = self.needs[entry]
         spare_bytes, advice = min(self._limits(entries, measured, entry, need.total_bytes))
-        others = self.yielding(entries, may_sleep=may_sleep and _is_awaited(entry))
+        yielding = self.yielding(entries, may_sleep=may_sleep and _is_awaited(entry))
+        others = [other for other in yielding if other is not entry]
+        earlier = () if entry.state == "open" else earlier  # They may be waiting for the request that asks.
         idle = [other for other in others if not other.is_in_use]
         busy = [other for other in others if other.is_in_use]
         missing_bytes = -spare_bytes - _bytes_of(idle)
@@ -116,6 +118,7 @@ class Bookings:
         if missing_bytes > (_bytes_of(busy) if may_wait else 0):
             could_run = missing_bytes - _bytes_of(busy) <= needed_bytes - need.least_bytes
             del self.needs[entry]
+            entry.has_turn = False
             words = _shortage(entry, needed_bytes, missing_bytes, advice, busy)
             yield Refuse(entry.key, MemoryInUseError(words) if could_run else CapacityError(words))
         elif missing_bytes > 0:
@@ -144,6 +147,8 @@ def _is_awaited(entry: Entry) -> bool:
 
 
 def _may_wait(entry: Entry) -> bool:
+    if entry.state == "open":  # Two models in use could wait for each other.
+        return False
     is_expected = entry.is_shared or entry.expected_until_s is not None
     return is_expected or any(request.may_wait for request in entry.waiting)
 

@@ -42,7 +42,7 @@ Limits:
 
 - Each local model has its own ``--threads`` threads. A request to one slows down the mesh's model while it runs.
 - Loaded models may together exceed ``--kv-cache-disk``, until the next one is loaded.
-- The memory of a vision encoder, which loads at the first image, is not reserved.
+- The memory of a vision encoder is booked only once the first image has loaded it.
 - A forwarded request must carry its images; ``--images-from`` does not apply to it. A forwarded ``/v1/responses``
   request is stored on the node that answered, so ``GET /v1/responses/ID`` works only there.
 - While the mesh switches its model, loaded local models answer only on their own node, and under their full name.

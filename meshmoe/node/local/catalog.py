@@ -245,6 +245,15 @@ def model_files(path: Path) -> tuple[list[Path], list[Path]]:
     return weight_files(path), _other_files(path)
 
 
+def small_files_stamp(path: Path | None) -> list[tuple[str, int, int]]:
+    """Return a value that changes with a model's configuration and tokenizer. Empty if there are none. Blocks."""
+    try:
+        stats = [] if path is None else [(file.name, file.stat()) for file in _other_files(path)]
+    except OSError:
+        return []
+    return [(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats]
+
+
 def _other_files(path: Path) -> list[Path]:
     """List the files besides the weights that determine a model's answers, such as its tokenizer and chat template."""
     patterns = "*.json", "*.jinja", "*.txt", "*.model", "*mmproj*.gguf", "additional_chat_templates/*", "[0-9]_*/*"

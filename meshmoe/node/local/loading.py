@@ -22,11 +22,11 @@ from meshmoe.encoders.vision.encoder import unsupported_reason
 from meshmoe.encoders.vision.mmproj import find_mmproj
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.encoder_gpus import encoder_gpus
-from meshmoe.engine.engine import Engine, open_engine
+from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import recommended_sampling
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.library.needs import needs_of
-from meshmoe.library.removal import mark_in_use, note_custody
+from meshmoe.library.removal import mark_in_use, note_custody, release_in_use
 from meshmoe.mesh.memory.division import context_loss, divide_memory, usable_offer
 from meshmoe.mesh.memory.lone import resident_bytes, small_cache_bytes, wanted_ram_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
@@ -37,6 +37,7 @@ from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import generation_config_of
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.engine_plan import EnginePlan, plan_engine
+from meshmoe.node.local.booking import Extras, overhead_bytes
 from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.served_model import ServedModel, fingerprint_of
@@ -49,9 +50,6 @@ from meshmoe.sharing.weights.reloader import Reloader
 from meshmoe.sharing.weights.source import load_for_node, open_checkpoint
 from meshmoe.state.offers import gpus_of, offer_with
 from meshmoe.state.settings import NodeSettings
-
-OVERHEAD_BYTES = 64 << 20
-"""Counted for every model beside its weights and KV cache: the tokenizer, activations and a compute thread."""
 
 
 class ModelCard(NamedTuple):
@@ -144,28 +142,22 @@ async def _open_embedder(entry: CatalogEntry, settings: NodeSettings, reserve: R
     threads = max(settings.threads, settings.threads_max)
     embedder = await trio.to_thread.run_sync(Embedder.load, entry.path, threads, encoder_gpus(settings.device))
     try:
-        mark_in_use(entry.path, in_use := _InUse())
+        await trio.to_thread.run_sync(mark_in_use, entry.path, embedder)
         yield embedder
-        del in_use
     finally:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(embedder.close)
-
-
-class _InUse:
-    """Keeps ``meshmoe model rm`` from deleting a model for as long as it exists."""
+        release_in_use(embedder)
 
 
 @asynccontextmanager
 async def _open_generator(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
 ) -> AsyncIterator[ServedModel]:
-    plan = await _load_trunk(entry, settings, reserve)
     async with AsyncExitStack() as stack:
-        ahead = await plan.load_ahead(await stack.enter_async_context(trio.open_nursery()))
-        engine = await stack.enter_async_context(open_engine(plan.model, plan.pool, limits=plan.limits))
+        plan = await _load_trunk(entry, settings, reserve, stack)
+        engine, conditions, scores, ahead = await stack.enter_async_context(plan.open(is_alone=True))
         nursery = await stack.enter_async_context(trio.open_nursery())
-        conditions, scores = await plan.start(engine)
         reserve.settle(await _size_kv_cache(plan, engine, is_limited=settings.local_memory_bytes is not None))
         await _load_experts(plan, engine, conditions, ahead)
         await warm_up(engine)
@@ -176,7 +168,9 @@ async def _open_generator(
         checks = FileChecks(
             plan.files, plan.pool, None, engine, plan.damage_guard(engine), _raise_damage, _never_fetched
         )
-        for task in (serving.vision.run, scores.run, checks.run):
+        extras = Extras(reserve, plan.model.vocabulary_size, serving.vision)
+        model.book_for = extras.book_for
+        for task in (serving.vision.run, extras.run, scores.run, checks.run):
             nursery.start_soon(task)
         for watch in (_raise_on_failure, release_pinned_memory):
             nursery.start_soon(watch, engine)
@@ -187,17 +181,21 @@ async def _open_generator(
         nursery.cancel_scope.cancel()
 
 
-async def _load_trunk(entry: CatalogEntry, node_settings: NodeSettings, reserve: Reserve) -> EnginePlan:
-    """Reserve memory, which needs only the model's headers, and then read it."""
+async def _load_trunk(
+    entry: CatalogEntry, node_settings: NodeSettings, reserve: Reserve, stack: AsyncExitStack
+) -> EnginePlan:
+    """Reserve memory, which needs only the model's headers, and then read it. ``stack`` releases the files."""
     opening = partial(Checkpoint.open, entry.path, cache_dir=node_settings.cache_dir)
     checkpoint = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
+    stack.callback(release_in_use, checkpoint)
     settings = unshared_settings(node_settings, checkpoint.family)
     needs = await trio.to_thread.run_sync(needs_of, checkpoint, settings.weights, settings.dtype)
+    other_bytes = await trio.to_thread.run_sync(lambda: overhead_bytes(checkpoint.shape.vocabulary_size))
     has_files = may_write_files(settings.packed_copy, is_from_peers=False) and needs.expert_bytes_max >= SIZE_BYTES_MIN
     can_page = has_files and node_settings.local_memory_bytes is None
     async with make_room(settings, needs, reserve) as wanted_bytes:
         least_bytes = min(wanted_bytes, resident_bytes(needs, can_page=can_page))
-        spare_bytes = await reserve(wanted_bytes + OVERHEAD_BYTES, least_bytes=least_bytes + OVERHEAD_BYTES)
+        spare_bytes = await reserve(wanted_bytes + other_bytes, least_bytes=least_bytes + other_bytes)
         source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint)
         # From this note, `meshmoe model rm` learns which packed copy to delete with the model.
         await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
@@ -207,7 +205,7 @@ async def _load_trunk(entry: CatalogEntry, node_settings: NodeSettings, reserve:
     await trio.to_thread.run_sync(lambda: add_modelfile(modelfile_of(entry), model.tokenizer))
     plan = await plan_engine(settings, source, model, wanted_bytes + spare_bytes)
     if can_page and not plan.maps and spare_bytes < 0:  # the disk has no space for the packed experts
-        await reserve(min(wanted_bytes, resident_bytes(needs)) + OVERHEAD_BYTES)
+        await reserve(min(wanted_bytes, resident_bytes(needs)) + other_bytes)
     return plan
 
 
@@ -226,7 +224,9 @@ async def _size_kv_cache(plan: EnginePlan, engine: Engine, *, is_limited: bool) 
         (own,) = divide_memory(needs, [msgspec.structs.replace(plan.offer, kv_bytes_max=left_bytes)]).nodes
     if plan.offer.kv_cache_bytes is None:
         await engine.resize_kv_cache(own.kv_bytes, own.blocks_bytes)
-    return OVERHEAD_BYTES + weight_bytes + (0 if is_on_gpu else engine.backend.kv_cache_bytes)
+    return (
+        overhead_bytes(plan.model.vocabulary_size) + weight_bytes + (0 if is_on_gpu else engine.backend.kv_cache_bytes)
+    )
 
 
 async def _load_experts(plan: EnginePlan, engine: Engine, conditions: Conditions, ahead: ExpertsAhead | None) -> None:

@@ -14,7 +14,8 @@ from meshmoe.mesh.memory.division import usable_offer
 from meshmoe.mesh.memory.lone import wanted_ram_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.mesh.table.events import Closed, Opening
-from meshmoe.node.local.loading import OVERHEAD_BYTES, make_room, unshared_settings
+from meshmoe.node.local.booking import overhead_bytes
+from meshmoe.node.local.loading import make_room, unshared_settings
 from meshmoe.node.served_model import MeshModel
 from meshmoe.node.table.driver import Reserve, TableDriver
 from meshmoe.node.worker import nodes_here
@@ -89,7 +90,7 @@ class ModelMemory:
         elif (whole := self.offer()) is not None:
             offer = _with_gpus_of(offer, whole)
         wanted_bytes = await trio.to_thread.run_sync(wanted_ram_bytes, usable_offer(offer, needs), needs)
-        return max(0, wanted_bytes + OVERHEAD_BYTES - self._table.reachable_bytes())
+        return max(0, wanted_bytes + overhead_bytes() - self._table.reachable_bytes())
 
 
 def _with_gpus_of(offer: MemoryOffer, other: MemoryOffer) -> MemoryOffer:

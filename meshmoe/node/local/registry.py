@@ -486,13 +486,19 @@ class ModelRegistry:
         return None if found is None or found[0] == 0 else by_name[found[1]]
 
     def _fits_one_node(self, model: ModelRef, name: str) -> bool:
-        """Return whether a node has a shared model as a local one too, and the memory to run it alone."""
+        """Return whether a node has a shared model as a local one too, and the memory to run it alone.
+
+        Raises:
+            NotReadyError: The nodes are reconnecting, and do not know their memory.
+        """
+        if self.is_unsettled:
+            raise switching_error()
         views = self._serving_peers()
         offers = [view.load.offer for node, _ in self._of_peers().get(name, ()) if (view := views[node]).load]
         if name in self._own() and self.memory is not None:
             offers.append(self.memory.offer())
         size_bytes = model.trunk_bytes + model.expert_bytes_total
-        return any(offer is not None and size_bytes <= offer.free_bytes + (offer.gpu_bytes or 0) for offer in offers)
+        return any(offer is None or size_bytes <= offer.free_bytes + (offer.gpu_bytes or 0) for offer in offers)
 
     def shared_status(self) -> list[SharedModelStatus]:
         """List the models that the mesh shares, the default one first."""
@@ -776,7 +782,7 @@ class ModelRegistry:
                 context_tokens = model.context_tokens if entry.kind == "generate" else model.tokens_max
                 info = msgspec.structs.replace(
                     info,
-                    memory_bytes=self.table.machine.entries[entry].memory_bytes,
+                    memory_bytes=self.table.taken_by(entry),
                     context_tokens=context_tokens,
                     expires_s=self.table.expires_s(entry),
                     offer=None if self.spreading is None else self.spreading.offer(entry),

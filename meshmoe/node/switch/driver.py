@@ -31,7 +31,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.finding import candidates_for
 from meshmoe.library.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
 from meshmoe.library.places import list_copies
-from meshmoe.library.removal import note_custody
+from meshmoe.library.removal import note_custody, release_in_use
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.machine import (
     DEFAULT,
@@ -115,6 +115,7 @@ class SwitchDriver:
         """The models that are kept open for a switch, by digest."""
         self._events: deque[SwitchEvent] = deque()
         self._changed = trio.Event()
+        self._pause = trio.CancelScope()
         self._writing = trio.Lock()
         self._logged = self.ledger.latest
         self._checking: SwitchStatus | None = None
@@ -171,6 +172,7 @@ class SwitchDriver:
                 self._assignment.fetch(experts)
             case Admit(requests):
                 self.gate.accepting = requests
+                self._pause.cancel()
             case Restart():
                 self._restart()
 
@@ -208,7 +210,8 @@ class SwitchDriver:
     async def _poll(self) -> None:
         while True:
             switching = self.ledger.preparing or self.ledger.loading or self.is_switching
-            await trio.sleep(POLL_S if switching else 10 * POLL_S)
+            with trio.move_on_after(POLL_S if switching else 10 * POLL_S) as self._pause:
+                await trio.sleep_forever()
             if self.is_switching and self._has_loaded():
                 self._loading_until_s = -math.inf
             if not self.gate.accepting and self.gate.is_idle:
@@ -227,7 +230,16 @@ class SwitchDriver:
     def _close_unneeded(self) -> None:
         """Close the models that the mesh no longer needs, so that `meshmoe model rm` can delete them."""
         needed = self.ledger.needed()
-        self._candidates = {digest: one for digest, one in self._candidates.items() if digest in needed}
+        current = self._host.model_source
+        for digest in self._candidates.keys() - needed:
+            weights = self._candidates.pop(digest).source.source
+            if current is None or weights is not current.source:
+                release_in_use(weights)
+
+    def set_aside(self, source: ModelSource) -> None:
+        """Release the files of a run's model that a switch has replaced, unless a revert opens them again."""
+        if source.manifest.model_digest not in self._candidates:
+            release_in_use(source.source)
 
     def _coverage(self) -> Coverage:
         network = self._host.network
@@ -576,6 +588,12 @@ class SwitchDriver:
             switch = next((one for one in (ledger.decided, ledger.proposed) if one and one.id == switch_id), None)
             switch = switch or ledger.latest
             assert switch is not None
+            if (
+                switch.id != switch_id
+                and switch.is_turn
+                and any(one.ref.digest == model.digest for one in ledger.shared_models)
+            ):
+                return  # It has been loaded, and requests for another model have been waiting.
             if switch.model.digest != model.digest:
                 raise MeshmoeError(f"{switch.by} has asked for {switch.model.name} meanwhile, which takes precedence")
             if switch.failure:

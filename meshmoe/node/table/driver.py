@@ -298,15 +298,19 @@ class TableDriver:
         self._answers[need.key] = answer
         self.feed(need)
         await answer.arrived.wait()
-        spare_bytes: int = answer.result()
         del self._answers[need.key]
+        spare_bytes: int = answer.result()
         return spare_bytes
 
     @property
     def taken_bytes(self) -> int:
         """The RAM that the local models have taken from the operating system."""
-        entries = self.machine.entries
-        return sum(max(0, entries[key].memory_bytes - model.unused_bytes) for key, model in self.loaded.items())
+        return sum(map(self.taken_by, self.loaded))
+
+    def taken_by(self, key: ModelKey) -> int:
+        """Return the part of an open local model's booking that it has taken: all but its empty KV cache."""
+        unused_bytes: int = self.loaded[key].unused_bytes
+        return max(1, self.machine.entries[key].memory_bytes - unused_bytes)
 
     @property
     def vram_bytes(self) -> int:
@@ -324,7 +328,7 @@ class TableDriver:
 
 
 class Reserve:
-    """Books memory for a model that is opening."""
+    """Books memory for a model. Only one task may wait for it at a time."""
 
     def __init__(self, table: TableDriver, key: ModelKey) -> None:
         self._table = table
@@ -350,6 +354,16 @@ class Reserve:
         while any(self._table.measure().vram_bytes.values()) and await trio.to_thread.run_sync(is_short):
             if not await self._table.ask(events.NeedsVram(self._key)):
                 return
+
+    async def more(self, more_bytes: int) -> None:
+        """Add to the booking of a model that is open. Raises `CapacityError`."""
+        with trio.CancelScope(shield=True):  # The table would grant it all the same.
+            await self(self.booked_bytes + more_bytes)
+
+    @property
+    def booked_bytes(self) -> int:
+        """The model's booking."""
+        return self._table.machine.entries[self._key].memory_bytes
 
     def settle(self, total_bytes: int) -> None:
         """Replace the booking with what the model takes."""

@@ -168,7 +168,7 @@ class SharedDriver:
             current=self.current(),
             peers={view.node: view.sleep for view in self._peers() if view.sleep is not None},
             is_connected=self._network is not None,
-            can_wake=node.phase == Phase.ASLEEP,
+            can_wake=node.phase == Phase.ASLEEP and switcher.gate.accepting,
             is_loading=self._is_loading(),
             is_unsettled=switcher.is_switching or (is_starting and not node.waits_for_mesh),
             is_switching=bool(ledger.preparing or ledger.loading) or switcher.is_switching,

@@ -71,8 +71,11 @@ def make_requests_wait(monkeypatch, is_switching):
     async def select_now(registry, name):
         return None if is_switching() else await registry.select(name)
 
+    async def wait(_registry):
+        await trio.sleep(0.01)
+
     monkeypatch.setattr(ModelRegistry, "select_now", select_now)
-    monkeypatch.setattr(ModelRegistry, "wait", lambda _: trio.sleep(0.01))
+    monkeypatch.setattr(ModelRegistry, "wait", wait)
 
 
 @pytest.fixture(params=["switch", "prefill", "call"])

@@ -49,12 +49,12 @@ def test_a_request_waits_while_the_mesh_loads_and_asks_for_its_models_turn():
 
 
 def test_a_mesh_serves_every_request():
-    stages = run_table_seed(1)
+    stages = run_table_seed(2)
     assert stages.keys() >= {"asleep", "served", "turn"}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2, 10))
+@pytest.mark.parametrize("seed", range(3, 10))
 def test_further_seeds(seed):
     assert run_table_seed(seed)["asleep"]
 

@@ -10,7 +10,7 @@ import pytest
 
 from meshmoe.cli.views.status_summary import summary_lines
 from meshmoe.node.local import forwarding
-from meshmoe.node.local.loading import OVERHEAD_BYTES
+from meshmoe.node.local.booking import overhead_bytes
 from meshmoe.transport.messages import ForwardCall
 from tests.encoders.embedding_files.embedding_models import make_model
 from tests.node.local.serving_support import expected_tokens, loaded, until
@@ -94,13 +94,13 @@ async def test_a_forwarded_request_survives_or_reports_what_happens_to_its_nodes
     models = tmp_path / "models"
     small = install(tiny(seed=1), models, "Org/Small")
     async with open_test_mesh(tmp_path) as mesh:
-        a = await mesh.add("a", tiny(), 1.0, models_dir=models, local_memory_bytes=OVERHEAD_BYTES)
+        a = await mesh.add("a", tiny(), 1.0, models_dir=models, local_memory_bytes=overhead_bytes())
         client = await client_of(a, mesh)
         await mesh.settle()
         refused = await complete(client, "small")
         assert (refused.status_code, "bytes) are missing" in refused.text) == (503, True)
 
-        b = await mesh.add("b", None, 1.0, models_dir=models, local_memory_bytes=OVERHEAD_BYTES)
+        b = await mesh.add("b", None, 1.0, models_dir=models, local_memory_bytes=overhead_bytes())
         c = await mesh.add("c", None, 1.0, models_dir=models)
         await client_of(b, mesh)
         await client_of(c, mesh)
@@ -112,7 +112,7 @@ async def test_a_forwarded_request_survives_or_reports_what_happens_to_its_nodes
         endless = {"model": "small", "prompt": "Hi", "n": 128, "max_tokens": 500, "ignore_eos": True, "stream": True}
         async with client.stream("POST", "/v1/completions", json=endless) as response:
             await anext(response.aiter_lines())
-            assert entry.users == 1
+            assert entry.requests == 1
         await until(lambda: not entry.users)
         assert c.models.table.meters["Org/Small"].totals.completion_tokens < 128 * 500
 

@@ -190,6 +190,26 @@ async def test_an_idle_model_gives_up_its_vram(machine):
     assert machine.log == ["+a", "-a", "+b"]
 
 
+@simulated
+async def test_an_open_model_books_more_within_the_budget(machine):
+    reserves = {}
+
+    def open_model(entry, reserve, meters):
+        reserves[entry] = reserve
+        return machine.open(entry, reserve, meters)
+
+    machine.models = TableDriver(ModelTable(math.inf, 220))
+    await machine.nursery.start(machine.models.run, open_model)
+    await machine.ask(B)
+    async with machine.models.use(Request(A)):
+        await reserves[A].more(50)
+        assert (machine.log, reserves[A].booked_bytes) == (["+b", "+a", "-b"], 150)
+        with pytest.raises(CapacityError, match=r"\(30 bytes\) are missing: raise --local-memory"):
+            await reserves[A].more(100)
+    await machine.ask(replace(C, size_bytes=70))
+    assert machine.log[3:] == ["+c"]
+
+
 async def _at_once(function):
     return function()
 

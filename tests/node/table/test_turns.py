@@ -1,0 +1,96 @@
+"""Shared models take turns on real nodes, keep their names, and stop being shared."""
+
+import shutil
+
+import pytest
+import trio
+
+from meshmoe.sharing.weights.unit_server import UnitServer
+from tests.node.local.serving_support import until
+from tests.node.local.support import client_of, complete, in_trio, tokens_of
+from tests.node.support import open_test_mesh
+
+pytestmark = pytest.mark.slow
+
+
+def record_servers(monkeypatch):
+    """Return a list that gets the server of weights of every run."""
+    servers = []
+    create = UnitServer.__init__
+
+    def recorded(server, *arguments):
+        create(server, *arguments)
+        servers.append(server)
+
+    monkeypatch.setattr(UnitServer, "__init__", recorded)
+    return servers
+
+
+@pytest.mark.parametrize("rounds", [2, pytest.param(10, marks=pytest.mark.soak)])
+@in_trio
+async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path, monkeypatch, rounds):
+    servers = record_servers(monkeypatch)
+    day = shutil.copytree(tiny(), tmp_path / "day")
+    night = shutil.copytree(tiny(seed=1), tmp_path / "night")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", day, 0.6)
+        b = await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        here = await client_of(a, mesh)
+        there = await client_of(b, mesh)
+        expected = {"day": tokens_of(await complete(there, "day"))}
+        await a.switcher.use(night)
+        await until(lambda: b.model_name == "night" and b.worker is not None)
+        await mesh.settle()
+        expected["night"] = expected["default"] = tokens_of(await complete(there, "default"))
+        assert [model["id"] for model in (await there.get("/v1/models")).json()["data"]] == ["night", "day"]
+        sent_bytes = sum(server.sent_bytes for server in servers)
+
+        async def ask(client, name):
+            assert tokens_of(await complete(client, name)) == expected[name]
+
+        for _ in range(rounds):
+            await ask(there, "day")
+            await ask(here, "default")
+        async with trio.open_nursery() as nursery:
+            for client, name in ((here, "day"), (there, "night"), (there, "day")):
+                nursery.start_soon(ask, client, name)
+        assert sum(server.sent_bytes for server in servers) == sent_bytes
+
+        for name, left in (("night", ["day"]), ("day", [])):
+            assert (await there.request("DELETE", "/mesh/model", json={"name": name})).status_code == 200
+            await until(lambda left=left: [model.name for model in a.status().shared_models] == left)
+            assert (await complete(there, name)).status_code == 404
+        await until(lambda: (a.phase, b.phase) == ("idle", "idle"))
+        assert (await there.request("DELETE", "/mesh/model", json={"name": "day"})).status_code == 404
+
+
+@in_trio
+async def test_a_request_waits_for_a_node_that_is_starting(tiny, tmp_path):
+    async with open_test_mesh(tmp_path) as mesh:
+        node = mesh.start("a", tiny(), 1.0)
+        client = await client_of(node, mesh)
+        assert (await complete(client, "default")).status_code == 200
+
+
+@in_trio
+async def test_a_model_from_the_hubs_cache_has_its_full_name_on_every_node(tiny, tmp_path):
+    files = shutil.copytree(tiny(), tmp_path / "hub/models--acme--mine/snapshots" / ("0" * 40))
+    async with open_test_mesh(tmp_path) as mesh:
+        await mesh.add("a", files, 1.0)
+        b = await mesh.add("b", None, 1.0)
+        assert (await b.models.select("acme/mine")).is_mesh_model
+
+
+@in_trio
+async def test_a_sleeping_model_follows_an_update_of_its_files(tiny, tmp_path):
+    files = shutil.copytree(tiny(), tmp_path / "mine")
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", files, 1.0, shared_keep_alive_s=0.0)
+        client = await client_of(node, mesh)
+        old = tokens_of(await complete(client, "mine"))
+        await until(lambda: node.phase == "asleep")
+        for file in tiny(seed=1).iterdir():
+            shutil.copyfile(file, tmp_path / "incoming").replace(files / file.name)
+        assert tokens_of(await complete(client, "mine")) != old
+        assert [model.name for model in node.status().shared_models] == ["mine"]
