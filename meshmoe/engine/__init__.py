@@ -3,6 +3,7 @@
 Start at `engine`, the public interface. A request passes through these packages:
 
 - `scheduler` chooses the requests of the next forward pass (continuous batching, chunked prefill).
+- `routing` chooses the nodes that compute them, and `pipeline` keeps all of those busy.
 - `kvcache` gives them KV blocks, and reuses cached prefixes.
 - `backends` run the forward pass on the CPU or on GPUs.
 - `sampling` turns logits into tokens and text.

@@ -67,11 +67,13 @@ class RangeOutput:
         hidden: ``[R, H]`` in the model's dtype, the input of the next layer. The home node gets only the wanted rows.
         chosen: int16 ``[MoE layers, R, k]``, the experts that the routers selected; -1 for none.
         logits: float32 ``[n, vocabulary]`` for the wanted rows, if they were asked for and the last node has sent them.
+        computed_s: The time that each range has taken, without queues. Empty if one has shared a pass with other steps.
     """
 
     hidden: Tensor
     chosen: NDArray[np.int16]
     logits: Tensor | None = field(kw_only=True)
+    computed_s: Sequence[float] = field(default=(), kw_only=True)
 
 
 class PipelineError(Exception):

@@ -209,6 +209,9 @@ class SequenceRows(msgspec.Struct, array_like=True, frozen=True):
     then the second and the third. If the positions are consecutive, only the first row's are sent."""
 
 
+StageMicroseconds = Annotated[tuple[Annotated[int, Meta(ge=0, lt=1 << 40)], ...], Meta(max_length=256)]
+
+
 class PipelineCall(CallMessage, frozen=True, tag="span", rename={"ranges": "hops", "sequences": "texts"}):
     """Requests layer ranges from a chain of nodes, of which the receiver is the first. Data lane.
 
@@ -233,6 +236,8 @@ class PipelineCall(CallMessage, frozen=True, tag="span", rename={"ranges": "hops
     basis: BasisDigest = b""
     held_us: Annotated[int, Meta(ge=0)] = 0
     """The time that the call has spent on the nodes before the receiver, queued or computing."""
+    computed_us: StageMicroseconds = ()
+    """The part of that in which each of them computed. A node leaves its own out if the call shared a pass."""
     logits: bool = False
     """Whether the home node would like the logits of the wanted rows too. The last node may leave that to it."""
 
@@ -252,6 +257,8 @@ class PipelineReply(CallMessage, frozen=True, tag="spanned"):
 
     held_us: Annotated[int, Meta(ge=0)] = 0
     """The time that the call has spent on the nodes. The rest of its duration was on the links."""
+    computed_us: StageMicroseconds = ()
+    """As in the call."""
 
 
 class PipelineFailed(CallMessage, frozen=True, tag="unspanned"):

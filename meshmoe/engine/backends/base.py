@@ -90,6 +90,7 @@ class Batch(ABC):
     Attributes:
         peers: Makes the batch's calls to peers, and records how long the last pass waited for them.
         computed_s: Seconds that the last pass spent computing layers on this node.
+        stages_s: The same for each peer of its pipelines. None if one has not reported it, as for a relayed step.
         alone: Whether its passes bypass this node's group.
         wants_all_hidden: Whether `outcome` must have all rows, even if a peer computes the last layer.
     """
@@ -99,6 +100,7 @@ class Batch(ABC):
         self._job = job
         self.peers = PeerCalls(backend, job)
         self.computed_s = 0.0
+        self.stages_s: dict[str, float] | None = None
         self.alone = False
         self.wants_all_hidden = False
         self._rows: Sequence[Row] = ()
@@ -267,6 +269,7 @@ class Batch(ABC):
         self._rows = self.peers.rows = rows
         self.peers.waited_s = 0.0
         self.computed_s = 0.0
+        self.stages_s = {}
         self._away = set()
         self._group_layers = 0.0
         self._places = []
@@ -393,6 +396,7 @@ class Batch(ABC):
         direct = self._backend.direct
         self._away.update(range(moe.start, moe.stop))
         if direct is not None and direct.layers(self.peers, pipeline, asked):
+            self.stages_s = None
             return None
         hidden = self._input_embeddings() if begin == 0 else self._hidden()
         if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
@@ -403,6 +407,11 @@ class Batch(ABC):
         done: RangeOutput = self.peers.wait(call)
         self._put(done.hidden, list(asked.wanted))
         self._chosen()[moe] = done.chosen
+        if self.stages_s is None or not done.computed_s:
+            self.stages_s = None
+        else:
+            for layers, own_s in zip(pipeline, done.computed_s, strict=True):
+                self.stages_s[layers.node] = self.stages_s.get(layers.node, 0.0) + own_s
         return done.logits
 
     def _moe(self, begin: int, end: int) -> slice:

@@ -5,9 +5,10 @@
 1. **The queue.** Every offered route is a candidate, and the usual one has no privilege. Among the *sound* ones, which
    have not failed and which the request can use whole, it takes the one on which it would end first
    (`meshmoe.mesh.placement.balance`). It leaves a sound route only for one on which it would end clearly sooner.
-2. **The decode route.** That is the queue's route. If no candidate is sound, it is what remains of the least impaired
-   one. This node computes the other layers, with remote calls for missing experts. If that lacks the KV cache for the
-   request, it is the fastest roomy route that has it.
+2. **The decode route.** That is the queue's route, or for the usual one the cut that the load calls for
+   (`meshmoe.engine.pipeline.cuts`). If no candidate is sound, it is what remains of the least impaired one. This node
+   computes the other layers, with remote calls for missing experts. If that lacks the KV cache for the request, it is
+   the fastest roomy route that has it.
 3. **The route for now.** That is the decode route, except for a long prompt, and after a failure.
 
 `splits_group` decides for all requests together whether this node's followers serve as separate copies.
@@ -48,6 +49,7 @@ class Reason(Enum):
     USUAL = "it is the fastest route"
     SPARE = "it ends sooner there, by the load and the cached prefix"
     SPLIT = "separate copies serve these many requests faster than the group"
+    CUT = "this division of the layers suits concurrent responses"
     LONG_PROMPT = "a long prompt is faster there"
     UNFIT = "its length or its images rule out a faster route"
     FAILED = "a faster route has failed"
@@ -125,6 +127,7 @@ class Loads:
         lends_followers: Whether another request's long prompt is using this node's followers as stages.
         has_long_prompt: Whether a prompt is under way on the route for long prompts.
         planned: The work in each queue once the requests that are moving have arrived. By default, none is moving.
+        cut: The cut that replaces the usual route for now, if any.
     """
 
     queues: Mapping[Route, RouteLoad] = field(default_factory=dict)
@@ -133,6 +136,7 @@ class Loads:
     lends_followers: bool = False
     has_long_prompt: bool = False
     planned: Mapping[Route, RouteLoad] | None = None
+    cut: Route | None = None
 
     def bounds(self, route: Route) -> list[RouteLoad]:
         """Return the lesser and the greater of a queue's work now, and after the moves that are under way."""
@@ -172,8 +176,11 @@ def choose(table: RouteTable, needs: Needs, history: History, loads: Loads, avoi
     is_spare = queue != table.usual
     bypasses_group = loads.is_split or loads.lends_followers
     chosen = candidates[queue] if sound else _with_room(candidates[queue], table, needs, history, avoided)
-    pipelines = chosen.pipelines
     reason = _reason(chosen, candidates[table.usual])
+    if reason is Reason.USUAL and loads.cut is not None and _candidate(loads.cut, needs, history, avoided).is_sound:
+        reason = Reason.CUT
+        chosen = chosen._replace(pipelines=loads.cut)
+    pipelines = chosen.pipelines
     if loads.is_split and reason in (Reason.USUAL, Reason.SPARE):
         reason = Reason.SPLIT
     decode = Stages(pipelines, needs.followers_on(pipelines, bypasses_group=bypasses_group))

@@ -66,7 +66,8 @@ def earned_share(lower: Priority, higher: Priority) -> float:
     """Return the fraction of the run time of ``higher`` that ``lower`` earns as credit while it waits."""
     if lower is Priority.LONG_PREFILL and higher >= Priority.DECODE:
         return _LONG_PREFILL_SHARE
-    return 1.0 if (higher, lower) == (Priority.DECODE, Priority.PREFILL) else _SHARE_MIN
+    is_even = (higher, lower) in ((Priority.DECODE, Priority.PREFILL), (Priority.PEER_DECODE, Priority.PEER_PREFILL))
+    return 1.0 if is_even else _SHARE_MIN
 
 
 class RunQueue(Generic[T]):
@@ -74,8 +75,9 @@ class RunQueue(Generic[T]):
 
     To prevent starvation, a waiting class earns `_SHARE_MIN` of the time that higher classes run, and gets a turn once
     it has earned the duration of its own last slice. If one higher class is always busy, the lower one therefore runs a
-    fifth of the time. Prefill earns the full duration of this node's decode steps, so those two share the time evenly.
-    A large chunk earns little, because the small chunks that follow it share the time with far shorter pauses.
+    fifth of the time. Prefill earns the full duration of the decode steps, so those two share the time evenly, for this
+    node's requests as for its peers'. A large chunk earns little, because the small chunks that follow it share the
+    time with far shorter pauses.
     """
 
     def __init__(self) -> None:

@@ -4,9 +4,9 @@ Large chunks are faster, because each reads nearly all experts. But prefill yiel
 layer, so they make other requests wait. A chunk's size therefore comes about in three stages:
 
 1. `step_budget` gives the rows that a step can compute in the time that others may wait, by measured times.
-2. `chunk_size` gives a prompt its part of that. Unless other requests decode, it applies the router's size for the
-   route (`meshmoe.mesh.placement.cost.chunks`). That is a further limit if the route waits only for CPUs, and may
-   exceed the budget if it waits for a GPU, a disk or remote experts.
+2. `chunk_size` gives a prompt its part of that. On this node, it applies the router's size unless other requests decode
+   (`meshmoe.mesh.placement.cost.chunks`). That is a further limit if the node waits only for its CPU, and may exceed
+   the budget if it waits for a GPU, a disk or remote experts. In a pipeline, `pipeline_size` replaces both.
 3. `fitted_size` adjusts the result to the backend, to the KV cache and to the prompt's images.
 
 For a long prompt, this gives:
@@ -16,8 +16,9 @@ For a long prompt, this gives:
 - On a GPU alone: the router's size, or more if they take 0.5 s in all, or 4 s with offloaded experts. A request that
   arrives meanwhile waits for the whole chunk.
 - While other requests decode: 256 rows, if a layer of those takes at most 0.1 s, and otherwise as many as do. More if a
-  layer still takes less than a decode step, and at least 8. In a pipeline, no more than 128.
-- In a pipeline with a GPU: the router's size, a power of two from 128 to 4,096 that all of its nodes accept.
+  layer still takes less than a decode step, and at least 8.
+- In a pipeline: the sizes with which the prompt ends first (`meshmoe.engine.pipeline.plan`), within the same limits for
+  a layer on every node.
 
 A *large* chunk must let short prompts and decode steps go first. The home node goes by `StepBudget.small_rows`, and
 its peers by `is_large`.
@@ -26,14 +27,17 @@ its peers by `is_large`.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.kvcache.remote import Route
+from meshmoe.engine.pipeline.plan import CHUNK_ROWS_MIN, chunk_plan, rows_within
 from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.mesh.placement.cost.inputs import CHUNK_LAYER_S, CPU_CHUNK_ROWS_MAX
+from meshmoe.mesh.placement.cost.stages import PipelineCosts
 
 _CHUNK_BESIDE_S = 0.004
 """Seconds that one layer of a prefill chunk may take while requests decode, if a decode step is faster than this."""
@@ -51,7 +55,7 @@ _CHUNK_OFFLOADING_S = 4.0
 to the GPU, which alone can take a second."""
 
 ROWS_FOLLOWING_MAX = 128
-"""The size of a long prompt's chunks in a pipeline, if the router has chosen none or other requests decode."""
+"""The size of a long prompt's chunks in a pipeline that the router has not described."""
 
 _ROWS_MIN = 8
 """Minimum prefill chunk size. A smaller chunk would take just as long."""
@@ -168,42 +172,85 @@ def _small_rows(times: ChunkRows | None, *, has_gpu: bool) -> float:
     return ROWS_MAX if times is None else times.within(CHUNK_LAYER_S, False)
 
 
-def chunk_size(backend: Backend, request: Request, left_rows: int, *, is_first: bool, is_urgent: bool) -> ChunkSize:
+class PipelineState(NamedTuple):
+    """What the next chunk finds on a pipeline.
+
+    Attributes:
+        costs: The times of its stages.
+        in_flight: The sizes of the chunks that are under way, oldest first.
+        waiting_tokens: The tokens of all prompts that have yet to be sent.
+        round_s: The time in which each of its responses gets a token; 0 if there are none.
+    """
+
+    costs: PipelineCosts
+    in_flight: Sequence[int]
+    waiting_tokens: int
+    round_s: float
+
+
+def chunk_size(backend: Backend, request: Request, left_rows: int, planned: int | None) -> ChunkSize:
     """Return the size of a running request's next chunk.
 
     Args:
         backend: Has the routes, and this node's limits.
         request: The request.
         left_rows: What earlier chunks have left of the step's budget.
-        is_first: Whether it is the step's first chunk. Only that may exceed the budget.
-        is_urgent: Whether others wait for the step, so that the router's size does not apply.
+        planned: The result of `routers_size` or `pipeline_size`, which may exceed the budget. Only a step's first chunk
+            can have one.
     """
-    planned = None if is_urgent else routers_size(backend, request)
     is_shared = bool(request.pipelines or request.followers)
     most = min(left_rows, ROWS_MAX) if is_shared else left_rows  # Every peer accepts so many.
-    if planned is not None and is_first:
-        if request.pipelines in backend.routes.compute_bound:
+    if planned is not None:
+        if request.pipelines:
+            most = planned
+        elif () in backend.routes.compute_bound:
             most = min(left_rows, max(planned, ROWS_MAX))
         elif planned > ROWS_FOLLOWING_MAX:
             most = max(most, planned)
     rows = min(most, request.pending)
-    is_alone = bool(request.pipelines) and (request.busy or request.pending > min(most, ROWS_FOLLOWING_MAX))
-    if is_alone:
-        rows = min(rows, planned or ROWS_FOLLOWING_MAX)
-    return ChunkSize(rows, most, is_alone)
+    whole_rows = most if planned else min(most, ROWS_FOLLOWING_MAX)
+    is_alone = bool(request.pipelines) and (request.busy or request.pending > whole_rows)
+    return ChunkSize(min(rows, whole_rows) if is_alone else rows, most, is_alone)
 
 
 def routers_size(backend: Backend, request: Request) -> int | None:
-    """Return the size that the router has chosen for a request's route and length; None if there is none."""
-    choose = backend.routes.chunk_rows.get(request.pipelines)
-    if choose is None or request.pipeline_failures:  # A node may have refused the size.
+    """Return the size that the router has chosen for a prompt that this node computes; None if there is none."""
+    choose = backend.routes.chunk_rows
+    if choose is None or request.pipeline_failures:  # A follower may have refused the size.
         return None
     rows = choose(len(request.emitter.ids) - request.stats.shared_tokens)
-    if not request.pipelines and not request.followers:
-        return min(rows, backend.rows_max)
-    if request.has_images:  # Their rows and positions would not fit in a message.
-        return min(rows, ROWS_MAX)
-    return min(rows, backend.pipeline_rows_max)
+    return min(rows, _shared_rows_max(backend, request) if request.followers else backend.rows_max)
+
+
+def pipeline_size(backend: Backend, request: Request, state: PipelineState, *, is_urgent: bool) -> int | None:
+    """Return the rows of a pipeline's next step, which begins with this request; None if its costs are not known.
+
+    ``is_urgent`` is whether other requests wait for each of its layers.
+    """
+    costs = state.costs
+    if not costs.prefill or request.pipeline_failures:  # A node may have refused the size.
+        return None
+    position = request.sequence.reading
+    limit: float = min(costs.chunk_rows_max, _shared_rows_max(backend, request))
+    if is_urgent:
+        efficient_rows = min(_ROWS_EFFICIENT, rows_within(costs, _PAUSE_S, position))
+        unnoticed_rows = rows_within(costs, max(_CHUNK_BESIDE_S, state.round_s), position)
+        limit = min(limit, max(efficient_rows, unnoticed_rows, CHUNK_ROWS_MIN))
+    elif request.pipelines in backend.routes.compute_bound:
+        limit = min(limit, max(rows_within(costs, CHUNK_LAYER_S, position), ROWS_FOLLOWING_MAX))
+    tokens = max(request.pending, state.waiting_tokens)
+    if tokens < 2 * CHUNK_ROWS_MIN and tokens <= limit:
+        return tokens
+    rows = chunk_plan(costs, tokens, int(limit), position, state.in_flight)[0]
+    if rows < request.pending < tokens:  # The plan runs across prompts, but a long one's chunks do not.
+        chunks = max(round(request.pending / rows), math.ceil(request.pending / int(limit)))
+        return math.ceil(request.pending / chunks)
+    return rows
+
+
+def _shared_rows_max(backend: Backend, request: Request) -> int:
+    """Return the largest chunk that other nodes can take. Images' rows and positions would not fit in a message."""
+    return ROWS_MAX if request.has_images else backend.pipeline_rows_max
 
 
 def fitted_size(request: Request, rows: int, account: BlockAccount, *, offloads: bool = False) -> int:

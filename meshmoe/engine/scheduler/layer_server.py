@@ -269,13 +269,14 @@ class LayerServer:
                 else:  # Retry one by one to isolate the failure.
                     self._forward(batch, [(step, sequences)])
             return
+        computed_s = [batch.computed_s + batch.peers.waited_s] if len(entered) == 1 else []
         mine = slice(0)
         my_logits = slice(0)
         for step, _ in entered:
             mine = slice(mine.stop, mine.stop + step.rows.size)
             my_logits = slice(my_logits.stop, my_logits.stop + sum(row.logits for row in rows[mine]))
             logits = None if done.logits is None or my_logits.start == my_logits.stop else done.logits[my_logits]
-            step.answer(RangeOutput(done.hidden[mine], done.chosen[:, mine], logits=logits))
+            step.answer(RangeOutput(done.hidden[mine], done.chosen[:, mine], logits=logits, computed_s=computed_s))
 
     def _rows_with_logits(self, step: PeerStep) -> Sequence[int]:
         """Return the rows for which this node computes the output head. On a GPU, that would displace experts."""

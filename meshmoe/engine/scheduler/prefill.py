@@ -18,14 +18,15 @@ Responses that are *held* in this way still get a token about every `HELD_S_MAX`
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from time import perf_counter
 
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, GPU_ROWS_MAX
+from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.sampling.scoring import scored_rows_max
 from meshmoe.engine.scheduler.block_account import BlockAccount
-from meshmoe.engine.scheduler.chunking import chunk_size, fitted_size
+from meshmoe.engine.scheduler.chunking import StepBudget, chunk_size, fitted_size
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import Request
 
@@ -57,12 +58,8 @@ LEAD_TOKENS = 1024
 class PrefillPlanner:
     """Fills prefill steps. It belongs to the compute thread."""
 
-    def __init__(
-        self, backend: Backend, requests: Sequence[Request], account: BlockAccount, transfers: KvTransfers
-    ) -> None:
-        """``requests`` is the scheduler's own list, oldest first."""
+    def __init__(self, backend: Backend, account: BlockAccount, transfers: KvTransfers) -> None:
         self._backend = backend
-        self._requests = requests
         self._account = account
         self._transfers = transfers
         self._lead_tokens = 0
@@ -102,35 +99,34 @@ class PrefillPlanner:
 
     def chunks(
         self,
-        budget: int,
+        requests: Sequence[Request],
+        routes: Collection[Route],
+        budget: StepBudget,
+        planned_rows: Callable[[Request], int | None],
         *,
-        beside: bool = False,
-        among: Sequence[Request] | None = None,
-        overtakes: bool = False,
-        small_rows: float = math.inf,
+        overtakes: bool,
     ) -> dict[Request, int]:
-        """Return the number of tokens to prefill for each request of the next step, about ``budget`` in all.
+        """Return the number of tokens to prefill for each request of the next step.
 
         Args:
-            budget: The most rows for which a layer is short enough.
-            beside: Whether other requests decode meanwhile.
-            among: The requests of the step's queue, oldest first. The default is all.
+            requests: The requests of the step's queue, oldest first.
+            routes: The routes that can take a step now.
+            budget: Its limits. A short prompt shares no large step with a much longer chunk, for which it would wait.
+            planned_rows: Returns the size that is planned for a step that begins with a running request, if any.
             overtakes: Whether the step interrupts a large chunk, which only short prompts may do.
-            small_rows: A short prompt shares no step of more rows with a much longer chunk, for which it would wait.
         """
-        requests = self._requests if among is None else among
         prompts = [request for request in requests if not request.decoding and request.has_event_capacity]
         short = self._short_ones(prompts)
         first = short if self._lead_tokens < LEAD_TOKENS else []
         chunks = dict[Request, int]()
-        left = budget
+        left = budget.rows
         is_full = False
         for request in first if overtakes else (*first, *(one for one in prompts if one not in first)):
             taken = sum(chunks.values())
             rows = min(left, request.pending)
-            if left <= 0 or (0 < taken <= _SHORT_SHARE * rows and taken + rows > small_rows):
+            if left <= 0 or (0 < taken <= _SHORT_SHARE * rows and taken + rows > budget.small_rows):
                 break
-            if request.busy and (overtakes or not request.follows):
+            if request.next_pipelines not in routes or (request.busy and (overtakes or not request.follows)):
                 continue
             if not request.busy and not request.sequence.reading:
                 if self._awaits_prefix(request, prompts):
@@ -141,7 +137,7 @@ class PrefillPlanner:
                 if not self._account.admit(request):
                     is_full = is_full or request not in first
                     continue
-            left = self._add(request, chunks, left, beside=beside or overtakes)
+            left = self._add(request, chunks, left, planned_rows)
         chunks = {request: count for request, count in chunks.items() if request.running}  # Some may be preempted.
         if chunks and (following := next((one for one in prompts if not one.running and not one.busy), None)):
             self._transfers.ready(following)  # Busy peers are slow to say what they have of its prefix.
@@ -168,8 +164,7 @@ class PrefillPlanner:
             return False
         digests = request.digests()
         for older in prompts[: prompts.index(request)]:
-            pipelines = older.pipelines if older.running else older.route.now.pipelines
-            if pipelines != request.route.now.pipelines or older.transfer.repair is not None:
+            if older.next_pipelines != request.route.now.pipelines or older.transfer.repair is not None:
                 continue
             left = older.unprefilled if older.running else self._transfers.uncached_tokens(older)
             computed = len(older.emitter.ids) - left
@@ -185,11 +180,13 @@ class PrefillPlanner:
             return request.unprefilled
         return min(request.unprefilled, self._transfers.uncached_tokens(request))  # A peer may have the prefix.
 
-    def _add(self, request: Request, chunks: dict[Request, int], left: int, *, beside: bool) -> int:
+    def _add(
+        self, request: Request, chunks: dict[Request, int], left: int, planned_rows: Callable[[Request], int | None]
+    ) -> int:
         """Add a running request's next chunk if it can share the step and gets its blocks. Returns the budget left."""
         if request.nodes != next(iter(chunks), request).nodes:
             return left
-        size = chunk_size(self._backend, request, left, is_first=not chunks, is_urgent=beside)
+        size = chunk_size(self._backend, request, left, None if chunks else planned_rows(request))
         if request.unscored_rows:
             taken = sum(count for one, count in chunks.items() if one.unscored_rows)
             rows_max = scored_rows_max(self._backend.sizes.vocabulary) - taken

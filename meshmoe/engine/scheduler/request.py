@@ -147,6 +147,11 @@ class Request:
         return self.pipelines, self.followers, self.layers, self.bypasses_group
 
     @property
+    def next_pipelines(self) -> tuple[Pipeline, ...]:
+        """The pipelines of its next step."""
+        return self.pipelines if self.running else self.route.now.pipelines
+
+    @property
     def peer_layers(self) -> dict[NodeId, int]:
         """The mask of the layers whose KV cache each peer has for it."""
         return layers_by_node(chain(*self.pipelines, self.followers))

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from time import perf_counter
 from typing import NamedTuple
@@ -20,11 +20,14 @@ from typing import NamedTuple
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import Route
+from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
+from meshmoe.engine.pipeline.times import PipelineTimes, assumed_costs
 from meshmoe.engine.routing.choice import Choice, History, Loads, Reason, choose, splits_group
 from meshmoe.engine.routing.health import Avoided
 from meshmoe.engine.scheduler.chunking import ChunkRows
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.mesh.placement.balance import Balancer, RouteLoad
+from meshmoe.mesh.placement.cost.stages import PipelineCosts
 
 _RECORDS_KEPT = 5
 
@@ -75,14 +78,20 @@ class RouteQueues:
         records: The routes of the latest requests that have ended. Any thread may copy it.
     """
 
-    def __init__(self, backend: Backend, requests: Sequence[Request]) -> None:
-        """``requests`` is the scheduler's own list, oldest first."""
+    def __init__(
+        self, backend: Backend, requests: Sequence[Request], uncached_tokens: Callable[[Request], int]
+    ) -> None:
+        """``requests`` is the scheduler's list, oldest first. ``uncached_tokens`` estimates a waiting one's work."""
+        self._uncached_tokens = uncached_tokens
         self._backend = backend
         self._requests = requests
         self._queues: dict[Route, RouteQueue] = {}
         """Those that have requests."""
         self._queue_of: dict[Request, RouteQueue] = {}
         self._chunk_rows: dict[Route, ChunkRows] = {}
+        self._pipeline_times: dict[Route, PipelineTimes] = {}
+        self._cut: Route | None = None
+        """The cut that replaces the usual route. It stays after its requests have ended, as their prefixes do."""
         self._balancer = Balancer[Route](BLOCK_TOKENS)
         self._table = backend.routes
         self._avoided = Avoided()
@@ -120,6 +129,19 @@ class RouteQueues:
         """Return the measured times of a route's chunks. They end with it, because they say nothing about another."""
         return self._chunk_rows.setdefault(route, ChunkRows())
 
+    def pipeline_times(self, route: Route) -> PipelineTimes:
+        """Return the measured times of the stages of a route that uses peers."""
+        return self._pipeline_times.get(route) or self._pipeline_times.setdefault(route, PipelineTimes())
+
+    def costs(self, route: Route) -> PipelineCosts:
+        """Return what the steps take on a route that uses peers: as measured, or else as predicted."""
+        predicted = self._table.costs.get(route) or assumed_costs(route, len(self._backend.sizes.moe))
+        return self.pipeline_times(route).correct(predicted)
+
+    def unsent_tokens(self, request: Request) -> int:
+        """Estimate how many tokens of a prompt are neither cached nor in a step."""
+        return request.pending if request.running else self._uncached_tokens(request)
+
     def prefill_s(self, queue: RouteQueue) -> float:
         """Predict the time for a queue's remaining prompts. It is infinite if its route is not offered."""
         offer = self._table.offered(bypasses_group=self._is_split).get(queue.route)
@@ -132,6 +154,7 @@ class RouteQueues:
         self._take_news()
         self._review_split()
         self._route(request, None, self._loads())
+        self._is_due = self._is_due or bool(self._table.cuts)
 
     def reroute(self, request: Request) -> None:
         """Choose a request's route again by what is known about its KV cache."""
@@ -167,12 +190,13 @@ class RouteQueues:
         self._take_news()
         for request in self._due_tokens:
             self._place(request)
+        due = [one for one, tokens in self._due_tokens.items() if len(one.emitter.ids) >= tokens]
+        if due or self._is_due:
+            self._review_cut()
         if self._is_due:
             self._is_due = False
             self._review_split()
             due = list(self._due_tokens)
-        else:
-            due = [one for one, tokens in self._due_tokens.items() if len(one.emitter.ids) >= tokens]
         loads = None
         for request in due:
             before = request.route
@@ -222,7 +246,32 @@ class RouteQueues:
         self._is_due = True
         in_use = {request.pipelines for request in self._requests}
         self._chunk_rows = {route: one for route, one in self._chunk_rows.items() if route in table or route in in_use}
+        times = self._pipeline_times
+        self._pipeline_times = {route: one for route, one in times.items() if route in table or route in in_use}
+        if self._cut not in table.cuts:
+            self._cut = None
         self._balancer.keep_only({**table.offers, **table.ungrouped})
+
+    def _review_cut(self) -> None:
+        """Decide which cut of the usual route its requests take."""
+        table = self._table
+        if not table.cuts or table.usual not in table.costs:
+            return
+        present = table.usual if self._cut is None else self._cut
+        cuts = {route: Cut(table.costs[route], copy_s) for route, copy_s in {table.usual: 0.0, **table.cuts}.items()}
+        work = [self._work(one) for one in self._due_tokens if one.route.reason in (Reason.USUAL, Reason.CUT)]
+        chosen = choose_cut(cuts, present, self.costs(present), work)
+        if chosen != present:
+            self._cut = None if chosen == table.usual else chosen
+            self._is_due = True
+
+    def _work(self, request: Request) -> Work:
+        tokens = len(request.emitter.ids)
+        generated_tokens = tokens - request.stats.prompt_tokens
+        prompt_tokens = 0 if request.decoding else self.unsent_tokens(request)
+        # A response that has outlasted the usual length is expected to go on for as long again.
+        response_tokens = min(request.emitter.room, max(self._table.response_tokens, generated_tokens))
+        return Work(tokens - prompt_tokens, prompt_tokens, response_tokens - (not generated_tokens))
 
     def _review_split(self) -> None:
         """Decide whether the followers serve as copies. When they begin to, they share the group's requests."""
@@ -252,7 +301,9 @@ class RouteQueues:
         queues = {route: queue.load for route, queue in self._queues.items()}
         lends_followers = any(_borrows_followers(request.route) for request in self._due_tokens)
         has_long_prompt = any(one.running and one.route.reason is Reason.LONG_PROMPT for one in self._due_tokens)
-        return Loads(queues, self._balancer, self._is_split, lends_followers, has_long_prompt, self._planned())
+        return Loads(
+            queues, self._balancer, self._is_split, lends_followers, has_long_prompt, self._planned(), self._cut
+        )
 
     def _route(self, request: Request, before: Choice | None, loads: Loads) -> None:
         """Choose and assign a request's route. Without a choice from ``before``, ``loads`` must not count it."""

@@ -36,6 +36,7 @@ from meshmoe.engine.backends.base import Backend, Batch
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.generation import GenerationEvent
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, NoBlocksError, Row
+from meshmoe.engine.pipeline.plan import CHUNK_ROWS_MIN, chunk_work
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
@@ -48,13 +49,17 @@ from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.engine.scheduler.stall_watch import Activity, StallWatch
 from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
-from meshmoe.engine.scheduler.step_planner import WORKERS, StepPlanner
+from meshmoe.engine.scheduler.step_planner import WORKERS, StepPlanner, begins_on_peer
 from meshmoe.engine.scheduler.transfer_state import Phase
+from meshmoe.mesh.placement.cost.stages import HOME
 from meshmoe.transport.base import next_beat
 
 MULTI_STEP_S = 0.03
 _MULTI_STEP_TOKENS_MAX = 15
 """Limits of a multi-step: how long it may hold tokens back, and tokens per request (an event queue fits two)."""
+
+_WORKERS_MAX = 64
+"""The most steps in flight on all routes. Each has a job on the compute thread, which peers' calls need too."""
 
 _POLL_S = 0.2
 """The interval at which the scheduler looks for work that no event announces: held responses and new routes."""
@@ -129,7 +134,9 @@ class Scheduler:
                 if not self._requests:
                     return
                 if not self._step(job, worker, worker.batch):
-                    job.priority = min(job.priority, Priority.PREFILL)  # It may be woken to decode beside a chunk.
+                    # It may be woken to decode beside a chunk, or to send a step to peers that would be idle.
+                    has_pipelines = any(request.next_pipelines for request in self._requests)
+                    job.priority = min(job.priority, Priority.DECODE if has_pipelines else Priority.PREFILL)
                     if worker.bell.is_rung:  # A preemption wakes this worker too, but the blocks may be in a step.
                         job.turn(job.priority)
                     worker.bell.wait(job)
@@ -182,7 +189,12 @@ class Scheduler:
             self.wake_workers()  # Other queues may have work too.
         with self._in_flight(worker, batch, step):
             self._steps.pace_large_steps(worker.queue)
-            job.turn(self._steps.priority(step))  # Others may run here.
+            if self._backend.routes.has_peers or step.pipelines:
+                self._keep_a_worker_free()
+            if begins_on_peer(step.pipelines) or (step.pipelines and not step.chunks):
+                job.priority = self._steps.priority(step)  # The peers get this step before the next is computed here.
+            else:
+                job.turn(self._steps.priority(step))  # Others may run here.
             for output in self._run(batch, step):
                 if self._may_multi_step(output):
                     self._multi_step(batch, output)
@@ -191,6 +203,25 @@ class Scheduler:
             if step.requests[0].flight.state is Flight.STALE:
                 self._abandon_steps(None)
         return True
+
+    def _keep_a_worker_free(self) -> None:
+        """Have another worker started if all are in steps, which may wait for peers for long."""
+        if all(one.step is not None or not one.running for one in self._steps.workers):
+            self._compute.job_loop.post(self._start_worker)
+
+    def _time_stages(self, batch: Batch, step: ScheduledStep, rows: int, began_s: float) -> None:
+        """Record what each node of a pipeline has taken for a forward pass that has just ended."""
+        if not batch.stages_s or step.requests[0].layers is not None:
+            return
+        queues = self._steps.queues
+        times = queues.pipeline_times(step.pipelines)
+        if not step.chunks:  # Python takes a part of a decode step that matters.
+            home_s = perf_counter() - began_s - batch.peers.waited_s
+            times.decode.add(rows, batch.stages_s | {HOME: home_s})
+        elif rows >= CHUNK_ROWS_MIN:
+            position = step.requests[0].sequence.length - step.chunks[0]
+            work = chunk_work(queues.costs(step.pipelines), position, rows)
+            times.prefill.add(work, batch.stages_s | {HOME: batch.computed_s})
 
     # -- run ---------------------------------------------------------------------------------------------------------
 
@@ -250,6 +281,7 @@ class Scheduler:
         batch.wants_all_hidden = any(request.drafter.reads_prompt for request in requests)
         found = batch.execute(list(chain.from_iterable(rows)), pipelines, requests[0].layers)
         self.stalls.passes += 1
+        self._time_stages(batch, step, sum(counts), began_s)
         logits = []
         at = 0
         for own in rows:
@@ -360,6 +392,7 @@ class Scheduler:
         worker.queue = self._steps.queues.of(step.requests[0])
         worker.began_s = perf_counter()
         self._turns += 1
+        worker.turn = self._turns
         for request in step.requests:
             request.flight.begin()
             request.turn = self._turns
@@ -413,16 +446,8 @@ class Scheduler:
         """
         self._arrivals.append(request)
         self._serving += 1
-        table = self._backend.routes
-        count = min(WORKERS, self._serving)
-        if table.has_peers:  # A further request may need a worker that overtakes large chunks.
-            count = WORKERS * min(table.width, self._serving) + (self._serving > 1)
-        # A new list, because the compute thread may be reading the old one.
-        self._steps.workers = self._steps.workers + [Worker() for _ in range(count - len(self._steps.workers))]
-        for worker in self._steps.workers[:count]:
-            if not worker.running:
-                worker.running = True
-                self._nursery.start_soon(self._drive, worker)
+        for _ in range(min(WORKERS, self._serving) - sum(worker.running for worker in self._steps.workers)):
+            self._add_worker()
         if not self._is_watched:
             self._is_watched = True
             self._nursery.start_soon(self._watch)
@@ -447,6 +472,20 @@ class Scheduler:
                 raise failure
             finally:
                 del failure, request
+
+    def _start_worker(self) -> None:
+        """Start another worker, unless one has become free meanwhile."""
+        running = [worker for worker in self._steps.workers if worker.running]
+        if 0 < len(running) < _WORKERS_MAX and all(worker.step is not None for worker in running):
+            self._add_worker()
+
+    def _add_worker(self) -> None:
+        worker = next((one for one in self._steps.workers if not one.running), None)
+        if worker is None:
+            worker = Worker()
+            self._steps.workers = [*self._steps.workers, worker]  # The compute thread may be reading the old list.
+        worker.running = True
+        self._nursery.start_soon(self._drive, worker)
 
     @property
     def recent_routes(self) -> list[RouteRecord]:

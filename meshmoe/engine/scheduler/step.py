@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from meshmoe.engine.backends.base import Batch
+from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.runtime.job import Wakeup
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.route_queues import RouteQueue
@@ -30,6 +31,11 @@ class ScheduledStep:
     ahead: Sequence[int] = field(kw_only=True)
 
     @property
+    def pipelines(self) -> Route:
+        """The layer ranges that peers compute."""
+        return self.requests[0].pipelines
+
+    @property
     def abandoned(self) -> bool:
         """Whether all of the step's requests are cancelled, or have no use for it after a wrong draft or an error.
 
@@ -50,6 +56,7 @@ class Worker:
         running: Whether the worker has a job on the compute thread.
         step: Its current step, if any.
         queue: The queue of its latest step.
+        turn: That step's serial number.
         began_s: The ``perf_counter()`` time at which that step was scheduled.
         batch: The batch with which it runs forward passes.
     """
@@ -59,6 +66,7 @@ class Worker:
         self.running = False
         self.step: ScheduledStep | None = None
         self.queue: RouteQueue | None = None
+        self.turn = 0
         self.began_s = 0.0
         self.batch: Batch | None = None
 

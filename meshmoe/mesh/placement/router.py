@@ -1,7 +1,9 @@
 """Chooses the routes of one node's requests. It does no I/O.
 
 There is one route for decode steps, one for long prompts, and spare ones for the requests of a burst
-(`meshmoe.mesh.placement.balance`). A group suits the decode steps of a few requests. So its leader also gets routes
+(`meshmoe.mesh.placement.balance`). A pipeline also gets other cuts for bursts (`meshmoe.mesh.placement.cuts`).
+
+A group suits the decode steps of a few requests. So its leader also gets routes
 that bypass the group: a pipeline through the members for long prompts, and each member by itself for bursts.
 
 Layers and hops are priced as for a plan, but with the experts where they are now. A route replaces the present one only
@@ -24,7 +26,9 @@ from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS, LONG_CHUNK_ROWS, Floa
 from meshmoe.mesh.placement.cost.paging import miss_times
 from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.mesh.placement.cost.routing import choose_route, time_of
+from meshmoe.mesh.placement.cost.stages import PipelineCosts
 from meshmoe.mesh.placement.cost.token_time import LayerCosts, layer_costs
+from meshmoe.mesh.placement.cuts import StagePrices
 from meshmoe.mesh.placement.settings import SETTINGS
 
 _SPARE_ROUTES_MAX = 7
@@ -102,6 +106,11 @@ class ChunkChoice(NamedTuple):
 
     paces: tuple[ChunkPace, ...]
 
+    @property
+    def rows_max(self) -> int:
+        """The largest size."""
+        return int(self.paces[-1].rows)
+
     def rows(self, tokens: int) -> int:
         """Return the best size for a prompt of so many uncached tokens."""
         return int(best_pace(self.paces, tokens).rows)
@@ -136,6 +145,8 @@ class Router:
         prefill_decodes_slowly: Whether that route is far slower than the usual one in decode steps.
         head_s: The time that this node alone takes for the output head.
         chunks: The sizes of a prompt's chunks on each of all these routes.
+        cuts: The other cuts of the usual route, each with `StagePrices.copy_s`.
+        costs: The stages of the cuts, and of all other routes that use a peer.
         compute_bound: The routes whose chunks wait only for CPUs.
         remote_head_rows: For each spare route, the most rows for which its last node should compute the output head.
         gpu_shares: For each MoE layer, the share of this node's experts that the routes expect on its GPU.
@@ -158,6 +169,8 @@ class Router:
         self.head_s = 0.0
         self.compute_bound: set[tuple[NodeId, ...]] = set()
         self.chunks: dict[tuple[NodeId, ...], ChunkChoice] = {}
+        self.cuts: dict[tuple[NodeId, ...], float] = {}
+        self.costs: dict[tuple[NodeId, ...], PipelineCosts] = {}
         self.remote_head_rows: dict[tuple[NodeId, ...], int] = {}
         self.gpu_shares: tuple[float, ...] = ()
         self.roomy: list[tuple[NodeId, ...]] = []
@@ -257,8 +270,14 @@ class Router:
         self.ungrouped_speeds = ungrouped_speeds if len(ungrouped_speeds) > len(speeds) else {}
         for_prompt = ungrouped if ungrouped is not None and self.prefill_bypasses_group else usual
         prices = dict.fromkeys(self.ungrouped_speeds, ungrouped or usual) | {for_prompts: for_prompt}
-        prices |= dict.fromkeys(speeds, usual)
+        self.cuts = self._cuts(mesh, usual, route)
+        prices |= dict.fromkeys([*speeds, *self.cuts], usual)
         self.chunks = {nodes: self._chunks(mesh, own.prompt, nodes) for nodes, own in prices.items()}
+        self.costs = {
+            nodes: self._stage_prices(mesh, own).pipeline_costs(self._places(mesh, nodes), self.chunks[nodes].rows_max)
+            for nodes, own in prices.items()
+            if set(nodes) != {self._node}
+        }
         self.compute_bound = {
             nodes
             for nodes, own in prices.items()
@@ -269,6 +288,19 @@ class Router:
         self.head_s = float(mesh.head_s[home])
         there_s = self._token_s(mesh, for_prompt, self._places(mesh, for_prompts))
         self.prefill_decodes_slowly = there_s > _DECODES_SLOWLY * self._token_s(mesh, usual, route)
+
+    def _stage_prices(self, mesh: MeshCosts, prices: _Prices) -> StagePrices:
+        home = mesh.nodes.index(self._node)
+        return StagePrices(mesh, home, prices.layers, prices.layer_s, prices.prompt, self._layers)
+
+    def _cuts(self, mesh: MeshCosts, usual: _Prices, route: Ints) -> dict[tuple[NodeId, ...], float]:
+        """Return the cuts for bursts. The present ones stay while they are possible, because requests are on them."""
+        prices = self._stage_prices(mesh, usual)
+        _, *spares = self.speeds
+        taken = {mesh.nodes.index(node) for nodes in spares for node in nodes}
+        present = [self._places(mesh, nodes) for nodes in self.cuts if set(nodes) <= set(mesh.nodes)]
+        cuts = prices.burst_cuts(route, present, taken, self._begins)
+        return {tuple(mesh.nodes[node] for node in cut): prices.copy_s(route, cut) for cut in cuts}
 
     def _speeds(
         self, mesh: MeshCosts, prices: _Prices, usual: Ints, tokens: int

@@ -112,13 +112,11 @@ class PipelineRoutes:
         self._own_roomy = self._roomy(mesh, infos)
         roomy = [*self._own_roomy, *self._longer_route_of_peers(mesh, infos)]
         table = replace(
-            self._with_offers(self._backend.routes),
+            with_steps(self._with_offers(self._backend.routes), self._peers.node, router),
             usual=self._pipelines(router.routes.decode),
             prefill=None if prefill is None else PrefillRoute(self._pipelines(prefill.nodes), prefill.saved_s),
             prefill_bypasses_group=router.prefill_bypasses_group,
             prefill_decodes_slowly=router.prefill_decodes_slowly,
-            chunk_rows={self._pipelines(nodes): choice.rows for nodes, choice in router.chunks.items()},
-            compute_bound=set(map(self._pipelines, router.compute_bound)),
             remote_head_rows={self._pipelines(nodes): rows for nodes, rows in router.remote_head_rows.items()},
             head_s=router.head_s,
             link_s=router.routes.link_s,
@@ -252,6 +250,18 @@ def pipelines_of(home: NodeId, route: Sequence[NodeId]) -> tuple[Pipeline, ...]:
             runs = [(name, [at for at, _ in run]) for name, run in groupby(places, key=lambda place: place[1])]
             pipelines.append(tuple(LayerRange(name, run[0], run[-1] + 1) for name, run in runs))
     return tuple(pipelines)
+
+
+def with_steps(table: RouteTable, home: NodeId, router: Router) -> RouteTable:
+    """Return a table with what the scheduler needs to size the steps on a router's routes."""
+    at_home = router.chunks.get((home,) * len(router.routes.decode))
+    return replace(
+        table,
+        cuts={pipelines_of(home, nodes): copy_s for nodes, copy_s in router.cuts.items()},
+        costs={pipelines_of(home, nodes): costs for nodes, costs in router.costs.items()},
+        chunk_rows=None if at_home is None else at_home.rows,
+        compute_bound={pipelines_of(home, nodes) for nodes in router.compute_bound},
+    )
 
 
 def route_offers(

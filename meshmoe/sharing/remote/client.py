@@ -501,8 +501,12 @@ class Client:
             layer.n_experts for layer in self._model.layers
         ):
             raise WireError(f"{pipeline[-1].node} sent an expert index that is out of range")
+        if not isinstance(message, PipelineReply):
+            raise WireError(f"{peer} sent a reply of the wrong kind")
+        computed_s = [own_us / 1e6 for own_us in message.computed_us if len(message.computed_us) == len(pipeline)]
         if tensor is None and not rows.wanted:
-            return RangeOutput(torch.empty(0, sizes.hidden, dtype=sizes.dtype), chosen, logits=None)
+            nothing = torch.empty(0, sizes.hidden, dtype=sizes.dtype)
+            return RangeOutput(nothing, chosen, logits=None, computed_s=computed_s)
         if tensor is None or (tensor.header.rows, tensor.header.columns) != (len(rows.wanted), sizes.hidden):
             raise WireError(f"{pipeline[-1].node} sent hidden states of the wrong shape")
         if not is_of(tensor.header, sizes.dtype):
@@ -511,7 +515,7 @@ class Client:
         if not is_finite(found):
             raise WireError(f"{pipeline[-1].node} sent NaN or infinite values")
         logits = self._read_logits(further[0], len(rows.wanted), pipeline[-1].node) if further else None
-        return RangeOutput(found, chosen, logits=logits)
+        return RangeOutput(found, chosen, logits=logits, computed_s=computed_s)
 
     def _read_logits(self, data: Frame, rows: int, peer: str) -> Tensor:
         """Validate the logits in a pipeline's reply. Raises `WireError`."""

@@ -237,6 +237,7 @@ class Server:
         # The chosen experts are ordered by layer, so each node appends its own to those of the nodes before it.
         chosen = before + done.chosen.tobytes()
         further = call.ranges[1:]
+        computed_us = (*call.computed_us, *(int(1e6 * own_s) for own_s in done.computed_s))
         if further:
             onward = PipelineCall(
                 id=call.id,
@@ -248,13 +249,15 @@ class Server:
                 wanted=call.wanted,
                 basis=call.basis,
                 held_us=call.held_us,
+                computed_us=computed_us,
                 logits=call.logits,
             )
             return self._send(NodeId(further[0].node), call, onward, pack_tensor(done.hidden), chosen)
         hidden = done.hidden if len(call.wanted) == len(done.hidden) else done.hidden[torch.tensor(call.wanted).long()]
         tensor = pack_tensor(hidden) if len(hidden) else None
         logits = [] if done.logits is None else [done.logits.numpy().tobytes()]
-        return self._send(NodeId(call.home), call, PipelineReply(call.id, call.held_us), tensor, chosen, *logits)
+        reply = PipelineReply(call.id, call.held_us, computed_us)
+        return self._send(NodeId(call.home), call, reply, tensor, chosen, *logits)
 
     def _send(
         self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *payload: bytes

@@ -236,7 +236,7 @@ def test_a_worker_that_keeps_waking_itself_lets_other_jobs_run(monkeypatch):
 
 @pytest.mark.parametrize("requests", [1, 3])
 def test_an_error_outside_a_forward_pass_fails_the_requests_and_frees_their_blocks(monkeypatch, requests):
-    def run_out_of_memory(*_):
+    def run_out_of_memory(*_, **__):
         raise MemoryError
 
     async def case(engine, nursery):

@@ -21,6 +21,7 @@ from meshmoe.sharing.remote.kv.exchange import KvExchange
 from meshmoe.sharing.remote.server import Server
 from tests.engine.scheduler.virtual_mesh import CPU, FAST_CPU, GPU, burst_of, note_tokens, tokens
 from tests.engine.support import complete
+from tests.sharing.remote.pipelines import in_chunks_of
 
 pytestmark = pytest.mark.xdist_group("engine simulation")  # They share their models.
 
@@ -443,7 +444,7 @@ def test_a_short_request_overtakes_the_large_chunks_that_are_queued_on_a_peer(on
         route = pipelines_of("n0", ["n1"] * len(backend.sizes.moe))
         backend.routes = replace(backend.routes, offers={})
         mesh.members["n0"].client.take_pipelines(route)
-        backend.routes = replace(backend.routes, chunk_rows={route: lambda _tokens: 320})
+        backend.routes = replace(backend.routes, costs={route: in_chunks_of(320, route)}, compute_bound=())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: complete(engine, tokens(0, 1500), max_tokens=1))
             await trio.sleep(0.05)

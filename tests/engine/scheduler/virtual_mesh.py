@@ -20,7 +20,7 @@ from meshmoe.lab.sim.engine.threads import Simulation
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes
 from meshmoe.mesh.placement.router import Router
-from meshmoe.sharing.drivers.routes import pipelines_of, route_offers
+from meshmoe.sharing.drivers.routes import pipelines_of, route_offers, with_steps
 from tests.engine.support import complete
 
 CPU = 0.02, 1 / 8
@@ -49,12 +49,10 @@ def offer_routes(home, layers_s, row_share, moves_kv, with_prefill_route):
     router.update(mesh_of(model, graph), np.ones((len(graph), layers, 32), bool), [])
     prefill = router.routes.prefill if with_prefill_route else None
     backend.routes = replace(
-        backend.routes,
+        with_steps(backend.routes, home.node, router),
         offers=route_offers(home.node, router.speeds, []),
         prefill=prefill and PrefillRoute(pipelines_of(home.node, prefill.nodes), prefill.saved_s),
         prefill_decodes_slowly=router.prefill_decodes_slowly,
-        chunk_rows={pipelines_of(home.node, nodes): choice.rows for nodes, choice in router.chunks.items()},
-        compute_bound={pipelines_of(home.node, nodes) for nodes in router.compute_bound},
     )
 
 
@@ -62,14 +60,15 @@ def mesh_runner(monkeypatch):
     def run(case, slower=(1,), device=CPU, kind="full attention", moves_kv=True, with_prefill_route=False, blocks=2000):
         """Return the result of ``case(home engine, mesh)`` on nodes that take so many times as long as the device."""
         layer_s, row_share = device
-        monkeypatch.setattr(simulated, "_ROW_SHARE", row_share)
         if device == GPU:  # The scheduler then prefills the requests that arrive together before any decodes.
             monkeypatch.setattr(Backend, "gpu_only", True)
         model = load_kind(kind)
         simulation = Simulation(0)
         limits = EngineLimits(drafts=OFF, kv_cache_bytes=blocks * model.plain.native.block_bytes)
         layers_s = {NodeId(f"n{at}"): factor * layer_s for at, factor in enumerate(slower)}
-        machine = simulated.Machine(NodeId("n0"), model.plain, limits, model.plain.experts, layer_s, 0.0)
+        machine = simulated.Machine(
+            NodeId("n0"), model.plain, limits, model.plain.experts, layer_s, 0.0, row_share=row_share
+        )
 
         async def main():
             network = Network(Random(0), 1e-4, 125e6)

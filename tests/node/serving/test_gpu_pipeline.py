@@ -15,7 +15,7 @@ from meshmoe.transport.messages import LayerRange
 from tests.node.speeds import FixedLinks
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.sharing.remote.kv.support import long_model, until
-from tests.sharing.remote.pipelines import run_pipelines
+from tests.sharing.remote.pipelines import fix_routes, in_chunks_of, run_pipelines
 
 CHUNK_ROWS = 512
 PROMPTS = [tuple(random.Random(seed).choices(range(3, 200), k=2 * CHUNK_ROWS + 40)) for seed in range(2)]
@@ -77,7 +77,7 @@ def test_two_gpus_prefill_in_large_chunks_and_survive_a_kill(tmp_path, model):
             route = ((LayerRange("b", 1, 2),),)
             with trio.fail_after(120):
                 await until(
-                    lambda: route in backend.routes.chunk_rows and backend.routes.chunk_rows[route](2000) == CHUNK_ROWS
+                    lambda: route in backend.routes.costs and backend.routes.costs[route].chunk_rows_max == CHUNK_ROWS
                 )
             assert backend.routes.gpu_shares == (1, 0)
             token = trio.lowlevel.current_trio_token()
@@ -88,7 +88,7 @@ def test_two_gpus_prefill_in_large_chunks_and_survive_a_kill(tmp_path, model):
 
             sizes = record_chunks(peer, kill_in_second_prompt)
             assert await written(home, PROMPTS[0], GREEDY) == expected[0]
-            assert sizes == [CHUNK_ROWS, CHUNK_ROWS, 40]
+            assert len(sizes) == 3 and sum(sizes) == len(PROMPTS[0]) and ROWS_MAX < max(sizes) <= CHUNK_ROWS
             assert home.worker.rates.gpu_prefill.row_byte_s < float("inf")
             with trio.CancelScope(shield=True):
                 assert await written(home, PROMPTS[1], GREEDY) == expected[1]
@@ -111,7 +111,7 @@ def test_a_peer_gets_no_more_than_it_accepts(tmp_path, model):
             run_pipelines(home, route)
             home.worker.routes._apply = lambda *_: None
             backend = home.worker.engine.backend
-            backend.routes = replace(backend.routes, chunk_rows={route: lambda _: CHUNK_ROWS})
+            fix_routes(home, costs={route: in_chunks_of(CHUNK_ROWS, route)}, compute_bound=())
             sizes = record_chunks(peer)
 
             backend.routes = replace(backend.routes, peer_kv_bytes={})  # as for a peer that states its limit in tokens
@@ -122,6 +122,6 @@ def test_a_peer_gets_no_more_than_it_accepts(tmp_path, model):
             backend.routes = replace(backend.routes, peer_tokens_max={})
             peer.worker.engine.backend._cpu_rows_max = ROWS_MAX
             assert await written(home, PROMPTS[1], GREEDY) == expected[1]
-            assert sizes[0] == CHUNK_ROWS and home.worker.client.pipeline_calls["failed"]
+            assert sizes[0] > ROWS_MAX and home.worker.client.pipeline_calls["failed"]
 
     trio.run(main)

@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from meshmoe.mesh.placement.cost.stages import PipelineCosts, Stage
+
 
 def slow(*families):
     return [pytest.param(family, marks=pytest.mark.slow) for family in families]
@@ -14,7 +16,13 @@ def slow(*families):
 def run_pipelines(node, pipelines):
     """From now on the test says which layers peers compute for a node, and not the plan."""
     prefill = vars(node.worker.engine.backend).get("fixed_routes", {}).get("prefill")  # from `run_prefill_route`
-    fix_routes(node, usual=tuple(pipelines), offers={}, ungrouped={}, roomy=(), prefill=prefill)
+    fix_routes(node, usual=tuple(pipelines), offers={}, ungrouped={}, cuts={}, costs={}, roomy=(), prefill=prefill)
+
+
+def in_chunks_of(rows, route):
+    """Return costs for a route with which the largest chunks are the fastest."""
+    stages = (Stage(route[0][0].node, 1.0, 1e-3, 1),)
+    return PipelineCosts(stages, stages, chunk_rows_max=rows)
 
 
 def run_prefill_route(node, route):

@@ -18,11 +18,13 @@ from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.kvcache.remote import PrefillRoute, Route
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.engine.pipeline.times import assumed_costs
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.sim.engine import audit
 from meshmoe.lab.sim.engine.models import Model
 from meshmoe.lab.sim.engine.nodes import Machine, Mesh, Node
 from meshmoe.mesh.placement.balance import RouteOffer, RouteSpeed
+from meshmoe.mesh.placement.cost.stages import PipelineCosts
 from meshmoe.transport.codec import CODEC, Frame
 from meshmoe.transport.messages import LayerRange
 
@@ -236,16 +238,29 @@ class Faults:
         hops = sum(len(pipeline) + 1 for pipeline in route)
         backend = node.engine.backend
         offers = self._draw_offers(node, places)
+        is_described = bool(route) and self._rng.random() < 0.5
+        cuts = {_route(node.node, self._draw_places(node))} - {route, ()} if is_described else set()
         backend.routes = replace(
             backend.routes,
             usual=route,
             link_s=hops * 1.5 * self._mesh.network.latency_s,
-            chunk_rows={route: lambda _: GPU_ROWS_MAX} if self._rng.random() < 0.1 else {},
+            cuts={cut: self._rng.choice((0.0, 0.0, math.inf)) for cut in cuts},
+            costs={one: self._draw_costs(node, one) for one in (route, *cuts) if one and is_described},
+            chunk_rows=(lambda _: GPU_ROWS_MAX) if self._rng.random() < 0.1 else None,
             compute_bound={route} if self._rng.random() < 0.5 else (),
             offers=offers,
             remote_head_rows={one: self._rng.choice((0, 2, 16)) for one in (route, *offers)},
             prefill=self._draw_prefill_route(node) if self._rng.random() < self._prefill_route_chance else None,
         )
+
+    def _draw_costs(self, node: Node, route: Route) -> PipelineCosts:
+        """Predict any times for a route's stages."""
+        costs = assumed_costs(route, len(node.machine.model.sizes.moe))
+        stages = tuple(
+            stage._replace(fixed_s=self._rng.expovariate(1) * node.machine.layer_s, row_s=0.05 * node.machine.layer_s)
+            for stage in costs.decode
+        )
+        return PipelineCosts(stages, stages, chunk_rows_max=self._rng.choice((24, 128, GPU_ROWS_MAX)))
 
     def _draw_offers(self, node: Node, places: Sequence[NodeId]) -> dict[Route, RouteOffer]:
         """Offer some of the nodes that the usual route leaves out as spare routes, with any speeds."""

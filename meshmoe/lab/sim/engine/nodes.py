@@ -15,6 +15,7 @@ from typing import cast
 import numpy as np
 import torch
 import trio
+from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.core.errors import ExpertUnavailableError
@@ -45,9 +46,6 @@ from meshmoe.sharing.remote.server import Server
 from meshmoe.transport.base import Transport
 from meshmoe.transport.messenger import Messenger
 
-_ROW_SHARE = 0.05
-"""The time that one more row adds to a layer, as a fraction of the layer's time for a single row."""
-
 _MIXED_FAILURE_FACTOR = 20
 """A failed batch of several sequences is retried for each, which is rare unless the simulation seeks it out."""
 
@@ -65,6 +63,8 @@ class Machine:
         switch_chance: See `VirtualThread`.
         shares_kv: Whether it copies KV blocks to and from its peers.
         calls_max: The most calls of peers that it accepts at once.
+        row_share: The time that one more row adds to a layer, as a fraction of ``layer_s``.
+        head_s: The virtual time of the output head, however many rows need it.
     """
 
     name: NodeId
@@ -75,6 +75,8 @@ class Machine:
     switch_chance: float
     shares_kv: bool = True
     calls_max: int = 256
+    row_share: float = 0.05
+    head_s: float = 0.0
 
 
 class Mesh:
@@ -203,7 +205,7 @@ class Node:
                 nursery.start_soon(self.client.run)
                 if isinstance(backend, NativeBackend):
                     backend.residents = _TimedExperts(backend.model, self, mesh)
-                    token_s = _ROW_SHARE * machine.layer_s * len(backend.sizes.moe)
+                    token_s = machine.row_share * machine.layer_s * len(backend.sizes.moe)
                     backend.routes = replace(backend.routes, prefill_token_s=token_s)
                 nursery.start_soon(self._share_kv().run)
                 mesh.network.attach(self._port)
@@ -333,7 +335,6 @@ class _TimedExperts(ResidentExperts):
         super().__init__(self.pages.model, node.pool)
         self._node = node
         self._thread = node.thread
-        self._layer_s = node.machine.layer_s
         self._mesh = mesh
 
     def refresh(self) -> None:
@@ -358,9 +359,16 @@ class _TimedExperts(ResidentExperts):
         return self._run_timed(workspace, begin, end)
 
     def _run_timed(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
+        at = self._run_layers(workspace, begin, end)
+        if at == len(self.native.layers) and self._node.machine.head_s and _rows_of(workspace)["wants_logits"].any():
+            self._thread.spend(self._node.machine.head_s)
+        return at
+
+    def _run_layers(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
+        machine = self._node.machine
         at = begin
         while at < end:
-            self._thread.spend(self._layer_s * (1 + _ROW_SHARE * workspace.count))
+            self._thread.spend(machine.layer_s * (1 + machine.row_share * workspace.count))
             self.pages.add_pass(range(at, at + 1))
             at = super().run(workspace, at, at + 1)
             if at < 0 or at == end or self._node.engine.compute.job_loop.stop_flag.is_set:
@@ -369,11 +377,13 @@ class _TimedExperts(ResidentExperts):
         return super().run(workspace, begin, end)
 
     def _fails(self, workspace: WorkspaceTable) -> bool:
-        rows = int(workspace.count)
-        table = np.frombuffer(ctypes.string_at(workspace.rows, rows * np.dtype(ROW).itemsize), ROW)
-        tables = set(table["pages"].tolist())
-        if not self._mesh.fails(rows, len(tables)):
+        tables = set(_rows_of(workspace)["pages"].tolist())
+        if not self._mesh.fails(int(workspace.count), len(tables)):
             return False
         if len(tables) == 1:  # Several sequences are retried one by one.
             self._node.doomed.update(one.events for one in audit.requests_in(self._node.engine, workspace))
         return True
+
+
+def _rows_of(workspace: WorkspaceTable) -> NDArray[np.void]:
+    return np.frombuffer(ctypes.string_at(workspace.rows, int(workspace.count) * np.dtype(ROW).itemsize), ROW)

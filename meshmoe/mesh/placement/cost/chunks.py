@@ -21,7 +21,6 @@ from meshmoe.mesh.placement.cost.groups import Group, group_prefill_times
 from meshmoe.mesh.placement.cost.inputs import (
     CHUNK_LAYER_S,
     CHUNK_ROWS,
-    CHUNKS_IN_FLIGHT,
     CPU_CHUNK_ROWS_MAX,
     LONG_CHUNK_ROWS,
     Floats,
@@ -32,6 +31,7 @@ from meshmoe.mesh.placement.cost.inputs import (
 from meshmoe.mesh.placement.cost.paging import chunk_miss_times
 from meshmoe.mesh.placement.cost.prefill import ComputeTimes, chunk_times
 from meshmoe.mesh.placement.cost.routing import balanced_routes
+from meshmoe.mesh.placement.cost.stages import steps_in_flight_max
 from meshmoe.mesh.placement.cost.token_time import LayerCosts
 from meshmoe.mesh.placement.settings import SETTINGS
 
@@ -102,7 +102,8 @@ class ChunkCosts:
         if self.mesh.nodes[home] not in self.mesh.mtp_readers:  # Only one row returns from the last.
             hops_s[-1] = self.mesh.hop_s[route[-1], home]
         first_s = float(stage_s.sum() + hops_s.sum())
-        period_s = max(float(busy_s.max()), float(hops_s.max()), first_s / CHUNKS_IN_FLIGHT)
+        in_flight = steps_in_flight_max(len({home, *route.tolist()}))
+        period_s = max(float(busy_s.max()), float(hops_s.max()), first_s / in_flight)
         return ChunkPace(self.rows, first_s, period_s)
 
     def waits_for_peers(self, home: int, route: Ints) -> bool:
@@ -217,15 +218,15 @@ class PromptCosts:
         """Price a prompt of so many tokens. The mesh must count prompts."""
         self._mesh = mesh
         self._costs = costs
-        self._tokens = tokens
+        self.tokens = tokens
         self._calls = _prompt_calls_by_holder(mesh, costs)
         self._sizes: dict[float, ChunkCosts] = {}
 
     def sized(self, rows: int = CHUNK_ROWS) -> ChunkCosts:
         """Return the costs in chunks of at most so many rows."""
-        size = min(self._tokens, rows)
+        size = min(self.tokens, rows)
         if size not in self._sizes:
-            self._sizes[size] = _chunk_costs(self._mesh, self._costs, self._calls, self._tokens, size)
+            self._sizes[size] = _chunk_costs(self._mesh, self._costs, self._calls, self.tokens, size)
         return self._sizes[size]
 
     def extremes(self) -> list[ChunkCosts]:
@@ -249,10 +250,10 @@ class PromptCosts:
         for rows in self._allowed_rows(home, route):
             sizes.append(self.sized(rows))
             paces.append(sizes[-1].pace(home, route))
-            times_s = [pace.prefill_s(self._tokens) for pace in paces[-2:]]
-            if rows >= self._tokens or times_s[-1] > times_s[0]:  # Larger ones would be slower still.
+            times_s = [pace.prefill_s(self.tokens) for pace in paces[-2:]]
+            if rows >= self.tokens or times_s[-1] > times_s[0]:  # Larger ones would be slower still.
                 break
-        return sizes[paces.index(best_pace(paces, self._tokens))]
+        return sizes[paces.index(best_pace(paces, self.tokens))]
 
     def _allowed_rows(self, home: int, route: Ints) -> list[int]:
         """Return the powers of two up to the limit of the route's nodes, for which a CPU's layer is short enough."""
@@ -272,7 +273,7 @@ class PromptCosts:
     @cached_property
     def _row_s(self) -> Floats:
         """``[nodes]``, the time that a row adds to a layer of a large chunk."""
-        trunk_s, experts_s = chunk_times(self._mesh, CPU_CHUNK_ROWS_MAX, self._tokens, self._costs.on_gpu)
+        trunk_s, experts_s = chunk_times(self._mesh, CPU_CHUNK_ROWS_MAX, self.tokens, self._costs.on_gpu)
         row_s: Floats = (trunk_s + experts_s.max(axis=1)) / CPU_CHUNK_ROWS_MAX
         return row_s
 

@@ -54,9 +54,6 @@ CPU_CHUNK_ROWS_MAX = 2048
 CHUNK_LAYER_S = 0.5
 """How long a CPU may compute one layer of a chunk. A short prompt or a cancellation may have to wait this long."""
 
-CHUNKS_IN_FLIGHT = 4
-"""How many chunks of a prompt the scheduler has under way."""
-
 ROW_SHARE = 1 / 8
 """The time of each further row relative to the first. Computing eight rows takes about as long as reading the
 weights."""

@@ -122,7 +122,9 @@ def choose_route(
     return route if is_faster else present
 
 
-def balanced_routes(home: int, hop_s: Floats, layer_s: Floats, order: Sequence[int]) -> Ints:
+def balanced_routes(
+    home: int, hop_s: Floats, layer_s: Floats, order: Sequence[int], extra_s: Floats | None = None
+) -> Ints:
     """Return routes whose stages take about equally long, so that a prompt's chunks keep all of their nodes busy.
 
     Each minimizes the sum of a power of the times of its stages and links. The higher the power, the more the slowest
@@ -133,6 +135,7 @@ def balanced_routes(home: int, hop_s: Floats, layer_s: Floats, order: Sequence[i
         hop_s: ``[from, to]``, the seconds to send a chunk.
         layer_s: ``[nodes, layers]``, the seconds per chunk.
         order: The nodes that may take part. Each computes one range of layers at most, and they do so in this order.
+        extra_s: ``[nodes]``, what each node computes for a chunk besides its layers.
 
     Returns:
         ``[powers, layers]``, the node that computes each layer.
@@ -152,7 +155,9 @@ def balanced_routes(home: int, hop_s: Floats, layer_s: Floats, order: Sequence[i
         arrived = cost[:, :at] + hop_cost[:, :at, at, None]
         source[:, at] = arrived.argmin(axis=1)
         stage = until[at - 1] - until[at - 1, :, None]  # [begin, end]
-        stage_cost = np.where(stage > 0, stage, 1.0) ** powers  # A power of infinity takes far longer.
+        extra = 0.0 if extra_s is None else extra_s[sources[at]] / unit_s
+        # A power of infinity takes far longer.
+        stage_cost = np.where(stage > 0, stage + extra, 1.0) ** powers - extra**powers
         total = arrived.min(axis=1)[:, :, None] + np.where(stage > 0, stage_cost, np.inf)
         begin[:, at] = total.argmin(axis=1)
         cost[:, at] = total.min(axis=1)

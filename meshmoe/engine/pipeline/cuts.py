@@ -1,0 +1,97 @@
+"""Chooses the *cut* of the usual route by the load: the layers at which one node hands over to the next.
+
+A single response does not care where the cut is, because it waits for all stages. Prompts and concurrent responses go
+at the pace of the slowest stage, and they disagree about which that is: only responses need the output head, which can
+take the home node as long as several layers. The router offers the cuts that the nodes' experts allow
+(`meshmoe.mesh.placement.cuts`). A change moves the KV cache of the layers in between, so the cut stays where it is
+until the work that is waiting repays that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
+from meshmoe.engine.kvcache.remote import Route
+from meshmoe.engine.pipeline.plan import decode_plan
+from meshmoe.mesh.placement.cost.stages import PipelineCosts, Stage
+
+_GAIN_MIN = 0.02
+"""A change must save this share of the time, besides repaying itself and the way back."""
+
+
+class Work(NamedTuple):
+    """What one request means for the choice.
+
+    Attributes:
+        cached_tokens: The tokens whose KV cache a change would copy.
+        prompt_tokens: The tokens that it has yet to prefill.
+        response_tokens: The decode steps that it is expected to take from now on.
+    """
+
+    cached_tokens: int
+    prompt_tokens: int
+    response_tokens: float
+
+
+class Cut(NamedTuple):
+    """A candidate.
+
+    Attributes:
+        costs: Its predicted costs.
+        copy_s: The time per token to copy the KV cache that it moves from the usual route. It may be infinite.
+    """
+
+    costs: PipelineCosts
+    copy_s: float = 0.0
+
+
+def choose_cut(cuts: Mapping[Route, Cut], present: Route, measured: PipelineCosts, work: Sequence[Work]) -> Route:
+    """Return the cut on which the work ends first.
+
+    Args:
+        cuts: The candidates, including the present one.
+        present: The cut in use.
+        measured: Its costs as measured, which correct the nodes' speeds in the other candidates.
+        work: The requests of the usual route.
+    """
+    predicted = cuts[present].costs
+    cached_tokens = sum(one.cached_tokens for one in work)
+    recomputed_s = sum(one.cached_tokens % BLOCK_TOKENS for one in work) * _prefill_row_s(measured)
+
+    def time_s(route: Route) -> float:
+        if route == present:
+            return (1 - _GAIN_MIN) * _work_s(measured, work)
+        costs, copy_s = cuts[route]
+        decode = _corrected(costs.decode, predicted.decode, measured.decode)
+        prefill = _corrected(costs.prefill, predicted.prefill, measured.prefill)
+        change_s = recomputed_s + (cached_tokens * max(copy_s, cuts[present].copy_s) if cached_tokens else 0.0)
+        return _work_s(costs._replace(decode=decode, prefill=prefill), work) + 2 * change_s
+
+    return min([present, *cuts], key=time_s)
+
+
+def _work_s(costs: PipelineCosts, work: Sequence[Work]) -> float:
+    responses = [one.response_tokens for one in work if one.response_tokens > 0]
+    rounds = sum(responses) / max(1, len(responses))
+    prefill_s = sum(one.prompt_tokens for one in work) * _prefill_row_s(costs)
+    return prefill_s + rounds * decode_plan(costs, len(responses)).round_s
+
+
+def _prefill_row_s(costs: PipelineCosts) -> float:
+    return max((stage.row_s for stage in costs.prefill), default=0.0)
+
+
+def _corrected(stages: Sequence[Stage], predicted: Sequence[Stage], measured: Sequence[Stage]) -> tuple[Stage, ...]:
+    """Scale each node's times by how wrong the prediction for it is on another cut."""
+    factors = {
+        before.node: (after.fixed_s / before.fixed_s, after.row_s / before.row_s)
+        for before, after in zip(predicted, measured, strict=True)
+        if before.node is not None and before.fixed_s > 0 and before.row_s > 0
+    }
+    corrected = []
+    for stage in stages:
+        fixed_factor, row_factor = factors.get(stage.node, (1.0, 1.0))
+        corrected.append(stage._replace(fixed_s=fixed_factor * stage.fixed_s, row_s=row_factor * stage.row_s))
+    return tuple(corrected)

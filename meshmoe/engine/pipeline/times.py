@@ -1,0 +1,89 @@
+"""Measures the stages of a pipeline. Each peer reports what it has computed on a step, without its time in queues."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from itertools import chain
+
+import numpy as np
+
+from meshmoe.engine.kvcache.remote import Route
+from meshmoe.mesh.placement.cost.inputs import ROW_SHARE
+from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
+
+_SAMPLES_KEPT = 24
+"""More samples ride out longer disturbances, and follow a growing context later."""
+
+_REFIT_SAMPLES = 6
+"""Once there are so many samples, the times are computed again only after so many further ones."""
+
+_KNEES = 2.0 ** np.arange(-4, 14, 0.25)
+"""The candidates for a stage's *knee*: the number of rows that take as long as the fixed part of a step."""
+
+_KNEE_INERTIA = 0.05
+"""To change a knee by a factor of e, the samples' relative errors must fall by this much in all."""
+
+_LAYER_S = 1e-3
+"""The time of a layer on a route that the router has not described. Only its first step goes by this."""
+
+
+def assumed_costs(route: Route, layers: int) -> PipelineCosts:
+    """Return costs for a route that the router has not described, as if all nodes were alike."""
+    counts = Counter[str]()
+    for one in chain(*route):
+        counts[one.node] += one.end - one.begin
+    counts[HOME] = layers - counts.total()
+    times_s = {node: _LAYER_S * max(count, ROW_SHARE) for node, count in counts.items()}
+    return PipelineCosts(tuple(Stage(node, own_s, ROW_SHARE * own_s, counts[node]) for node, own_s in times_s.items()))
+
+
+class MeasuredStages:
+    """The nodes' times for one kind of step on one route.
+
+    Steps of one size show only a stage's speed. How its time divides into a fixed part and a part per row then stays as
+    it was predicted, or as earlier steps have shown it.
+    """
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, Mapping[str, float]]] = deque(maxlen=_SAMPLES_KEPT)
+        self._unused = 0
+        self._fitted: dict[str | None, Stage] = {}
+
+    def add(self, rows: float, times_s: Mapping[str, float]) -> None:
+        """Record what every node of the route has taken for a step."""
+        self._samples.append((rows, times_s))
+        self._unused += 1
+
+    def correct(self, predicted: Sequence[Stage]) -> tuple[Stage, ...]:
+        """Return the stages with the measured times of their nodes."""
+        if self._unused >= _REFIT_SAMPLES or (self._unused and len(self._samples) <= _REFIT_SAMPLES):
+            self._unused = 0
+            stages = (self._fitted.get(stage.node, stage) for stage in predicted if stage.node is not None)
+            self._fitted = {stage.node: self._fit(stage) for stage in stages}
+        return tuple(self._fitted.get(stage.node, stage) for stage in predicted)
+
+    def _fit(self, before: Stage) -> Stage:
+        """Return the line with the least absolute relative error, which a stalled step does not move."""
+        rows = np.array([rows for rows, _ in self._samples])
+        times_s = np.array([times_s.get(before.node or HOME, 0.0) for _, times_s in self._samples])
+        scales = np.sort(np.log(np.maximum(times_s, 1e-7) / (_KNEES[:, None] + rows)), axis=1)
+        medians = scales[:, (len(rows) - 1) // 2]
+        knee_before = max(before.fixed_s, 1e-9) / max(before.row_s, 1e-12)
+        errors = np.abs(scales - medians[:, None]).sum(axis=1) + _KNEE_INERTIA * np.abs(np.log(_KNEES / knee_before))
+        best = errors.argmin()
+        row_s = float(np.exp(medians[best]))
+        return before._replace(fixed_s=float(_KNEES[best]) * row_s, row_s=row_s)
+
+
+class PipelineTimes:
+    """The measured times of one route."""
+
+    def __init__(self) -> None:
+        self.decode = MeasuredStages()
+        self.prefill = MeasuredStages()
+
+    def correct(self, predicted: PipelineCosts) -> PipelineCosts:
+        """Return the route's costs with what has been measured."""
+        decode = self.decode.correct(predicted.decode)
+        return predicted._replace(decode=decode, prefill=self.prefill.correct(predicted.prefill))

@@ -1,0 +1,168 @@
+"""Predicts the stages of a route, and finds the other *cuts* of a pipeline that balance concurrent responses.
+
+The usual route suits one response, or a prompt. With several responses, all stages work at once, and the home node also
+computes the output head. A cut that balances this gives layers to neighbors that hold them too, and to idle nodes.
+`meshmoe.engine.pipeline.cuts` chooses among the cuts by the load.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from itertools import groupby
+
+import numpy as np
+
+from meshmoe.mesh.placement.cost.chunks import PromptCosts, stage_order
+from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS, Floats, Ints, MeshCosts
+from meshmoe.mesh.placement.cost.routing import balanced_routes
+from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
+from meshmoe.mesh.placement.cost.token_time import LayerCosts
+
+_BALANCED_ROWS = (2, 8)
+"""Cuts are balanced for micro-batches of these sizes. The more rows, the less the output head counts."""
+
+_CUTS_MAX = 4
+
+_UNFIT_FACTOR = 100
+"""Makes a layer so slow on a node that cannot compute it alone that no balanced route has it there."""
+
+_SHARE_MIN = 0.05
+"""The least share of a small step's time that is predicted to be fixed, and of a large one's to depend on its rows."""
+
+
+class StagePrices:
+    """The times of each layer on each node, for one home node's steps of any size."""
+
+    def __init__(
+        self, mesh: MeshCosts, home: int, costs: LayerCosts, layer_s: Floats, prompt: PromptCosts, moe_layers: Ints
+    ) -> None:
+        """``layer_s`` is ``[nodes, layers]`` for one row, and ``moe_layers`` has each layer's MoE index, or -1."""
+        assert mesh.prefill is not None
+        model = mesh.model
+        self._mesh = mesh
+        self._home = home
+        self._costs = costs
+        self._prompt = prompt
+        self._moe_layers = moe_layers
+        self._is_moe = moe_layers >= 0
+        self._layer_s = layer_s
+        # A batch reads the trunk once, and those experts of a further row that no other one calls.
+        unshared = (1 - model.layer_top_k / model.exists.sum(axis=1)) * model.layer_reads
+        read_s = self._is_moe * unshared[moe_layers] * mesh.expert_s[:, None]
+        multiplied_s = mesh.prefill.byte_s[:, None] * np.where(self._is_moe, model.layer_bytes, model.trunk_bytes)
+        self._row_s = np.minimum((1 - _SHARE_MIN) * layer_s, np.maximum(read_s, multiplied_s))
+        self._head_s = float(costs.head_s[home])
+        # The head's rows are multiplied while its weights are read, so the first few add about half of their time.
+        self._head_row_s = min(self._head_s, float(model.head_bytes * mesh.prefill.byte_s[home])) / 2
+
+    def pipeline_costs(self, route: Ints, chunk_rows_max: int) -> PipelineCosts:
+        """Predict the stages of a route, given the node of each layer."""
+        mesh = self._mesh
+        home = self._home
+        row_s = self._by_node(route, self._row_s)
+        fixed_s = self._by_node(route, self._layer_s) - row_s
+        fixed_s[home] += self._head_s - self._head_row_s
+        row_s[home] += self._head_row_s
+        places = [home, *route.tolist(), home]
+        attention_bytes = mesh.model.attention_bytes
+        attention_tokens = mesh.model.prefill_bytes(0) / attention_bytes if attention_bytes else math.inf
+        return PipelineCosts(
+            decode=self._stages(route, fixed_s, row_s, returns_rows=True),
+            prefill=self._prefill_stages(route, chunk_rows_max, attention_tokens),
+            latency_s=float(mesh.hop_s[places[:-1], places[1:]].sum()),
+            chunk_rows_max=chunk_rows_max,
+            attention_tokens=attention_tokens,
+        )
+
+    def _prefill_stages(self, route: Ints, rows_max: int, attention_tokens: float) -> tuple[Stage, ...]:
+        """Return the lines through the times of the smallest and the largest chunk."""
+        at = route[self._is_moe]
+        small = self._prompt.sized(CHUNK_ROWS)
+        large = self._prompt.sized(max(rows_max, 2 * CHUNK_ROWS))
+        small_s = self._by_node(at, small.layer_s[self._home])
+        large_s = self._by_node(at, large.layer_s[self._home])
+        row_s = (large_s - small_s) / (large.rows - small.rows)
+        row_s = np.clip(row_s, _SHARE_MIN * small_s / large.rows, (1 - _SHARE_MIN) * small_s / small.rows)
+        fixed_s = small_s - small.rows * row_s
+        row_s /= 1 + self._prompt.tokens / 2 / attention_tokens  # The prices are those in the middle of a prompt.
+        returns_rows = self._mesh.nodes[self._home] in self._mesh.mtp_readers
+        return self._stages(route, fixed_s, row_s, returns_rows=returns_rows)
+
+    def _by_node(self, route: Ints, layer_s: Floats) -> Floats:
+        """Return each node's sum of the ``[nodes, layers]`` times of its layers."""
+        return np.bincount(route, layer_s[route, np.arange(len(route))], len(layer_s)).astype(np.float64)
+
+    def _stages(self, route: Ints, fixed_s: Floats, row_s: Floats, *, returns_rows: bool) -> tuple[Stage, ...]:
+        """Return a route's nodes with these times, and the links that carry every row. Tokens leave as their ids."""
+        mesh = self._mesh
+        home = self._home
+        nodes = [node for node, _ in groupby([*route.tolist(), home])]
+        row_bytes = mesh.model.streams * mesh.model.row_bytes
+        stages = []
+        for at, node in enumerate(nodes):
+            is_way_home = at == len(nodes) - 1 and route[-1] != home
+            if at and (returns_rows or not is_way_home):
+                stages.append(Stage(None, 0.0, float(row_bytes * mesh.byte_s[nodes[at - 1], node])))
+            if node not in nodes[:at]:
+                name = HOME if node == home else mesh.nodes[node]
+                stages.append(Stage(name, float(fixed_s[node]), float(row_s[node]), int((route == node).sum())))
+        return tuple(stages)
+
+    def burst_cuts(
+        self, usual: Ints, present: Sequence[Ints], taken: Collection[int], begins: Sequence[int]
+    ) -> list[Ints]:
+        """Return the routes that balance concurrent responses, other than a pipeline's usual one.
+
+        Args:
+            usual: The node of each layer on the usual route.
+            present: The previous result. Its routes are kept after the new ones, so that noise withdraws none.
+            taken: The nodes of the spare routes, which have their own work in a burst.
+            begins: The layers at which a node may take over.
+        """
+        mesh = self._mesh
+        home = self._home
+        costs = self._costs
+        own_order = [node for node, _ in groupby(usual.tolist())]
+        if len(own_order) == 1 or costs.groups:
+            return []
+        orders = [own_order] if len(own_order) == len(set(own_order)) else []
+        orders.append([node for node in stage_order(costs) if node in own_order or node not in taken])
+        is_whole = (costs.held | ~mesh.model.exists).all(axis=2) & (costs.paged == 0)
+        is_fit = np.where(self._is_moe, is_whole[:, self._moe_layers], True) & ~mesh.lacks_kv[:, None]
+        is_fit[list(taken)] = False
+        is_fit[usual, np.arange(len(usual))] = True
+        found = list[Ints]()
+        for rows in _BALANCED_ROWS:
+            layer_s = self._layer_s + (rows - 1) * self._row_s
+            head_s = (np.arange(len(layer_s)) == home) * (self._head_s + (rows - 1) * self._head_row_s)
+            unfit_s = _UNFIT_FACTOR * (self._by_node(usual, layer_s) + head_s).sum()
+            units_s = np.add.reduceat(np.where(is_fit, layer_s, unfit_s), begins, axis=1)
+            sent_s = rows * mesh.model.streams * mesh.model.row_bytes * mesh.byte_s
+            hop_s = np.where(np.isfinite(mesh.hop_s), sent_s, np.inf) * ~np.eye(len(layer_s), dtype=bool)
+            for order in orders:
+                balanced = balanced_routes(home, hop_s, units_s, order, head_s)[-1]
+                found.append(np.repeat(balanced, np.diff([*begins, len(usual)])))
+        cuts = {
+            route.tobytes(): route
+            for route in (*found, *present)
+            if (route != usual).any() and is_fit[route, np.arange(len(route))].all() and self._has_memory(route, usual)
+        }
+        return list(cuts.values())[:_CUTS_MAX]
+
+    def _has_memory(self, route: Ints, usual: Ints) -> bool:
+        """Return whether the nodes that gain layers have the memory for their trunk and KV cache."""
+        limits = self._mesh.layer_limits
+        if limits is None:
+            return True
+        counts, usual_counts = (np.bincount(one, minlength=len(limits)) for one in (route, usual))
+        return bool((counts <= np.maximum(limits, usual_counts)).all())
+
+    def copy_s(self, usual: Ints, cut: Ints) -> float:
+        """Return the time per token to copy the KV cache of the layers in which a cut differs from the usual route."""
+        mesh = self._mesh
+        assert mesh.prefill is not None
+        moves = usual != cut
+        if not mesh.prefill.moves_kv[[self._home, *usual[moves], *cut[moves]]].all():
+            return math.inf
+        return float(mesh.model.kv_bytes / len(usual) * mesh.byte_s[usual[moves], cut[moves]].sum())
