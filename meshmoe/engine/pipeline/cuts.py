@@ -12,13 +12,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, ROWS_MAX
 from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.pipeline.plan import decode_plan
 from meshmoe.mesh.placement.cost.stages import PipelineCosts, Stage
 
 _GAIN_MIN = 0.02
 """A change must save this share of the time, besides repaying itself and the way back."""
+
+_APART_S = 0.03
+"""What it costs that requests cannot share their steps until all of them have moved."""
 
 
 class Work(NamedTuple):
@@ -57,22 +60,25 @@ def choose_cut(cuts: Mapping[Route, Cut], present: Route, measured: PipelineCost
         work: The requests of the usual route.
     """
     predicted = cuts[present].costs
+    size = max(1, decode_plan(measured, sum(one.response_tokens > 0 for one in work)).size)
     cached_tokens = sum(one.cached_tokens for one in work)
     recomputed_s = sum(one.cached_tokens % BLOCK_TOKENS for one in work) * _prefill_row_s(measured)
 
     def time_s(route: Route) -> float:
-        if route == present:
-            return (1 - _GAIN_MIN) * _work_s(measured, work)
         costs, copy_s = cuts[route]
-        decode = _corrected(costs.decode, predicted.decode, measured.decode)
-        prefill = _corrected(costs.prefill, predicted.prefill, measured.prefill)
-        change_s = recomputed_s + (cached_tokens * max(copy_s, cuts[present].copy_s) if cached_tokens else 0.0)
-        return _work_s(costs._replace(decode=decode, prefill=prefill), work) + 2 * change_s
+        decode = _corrected(costs.decode, predicted.decode, measured.decode, size)
+        prefill = _corrected(costs.prefill, predicted.prefill, measured.prefill, ROWS_MAX)
+        work_s = _work_s(costs._replace(decode=decode, prefill=prefill), work)
+        if route == present:
+            return (1 - _GAIN_MIN) * work_s
+        copied_s = cached_tokens * max(copy_s, cuts[present].copy_s) if cached_tokens else 0.0
+        return work_s + 2 * (recomputed_s + copied_s + _APART_S * bool(cached_tokens))
 
     return min([present, *cuts], key=time_s)
 
 
 def _work_s(costs: PipelineCosts, work: Sequence[Work]) -> float:
+    """Predict when the work ends."""
     responses = [one.response_tokens for one in work if one.response_tokens > 0]
     rounds = sum(responses) / max(1, len(responses))
     prefill_s = sum(one.prompt_tokens for one in work) * _prefill_row_s(costs)
@@ -80,18 +86,13 @@ def _work_s(costs: PipelineCosts, work: Sequence[Work]) -> float:
 
 
 def _prefill_row_s(costs: PipelineCosts) -> float:
-    return max((stage.row_s for stage in costs.prefill), default=0.0)
+    return max((stage.time_s(ROWS_MAX) for stage in costs.prefill), default=0.0) / ROWS_MAX
 
 
-def _corrected(stages: Sequence[Stage], predicted: Sequence[Stage], measured: Sequence[Stage]) -> tuple[Stage, ...]:
-    """Scale each node's times by how wrong the prediction for it is on another cut."""
-    factors = {
-        before.node: (after.fixed_s / before.fixed_s, after.row_s / before.row_s)
-        for before, after in zip(predicted, measured, strict=True)
-        if before.node is not None and before.fixed_s > 0 and before.row_s > 0
-    }
-    corrected = []
-    for stage in stages:
-        fixed_factor, row_factor = factors.get(stage.node, (1.0, 1.0))
-        corrected.append(stage._replace(fixed_s=fixed_factor * stage.fixed_s, row_s=row_factor * stage.row_s))
-    return tuple(corrected)
+def _corrected(
+    stages: Sequence[Stage], predicted: Sequence[Stage], measured: Sequence[Stage], rows: int
+) -> tuple[Stage, ...]:
+    """Scale each node's times by how wrong the prediction for steps of so many rows is on another cut."""
+    pairs = zip(predicted, measured, strict=True)
+    factors = {before.node: after.time_s(rows) / before.time_s(rows) for before, after in pairs if before != after}
+    return tuple(stage.scaled(factors.get(stage.node, 1.0)) for stage in stages)

@@ -21,19 +21,20 @@ from typing import NamedTuple
 import numpy as np
 
 from meshmoe.engine.kvcache.layout import ROWS_MAX
-from meshmoe.mesh.placement.cost.inputs import Floats
+from meshmoe.mesh.placement.cost.inputs import Floats, Mask
 from meshmoe.mesh.placement.cost.stages import PipelineCosts
 
 _FURTHER_STEP_GAIN = 0.02
 """A further micro-batch must shorten a round by this share. Less is within the noise of the measurements."""
 
-CHUNK_ROWS_MIN = 48
-"""No plan has smaller chunks. They would not call all experts, so the stages' times say little about them."""
-
-_CHUNK_ROWS_MULTIPLE = 16
+CHUNK_ROWS_MIN = 16
+"""The size of a planned chunk is a multiple of this, except at the end."""
 
 _GROWTH = (None, 1.25, 1.6, 2.5)
 """The factors by which chunks may grow at the start, and shrink at the end. None stands for no change."""
+
+_UNEVEN_GAIN = 0.02
+"""Chunks grow or shrink only if that saves this share of the time. Equal stages never measure quite alike."""
 
 _GROWN_MAX = 8.0
 _COUNTS = 10
@@ -96,19 +97,21 @@ def chunk_plan(
     tokens = min(tokens, _HORIZON_CHUNKS * rows_max)
     least = -(-tokens // rows_max)
     most = max(least, min(tokens // CHUNK_ROWS_MIN, 2 * least + 24))
-    shares = _shares(least, most)
+    shares, is_uneven = _shapes(least, most)
     rows = np.diff(_boundaries(costs, position, tokens, shares), prepend=0.0)
-    is_allowed = ((rows == 0) | (rows >= min(CHUNK_ROWS_MIN, tokens // least))) & (rows <= rows_max)
-    plain = np.diff(np.minimum(tokens, rows_max * np.arange(most + 1.0)))  # This one is always allowed.
-    rows = np.vstack([rows[is_allowed.all(axis=1)], plain])
+    rows[0] = np.diff(np.minimum(tokens, rows_max * np.arange(most + 1)))  # Rounding may make all others too large.
     before = np.broadcast_to(np.array(in_flight, float), (len(rows), len(in_flight)))
     ends_s = _ends_s(costs, np.hstack([before, rows]), position - sum(in_flight))
+    ends_s = np.where(rows.max(axis=1) <= rows_max, ends_s * (1 + _UNEVEN_GAIN * is_uneven), np.inf)
     return [int(size) for size in rows[ends_s.argmin()] if size]
 
 
-def _shares(least: int, most: int) -> Floats:
-    """Return ``[shapes, most]``, each chunk's share of the work. A shape with fewer chunks ends in zeros."""
-    counts = np.unique(np.geomspace(least, most, _COUNTS).round())[:, None]
+def _shapes(least: int, most: int) -> tuple[Floats, Mask]:
+    """Return each chunk's share of the work as ``[shapes, most]``, and which shapes grow or shrink.
+
+    A shape with fewer chunks ends in zeros. The first one is there twice, so that the caller can replace it.
+    """
+    counts = np.append(least, np.unique(np.geomspace(least, most, _COUNTS).round()))[:, None]
     index = np.arange(most)
     shapes = []
     for up, down in product(_GROWTH, repeat=2):
@@ -119,8 +122,7 @@ def _shares(least: int, most: int) -> Floats:
             weights = np.minimum(weights, down ** (counts - 1 - index))
         shapes.append(weights)
     weights = np.vstack(shapes)
-    shares: Floats = weights / weights.sum(axis=1, keepdims=True)
-    return shares
+    return weights / weights.sum(axis=1, keepdims=True), np.arange(len(weights)) >= len(counts)
 
 
 def _boundaries(costs: PipelineCosts, position: int, tokens: int, shares: Floats) -> Floats:
@@ -129,7 +131,7 @@ def _boundaries(costs: PipelineCosts, position: int, tokens: int, shares: Floats
     work = chunk_work(costs, position, tokens) * done
     slope = 1 + position / costs.attention_tokens
     ends = 2 * work / (slope + np.sqrt(slope**2 + 2 * work / costs.attention_tokens))  # The inverse of `chunk_work`.
-    rounded = np.minimum(tokens, _CHUNK_ROWS_MULTIPLE * np.rint(ends / _CHUNK_ROWS_MULTIPLE))
+    rounded = np.minimum(tokens, CHUNK_ROWS_MIN * np.rint(ends / CHUNK_ROWS_MIN))
     return np.where(done > 1 - 1e-9, tokens, rounded)
 
 

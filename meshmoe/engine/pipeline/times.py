@@ -21,8 +21,10 @@ _REFIT_SAMPLES = 6
 _KNEES = 2.0 ** np.arange(-4, 14, 0.25)
 """The candidates for a stage's *knee*: the number of rows that take as long as the fixed part of a step."""
 
-_KNEE_INERTIA = 0.05
+_KNEE_INERTIA = 0.15
 """To change a knee by a factor of e, the samples' relative errors must fall by this much in all."""
+
+_FEW_ROWS = 32
 
 _LAYER_S = 1e-3
 """The time of a layer on a route that the router has not described. Only its first step goes by this."""
@@ -80,10 +82,25 @@ class PipelineTimes:
     """The measured times of one route."""
 
     def __init__(self) -> None:
-        self.decode = MeasuredStages()
-        self.prefill = MeasuredStages()
+        self._decode = MeasuredStages()
+        self._prefill = MeasuredStages()
+
+    def decoded(self, rows: int, times_s: Mapping[str, float]) -> None:
+        """Record what every node of the route has taken for a decode step."""
+        self._decode.add(rows, times_s)
+
+    def prefilled(self, rows: int, work: float, times_s: Mapping[str, float]) -> None:
+        """Record the same for a prefill step, given its `meshmoe.engine.pipeline.plan.chunk_work`.
+
+        A few rows call only some of the experts, as a decode step does. So they show what a larger micro-batch would
+        take, which no decode step may ever try.
+        """
+        if rows <= _FEW_ROWS:
+            self._decode.add(rows, times_s)
+        else:
+            self._prefill.add(work, times_s)
 
     def correct(self, predicted: PipelineCosts) -> PipelineCosts:
         """Return the route's costs with what has been measured."""
-        decode = self.decode.correct(predicted.decode)
-        return predicted._replace(decode=decode, prefill=self.prefill.correct(predicted.prefill))
+        decode = self._decode.correct(predicted.decode)
+        return predicted._replace(decode=decode, prefill=self._prefill.correct(predicted.prefill))

@@ -67,8 +67,7 @@ class PrefillPlanner:
     def holds_decode_back(self, requests: Sequence[Request], remote_prefill_s: float | None) -> bool:
         """Return whether a queue's responses should wait for its prompts. At least one response must be decoding.
 
-        They should if the wait is too short to notice, or if the requests `are_together`. The nodes of a pipeline
-        compute different steps at once, so nothing waits there.
+        They should if the wait is too short to notice, or if the requests `are_together`.
 
         Args:
             requests: The queue's requests, oldest first.
@@ -78,7 +77,7 @@ class PrefillPlanner:
         if remote_prefill_s is not None:
             wait_s = remote_prefill_s
         elif oldest.pipelines:
-            return False
+            wait_s = math.inf
         else:
             rows = sum(request.pending for request in requests if not request.decoding)
             wait_s = 0.0 if self._backend.gpu_only and rows <= GPU_ROWS_MAX else math.inf

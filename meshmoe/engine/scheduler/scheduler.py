@@ -36,7 +36,7 @@ from meshmoe.engine.backends.base import Backend, Batch
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.generation import GenerationEvent
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, NoBlocksError, Row
-from meshmoe.engine.pipeline.plan import CHUNK_ROWS_MIN, chunk_work
+from meshmoe.engine.pipeline.plan import chunk_work
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
@@ -217,11 +217,11 @@ class Scheduler:
         times = queues.pipeline_times(step.pipelines)
         if not step.chunks:  # Python takes a part of a decode step that matters.
             home_s = perf_counter() - began_s - batch.peers.waited_s
-            times.decode.add(rows, batch.stages_s | {HOME: home_s})
-        elif rows >= CHUNK_ROWS_MIN:
+            times.decoded(rows, batch.stages_s | {HOME: home_s})
+        else:
             position = step.requests[0].sequence.length - step.chunks[0]
             work = chunk_work(queues.costs(step.pipelines), position, rows)
-            times.prefill.add(work, batch.stages_s | {HOME: batch.computed_s})
+            times.prefilled(rows, work, batch.stages_s | {HOME: batch.computed_s})
 
     # -- run ---------------------------------------------------------------------------------------------------------
 

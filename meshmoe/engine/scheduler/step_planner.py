@@ -130,8 +130,7 @@ class StepPlanner:
 
     def _prompts_advance(self, queue: RouteQueue, workers: Sequence[Worker]) -> bool:
         """Return whether a queue's prompts are under way. A wait for a remote expert leaves time to decode."""
-        is_remote = self._passes_through(queue.requests[0])
-        if any(one.prefills and (one.computing or is_remote) for one in workers):
+        if any(one.step and one.step.chunks and (one.computing or one.step.pipelines) for one in workers):
             return True
         # Asking peers for a prefix is a short wait on a CPU, but takes a GPU as long as many decode steps.
         return not self._backend.gpu_only and any(one.transfer.phase is Phase.FETCHING for one in queue.requests)

@@ -39,6 +39,10 @@ class Stage(NamedTuple):
         """Return the time of a step."""
         return self.fixed_s + rows * self.row_s
 
+    def scaled(self, factor: float) -> Stage:
+        """Return the stage if it takes so many times as long."""
+        return self._replace(fixed_s=factor * self.fixed_s, row_s=factor * self.row_s)
+
 
 class PipelineCosts(NamedTuple):
     """What steps take on one route.
