@@ -36,6 +36,9 @@ _GROWTH = (None, 1.25, 1.6, 2.5)
 _UNEVEN_GAIN = 0.02
 """Chunks grow or shrink only if that saves this share of the time. Equal stages never measure quite alike."""
 
+_FIXED_SHARE = 0.15
+"""Beside responses, chunks are no larger than this needs. A lower value prefills faster, and pauses responses more."""
+
 _GROWN_MAX = 8.0
 _COUNTS = 10
 _HORIZON_CHUNKS = 12
@@ -147,6 +150,12 @@ def _ends_s(costs: PipelineCosts, rows: Floats, position: int) -> Floats:
         busy_s = own_s.cumsum(axis=1)
         left_s = busy_s + np.maximum.accumulate(left_s - busy_s + own_s, axis=1)
     return left_s[:, -1]
+
+
+def efficient_rows(costs: PipelineCosts) -> float:
+    """Return the size of a chunk for which the fixed part is `_FIXED_SHARE` of the slowest stage's time."""
+    slowest = max(costs.prefill, key=lambda stage: stage.time_s(ROWS_MAX))
+    return (1 / _FIXED_SHARE - 1) * slowest.fixed_s / slowest.row_s
 
 
 def rows_within(costs: PipelineCosts, layer_s: float, position: int) -> float:

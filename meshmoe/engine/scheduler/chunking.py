@@ -33,7 +33,7 @@ from typing import NamedTuple
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.kvcache.remote import Route
-from meshmoe.engine.pipeline.plan import CHUNK_ROWS_MIN, chunk_plan, rows_within
+from meshmoe.engine.pipeline.plan import CHUNK_ROWS_MIN, chunk_plan, efficient_rows, rows_within
 from meshmoe.engine.scheduler.block_account import BlockAccount
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.mesh.placement.cost.inputs import CHUNK_LAYER_S, CPU_CHUNK_ROWS_MAX
@@ -148,8 +148,8 @@ def step_budget(
     times.rows_max = backend.rows_max
     if beside:
         unnoticed_rows = times.within(backend.pauses * max(_CHUNK_BESIDE_S, decode_s), True)
-        efficient_rows = min(_ROWS_EFFICIENT, times.within(backend.pauses * _PAUSE_S, True))
-        return StepBudget(max(unnoticed_rows, efficient_rows), math.inf)
+        worthwhile_rows = min(_ROWS_EFFICIENT, times.within(backend.pauses * _PAUSE_S, True))
+        return StepBudget(max(unnoticed_rows, worthwhile_rows), math.inf)
     may_be_large = not overtakes and backend.pauses > 1
     small_rows = _small_rows(times, has_gpu=backend.gpu is not None) if may_be_large else math.inf
     if backend.is_remote(route):  # This node's times say nothing about such a route.
@@ -233,19 +233,20 @@ def pipeline_size(backend: Backend, request: Request, state: PipelineState, *, i
     position = request.sequence.reading
     limit: float = min(costs.chunk_rows_max, _shared_rows_max(backend, request))
     if is_urgent:
-        efficient_rows = min(_ROWS_EFFICIENT, rows_within(costs, _PAUSE_S, position))
-        unnoticed_rows = rows_within(costs, max(_CHUNK_BESIDE_S, state.round_s), position)
-        limit = min(limit, max(efficient_rows, unnoticed_rows, CHUNK_ROWS_MIN))
+        # A response may wait for a layer at every stage.
+        unnoticed_rows = rows_within(costs, max(_CHUNK_BESIDE_S, state.round_s / costs.nodes**2), position)
+        rows = min(_ROWS_EFFICIENT, efficient_rows(costs), rows_within(costs, _PAUSE_S, position))
+        limit = min(limit, max(rows, unnoticed_rows, CHUNK_ROWS_MIN))
     elif request.pipelines in backend.routes.compute_bound:
         limit = min(limit, max(rows_within(costs, CHUNK_LAYER_S, position), ROWS_FOLLOWING_MAX))
     tokens = max(request.pending, state.waiting_tokens)
     if tokens < 2 * CHUNK_ROWS_MIN and tokens <= limit:
         return tokens
-    rows = chunk_plan(costs, tokens, int(limit), position, state.in_flight)[0]
-    if rows < request.pending < tokens:  # The plan runs across prompts, but a long one's chunks do not.
-        chunks = max(round(request.pending / rows), math.ceil(request.pending / int(limit)))
+    size = chunk_plan(costs, tokens, int(limit), position, state.in_flight)[0]
+    if size < request.pending < tokens:  # The plan runs across prompts, but a long one's chunks do not.
+        chunks = max(round(request.pending / size), math.ceil(request.pending / int(limit)))
         return math.ceil(request.pending / chunks)
-    return rows
+    return size
 
 
 def _shared_rows_max(backend: Backend, request: Request) -> int:

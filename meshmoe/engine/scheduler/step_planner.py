@@ -193,7 +193,9 @@ class StepPlanner:
             return None
         if beside:
             self._wake_workers()  # Another worker decodes meanwhile.
-        kind = LargeStep if sum(chunks.values()) > budget.small_rows else ScheduledStep
+        # The nodes of a pipeline must agree on which chunks are large, or one would hold up what the others pass on.
+        small_rows = max(budget.small_rows, ROWS_MAX) if next(iter(chunks)).pipelines else budget.small_rows
+        kind = LargeStep if sum(chunks.values()) > small_rows else ScheduledStep
         return kind(list(chunks), list(chunks.values()), budget.rows, beside, ahead=())
 
     def _pipeline_state(self, route: Route, queue: RouteQueue, workers: Sequence[Worker]) -> PipelineState:

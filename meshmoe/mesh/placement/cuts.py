@@ -19,8 +19,8 @@ from meshmoe.mesh.placement.cost.routing import balanced_routes
 from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
 from meshmoe.mesh.placement.cost.token_time import LayerCosts
 
-_BALANCED_ROWS = (2, 8)
-"""Cuts are balanced for micro-batches of these sizes. The more rows, the less the output head counts."""
+_BALANCED_STEPS = ((2, 1.0), (8, 1.0), (8, 0.0))
+"""Cuts are balanced for steps of so many rows, of which this share needs the output head. The last is for prompts."""
 
 _CUTS_MAX = 4
 
@@ -133,9 +133,10 @@ class StagePrices:
         is_fit[list(taken)] = False
         is_fit[usual, np.arange(len(usual))] = True
         found = list[Ints]()
-        for rows in _BALANCED_ROWS:
+        for rows, head_share in _BALANCED_STEPS:
             layer_s = self._layer_s + (rows - 1) * self._row_s
-            head_s = (np.arange(len(layer_s)) == home) * (self._head_s + (rows - 1) * self._head_row_s)
+            head_s = np.zeros(len(layer_s))
+            head_s[home] = head_share * (self._head_s + (rows - 1) * self._head_row_s)
             unfit_s = _UNFIT_FACTOR * (self._by_node(usual, layer_s) + head_s).sum()
             units_s = np.add.reduceat(np.where(is_fit, layer_s, unfit_s), begins, axis=1)
             sent_s = rows * mesh.model.streams * mesh.model.row_bytes * mesh.byte_s

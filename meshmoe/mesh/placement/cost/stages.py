@@ -62,6 +62,11 @@ class PipelineCosts(NamedTuple):
     attention_tokens: float = math.inf
 
     @property
+    def nodes(self) -> int:
+        """The number of nodes, including the home node."""
+        return sum(stage.node is not None for stage in self.decode)
+
+    @property
     def in_flight_max(self) -> int:
         """See `steps_in_flight_max`."""
-        return steps_in_flight_max(sum(stage.node is not None for stage in self.decode))
+        return steps_in_flight_max(self.nodes)
