@@ -73,6 +73,7 @@ class PlayedNode:
         self.worker = _worker(machine.speed)
         self.view = SimpleNamespace(node=name, generation=1, suspect=False, models=(), absent=None, info=_INFO)
         self.view.reach = None
+        self.view.stored = None
         self.view.takes_requests = True
         self.roster = mesh.rosters.setdefault(name, Roster(name))
         peers = SimpleNamespace(node=name, roster=self.roster, rtt_s=lambda _: 0.001, rate_bytes_per_s=lambda _: 1e9)
