@@ -113,7 +113,7 @@ async def _use(request: Request, kind: ModelKind) -> Any:
     if selection.kind != kind:
         fitting = registry.names_of(kind)
         fitting = [*registry.mesh_names()[:1], *fitting] if kind == "generate" else fitting
-        advice = f"use {', '.join(fitting)}" if fitting else "download one with `meshmoe model fetch OWNER/NAME`"
+        advice = f"use {', '.join(fitting)}" if fitting else "download one with `meshmoe pull OWNER/NAME`"
         what = f"{selection.name} is a model for {_PURPOSE[selection.kind]}, not for {_PURPOSE[kind]}"
         raise RequestError(f"{what}: {advice}", param="model", code="model_not_supported")
     state = state_of(request)

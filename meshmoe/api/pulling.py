@@ -1,11 +1,11 @@
 """``/api/pull`` and ``/api/delete``: Ollama's routes that change the models on this machine's disk.
 
-- A pull runs ``meshmoe model fetch`` on the node that receives it, with that node's ``$HF_ENDPOINT`` and ``$HF_TOKEN``.
+- A pull runs ``meshmoe pull`` on the node that receives it, with that node's ``$HF_ENDPOINT`` and ``$HF_TOKEN``.
   It runs no code from the repository.
 - ``[hf.co/]OWNER/NAME[:TAG][@REVISION]``, the recommended models and those of Ollama's registry can be downloaded.
   Other hosts are refused.
 - Over TCP, both routes need an administrator's key, or ``--allow-pull`` and a client on loopback.
-- A delete unloads the model, and then does what ``meshmoe model rm`` does. It is refused for the mesh's model, for
+- A delete unloads the model, and then does what ``meshmoe rm`` does. It is refused for the mesh's model, for
   another node's model, for a ``--local-model`` or another program's, and while it is answering requests.
 """
 

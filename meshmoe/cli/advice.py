@@ -24,7 +24,7 @@ _NEEDING_ONE = (
     *("token new", "token list", "token revoke", "token rotate", "key new", "key list", "key revoke"),
 )
 
-NODE_COMMANDS = (*_STARTING_ONE, *_NEEDING_ONE, "join", "start", "leave", "list", "show", "rm", "doctor", "model info")
+NODE_COMMANDS = (*_STARTING_ONE, *_NEEDING_ONE, "join", "start", "leave", "list", "show", "rm", "doctor")
 """The commands that take ``--socket``."""
 
 _ADVISED = re.compile(r"(?<!as in )`meshmoe ([^`]+)`(?!(?: running)? there\b| on (?!this\b))")

@@ -229,7 +229,7 @@ def join(  # noqa: D103 - the help text stands above
     import trio
 
     from meshmoe.cli.logs import Log
-    from meshmoe.cli.model_fetch import fetched
+    from meshmoe.cli.manage.pull import fetched
     from meshmoe.cli.serve import live
     from meshmoe.cli.starting.last_start import dropped_flags
     from meshmoe.node.new_mesh import set_mesh_aside
@@ -330,7 +330,7 @@ def _with_model_if_available(
     settings: NodeSettings, text: str, console: Console, note: Callable[[str], None]
 ) -> NodeSettings:
     """Find or download a ``--model`` that the node could also get from its peers."""
-    from meshmoe.cli.model_fetch import fetched
+    from meshmoe.cli.manage.pull import fetched
 
     try:
         return dataclasses.replace(settings, model=fetched(MODEL_OR_NAME.convert(text, None, None), console, note))
@@ -341,7 +341,7 @@ def _with_model_if_available(
 
 def _with_draft_model(settings: NodeSettings, text: str, console: Console, note: Callable[[str], None]) -> NodeSettings:
     """Find or download the ``--draft-model``. A node generates the same tokens without it, so a failure only warns."""
-    from meshmoe.cli.model_fetch import fetched
+    from meshmoe.cli.manage.pull import fetched
 
     try:
         return dataclasses.replace(

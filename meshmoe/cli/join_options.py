@@ -108,7 +108,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "--model",
             metavar="NAME|DIR",
             help="The model to serve: OWNER/NAME[:TAG] on Hugging Face, which is downloaded if needed, a local path, "
-            "or a name from `meshmoe model list`. A member follows its mesh if that has switched away from this model.",
+            "or a name from `meshmoe list`. A member follows its mesh if that has switched away from this model.",
         ),
         option(
             "--peer",
@@ -224,7 +224,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "local_models",
             multiple=True,
             metavar="PATH",
-            help="A further model that requests may name, beside those from `meshmoe model fetch`.",
+            help="A further model that requests may name, beside those from `meshmoe pull`.",
         ),
         click.option(
             "--memory",
@@ -306,7 +306,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
         click.option(
             "--profile",
             metavar="FILE",
-            help="Take the capacity and threads from a machine profile: a file, or one that `meshmoe model info` "
+            help="Take the capacity and threads from a machine profile: a file, or one that `meshmoe show --profiles` "
             "lists.",
         ),
     ),

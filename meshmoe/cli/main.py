@@ -49,16 +49,16 @@ _SECTIONS = {
         ),
     },
     "Models": {
-        "pull": _Lazy("meshmoe.cli.manage.models", "pull", "Download a model from Hugging Face or Ollama."),
+        "pull": _Lazy("meshmoe.cli.manage.pull", "pull", "Download a model from Hugging Face or Ollama."),
         "list": _Lazy(
             "meshmoe.cli.manage.models", "list_models", "List the models, including Ollama's and LM Studio's."
         ),
         "ps": _Lazy("meshmoe.cli.manage.models", "ps", "List the models that are loaded."),
-        "show": _Lazy("meshmoe.cli.manage.models", "show", "Describe a model, and say whether it fits."),
+        "show": _Lazy("meshmoe.cli.manage.show", "show", "Describe a model, and say whether it fits."),
         "check": _Lazy("meshmoe.cli.check.command", "check", "Test whether a model answers rightly on your machines."),
         "stop": _Lazy("meshmoe.cli.manage.models", "stop", "Unload a model."),
         "rm": _Lazy("meshmoe.cli.manage.models", "rm", "Delete a downloaded model."),
-        "model": _Lazy("meshmoe.cli.model", "model", "Switch the mesh's model, and more ways to manage models."),
+        "model": _Lazy("meshmoe.cli.model", "model", "Switch the mesh's model, or write a model's manifest."),
     },
     "Managing machines": {
         "token": _Lazy("meshmoe.cli.node", "token", "Create, list and revoke the tokens that let machines join."),

@@ -1,9 +1,9 @@
-"""``meshmoe model use``, ``rm`` and ``list``: switch the mesh's model, and manage the models on this machine."""
+"""``meshmoe model use`` and ``manifest``."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterable, Iterator, Mapping
+import os
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,32 +11,40 @@ import click
 import msgspec
 from rich.console import Console
 
-from meshmoe.cli.advice import addressed, command
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.model_fetch import ProgressBars, fetched
+from meshmoe.cli.manage.pull import ProgressBars, fetched
+from meshmoe.cli.manage.show import named_or_served
 from meshmoe.cli.options import MODEL_OR_NAME, PATH, socket_option
 from meshmoe.cli.views.status_summary import switch_step
-from meshmoe.core.errors import CheckpointError, MeshmoeError, NoNodeError, RequestError, raise_if_error
-from meshmoe.core.files import PACKED
-from meshmoe.core.system import system
-from meshmoe.core.units import format_size
-from meshmoe.library.created import remove_created
-from meshmoe.library.finding import DIGEST_CHARS, revision_note
-from meshmoe.library.places import downloads, find_in_ollama, find_named, is_short_name, own_models_dir
+from meshmoe.core.errors import (
+    CheckpointError,
+    ConfigError,
+    MeshmoeError,
+    NoNodeError,
+    RequestError,
+    WireError,
+    raise_if_error,
+)
+from meshmoe.core.files import cache_dir, write_whole
+from meshmoe.library.places import find_named, is_short_name
 from meshmoe.mesh.switching.machine import FILES_MISSING
-from meshmoe.native.packed_cache import PackedModel
-from meshmoe.state.paths import MODELS, cache_dirs, data_dir, name_of_store, state_dirs, stores_of
+from meshmoe.model.store.unit_names import TRUNK_NAME
 from meshmoe.status.schema import SwitchStatus
 
 
-@click.command()
+@click.group()
+def model() -> None:
+    """Switch the mesh's model, or write a model's manifest."""
+
+
+@model.command()
 @click.argument("name")
 @socket_option
 @click.option("--force", is_flag=True, help="Skip the check that the model fits into the mesh's memory.")
 def use(name: str, socket_path: Path, force: bool) -> None:
     """Switch the whole mesh to another model.
 
-    NAME is a local path, OWNER/NAME[:TAG] on Hugging Face, a name from `meshmoe model list`, or a model that the mesh
+    NAME is a local path, OWNER/NAME[:TAG] on Hugging Face, a name from `meshmoe list`, or a model that the mesh
     has served before. It is downloaded to this machine if no node has it, and the other nodes copy it from here. The
     old model serves until the new one is ready, and stays if the new one does not load or fit. Members, keys and tokens
     do not change.
@@ -53,16 +61,16 @@ def use(name: str, socket_path: Path, force: bool) -> None:
     name = name.strip()
     unusable = None
     try:
-        model = MODEL_OR_NAME.convert(name, None, None)
+        wanted = MODEL_OR_NAME.convert(name, None, None)
     except CheckpointError as error:
         if not name:
             raise
-        model = name
+        wanted = name
         unusable = error
     if unusable is None and is_short_name(name) and (found := find_named(name)) is not None and found.place == "peers":
         _switch(client, {"name": found.name, "force": force}, console)  # other nodes have the rest of its weights
         return
-    if not isinstance(model, Path):
+    if not isinstance(wanted, Path):
         try:
             _switch(client, {"name": name, "force": force}, console)
         except MeshmoeError as error:
@@ -73,14 +81,14 @@ def use(name: str, socket_path: Path, force: bool) -> None:
                 raise unusable from None
         else:
             return
-    path = fetched(model, console, asked=name)
+    path = fetched(wanted, console, asked=name)
     assert path is not None
     # Several names in Ollama's store share a file, and each has its own Modelfile.
     asked = {"asked": name} if path.parent.name == "blobs" else {}
     _switch(client, {"path": str(path.absolute()), "force": force, **asked}, console)
 
 
-@click.command()
+@model.command()
 @click.argument("name")
 @socket_option
 def unshare(name: str, socket_path: Path) -> None:
@@ -124,170 +132,40 @@ def _follow_switch(client: NodeClient, body: Mapping[str, object], console: Cons
     raise NoNodeError("the node went away during the switch: see `meshmoe status` on another node")
 
 
-@click.command("rm")
-@click.argument("name")
-@click.option("--state", type=PATH, metavar="DIR", help="Also look in the state directory that a node was given.")
-@click.option("--force", is_flag=True, help="Delete it even if the mesh of a stopped node may need it.")
-def remove(name: str, state: Path | None, force: bool = False) -> None:
-    """Delete a model that meshmoe has fetched to this machine.
+@model.command()
+@click.argument("directory", required=False, metavar="[MODEL]")
+@click.option("--to", "target", type=PATH, metavar="FILE", help="File to write.  [default: only print the digest]")
+@socket_option
+def manifest(directory: str | None, target: Path | None, socket_path: Path) -> None:
+    """Print a model's digest, and write its manifest for `meshmoe pull --manifest`.
 
-    NAME is a model's name on the hub, or a name or directory from `meshmoe model list`. The download, the weights that
-    nodes received from peers and the packed copies are deleted. Your own files and those that you have changed are
-    never deleted, and neither is a model that is in use or, without --force, one that a mesh needs.
+    The manifest holds the digests of all parts of the model. MODEL is as for `meshmoe show`. A checkpoint is
+    read in full unless its digests are cached.
 
     \b
-      meshmoe model rm HuggingFaceTB/SmolLM2-135M-Instruct
-      meshmoe model rm Qwen3-30B-A3B-GGUF:Q4_K_M
+      meshmoe model manifest ~/models/Qwen3-30B-A3B --to qwen3.manifest
     """
-    from meshmoe.library.removal import remove_model
+    path = named_or_served(directory, socket_path)
+    from meshmoe.model.store.partial import PartialStore, open_model
 
-    if remove_created(own_models_dir(), name):
-        click.echo(f"deleted {name.strip()}, and kept the model whose weights it used")
-        return
-    try:
-        deleted = remove_model(name, state, force=force)
-    except RequestError as error:
-        if _remove_packed(name):
-            return
-        if error.code == "model_not_found" and (found := find_named(name)) is not None and found.place == "lm studio":
-            raise RequestError(
-                f"{found.name} belongs to LM Studio, whose files meshmoe never changes: delete it there"
-            ) from None
-        if error.code == "model_not_found" and (found := find_in_ollama(name.strip())) is not None:
-            raise RequestError(
-                f"{found.name} belongs to Ollama, whose files meshmoe never changes: delete it with `ollama rm`; "
-                "`meshmoe disk --clean` deletes meshmoe's packed copy"
-            ) from None
-        raise
-    for removed in deleted:
-        kept = "; other files in it were kept" if any(Path(removed.path).glob("*")) else ""
-        if removed.kept:
-            kept = f"; kept {', '.join(removed.kept)}, which you have changed or put there"
-        if removed.shared_bytes:
-            kept += f"; {format_size(removed.shared_bytes)} stay on disk for another model with the same files"
-        click.echo(f"deleted {format_size(removed.size_bytes)} ({removed.kind}) in {removed.path}{kept}")
+    if target is not None:
+        _require_manifest_or_nothing(target)
+    source = open_model(path, cache_dir())
+    found = source.manifest if isinstance(source, PartialStore) else source.manifest(cache_dir=cache_dir())
+    if target is not None:
+        write_whole(target, found.encode())
+    click.echo(found.model_digest)
 
 
-def _remove_packed(name: str) -> bool:
-    """Delete the unused packed copies of a model of which meshmoe has nothing else. Returns whether there were any."""
-    named = [folder for folder in folders() if name in (folder.name, folder.directory)]
-    if not named or any(folder.kind != "packed" or not folder.can_be_freed for folder in named):
-        return False
-    for folder in named:
-        remove_packed(folder)
-    return True
+def _require_manifest_or_nothing(target: Path) -> None:
+    """Refuse to write a manifest over any other file, or over the manifest that a partial download depends on."""
+    from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, decode_manifest
 
-
-def remove_packed(folder: Folder) -> None:
-    """Delete a packed copy unless a node has begun to use it, and say which happened."""
-    is_removed = PackedModel(Path(folder.directory), 0.0).remove()
-    click.echo(f"{'deleted' if is_removed else 'kept'} {format_size(folder.size_bytes)} (packed) in {folder.directory}")
-
-
-class Folder(msgspec.Struct):
-    """A folder with weights.
-
-    Attributes:
-        model: A name, or the start of the digest for weights from peers.
-        kind: See `show_list`.
-        size_bytes: The size of its files.
-        directory: Its path.
-        name: The model's name, or ``model`` if that is not known.
-        can_be_freed: Whether it can be deleted now.
-        advice: How to delete it, or what prevents that.
-        revision: Which revision it is, if this machine has several of the model.
-    """
-
-    model: str
-    kind: str
-    size_bytes: int
-    directory: str
-    name: str = ""
-    can_be_freed: bool = False
-    advice: str = ""
-    revision: str = ""
-
-
-@click.command("list")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def show_list(as_json: bool) -> None:
-    """List the models on this machine, their disk usage, and how to free it.
-
-    fetched: downloaded from a hub. peers: weights that a node received from its mesh. packed: a copy in the layout that
-    the kernels use, which a node rebuilds when needed.
-
-    Commands that take a model accept these names. `meshmoe model rm` deletes a model from all three places.
-    """
-    found = sorted(folders(), key=lambda folder: (folder.kind, folder.name))
-    if as_json:
-        sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
-        return
-    if not found:
-        click.echo("no models but the bundled one: download others with `meshmoe model fetch NAME`")
-        return
-    wide = max(len(folder.name) for folder in found)
-    for folder in found:
-        click.echo(f"{folder.kind:8} {folder.name:{wide}} {format_size(folder.size_bytes):>10}  {folder.directory}")
-        click.echo(f"{'':8} {'; '.join(filter(None, (folder.revision, folder.advice)))}")
-    total = format_size(folders_bytes(found))
-    free = format_size(folders_bytes(folder for folder in found if folder.can_be_freed))
-    click.echo(f"{total} in all, of which {free} can be freed now; `meshmoe disk` shows the caches too")
-
-
-def folders() -> Iterator[Folder]:
-    """Yield the folders in which meshmoe keeps weights."""
-    from meshmoe.library.removal import is_locked
-
-    copies = downloads(data_dir() / MODELS)
-    for path in dict.fromkeys(copy.directory for copy in copies):
-        is_unique = {copy.directory for copy in copies if path.name in copy.aliases} <= {path}
-        word = path.name if is_unique else next(copy.name for copy in copies if copy.directory == path)
-        folder = Folder(path.name, "fetched", directory_bytes(path), str(path), path.name)
-        folder.revision = revision_note(next(copy for copy in copies if copy.directory == path), copies)
-        yield _removable(folder, word)
-    for path in [store for state in state_dirs() for store in stores_of(state) if store.is_dir()]:
-        digest = path.name[:DIGEST_CHARS]
-        yield _removable(Folder(digest, "peers", directory_bytes(path), str(path), name_of_store(path) or digest))
-    clean = command("disk --clean")
-    for path in [path for cache in cache_dirs() for path in _directories(cache / PACKED, "*")]:
-        name = path.name.rsplit("-", 3)[0]
-        is_used = is_locked(path)
-        advice = "in use by a node" if is_used else f"to free it: {clean}; a node rebuilds it if necessary"
-        if size_bytes := directory_bytes(path):
-            yield Folder(name, "packed", size_bytes, str(path), name, not is_used, advice)
-
-
-def _removable(folder: Folder, word: str = "") -> Folder:
-    """Add whether `meshmoe model rm` would delete a folder. ``word`` is its name there, if not its ``model``."""
-    from meshmoe.library.removal import removal_obstacle
-
-    obstacle = removal_obstacle(folder.directory)
-    folder.can_be_freed = not obstacle
-    removal = command(f"model rm {system.shell_word(word or folder.model)}")
-    folder.advice = addressed(obstacle) or f"to free it: {removal}"
-    return folder
-
-
-def _directories(root: Path, pattern: str) -> list[Path]:
-    return [path for path in root.glob(pattern) if path.is_dir() and not path.is_symlink()]
-
-
-def directory_bytes(directory: Path) -> int:
-    """Return the size of all files under a directory."""
-    return _files_bytes(directory.rglob("*"))
-
-
-def folders_bytes(some: Iterable[Folder]) -> int:
-    """Return the disk space of several folders, which may share files."""
-    return _files_bytes(path for folder in some for path in Path(folder.directory).rglob("*"))
-
-
-def _files_bytes(paths: Iterable[Path]) -> int:
-    """Add up the sizes of files. One that has several names counts once, where the file system shows that."""
-    sizes = {}
-    for path in paths:
-        with suppress(FileNotFoundError):  # a running node renames and deletes experts
-            if path.is_file():
-                status = path.stat()
-                sizes[status.st_dev, status.st_ino or path] = status.st_size
-    return sum(sizes.values())
+    for path in filter(os.path.lexists, (target, Path(f"{target}.part"))):  # the second is written first
+        with suppress(OSError, WireError):
+            is_plain = path.is_file() and not path.is_symlink() and path.stat().st_size <= MANIFEST_BYTES_MAX
+            if is_plain and not path.with_name(TRUNK_NAME).exists():
+                if content := path.read_bytes():
+                    decode_manifest(content)
+                continue
+        raise ConfigError(f"--to: {path} exists and is not replaced: delete it, or give another file")

@@ -64,7 +64,7 @@ MODEL = _Model()
 
 
 class _ModelOrName(click.ParamType[Path | str]):
-    """A model on this machine, or the name of one that `meshmoe.cli.model_fetch.fetched` has to download."""
+    """A model on this machine, or the name of one that `meshmoe.cli.manage.pull.fetched` has to download."""
 
     name = "model"
 

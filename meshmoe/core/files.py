@@ -473,8 +473,7 @@ def lock_directory(directory: Path, owner: object, waits: Callable[[], object] |
         if waits is None:
             os.close(descriptor)
             raise CheckpointError(
-                f"{directory} is in use by another node or `meshmoe model fetch`: stop that one, or give another "
-                "directory"
+                f"{directory} is in use by another node or `meshmoe pull`: stop that one, or give another directory"
             ) from None
         waits()
         system.lock(descriptor)

@@ -2,7 +2,7 @@
 
 Every command that takes weights or a machine away asks `what_depends_on`, and then keeps them or tells the user:
 
-    pull, model fetch, /api/pull    download the new revision beside the one that is needed
+    pull, /api/pull                 download the new revision beside the one that is needed
     rm, /api/delete                 refuse, unless forced
     disk --erase, leave             name the loss, and ask on a terminal
     forget                          name the loss, and ask or refuse

@@ -40,7 +40,7 @@ Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "lm studi
 """Where a copy is, in falling precedence. ``served`` are the user's own files, and ``peers`` came from a mesh."""
 
 DIGEST_CHARS = 16
-"""The length of a digest in ``meshmoe model list``."""
+"""The length of a digest that names a model."""
 
 _DIGEST_CHARS_MIN = 12
 
@@ -368,7 +368,7 @@ def removable(text: str, path: Path | None, copies: Sequence[Copy]) -> list[Copy
         found = [same]
     if not found:
         raise RequestError(
-            f"no model named {text[:200]!r} was fetched: `meshmoe model list` shows those that were",
+            f"no model named {text[:200]!r} was fetched: `meshmoe list` shows those that were",
             code="model_not_found",
             http_status=404,
         )

@@ -156,7 +156,7 @@ def not_found(asked: str, mesh_name: str, others: Collection[str] = ()) -> Reque
     known = f"this mesh serves {mesh_name!r}" + (f", and its nodes have {listed(others)}" if others else "")
     if not mesh_name:
         known = f"the models are {listed(others)}" if others else "there is no model yet"
-    advice = f"download {'another' if mesh_name or others else 'one'} with `meshmoe model fetch OWNER/NAME`"
+    advice = f"download {'another' if mesh_name or others else 'one'} with `meshmoe pull OWNER/NAME`"
     if library_name(asked) is not None and not is_registry_off():
         advice += f", or one of Ollama's library with `meshmoe pull {asked.strip()}`"
     if (model := recommended_model(asked)) is not None:

@@ -351,7 +351,7 @@ def find_model(named: str) -> Path:
         if copy.name.lower() == str(name).lower() and local.is_unfinished(copy.directory):
             return copy.directory
     raise CheckpointError(
-        f"there is no directory {named}, and no such model was fetched: `meshmoe model fetch {named}` gets it"
+        f"there is no directory {named}, and no such model was fetched: `meshmoe pull {named}` gets it"
         + _other_copies(name, copies)
     )
 
@@ -503,7 +503,7 @@ def require_mounted(named: str) -> None:
     if is_absent(place if place.exists() else place.parent):
         raise CheckpointError(
             f"{named} was fetched to {place}, which is missing: mount its drive, or download it again with "
-            f"`meshmoe model fetch {named}`"
+            f"`meshmoe pull {named}`"
         )
 
 

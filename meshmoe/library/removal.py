@@ -42,14 +42,14 @@ from meshmoe.state.saved_prompts import forget_prompts
 _LOCK_FILE = "lock"
 
 _WORK_DIRECTORY = re.compile(r"\.hub-[0-9a-f]+\Z")
-"""Matches the directories that ``meshmoe model fetch --part`` works in."""
+"""Matches the directories that ``meshmoe pull --part`` works in."""
 
 
 class Removed(msgspec.Struct, frozen=True):
     """A folder from which weights were deleted.
 
     Attributes:
-        kind: ``fetched``, ``peers`` or ``packed``, as in ``meshmoe model list``.
+        kind: ``fetched``, ``peers`` or ``packed``, as in `meshmoe.library.inventory.Folder`.
         path: The folder. It still exists if it has other files.
         size_bytes: The disk space that has become free.
         kept: The names of the model's files that stay, because they are the user's or have been changed.
@@ -113,7 +113,7 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
     """Delete a model's download, the copies that nodes received from peers, its packed copies and its saved prompts.
 
     Args:
-        name: Its name on the hub, its name or directory in ``meshmoe model list``, or the start of its digest.
+        name: Its name on the hub, its name in ``meshmoe list``, its directory, or the start of its digest.
         node_state: A node's state directory to look in besides the default ones.
         force: Whether to delete it although a stopped node has it in custody.
 
@@ -136,18 +136,6 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
     for note in notes:
         forget_prompts(Path(note.state_dir), note.digest)
     return removed + _remove_packed({note.digest for note in notes})
-
-
-def removal_obstacle(directory: str) -> str:
-    """Return why `remove_model` would refuse a model's directory now, or an empty string if it would not."""
-    try:
-        with ExitStack() as locks:
-            _require_removable(_find(directory, None), locks)
-    except MeshmoeError as error:
-        return str(error).replace(directory, "it", 1)
-    except OSError as error:
-        return f"it cannot be opened: {error.strerror}"
-    return ""
 
 
 def is_locked(directory: Path) -> bool:
@@ -206,7 +194,7 @@ def _require_not_in_custody(copy: Copy) -> None:
     if loss := what_depends_on(copy):
         word = system.shell_word(copy.directory.name[:DIGEST_CHARS] if copy.place == "peers" else copy.name)
         raise RequestError(
-            f"{loss}: if that mesh is no longer used, delete it with `meshmoe model rm --force {word}`; otherwise "
+            f"{loss}: if that mesh is no longer used, delete it with `meshmoe rm --force {word}`; otherwise "
             "start that node and switch to another model with `meshmoe model use NAME`",
             http_status=409,
         )

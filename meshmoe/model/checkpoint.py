@@ -151,7 +151,7 @@ class Checkpoint(WeightSource):
         return found
 
     def _check_tensors(self) -> None:
-        """Raise now the errors that loading would raise later, so that `meshmoe model info` reports them too."""
+        """Raise now the errors that loading would raise later, so that `meshmoe show` reports them too."""
         weights = self.layout.trunk_weights
         there = {name for one in weights for name in self.architecture.split_into(one.parameter, one.pattern)}
         there |= {f"{layer.name}.{name}" for layer in self.layers for name in layer.parameters}

@@ -23,14 +23,14 @@ PACKAGE = Path(meshmoe.__file__).parent
 
 ONLY_NAMED = {
     ("cli/doctor.py", "meshmoe join --state"),
-    ("cli/join_options.py", "meshmoe model fetch"),
+    ("cli/join_options.py", "meshmoe pull"),
     ("cli/main.py", "meshmoe settings set"),
     ("cli/manage/models.py", "meshmoe model use"),
     ("cli/manage/models.py", "meshmoe stop"),
     ("cli/settings/command.py", "meshmoe join"),
-    ("core/files.py", "meshmoe model fetch"),
+    ("core/files.py", "meshmoe pull"),
     ("cli/plan/commands.py", "meshmoe trace"),
-    ("sharing/weights/source.py", "meshmoe model fetch"),
+    ("sharing/weights/source.py", "meshmoe pull"),
 }
 """Messages that speak of a command, as in "in use by ...", and do not ask the user to type it."""
 

@@ -107,13 +107,13 @@ def test_lists_say_which_revision_is_which(registry, invoke):
     directory = place_for("ollama.com/tiny")
     keep_as_revision("ollama.com/tiny", directory)  # as an update does if a mesh depends on the files
     new = registry.publish("tiny", model=OTHER_WEIGHTS)[:12]
-    assert invoke("model", "fetch", "ollama.com/tiny", "--to", f"{directory}+2").exit_code == 0
+    assert invoke("pull", "ollama.com/tiny", "--to", f"{directory}+2").exit_code == 0
     rows = listed(invoke)
     assert rows[f"tiny@{old}"].endswith(f"earlier revision {old}")
     assert rows["tiny:latest"].endswith(f"latest revision {new}")
     assert (weights_of(f"tiny@{old}"), weights_of("tiny:latest")) == (LLAMA, OTHER_WEIGHTS)
-    folders = json.loads(invoke("model", "list", "--json").stdout)
-    assert {folder["revision"] for folder in folders} == {f"earlier revision {old}", f"latest revision {new}"}
+    models = json.loads(invoke("list", "--json").stdout)
+    assert {model["revision"] for model in models} - {""} == {f"earlier revision {old}", f"latest revision {new}"}
 
 
 @pytest.mark.parametrize(

@@ -36,12 +36,12 @@ def fetched(name, directory):
     return path
 
 
-def test_the_names_that_model_list_prints_work_everywhere(invoke):
+def test_the_names_that_list_prints_work_everywhere(invoke):
     path = fetched("Org/Small-Chat", "Org-Small-Chat")
-    (folder,) = json.loads(invoke("model", "list", "--json").stdout)
-    for name in (folder["model"], "small-chat", "Small-Chat:latest", "org/small-chat"):
+    listed, _bundled = json.loads(invoke("list", "--json").stdout)
+    for name in (listed["name"], "small-chat", "Small-Chat:latest", "org/small-chat"):
         assert MODEL.convert(name, None, None) == MODEL_OR_NAME.convert(name, None, None) == path
-    assert json.loads(invoke("model", "info", folder["model"], "--json").stdout)["directory"] == str(path)
+    assert json.loads(invoke("show", listed["name"], "--json").stdout)["directory"] == str(path)
 
 
 def test_the_bundled_model_and_the_hubs_cache_have_names(tmp_path):
@@ -57,8 +57,8 @@ def test_weights_from_peers_come_last(invoke):
     store.mkdir(parents=True)
     (store / "manifest.msgpack").touch()
     (store / "name").write_text("Small-Chat")
-    (folder,) = json.loads(invoke("model", "list", "--json").stdout)
-    assert MODEL.convert(folder["model"], None, None) == MODEL.convert("small-chat", None, None) == store
+    listed, _bundled = json.loads(invoke("list", "--json").stdout)
+    assert MODEL.convert(listed["name"], None, None) == MODEL.convert("small-chat", None, None) == store
     path = fetched("Org/Small-Chat", "Small-Chat")
     assert MODEL.convert("small-chat", None, None) == path
 
@@ -72,7 +72,7 @@ def test_a_path_comes_first_and_two_models_of_one_name_are_refused(tmp_path):
     assert MODEL.convert("chat", None, None).resolve() == own
 
 
-@pytest.mark.parametrize("command", [("join", "--model"), ("model", "info"), ("model", "fetch")])
+@pytest.mark.parametrize("command", [("join", "--model"), ("show",), ("pull",)])
 @pytest.mark.parametrize("name", ["llama3.2", "qwen3:30b"])
 def test_a_name_from_ollamas_library_is_answered_with_the_hubs_form(invoke, command, name):
     result = invoke(*command, name)
@@ -86,9 +86,9 @@ def test_info_describes_the_model_that_the_node_serves(served, invoke, tmp_path,
     status.model.name, status.model.path = "mine", str(checkpoint(tmp_path / "models" / "mine"))
     monkeypatch.setattr(served.service, "status", lambda: status)
     for arguments in ((), ("MINE",)):
-        assert json.loads(invoke("model", "info", "--json", *arguments).stdout)["directory"] == status.model.path
+        assert json.loads(invoke("show", "--json", *arguments).stdout)["directory"] == status.model.path
     shutil.rmtree(status.model.path)
-    assert "no model named 'mine'" in invoke("model", "info").stderr
+    assert "no model named 'mine'" in invoke("show").stderr
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_info_says_whether_a_model_fits_the_mesh(served, invoke, monkeypatch, ra
     shared = {"state": "alive", "ram_bytes": ram_mib << 20, "gpu_memory_bytes": 0}
     status.peers = [replace(status.peers[0], address=f"{host}:7337", **shared) for host in hosts]
     monkeypatch.setattr(served.service, "status", lambda: status)
-    assert words in invoke("model", "info", str(bundled_model_dir())).stdout
+    assert words in invoke("show", str(bundled_model_dir())).stdout
 
 
 def test_info_ends_with_a_verdict_for_the_options_of_the_nodes(served, invoke, monkeypatch):
@@ -114,7 +114,7 @@ def test_info_ends_with_a_verdict_for_the_options_of_the_nodes(served, invoke, m
 
     def verdict(**options):
         status.peers = [replace(status.peers[0], memory_offer=MemoryOffer(1 << 30, capacity_bytes=12 << 20, **options))]
-        return invoke("model", "info", str(bundled_model_dir())).stdout.splitlines()[-1]
+        return invoke("show", str(bundled_model_dir())).stdout.splitlines()[-1]
 
     assert verdict().startswith("mesh     does not fit in memory: 6.05 MiB is missing")
     assert verdict(weights="8bit").startswith("mesh     fits")

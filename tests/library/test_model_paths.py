@@ -41,7 +41,7 @@ def test_a_model_of_the_hubs_cache(tmp_path: Path) -> None:
 
 
 def test_a_model_that_was_fetched(data: Path) -> None:
-    with pytest.raises(CheckpointError, match=f"`meshmoe model fetch {NAME}` gets it"):
+    with pytest.raises(CheckpointError, match=f"`meshmoe pull {NAME}` gets it"):
         find_model(NAME)
     place = place_for(NAME)
     assert place == data / "Tiny-A1B"

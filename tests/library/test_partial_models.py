@@ -1,4 +1,4 @@
-"""Nodes whose --model directory has only part of a model, as `meshmoe model fetch --part` leaves it."""
+"""Nodes whose --model directory has only part of a model, as `meshmoe pull --part` leaves it."""
 
 import pytest
 import trio
@@ -115,7 +115,7 @@ def test_a_directory_in_use_or_incomplete_is_one_line(tmp_path, model):
 
     with pytest.raises(BaseExceptionGroup) as caught:
         trio.run(without_trunk)
-    assert caught.group_contains(CheckpointError, match="lacks the trunk: run the same `meshmoe model fetch`")
+    assert caught.group_contains(CheckpointError, match="lacks the trunk: run the same `meshmoe pull`")
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""``model rm`` deletes what meshmoe fetched and nobody needs, and nothing else."""
+"""``rm`` deletes what meshmoe fetched and nobody needs, and nothing else."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def fetched(name: str, files=FILES, directory: Path | None = None) -> Path:
-    """Lay out a download as `meshmoe model fetch` leaves it."""
+    """Lay out a download as `meshmoe pull` leaves it."""
     directory = directory or place_for(name)
     directory.mkdir(parents=True, exist_ok=True)
     ownership.adopt(directory, parse_hub_name(name))
@@ -106,7 +106,7 @@ def test_unknown_and_ambiguous_names() -> None:
     for name in ("nothing", "", "../..", "Else/Tiny-GGUF", "x\0y", "y" * 5000):
         with pytest.raises(RequestError):
             remove_model(name)
-    refused("nothing", "meshmoe model list", 404)
+    refused("nothing", "meshmoe list", 404)
     refused("Tiny-GGUF", "Org/Tiny-GGUF:Q4_0, Org/Tiny-GGUF:Q8_0")
     remove_model("tiny-gguf:q4_0")
     assert (eight / "t-Q8_0.gguf").exists()
@@ -199,7 +199,7 @@ def test_a_model_in_custody_stays_until_its_successor_is_held() -> None:
 def test_a_model_in_custody_is_deleted_by_force_unless_it_is_in_use() -> None:
     directory, owner = fetched("Org/Tiny"), Owner()
     note_custody(directory, member("a", DIGEST), DIGEST)
-    refused("Org/Tiny", "meshmoe model rm --force")
+    refused("Org/Tiny", "meshmoe rm --force")
     mark_in_use(directory, owner)
     with pytest.raises(RequestError, match="in use"):
         remove_model("Org/Tiny", force=True)

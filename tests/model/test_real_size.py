@@ -53,7 +53,7 @@ def cases(in_ci, others):
     ),
 )
 def test_info_describes_the_model_and_ends_with_a_verdict(start, tmp_path, name, size_gb):
-    process = start("model", "info", written(name, tmp_path))
+    process = start("show", written(name, tmp_path))
     out, err = process.communicate()
     assert process.returncode == 0, err
     assert sum(path.stat().st_size for path in (tmp_path / name).iterdir()) / GB == pytest.approx(size_gb, rel=0.05)

@@ -10,7 +10,7 @@ from rich.console import Console
 from meshmoe.chat.chat_body import ChatBody, ChatMessage
 from meshmoe.chat.chat_template import render_chat
 from meshmoe.chat.tokenizers import template_problem
-from meshmoe.cli.model_fetch import fetched
+from meshmoe.cli.manage.pull import fetched
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, RequestError, cause
 from meshmoe.library.finding import Flags, choose_model
 from meshmoe.library.history import ModelHistory, read_history

@@ -24,7 +24,7 @@ def fetched(name: str) -> Path:
         HfApi().model_info(name, timeout=15)
     except (OSError, httpx2.HTTPError) as error:
         pytest.skip(f"no hub answers at {constants.ENDPOINT} for {name}: {type(error).__name__}")
-    command = [sys.executable, "-m", "meshmoe.cli.main", "model", "fetch", name]
+    command = [sys.executable, "-m", "meshmoe.cli.main", "pull", name]
     done = subprocess.run(command, capture_output=True, text=True, timeout=1200, check=False)
     if f"cannot be fetched now: {constants.ENDPOINT} cannot be reached" in done.stderr:
         pytest.skip(f"the hub stopped answering: {done.stderr.strip()}")

@@ -144,10 +144,10 @@ def test_tiny_models(tmp_path: Path) -> None:
 
             await scenario.use("desk", REPO)
             assert hub.sent_bytes == sent_bytes, "a node without the download finds it in the mesh"
-            refused = await scenario.command("attic", "model", "rm", REPO)
+            refused = await scenario.command("attic", "rm", REPO)
             assert (refused.returncode, "is in use" in refused.stderr) == (2, True)
             await scenario.use("attic", str(first))
-            assert (await scenario.command("attic", "model", "rm", REPO)).returncode == 0
+            assert (await scenario.command("attic", "rm", REPO)).returncode == 0
             assert not list((mesh.directory / "attic" / "data").rglob("*.safetensors"))
 
             attic = mesh.nodes["attic"]

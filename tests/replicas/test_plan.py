@@ -1,4 +1,4 @@
-"""`meshmoe plan` and `meshmoe model info` agree with simple arithmetic on the bytes of the full-size replicas."""
+"""`meshmoe plan` and `meshmoe show` agree with simple arithmetic on the bytes of the full-size replicas."""
 
 import json
 from dataclasses import replace
@@ -130,7 +130,7 @@ def output_of(*arguments):
 @pytest.mark.slow
 @pytest.mark.parametrize("model", REPLICAS, indirect=True)
 def test_model_info_gives_the_bytes_that_a_token_reads(model):
-    touched_bytes = output_of("model", "info", model.file, "--json")["touched_bytes"]
+    touched_bytes = output_of("show", model.file, "--json")["touched_bytes"]
     assert 1 / FACTOR < touched_bytes / (model.head_bytes + model.trunk_bytes + model.expert_bytes) < FACTOR
 
 

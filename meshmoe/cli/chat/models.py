@@ -98,7 +98,7 @@ def has_default(client: Client) -> bool:
 
 
 def available_name(client: Client, text: str) -> str | None:
-    """Return the API's name for a model, also given its name in `meshmoe model list`. None if no node has the model.
+    """Return the API's name for a model, also given its name in `meshmoe list`. None if no node has the model.
 
     Raises:
         MeshmoeError: There is no node, or the name fits several models.

@@ -74,6 +74,6 @@ def place_model(socket_path: Path, model: str | Path, *, is_agreed: bool = False
         return found.model
     if not (is_agreed or (can_ask() and click.confirm(f"{found.text}. Switch the mesh to it?", err=True))):
         raise ConfigError(f"{found.text}: `meshmoe model use {system.shell_word(str(model))}` switches to it")
-    from meshmoe.cli.model_admin import switch_on_demand
+    from meshmoe.cli.model import switch_on_demand
 
     return switch_on_demand(socket_path, model if isinstance(model, Path) else found.model)

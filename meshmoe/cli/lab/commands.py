@@ -37,7 +37,7 @@ def demo(model: Path | str | None, **options: Any) -> None:
     and shows which node holds which experts. It then keeps the nodes busy until placement has settled, repeats the
     prompts, and compares every token with the output of a single node.
     """
-    from meshmoe.cli.model_fetch import fetched
+    from meshmoe.cli.manage.pull import fetched
     from meshmoe.lab.demo import run_demo
 
     run_demo(model=fetched(model, Console(stderr=True, highlight=False)), **options)

@@ -14,7 +14,7 @@ import click
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.files import chats_dir
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.model_admin import directory_bytes, folders, folders_bytes, remove, remove_packed
+from meshmoe.cli.manage.models import delete_model, remove_packed
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.starting.api_key import kept_key_path
 from meshmoe.cli.starting.own_mesh import chosen_state_note
@@ -22,6 +22,7 @@ from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import PACKED, settings_path, storage_dir, storage_note, user_dir
 from meshmoe.core.units import format_size
 from meshmoe.library.dependents import what_depends_on
+from meshmoe.library.inventory import directory_bytes, folders, folders_bytes
 from meshmoe.library.places import list_copies
 from meshmoe.state.paths import KV_FILES, MODELS, cache_dirs, download_dirs, is_running, state_dirs, weight_dirs
 from meshmoe.state.security import KEY_FILE
@@ -40,6 +41,7 @@ _CACHES = (
     ".info-*",
     "emulated",
     "gpu-self-test",
+    "http",
     "imports",
     "kernels",
     "library",
@@ -72,8 +74,7 @@ class _Kept(NamedTuple):
 @click.option("--erase", is_flag=True, help="Delete everything, even the keys and settings, as before uninstalling.")
 @click.option("--yes", is_flag=True, help="Erase without asking.")
 @socket_option
-@click.pass_context
-def disk(context: click.Context, clean: bool, erase: bool, yes: bool, socket_path: Path | None = None) -> None:
+def disk(clean: bool, erase: bool, yes: bool, socket_path: Path | None = None) -> None:
     """List everything that meshmoe keeps on this machine, or delete it.
 
     `meshmoe rm MODEL` deletes one model. Your own model files and Ollama's are neither listed nor deleted. A directory
@@ -86,7 +87,7 @@ def disk(context: click.Context, clean: bool, erase: bool, yes: bool, socket_pat
             _warn_of_losses()
         else:
             _confirm()
-        _erase(context)
+        _erase()
     elif clean:
         _clean(has_node=bool(_running_node(socket_path)))
     else:
@@ -112,7 +113,7 @@ def _running_node(socket_path: Path | None) -> str:
 def _show() -> None:
     weights = list(folders())
     others = [(one.size_bytes, one.what, str(one.place)) for one in _other_files()]
-    rows = [(one.size_bytes, _WEIGHTS[one.kind].format(one.name), one.directory) for one in weights] + others
+    rows = [(one.size_bytes, _WEIGHTS[one.kind].format(one.name), str(one.directory)) for one in weights] + others
     total_bytes = folders_bytes(weights) + sum(row[0] for row in others)
     width = max((len(what) for _, what, _ in rows), default=0)
     for size_bytes, what, place in sorted(rows, reverse=True):
@@ -179,12 +180,12 @@ def _confirm() -> None:
     click.confirm("Delete all of this? This machine then needs a new token to join its mesh", abort=True)
 
 
-def _erase(context: click.Context) -> None:
+def _erase() -> None:
     """Delete the weights by their own rules, which spare the user's files, and then all that is meshmoe's alone."""
     for folder in folders():
-        if folder.kind != "packed" and Path(folder.directory).exists():
+        if folder.kind != "packed" and folder.directory.exists():
             try:
-                context.invoke(remove, name=folder.directory, force=True)
+                delete_model(str(folder.directory), None, force=True)
             except MeshmoeError as error:
                 click.echo(f"kept {folder.directory}: {error}")
     _clean(has_node=False)

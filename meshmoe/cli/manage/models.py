@@ -1,4 +1,4 @@
-"""``meshmoe pull``, ``list``, ``ps``, ``show``, ``stop`` and ``rm``, which work as Ollama's commands of these names."""
+"""``meshmoe list``, ``ps``, ``stop`` and ``rm``, which work as Ollama's commands of these names."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import time
 from contextlib import suppress
 from datetime import MAXYEAR, datetime
 from pathlib import Path
-from typing import NamedTuple
 
 import click
 import msgspec
@@ -16,19 +15,19 @@ import msgspec
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.chat.models import available_name, describe
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.options import socket_option
+from meshmoe.cli.options import PATH, socket_option
 from meshmoe.cli.starting.upgrades import warn_about_node
 from meshmoe.cli.views.status_summary import Row, cell, table
-from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError
-from meshmoe.core.files import require_intact_blob
+from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError, RequestError
 from meshmoe.core.ids import in_words
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.library.created import read_created
-from meshmoe.library.finding import revision_note
-from meshmoe.library.places import can_serve, find_in_ollama, list_copies, own_models_dir
-from meshmoe.model.files.local import weight_files
+from meshmoe.library.created import remove_created
+from meshmoe.library.inventory import Folder, StoredModel, folders, stored_models
+from meshmoe.library.places import can_serve, find_in_ollama, find_named, list_copies, own_models_dir
 from meshmoe.model.files.ollama import read_modelfile
 from meshmoe.model.files.replacements import replacement_of
+from meshmoe.native.packed_cache import PackedModel
 from meshmoe.status.schema import NodeStatus
 
 _SOURCES = {
@@ -39,81 +38,39 @@ _SOURCES = {
     "hub cache": "Hugging Face's cache",
     "peers": "copied from the mesh",
     "bundled": "bundled test model",
+    "packed": "only a cache",
+    "mesh": "served by the mesh",
 }
-"""The places of `list_copies`, in this order, with their descriptions."""
-
-
-class _Listed(NamedTuple):
-    name: str
-    size_bytes: int
-    where: str
-    path: Path | None = None
-    full_name: str = ""
-    revision: str = ""
-
-
-@click.command()
-@click.argument("name")
-@click.pass_context
-def pull(context: click.Context, name: str) -> None:
-    """Download or update a model from Hugging Face or from Ollama's library.
-
-    NAME is a recommended model, any other name from Ollama's library, OWNER/NAME on Hugging Face, or OWNER/NAME:TAG for
-    one of several GGUF models. A model that Ollama has on this machine is used as it is. `meshmoe model fetch` has more
-    options.
-
-    \b
-      meshmoe pull qwen3.5:4b
-      meshmoe pull llama3.2:1b
-      meshmoe pull ibm-granite/granite-3.1-1b-a400m-instruct
-      meshmoe pull hf.co/unsloth/Qwen3-4B-GGUF:Q4_K_M
-    """
-    name = name.strip()
-    found = find_in_ollama(name)
-    if found is not None and found.is_complete and not _replacement(found.name, found.path):
-        require_intact_blob(found.path)
-        click.echo(f"Ollama has downloaded {found.name} already, and meshmoe uses that file: {found.path}")
-    else:
-        from meshmoe.cli.model_fetch import fetch
-
-        context.invoke(fetch, name=name)
+"""The description of each `StoredModel.place`. That of a model which only other nodes have is its own."""
 
 
 @click.command("list")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, with paths and exact sizes.")
 @socket_option
-def list_models(socket_path: Path) -> None:
-    """List the models on this machine, and those of the mesh if a node runs.
+def list_models(as_json: bool, socket_path: Path) -> None:
+    """List the models on this machine, also interrupted downloads, and those of the mesh if a node runs.
 
-    `meshmoe disk` shows the space that they take, and `meshmoe model list --json` is for programs.
+    Commands that take a model accept these names. `meshmoe disk` lists all that meshmoe keeps on disk.
     """
-    models = _on_this_machine()
+    models = stored_models()
     with suppress(NoNodeError):
         models = _with_mesh(models, _status(socket_path))
-    _print([{"NAME": one.name, "SIZE": format_size(one.size_bytes), "WHERE": _where(one)} for one in models])
+    if as_json:
+        click.echo(msgspec.json.encode(models).decode())
+    else:
+        _print([{"NAME": one.name, "SIZE": format_size(one.size_bytes), "WHERE": _where(one)} for one in models])
 
 
-def _where(model: _Listed) -> str:
-    return f"{model.where}, {model.revision}" if model.revision else model.where
-
-
-def _on_this_machine() -> list[_Listed]:
-    copies = [copy for copy in list_copies() if copy.is_complete or copy.place == "ollama"]
-    bundled = {copy.name for copy in copies if copy.place == "bundled"}
-    found: list[_Listed] = []
-    for place, where in _SOURCES.items():
-        earlier = {one.path for one in found}  # one place may have several names for a file, which are all listed
-        for copy in (copy for copy in copies if copy.place == place):
-            is_repeated = any((one.full_name, one.where) == (copy.name, where) for one in found)
-            is_bundled = place != "bundled" and copy.name in bundled
-            with suppress(OSError):  # it has just been deleted
-                if copy.path.resolve() not in earlier and not is_repeated and not is_bundled:
-                    note = _ollama_note(copy.name, copy.path) if place == "ollama" else ""
-                    size_bytes = _size_bytes(copy.path)
-                    revision = revision_note(copy, copies)
-                    path = copy.path.resolve()
-                    found.append(_Listed(copy.listed_name, size_bytes, where + note, path, copy.name, revision))
-    created = read_created(own_models_dir())
-    return found + [_Listed(one.name, one.size_bytes, f"created from {one.source}") for one in created]
+def _where(model: StoredModel) -> str:
+    where = _SOURCES.get(model.place, model.place)
+    if model.source:
+        where = f"created from {model.source}"
+    elif model.is_interrupted:
+        where = f"unfinished download: `meshmoe pull {system.shell_word(model.name)}` resumes it"
+    elif model.place == "ollama":
+        where += _ollama_note(model.full_name, Path(model.path))
+    packed = f"{format_size(model.packed_bytes)} packed" if model.packed_bytes else ""
+    return ", ".join(filter(None, (where, model.revision, packed)))
 
 
 def _ollama_note(name: str, path: Path) -> str:
@@ -122,35 +79,34 @@ def _ollama_note(name: str, path: Path) -> str:
         read_modelfile(name, path)
     except CheckpointError:
         return ", damaged"
-    return f", not supported: use {replacement}" if (replacement := _replacement(name, path)) else ""
+    return f", not supported: use {replacement}" if (replacement := replacement_for(name, path)) else ""
 
 
-def _replacement(name: str, path: Path) -> str:
+def replacement_for(name: str, path: Path) -> str:
     """Return the download that is known to replace one of Ollama's models, if that cannot be served."""
     replacement = replacement_of(name)
     return replacement if replacement and not can_serve(path) else ""
 
 
-def _size_bytes(path: Path) -> int:
-    files = weight_files(path) if path.is_file() else path.rglob("*")
-    return sum(file.stat().st_size for file in files if file.is_file())
-
-
-def _with_mesh(models: list[_Listed], status: NodeStatus) -> list[_Listed]:
+def _with_mesh(models: list[StoredModel], status: NodeStatus) -> list[StoredModel]:
     """Put the mesh's model first, and add the local models that only a node knows of."""
     if (served := status.model) is not None:
         path = Path(served.path).resolve()
-        own = next((one for one in models if one.path in (path, path.parent)), _Listed(served.name, 0, ""))
-        mesh = own._replace(size_bytes=served.trunk_bytes + served.expert_bytes_total, where="served by the mesh")
+        elsewhere = StoredModel(served.name, served.name, "mesh", served.path, 0)
+        own = next((one for one in models if Path(one.path) in (path, path.parent)), elsewhere)
+        mesh = msgspec.structs.replace(own, size_bytes=served.trunk_bytes + served.expert_bytes_total, place="mesh")
         models = [mesh, *(one for one in models if one.name != mesh.name)]
     for shared in status.shared_models:
         if all(shared.name != one.name for one in models):
             models.append(_Listed(shared.name, shared.size_bytes, "shared by the mesh"))
     holders: dict[tuple[str, int], list[str]] = {}
     for local in status.local_models:
-        if all(local.name not in (one.name, one.full_name) for one in models):
+        if all(local.name not in (one.name, one.full_name) for one in models if one.place != "packed"):
             holders.setdefault((local.name, local.size_bytes), []).append(local.node)
-    return models + [_Listed(*model, f"on {in_words(nodes)}") for model, nodes in holders.items()]
+    return models + [
+        StoredModel(name, name, f"on {in_words(nodes)}", "", size_bytes)
+        for (name, size_bytes), nodes in holders.items()
+    ]
 
 
 @click.command()
@@ -199,16 +155,6 @@ def _until(expires_s: int | None) -> str:
 
 
 @click.command()
-@click.argument("name", required=False, metavar="[MODEL]")
-@socket_option
-def show(name: str | None, socket_path: Path) -> None:
-    """Describe a model, by default the shared or the last one, and say whether it fits. It need not be downloaded."""
-    from meshmoe.cli.model import show_model
-
-    show_model(name, socket_path, as_json=False, with_profiles=False)
-
-
-@click.command()
 @click.argument("name", metavar="MODEL")
 @socket_option
 def stop(name: str, socket_path: Path) -> None:
@@ -230,18 +176,71 @@ def stop(name: str, socket_path: Path) -> None:
 
 @click.command()
 @click.argument("names", nargs=-1, required=True, metavar="MODEL...")
+@click.option("--state", type=PATH, metavar="DIR", help="Also look in the state directory that a node was given.")
+@click.option("--force", is_flag=True, help="Delete it even if the mesh of a stopped node may need it.")
 @socket_option
-@click.pass_context
-def rm(context: click.Context, names: tuple[str, ...], socket_path: Path) -> None:
-    """Unload and delete models that meshmoe has downloaded. Ollama's files and your own are never deleted."""
-    from meshmoe.cli.model_admin import remove
+def rm(names: tuple[str, ...], state: Path | None, force: bool, socket_path: Path) -> None:
+    """Unload and delete models that meshmoe has downloaded.
 
+    MODEL is a name from `meshmoe list`, or a directory from `meshmoe disk`. The download, the weights that nodes
+    received from peers and the packed copies are deleted. Ollama's files, your own and those that you have changed are
+    never deleted, and neither is a model that is in use or, without --force, one that a mesh needs.
+    """
     for name in names:
         with suppress(MeshmoeError):  # no node runs, or deleting will say why the model is in use
             _unload(NodeClient(socket_path), name)
-        context.invoke(remove, name=name)
+        delete_model(name, state, force=force)
         with suppress(MeshmoeError):  # A listing makes the node search its disk, and so tell its peers at once.
             NodeClient(socket_path).get("/v1/models")
+
+
+def delete_model(name: str, state: Path | None, *, force: bool) -> None:
+    """Delete a model that is not loaded, and say what has gone. Raises as `remove_model`."""
+    from meshmoe.library.removal import remove_model
+
+    if remove_created(own_models_dir(), name):
+        click.echo(f"deleted {name.strip()}, and kept the model whose weights it used")
+        return
+    try:
+        deleted = remove_model(name, state, force=force)
+    except RequestError as error:
+        if _remove_packed(name):
+            return
+        if error.code == "model_not_found" and (found := find_named(name)) is not None and found.place == "lm studio":
+            raise RequestError(
+                f"{found.name} belongs to LM Studio, whose files meshmoe never changes: delete it there"
+            ) from None
+        if error.code == "model_not_found" and (found := find_in_ollama(name.strip())) is not None:
+            raise RequestError(
+                f"{found.name} belongs to Ollama, whose files meshmoe never changes: delete it with `ollama rm`; "
+                "`meshmoe disk --clean` deletes meshmoe's packed copy"
+            ) from None
+        raise
+    for removed in deleted:
+        kept = "; other files in it were kept" if any(Path(removed.path).glob("*")) else ""
+        if removed.kept:
+            kept = f"; kept {', '.join(removed.kept)}, which you have changed or put there"
+        if removed.shared_bytes:
+            kept += f"; {format_size(removed.shared_bytes)} stay on disk for another model with the same files"
+        click.echo(f"deleted {format_size(removed.size_bytes)} ({removed.kind}) in {removed.path}{kept}")
+
+
+def _remove_packed(name: str) -> bool:
+    """Delete the unused packed copies of a model of which meshmoe has nothing else. Returns whether there were any."""
+    from meshmoe.library.removal import is_locked
+
+    named = [folder for folder in folders() if name in (folder.name, str(folder.directory))]
+    if not named or any(folder.kind != "packed" or is_locked(folder.directory) for folder in named):
+        return False
+    for folder in named:
+        remove_packed(folder)
+    return True
+
+
+def remove_packed(folder: Folder) -> None:
+    """Delete a packed copy unless a node has begun to use it, and say which happened."""
+    is_removed = PackedModel(folder.directory, 0.0).remove()
+    click.echo(f"{'deleted' if is_removed else 'kept'} {format_size(folder.size_bytes)} (packed) in {folder.directory}")
 
 
 def _unload(client: NodeClient, name: str) -> tuple[str, bool]:

@@ -1,9 +1,10 @@
-"""``meshmoe model fetch``: downloads a whole model from a hub, or its trunk and some of its experts."""
+"""``meshmoe pull``: downloads a whole model from a hub, or its trunk and some of its experts."""
 
 from __future__ import annotations
 
 import datetime
 import json
+import logging
 import re
 import shutil
 import time
@@ -28,19 +29,22 @@ from rich.progress import (
 from meshmoe.cli.advice import addressed, command, commands
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.join_options import join_parameters
+from meshmoe.cli.manage.models import replacement_for
 from meshmoe.cli.options import PATH
 from meshmoe.cli.progress import ANSWERS
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.config import Capacity, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError, WireError
-from meshmoe.core.files import cache_dir
+from meshmoe.core.files import cache_dir, require_intact_blob
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
+from meshmoe.library.finding import Copy
 from meshmoe.library.matching import best_match
 from meshmoe.library.places import (
     fetched_into,
+    find_in_ollama,
     find_named,
     is_short_name,
     keep_as_revision,
@@ -99,7 +103,7 @@ _BAR_S = 0.5
     help="Digests from `meshmoe model manifest` on another machine. Avoids downloading the whole model to hash it.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the progress and the result as lines of JSON.")
-def fetch(
+def pull(
     name: str,
     target: Path | None,
     revision: str | None,
@@ -111,22 +115,28 @@ def fetch(
 
     NAME is a recommended model such as gemma4:26b, a name from Ollama's library, OWNER/NAME, OWNER/NAME:TAG for one of
     several GGUF models, or the URL of a model's page or file. Only the files that a node uses are downloaded, and an
-    interrupted download resumes. $HF_ENDPOINT selects another hub, $HF_TOKEN supplies an access token, and
-    $MESHMOE_OLLAMA_REGISTRY selects a mirror of Ollama's registry.
+    interrupted download resumes. A model that Ollama has on this machine is used as it is.
+
+    $HF_ENDPOINT selects another hub, $HF_TOKEN supplies an access token, and $MESHMOE_OLLAMA_REGISTRY selects a
+    mirror of Ollama's registry.
 
     With --part, --capacity, --profile or --trunk-only, only those weights are kept. Without --manifest, the other
     weights are still downloaded once to compute their digests.
 
     \b
-      meshmoe model fetch Qwen/Qwen3-30B-A3B
-      meshmoe model fetch unsloth/Qwen3-30B-A3B-GGUF:Q4_K_M
-      meshmoe model fetch Qwen/Qwen3-30B-A3B --to /srv/models/qwen3
-      meshmoe model fetch Qwen/Qwen3-30B-A3B --part 1/3
-      meshmoe model fetch Qwen/Qwen3-30B-A3B --part 2/3 --manifest qwen3.manifest
+      meshmoe pull qwen3.5:4b
+      meshmoe pull unsloth/Qwen3-30B-A3B-GGUF:Q4_K_M
+      meshmoe pull Qwen/Qwen3-30B-A3B --to /srv/models/qwen3
+      meshmoe pull Qwen/Qwen3-30B-A3B --part 1/3
+      meshmoe pull Qwen/Qwen3-30B-A3B --part 2/3 --manifest qwen3.manifest
     """
     checked_settings(join_parameters())  # a misspelled `storage` would fill the wrong disk
     choose = _choice(**selection)
     asked = name.strip()
+    is_plain = target is revision is manifest_file is choose is None
+    if is_plain and (found := find_in_ollama(asked)) is not None and _can_use(found):
+        _report_ollamas(found, as_json=as_json)
+        return
     name = _with_revision(repository_of(asked if "/" in asked else _on_hub(asked)), revision)
     directory = target or place_for(name)
     console = Console(stderr=True, highlight=False, soft_wrap=True)
@@ -143,7 +153,8 @@ def fetch(
         progress = _JsonLines(console) if as_json else ProgressBars(console)
         lock_directory(directory, progress)
         try:
-            path = _fetch_or_update(name, revision, directory, progress, may_move=target is None)
+            with progress.reporting_retries():
+                path = _fetch_or_update(name, revision, directory, progress, may_move=target is None)
         except CheckpointError:
             if target is None:
                 with suppress(OSError):  # a misspelled name leaves no empty directory behind
@@ -170,6 +181,20 @@ def fetch(
         else:
             console.print(f"a node on this machine now answers {ROUTES[kind]} for this model name:")
             click.echo(name)
+
+
+def _can_use(ollamas: Copy) -> bool:
+    return ollamas.is_complete and not replacement_for(ollamas.name, ollamas.path)
+
+
+def _report_ollamas(found: Copy, *, as_json: bool) -> None:
+    require_intact_blob(found.path)
+    if as_json:
+        from meshmoe.model.embedding.files import kind_of
+
+        click.echo(json.dumps({"model": found.name, "kind": kind_of(found.path), "path": str(found.path)}))
+    else:
+        click.echo(f"Ollama has downloaded {found.name} already, and meshmoe uses that file: {found.path}")
 
 
 def _print_serving_commands(path: Path) -> None:
@@ -248,9 +273,7 @@ def _make_directory(directory: Path) -> None:
             problem = f"{place} is a link to {place.readlink()}, which is missing: mount its drive"
         else:
             problem = f"{place} cannot be created: {error.strerror}: fix that"
-        raise CheckpointError(
-            f"{problem}, or choose another directory with `meshmoe model fetch NAME --to DIR`"
-        ) from error
+        raise CheckpointError(f"{problem}, or choose another directory with `meshmoe pull NAME --to DIR`") from error
 
 
 class _NeededError(CheckpointError):
@@ -292,7 +315,7 @@ def _require_unneeded(directory: Path) -> None:
 
     if loss := what_depends_on(directory):
         raise _NeededError(
-            f"{loss}, so it is not changed: choose another directory with `meshmoe model fetch NAME --to DIR`, and "
+            f"{loss}, so it is not changed: choose another directory with `meshmoe pull NAME --to DIR`, and "
             "switch the mesh to that with `meshmoe model use NAME`"
         )
 
@@ -471,6 +494,11 @@ class ProgressBars:
         """Print a line above the bars."""
         self.console.print(addressed(line), markup=False, soft_wrap=True)
 
+    @contextmanager
+    def reporting_retries(self) -> Iterator[None]:
+        """Report the hub's retries during the block. A person reads their warnings, and needs nothing more."""
+        yield
+
     def __enter__(self) -> ProgressBars:
         self._progress.start()
         return self
@@ -506,8 +534,30 @@ class ProgressBars:
 class _JsonLines(ProgressBars):
     """Prints progress on standard output, for programs."""
 
+    _amounts = (0, 0)
+
+    @contextmanager
+    def reporting_retries(self) -> Iterator[None]:
+        """Print the activity ``retrying`` whenever the hub's client warns, which it does only of retries."""
+
+        def report(_: logging.LogRecord) -> bool:
+            self._print("retrying")
+            return True
+
+        log = logging.getLogger("meshmoe.library.hub.client")
+        log.addFilter(report)
+        try:
+            yield
+        finally:
+            log.removeFilter(report)
+
+    def _print(self, activity: str) -> None:
+        done_bytes, total_bytes = self._amounts
+        click.echo(json.dumps({"activity": activity, "done_bytes": done_bytes, "total_bytes": total_bytes}))
+
     def __call__(self, what: str, done_bytes: int, total_bytes: int) -> None:
+        self._amounts = (done_bytes, total_bytes)
         now_s = time.monotonic()
         if now_s >= self._updated_s + _BAR_S or done_bytes == total_bytes:
             self._updated_s = now_s
-            click.echo(json.dumps({"activity": what, "done_bytes": done_bytes, "total_bytes": total_bytes}))
+            self._print(what)

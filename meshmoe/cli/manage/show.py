@@ -1,4 +1,4 @@
-"""``meshmoe model``: commands that describe, list and download models."""
+"""``meshmoe show``: describes a model from its headers, on this machine or on a hub."""
 
 from __future__ import annotations
 
@@ -16,13 +16,11 @@ from rich.table import Table
 
 from meshmoe.cli.chat.models import describe as describe_listed
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.model_admin import remove, show_list, unshare, use
-from meshmoe.cli.model_fetch import fetch
-from meshmoe.cli.model_fit import looked_up
-from meshmoe.cli.options import MODEL, PATH, socket_option
+from meshmoe.cli.manage.on_hub import looked_up
+from meshmoe.cli.options import MODEL, socket_option
 from meshmoe.core.config import Profile, parse_profile
-from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, RequestError, WireError
-from meshmoe.core.files import PACKED, cache_dir, write_whole
+from meshmoe.core.errors import MeshmoeError, NoNodeError, RequestError
+from meshmoe.core.files import PACKED, cache_dir
 from meshmoe.core.units import format_size
 from meshmoe.library.matching import is_among
 from meshmoe.library.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
@@ -30,7 +28,6 @@ from meshmoe.library.places import is_short_name, needs_download
 from meshmoe.library.recommended import name_to_pull
 from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.model.store.unit_names import TRUNK_NAME
 from meshmoe.state.paths import model_name, name_of_store, read_data_file, shipped_names
 from meshmoe.status.schema import NodeStatus
 
@@ -62,7 +59,7 @@ class ProfileFit(msgspec.Struct):
 
 
 class ModelInfo(msgspec.Struct):
-    """The output of ``meshmoe model info``. Sizes are as stored, except for those in memory.
+    """The output of ``meshmoe show``. Sizes are as stored, except for those in memory.
 
     ``formats`` lists the weight formats, largest share first, and ``weight_bits`` includes scales. ``experts_here``
     counts the experts in the directory, which is all of them except in a partial store. For a ``dense`` model, the
@@ -95,37 +92,26 @@ class ModelInfo(msgspec.Struct):
     trunk_memory_bytes: int = 0
 
 
-@click.group()
-def model() -> None:
-    """Inspect, list, download, switch and delete models."""
-
-
-@model.command()
+@click.command()
 @click.argument("directory", required=False, metavar="[MODEL]")
+@click.option("--profiles", "with_profiles", is_flag=True, help="Also show how many example machines it needs.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @socket_option
-def info(directory: str | None, as_json: bool, socket_path: Path | None = None) -> None:
-    """Show a model's format and size, whether it fits the running mesh, and how many machines it needs.
+def show(directory: str | None, with_profiles: bool, as_json: bool, socket_path: Path) -> None:
+    """Describe a model, and say whether it fits the running mesh. It need not be downloaded.
 
-    MODEL is a model's name, a Hugging Face checkpoint, a GGUF file, or a partial download from `meshmoe model fetch
-    --part`. The default is the model that this machine's node serves, or else the bundled one. Only headers are read,
-    also of a model on the hub that has not been downloaded.
+    MODEL is a model's name, a Hugging Face checkpoint, a GGUF file, or a partial download. The default is the shared
+    model, the last one, or else the bundled one. Only headers are read.
 
     \b
-      meshmoe model info
-      meshmoe model info Qwen/Qwen3-30B-A3B-GGUF:Q4_K_M
-      meshmoe model info ~/models/Qwen3-30B-A3B
-      meshmoe model info ~/models/Qwen3-30B-A3B-Q4_K_M.gguf
+      meshmoe show
+      meshmoe show Qwen/Qwen3-30B-A3B-GGUF:Q4_K_M --profiles
+      meshmoe show ~/models/Qwen3-30B-A3B-Q4_K_M.gguf
     """
-    show_model(directory, socket_path, as_json=as_json, with_profiles=True)
-
-
-def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool, with_profiles: bool) -> None:
-    """Do what ``meshmoe model info`` does. Only ``with_profiles`` adds the table of example machines."""
     status = None
     with suppress(MeshmoeError):  # the description does not depend on a node
         status = _status(socket_path)
-    if directory is None and socket_path is not None and status is not None and status.phase == "idle":
+    if directory is None and status is not None and status.phase == "idle":
         with suppress(RequestError):  # no model has been run yet
             directory = describe_listed(NodeClient(socket_path), None)["id"]
     is_served = status is not None and status.model is not None and is_among(directory or "", [status.model.name])
@@ -133,7 +119,7 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
         name = str(name_to_pull(directory))
         described = _describe_on_hub(name, status)
     else:
-        path = _named_or_served(directory, socket_path)
+        path = named_or_served(directory, socket_path)
         name = str(path)
         described = _describe_files(path, status)
     if not isinstance(described, tuple):
@@ -186,17 +172,15 @@ def _describe_for(source: WeightSource, status: NodeStatus | None) -> tuple[Mode
     return _describe(source, needs), needs
 
 
-def _status(socket_path: Path | None) -> NodeStatus | None:
+def _status(socket_path: Path) -> NodeStatus | None:
     """Return the status of this machine's node, or None if none runs."""
-    if socket_path is None:
-        return None
     try:
         return msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
     except NoNodeError:
         return None
 
 
-def _named_or_served(text: str | None, socket_path: Path | None) -> Path:
+def named_or_served(text: str | None, socket_path: Path) -> Path:
     """Resolve a model argument. Without one, return the model that the node serves, or else the bundled one."""
     served = None
     if (text is None or is_short_name(text)) and (status := _status(socket_path)) is not None:
@@ -218,54 +202,8 @@ def _show_encoder(name: str, found: EncoderSummary, *, as_json: bool) -> None:
     click.echo(f"It runs on one machine, and answers {ROUTES[found.kind]}{limit}.")
 
 
-@model.command()
-@click.argument("directory", required=False, metavar="[MODEL]")
-@click.option("--to", "target", type=PATH, metavar="FILE", help="File to write.  [default: only print the digest]")
-@socket_option
-def manifest(directory: str | None, target: Path | None, socket_path: Path | None = None) -> None:
-    """Print a model's digest, and write its manifest for `meshmoe model fetch --manifest`.
-
-    The manifest holds the digests of all parts of the model. MODEL is as for `meshmoe model info`. A checkpoint is
-    read in full unless its digests are cached.
-
-    \b
-      meshmoe model manifest ~/models/Qwen3-30B-A3B --to qwen3.manifest
-    """
-    path = _named_or_served(directory, socket_path)
-    from meshmoe.model.store.partial import PartialStore, open_model
-
-    if target is not None:
-        _require_manifest_or_nothing(target)
-    source = open_model(path, cache_dir())
-    found = source.manifest if isinstance(source, PartialStore) else source.manifest(cache_dir=cache_dir())
-    if target is not None:
-        write_whole(target, found.encode())
-    click.echo(found.model_digest)
-
-
-def _require_manifest_or_nothing(target: Path) -> None:
-    """Refuse to write a manifest over any other file, or over the manifest that a partial download depends on."""
-    from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, decode_manifest
-
-    for path in filter(os.path.lexists, (target, Path(f"{target}.part"))):  # the second is written first
-        with suppress(OSError, WireError):
-            is_plain = path.is_file() and not path.is_symlink() and path.stat().st_size <= MANIFEST_BYTES_MAX
-            if is_plain and not path.with_name(TRUNK_NAME).exists():
-                if content := path.read_bytes():
-                    decode_manifest(content)
-                continue
-        raise ConfigError(f"--to: {path} exists and is not replaced: delete it, or give another file")
-
-
-model.add_command(fetch)
-model.add_command(show_list)
-model.add_command(use)
-model.add_command(unshare)
-model.add_command(remove)
-
-
 def _describe(checkpoint: WeightSource, needs: ModelNeeds | None = None) -> ModelInfo:
-    """Collect the output of ``info``, without reading any weights. ``needs`` defaults to that with default options."""
+    """Collect the output of ``show``, without reading any weights. ``needs`` defaults to that with default options."""
     from meshmoe.library.needs import needs_of
     from meshmoe.model.store.unit_names import UnitName
 
@@ -353,7 +291,7 @@ def _show(found: ModelInfo) -> None:
     elif not math.isclose(found.memory_bytes, found.expert_bytes_total, rel_tol=0.05):
         console.print(f"memory   {format_size(found.memory_bytes)} of {part}s")
     if max(found.expert_bytes) >= SIZE_BYTES_MIN and not (path / "manifest.msgpack").exists():
-        console.print(f"disk     a node also keeps a packed copy in {cache_dir() / PACKED}: see `meshmoe model list`")
+        console.print(f"disk     a node also keeps a packed copy in {cache_dir() / PACKED}: see `meshmoe disk`")
     if found.top_k:
         console.print(f"decode   reads {format_size(found.touched_bytes)} of weights per token, across all nodes")
 

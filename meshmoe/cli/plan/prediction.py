@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.model_fit import on_hub
+from meshmoe.cli.manage.on_hub import on_hub
 from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import ConfigError, NoNodeError
 from meshmoe.core.files import cache_dir

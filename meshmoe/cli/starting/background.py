@@ -26,7 +26,7 @@ from meshmoe.cli.chat.placing import ask_place
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join import check_ports, join
 from meshmoe.cli.join_options import dry_run
-from meshmoe.cli.model_fetch import fetched
+from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.options import MODEL_OR_NAME, socket_option
 from meshmoe.cli.progress import Step, print_join_command, showing, steps
 from meshmoe.cli.settings.command import stored_value

@@ -21,7 +21,7 @@ from meshmoe.cli.advice import addressed, command
 from meshmoe.cli.chat.placing import ask_place
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.failures import import_torch
-from meshmoe.cli.model_fetch import fetched
+from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, MeshmoeError

@@ -69,13 +69,13 @@ def unsupported_reason(source: WeightSource) -> str:
             return BLIND
         return (
             f"{BLIND} only on this node: a GGUF vision model needs its mmproj file in the same directory, which "
-            "`meshmoe model fetch NAME` downloads"
+            "`meshmoe pull NAME` downloads"
         )
     unsupported = "this model's vision encoder is not supported"
     if config.model_type not in FAMILIES:
         return f"{unsupported}: {config.model_type}"
     if isinstance(source, Checkpoint) and not processor_files(source.directory):
-        return f"{unsupported} without {PROCESSOR_FILES[0]}, which `meshmoe model fetch NAME` downloads"
+        return f"{unsupported} without {PROCESSOR_FILES[0]}, which `meshmoe pull NAME` downloads"
     return ""
 
 

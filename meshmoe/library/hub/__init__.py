@@ -14,7 +14,7 @@
   ``HF_HUB_OFFLINE=1`` turns the hub off.
 - ``$HTTPS_PROXY`` and ``$ALL_PROXY`` set an HTTP or SOCKS 5 proxy, ``$HF_ENDPOINT`` selects another hub, and
   ``$HF_TOKEN`` gives access to private and gated models.
-- ``model fetch --json`` prints lines of ``{"activity", "done_bytes", "total_bytes"}``, and then ``{"model", "kind",
+- ``pull --json`` prints lines of ``{"activity", "done_bytes", "total_bytes"}``, and then ``{"model", "kind",
   "path"}``.
 
 The parts of ``--part K/N`` together cover all experts, whereas ``--capacity SIZE`` downloads as many as fit. Without

@@ -87,11 +87,9 @@ _EARLY_BYTES_MAX = 16 << 20
 
 _CONTENT_RANGE = re.compile(r"bytes (\d{1,19})-(\d{1,19})/(\d+|\*)", re.ASCII)
 
-_SPACE_ADVICE = (
-    ": free some space and run the command again to resume, or delete the download with `meshmoe model rm NAME`"
-)
+_SPACE_ADVICE = ": free some space and try again to resume the download, or delete it with `meshmoe rm NAME`"
 
-PROXY_ADVICE = "check whether your network or proxy needs a sign-in, and run the command again to resume"
+PROXY_ADVICE = "check whether your network or proxy needs a sign-in, and try again to resume the download"
 
 _ACCESS_ADVICE = "set $HF_TOKEN to the access token of an account that may read it"
 
@@ -143,7 +141,7 @@ class PatientClient(httpx2.Client):
         waited_s = float(request.extensions["timeout"]["read"])
         if 2 * waited_s > FIRST_BYTE_S_MAX or self._stop.is_set():
             raise CheckpointError(
-                f"{request.url.host} has not answered for {waited_s / 60:.0f} minutes: run the command again to resume"
+                f"{request.url.host} has not answered for {waited_s / 60:.0f} minutes: try again to resume the download"
             )
         logger.warning("%s has sent nothing for %.0f s: retrying", request.url.host, waited_s)
         request.extensions["timeout"] = {**request.extensions["timeout"], "read": 2 * waited_s}
@@ -160,7 +158,7 @@ class PatientClient(httpx2.Client):
     def _wait(self) -> None:
         while (left_s := self._closed_until_s - time.monotonic()) > 0:
             if self._stop.wait(left_s):
-                raise CheckpointError("stopped: run the command again to resume")
+                raise CheckpointError("stopped: try again to resume the download")
 
 
 def use_patient_client(stop: threading.Event) -> None:
@@ -238,7 +236,7 @@ def translate_errors(name: str) -> Iterator[None]:
             reason = f"{server} cannot be reached ({error})"
         else:
             reason = " ".join(str(error).split())[:200]
-        raise CheckpointError(f"{name} cannot be fetched now: {reason}: run the command again to resume") from None
+        raise CheckpointError(f"{name} cannot be fetched now: {reason}: try again to resume the download") from None
     except json.JSONDecodeError:
         raise CheckpointError(f"{name} cannot be fetched now: the hub's answer is not JSON: {PROXY_ADVICE}") from None
     except OSError as error:
@@ -364,7 +362,7 @@ class RangeReader:
         failures = 0
         while True:
             if self._stop.wait(PAUSE_S * 2 ** (failures - 1) if failures else 0):
-                raise CheckpointError("stopped: run the command again to resume")
+                raise CheckpointError("stopped: try again to resume the download")
             source = None
             try:
                 source = self._source(file)

@@ -511,8 +511,8 @@ def fetch_one(
         if last_begin and not out.is_right(file):
             out.truncate(last_begin)
             raise CheckpointError(
-                f"{reader.name}: {file.name} arrived damaged: check your proxy and run the command again to resume, "
-                "or delete the download with `meshmoe model rm NAME`"
+                f"{reader.name}: {file.name} arrived damaged: check your proxy and try again to resume the download, "
+                "or delete the download with `meshmoe rm NAME`"
             )
         suspicion.unlink(missing_ok=True)
         if not out.is_right(file):
@@ -637,5 +637,5 @@ def require_disk_space(name: str, directory: Path, needed_bytes: int, instead: s
         raise CheckpointError(
             f"{name} needs {format_size(max(0, needed_bytes))} more, the disk of {directory} has "
             f"{format_size(free_bytes)} free: free some space, or choose another disk with "
-            f"`meshmoe model fetch NAME --to DIR`{instead}"
+            f"`meshmoe pull NAME --to DIR`{instead}"
         )

@@ -218,7 +218,7 @@ def _fill(name: str, parts: WantedParts, store: PartialStore, progress: Progress
                 store.finish(unit, sync=unit.kind != "expert")
             except WireError as error:
                 raise CheckpointError(
-                    f"{name}: {unit.name or unit} does not match the manifest and was deleted: run the command again; "
+                    f"{name}: {unit.name or unit} does not match the manifest and was deleted: try again; "
                     "if that does not help, the manifest belongs to another --revision"
                 ) from error
 
@@ -233,7 +233,7 @@ def _pieces(
     advance(begin_bytes)
     for offset_bytes in range(begin_bytes, remote.unit_bytes(unit), CHUNK_BYTES):
         if stop.is_set():
-            raise CheckpointError("stopped: run the command again to resume")
+            raise CheckpointError("stopped: try again to resume the download")
         piece = remote.read_unit(unit, offset_bytes, CHUNK_BYTES)
         yield offset_bytes, piece
         advance(len(piece))

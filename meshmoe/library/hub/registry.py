@@ -79,7 +79,7 @@ def look_up_in_registry(name: HubName) -> HubModel:
         variant = min(manifest.manifests, key=lambda one: runner_rank(one.runner))
         content = _get(f"{base}/blobs/{variant.digest}", shown)
         if variant.digest != f"sha256:{hashlib.sha256(content).hexdigest()}":
-            raise CheckpointError(f"the manifest of {shown} arrived damaged: run the command again")
+            raise CheckpointError(f"the manifest of {shown} arrived damaged: try again")
         manifest = _decode(content, shown)
     _require_gguf(manifest, shown)
     return _model_of(name, commit, manifest, base)

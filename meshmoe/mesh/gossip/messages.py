@@ -205,7 +205,7 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     disk_problem: Annotated[str, Meta(max_length=DISK_PROBLEM_CHARS_MAX)] = ""
     """Why its disk keeps it from holding experts, if it does. Only for display."""
     offer: MemoryOffer | None = None
-    """The memory that it would have for another model, for ``meshmoe model info``."""
+    """The memory that it would have for another model, for ``meshmoe show``."""
     prompt_tokens: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     response_tokens: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     """The rounded mean lengths of its recent requests, without cached prefixes; 0 if it has had none."""

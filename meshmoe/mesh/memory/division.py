@@ -1,4 +1,4 @@
-"""Divides the nodes' memory for a model. ``join``, ``plan``, ``model info``, a switch and the planner all ask here.
+"""Divides the nodes' memory for a model. ``join``, ``plan``, ``show``, a switch and the planner all ask here.
 
 A model has `ModelNeeds`, which depend on the options that all nodes share. Each node makes a `MemoryOffer`, which
 depends on its machine and its own options, but not on the model. `divide_memory` spends the offers in this order:

@@ -159,7 +159,7 @@ def require_one_revision(directory: Path) -> None:
     if all(shard.is_file() and shard.stat().st_mtime > single.stat().st_mtime for shard in shards):
         raise AmbiguousModelError(
             f"{directory} has the weights of two revisions, {SINGLE_FILE} and the newer {shards[0].name}: delete "
-            f"{SINGLE_FILE}, or run `meshmoe model fetch NAME` again"
+            f"{SINGLE_FILE}, or run `meshmoe pull NAME` again"
         )
 
 

@@ -110,7 +110,7 @@ def require_ours(directory: Path, names: Iterable[str]) -> None:
             what = "has been changed since its download" if is_listed else "is not meshmoe's download, or was changed"
             raise CheckpointError(
                 f"{path} {what}, so it is not replaced: move or delete it, or choose another directory with "
-                "`meshmoe model fetch NAME --to DIR`"
+                "`meshmoe pull NAME --to DIR`"
             )
 
 

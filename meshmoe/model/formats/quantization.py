@@ -1,6 +1,6 @@
 """Recognize the quantization formats of safetensors checkpoints, and convert their weights to a `StoredMatrix` exactly.
 
-`Quantization.storage_of` identifies a weight's format, both for loading and for `meshmoe model info`.
+`Quantization.storage_of` identifies a weight's format, both for loading and for `meshmoe show`.
 
 Quantization turns a weight ``X.weight`` into several tensors, its *parts*. Below, ``o`` is the number of outputs, ``i``
 the number of inputs and ``g`` the group size. ``n`` and ``q`` are codes, ``z`` is a zero point and ``s`` a scale:

@@ -1,6 +1,6 @@
 """Content-addressed weights: manifests, digests, and the partial store of a node without the model's files.
 
-``meshmoe model list`` shows three kinds of files:
+``meshmoe disk`` shows three kinds of files:
 
 - fetched: models downloaded from the hub, in ``~/.local/share/meshmoe/models``.
 - peers: the trunk and the packed experts that a node received from its mesh, in ``~/.local/state/meshmoe/NODE/models``.

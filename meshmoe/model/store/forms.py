@@ -8,7 +8,7 @@ Experts in IQ formats are expanded while they are loaded, which takes more memor
 If the mesh lacks the memory for that, its nodes page the expanded experts from disk. A CPU node that cannot page,
 because its disk is too small or it has ``--packed-copy off``, keeps as many layers as necessary *compact*: in RAM, at
 exactly their size in the file. The tokens are the same either way, and plans count the slower decode. When memory is
-added, the nodes expand those layers again. ``meshmoe model info`` shows both sizes. The trunk, and all experts on a
+added, the nodes expand those layers again. ``meshmoe show`` shows both sizes. The trunk, and all experts on a
 node with a GPU, are always expanded.
 """
 

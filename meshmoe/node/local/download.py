@@ -1,4 +1,4 @@
-"""Downloads a model for ``/api/pull`` by running ``meshmoe model fetch``.
+"""Downloads a model for ``/api/pull`` by running ``meshmoe pull``.
 
 A child process keeps the hashing and the hub's client away from inference, can be stopped at any point, and cannot take
 the node down. It obeys the node's environment, such as ``HF_ENDPOINT``, and it resumes an interrupted download.
@@ -25,7 +25,7 @@ _NAME = re.compile(r"(?!.*(?:\.\.|//))(?:[\w.-]+/){0,2}[\w.-]+(?:[:@][\w./:@-]+)
 
 
 class DownloadProgress(msgspec.Struct, frozen=True):
-    """One line of ``meshmoe model fetch --json``."""
+    """One line of ``meshmoe pull --json``."""
 
     activity: str
     done_bytes: int
@@ -45,10 +45,10 @@ async def download(name: HubName | str, report: Callable[[DownloadProgress], Awa
     """Download or update a model. Cancelling ends the child process.
 
     Raises:
-        MeshmoeError: The download failed. The message is that of ``meshmoe model fetch``.
+        MeshmoeError: The download failed. The message is that of ``meshmoe pull``.
     """
     # -P keeps modules in the node's working directory from being imported.
-    command = [sys.executable, "-P", "-m", "meshmoe", "model", "fetch", "--json", str(name)]
+    command = [sys.executable, "-P", "-m", "meshmoe", "pull", "--json", str(name)]
     with tempfile.TemporaryFile() as log:
         child = await trio.lowlevel.open_process(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log)
         assert child.stdout is not None

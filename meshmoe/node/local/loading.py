@@ -197,7 +197,7 @@ async def _load_trunk(
         least_bytes = min(wanted_bytes, resident_bytes(needs, can_page=can_page))
         spare_bytes = await reserve(wanted_bytes + other_bytes, least_bytes=least_bytes + other_bytes)
         source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint)
-        # From this note, `meshmoe model rm` learns which packed copy to delete with the model.
+        # From this note, `meshmoe rm` learns which packed copy to delete with the model.
         await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
         load = partial(load_for_node, settings, source, needs_gpu=False)
         model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)

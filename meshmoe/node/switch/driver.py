@@ -228,7 +228,7 @@ class SwitchDriver:
         return True
 
     def _close_unneeded(self) -> None:
-        """Close the models that the mesh no longer needs, so that `meshmoe model rm` can delete them."""
+        """Close the models that the mesh no longer needs, so that `meshmoe rm` can delete them."""
         needed = self.ledger.needed()
         current = self._host.model_source
         for digest in self._candidates.keys() - needed:
@@ -460,7 +460,7 @@ class SwitchDriver:
         try:
             ref = await self._check(model, asked) if isinstance(model, Path) else model
         except CheckpointError as error:
-            ref = copy.copy(error)  # without the traceback, which would keep the files locked against `model rm`
+            ref = copy.copy(error)  # without the traceback, which would keep the files locked against `rm`
         if isinstance(ref, CheckpointError):
             await trio.sleep(POLL_S)  # trio and its thread refer to the original for a moment
             gc.collect()

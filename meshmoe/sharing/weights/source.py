@@ -212,7 +212,7 @@ async def open_model(
 
 
 async def _open_store(directory: Path) -> ModelSource:
-    """Open a directory with the trunk and some experts, as created by `meshmoe model fetch --part`.
+    """Open a directory with the trunk and some experts, as created by `meshmoe pull --part`.
 
     Raises:
         CheckpointError: It is damaged, incomplete, or in use by another process.
@@ -222,7 +222,7 @@ async def _open_store(directory: Path) -> ModelSource:
     missing = store.missing()
     if missing:
         raise CheckpointError(
-            f"{directory} lacks {missing[0]}: run the same `meshmoe model fetch` again to resume the download"
+            f"{directory} lacks {missing[0]}: run the same `meshmoe pull` again to resume the download"
         )
     await trio.to_thread.run_sync(store.verify_trunk)
     return await _stored_model(store, model_name(directory), directory)

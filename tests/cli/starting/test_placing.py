@@ -10,7 +10,7 @@ import trio
 from meshmoe.cli.chat import models, placing
 from meshmoe.cli.chat.models import is_model_name
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.model_admin import use
+from meshmoe.cli.model import use
 from meshmoe.cli.starting import background
 from meshmoe.core.errors import ConfigError, NotReadyError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -27,7 +27,7 @@ def test_a_switch_needs_both_a_reason_and_consent(monkeypatch, capsys, place, an
     monkeypatch.setattr(placing, "ask_place", lambda *_: placing.Place("org/big", place, "it lacks 3 GiB"))
     monkeypatch.setattr(placing, "can_ask", lambda: answer is not None)
     monkeypatch.setattr("click.confirm", lambda question, **_: questions.append(question) or answer)
-    monkeypatch.setattr("meshmoe.cli.model_admin.switch_on_demand", lambda _, name: switches.append(name) or "big")
+    monkeypatch.setattr("meshmoe.cli.model.switch_on_demand", lambda _, name: switches.append(name) or "big")
     if place == "mesh" and not answer:
         with pytest.raises(ConfigError, match="it lacks 3 GiB: `meshmoe model use big`"):
             placing.place_model(Path("m.sock"), "big")
@@ -98,7 +98,7 @@ async def test_a_node_that_waits_for_its_mesh_offers_downloads_but_no_switch(tmp
         await trio.to_thread.run_sync(models.require_model, NodeClient(socket_path), "org/new", socket_path)
         assert offered == ["org/new"]
 
-        monkeypatch.setattr("meshmoe.cli.model_admin.fetched", lambda *_, **__: pytest.fail("it was downloaded"))
+        monkeypatch.setattr("meshmoe.cli.model.fetched", lambda *_, **__: pytest.fail("it was downloaded"))
         with pytest.raises(NotReadyError, match="away from its mesh"):
             await trio.to_thread.run_sync(use.callback, "org/new", socket_path, False)
 

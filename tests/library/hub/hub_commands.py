@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from meshmoe.cli.model_fetch import fetch
+from meshmoe.cli.manage.pull import pull
 from tests.library.hub.hub_in_process import in_this_process
 from tests.library.hub.hub_support import Hub, open_hub
 
@@ -26,4 +26,4 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
 
 
 def run(*arguments: object) -> None:
-    CliRunner().invoke(fetch, list(map(str, arguments)), catch_exceptions=False)
+    CliRunner().invoke(pull, list(map(str, arguments)), catch_exceptions=False)

@@ -248,7 +248,7 @@ def environment(hub: Hub, target: Path) -> dict[str, str]:
 
 
 def arguments(target: Path, name: str = REPO, *options: str) -> list[str]:
-    return ["model", "fetch", name, "--to", str(target), *options]
+    return ["pull", name, "--to", str(target), *options]
 
 
 def command(target: Path, name: str = REPO, *options: str) -> list[str]:

@@ -113,7 +113,7 @@ class User:
         name = name or self.rng.choice(self.names)
         available = self._available()
         self.hub.asked.clear()
-        result = self.run("model", "fetch", name, *options)
+        result = self.run("pull", name, *options)
         for file in self.hub.directory.iterdir():
             assert not (file.read_bytes() in available and self.hub.gets(file.name)), f"{file.name} was fetched twice"
         if result.exit_code and "is in the custody" in result.stderr:
@@ -194,7 +194,7 @@ class User:
         """Try to delete any download, including a revision that an update has left."""
         gc.collect()  # a stopped node holds no locks
         if directories := self._directories():
-            self.run("model", "rm", self.rng.choice(directories))
+            self.run("rm", self.rng.choice(directories))
 
     def clean(self) -> None:
         assert self.run("disk", "--clean").exit_code == 0

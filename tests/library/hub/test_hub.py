@@ -1,4 +1,4 @@
-"""``meshmoe model fetch`` from a local server that speaks the hub's protocol."""
+"""``meshmoe pull`` from a local server that speaks the hub's protocol."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ def test_a_hub_that_says_tomorrow_is_not_waited_for(hub: Hub, tmp_path: Path) ->
     hub.refusals = [(429, "86400")]
     done = fetch(hub, tmp_path / "model")
     assert (done.returncode, done.stderr.count("\n")) == (3, 1)
-    assert "the hub asks to come back in 1440 minutes: run the command again to resume" in done.stderr
+    assert "the hub asks to come back in 1440 minutes: try again to resume the download" in done.stderr
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from meshmoe.cli.model import info
+from meshmoe.cli.manage.show import show
 from meshmoe.core.errors import CheckpointError
 from meshmoe.library.places import find_model, needs_download
 from meshmoe.node.local.catalog import Catalog
@@ -37,7 +37,7 @@ def test_the_steps_after_the_transformer_are_fetched_and_updated(hub, tmp_path):
         run(REPO)
         assert torch.equal(embed(find_model(REPO), TEXTS).vectors, embed(hub.directory, TEXTS).vectors)
     assert not list(find_model(REPO).glob("2_Dense*"))
-    assert "an embedding model (bert, cls pooling" in CliRunner().invoke(info, [REPO]).output
+    assert "an embedding model (bert, cls pooling" in CliRunner().invoke(show, [REPO]).output
     with pytest.raises(CheckpointError, match="is an embedding model"):
         run(REPO, "--trunk-only", "--to", tmp_path / "part")
 
@@ -48,7 +48,7 @@ def test_pickled_weights_are_fetched_if_there_are_no_others(hub, tmp_path):
     run(REPO)
     (entry,) = Catalog(find_model(REPO).parent).scan().values()
     assert torch.equal(embed(entry.path, TEXTS).vectors, embed(hub.directory, TEXTS).vectors)
-    assert "an embedding model" in CliRunner().invoke(info, [REPO]).output
+    assert "an embedding model" in CliRunner().invoke(show, [REPO]).output
 
 
 @pytest.mark.slow
@@ -74,7 +74,7 @@ def test_a_model_is_shown_before_its_download(hub, tmp_path, layout):
         hub.directory = source
     if layout == "pickle":
         as_pickle(source)
-    shown = CliRunner().invoke(info, [REPO], catch_exceptions=False).output
+    shown = CliRunner().invoke(show, [REPO], catch_exceptions=False).output
     assert shown.startswith(f"{REPO} is an embedding model (bert")
     assert needs_download(REPO)
     assert hub.gets("model.safetensors") == hub.gets("pytorch_model.bin") == []

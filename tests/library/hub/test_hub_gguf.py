@@ -1,4 +1,4 @@
-"""``meshmoe model fetch`` of GGUF models, of which a repository has many."""
+"""``meshmoe pull`` of GGUF models, of which a repository has many."""
 
 from __future__ import annotations
 

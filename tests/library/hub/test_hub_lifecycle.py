@@ -61,7 +61,7 @@ def test_an_update_goes_beside_the_revision_that_a_mesh_needs(user, kind: str) -
     one.check()
 
     shutil.rmtree(state_dir("desk"))
-    assert f"meshmoe model rm {kept}" in one.run("model", "list").stdout
+    assert kept in one.run("list").stdout
     assert one.run("rm", kept).exit_code == 0
     assert not old.exists() and find_model(REPO) == new
 
@@ -170,7 +170,7 @@ def test_a_download_of_an_earlier_release_is_shared_and_stays_deletable(user) ->
 def test_a_cached_copy_without_its_stop_tokens_is_completed(user, caplog) -> None:
     from rich.console import Console
 
-    from meshmoe.cli.model_fetch import fetched
+    from meshmoe.cli.manage.pull import fetched
     from meshmoe.cli.options import MODEL_OR_NAME
 
     one = user("safetensors")
@@ -189,7 +189,7 @@ def test_a_cached_copy_without_its_stop_tokens_is_completed(user, caplog) -> Non
 def test_an_earlier_snapshot_serves_only_without_the_hub(user, caplog, monkeypatch, kind, is_offline) -> None:
     from rich.console import Console
 
-    from meshmoe.cli.model_fetch import fetched
+    from meshmoe.cli.manage.pull import fetched
     from meshmoe.cli.options import MODEL_OR_NAME
 
     one = user(kind)
@@ -210,7 +210,7 @@ def test_an_earlier_snapshot_serves_only_without_the_hub(user, caplog, monkeypat
 
 def test_a_download_of_another_revision_is_not_the_main_branch(user) -> None:
     one = user("safetensors")
-    assert one.run("model", "fetch", REPO, "--revision", COMMIT).exit_code == 0
+    assert one.run("pull", REPO, "--revision", COMMIT).exit_code == 0
     assert needs_download(REPO)
     assert not needs_download(f"{REPO}@{COMMIT[:8]}")
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from meshmoe.cli.model_fetch import fetched
+from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.units import format_size
@@ -175,7 +175,6 @@ def test_weights_that_two_names_share_are_counted_once(user: NewUser) -> None:
     for name in one.names:
         one.pull(name=name)
     size = format_size((one.hub.directory / GGUF).stat().st_size)
-    assert f"{size} in all" in one.run("model", "list").output
     assert f"{size}  in all" in one.run("disk").output
     output = one.run("rm", REPO).output
     assert output.startswith("deleted 0 B")
@@ -199,7 +198,7 @@ def test_other_things_in_the_models_directory_are_ignored(user: NewUser) -> None
     (root / "org/loop").symlink_to(root / "org/loop")
     write(one.root / "cache/models--org--other/snapshots/x/a", b"").with_name("config.json").symlink_to("gone")
     (path / "loop").symlink_to(path / "loop")
-    assert one.run("model", "list").exit_code == 0
+    assert one.run("list").exit_code == 0
     assert joined() == path
     assert one.run("pull", f"{REPO}:Q4_K_M").exit_code == 0
     assert one.run("disk", "--clean").exit_code == 0
@@ -215,7 +214,7 @@ def test_models_return_with_the_drive_of_storage(user: NewUser) -> None:
     path = joined()
     drive.rename(one.root / "away")
     drive.mkdir()
-    for words in (("pull", one.names[1]), ("disk", "--clean"), ("model", "list")):
+    for words in (("pull", one.names[1]), ("disk", "--clean"), ("list",)):
         assert "mount its drive" in one.run(*words).stderr
     assert not list(drive.iterdir())
     drive.rmdir()
@@ -242,7 +241,7 @@ def test_a_model_outlives_the_blob_that_it_was_taken_from(user: NewUser, monkeyp
 def test_a_part_is_taken_from_a_copy_on_this_machine(user: NewUser, kind: str) -> None:
     one = user(kind)
     one.hf_download("main")
-    assert one.run("model", "fetch", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
+    assert one.run("pull", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
     assert not [path for method, path, _ in one.hub.asked if method == "GET" and "/resolve/" in path]
 
 
@@ -250,7 +249,7 @@ def test_a_part_is_taken_from_a_copy_on_this_machine(user: NewUser, kind: str) -
 def test_a_part_does_not_hide_the_whole_model(user: NewUser) -> None:
     one = user("safetensors")
     whole = joined()
-    assert one.run("model", "fetch", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
+    assert one.run("pull", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
     assert joined() == whole
 
 
@@ -258,7 +257,7 @@ def test_a_part_does_not_hide_the_whole_model(user: NewUser) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_whole_model_can_follow_a_part_and_rm_deletes_both(user: NewUser, kind: str) -> None:
     one = user(kind)
-    assert one.run("model", "fetch", REPO, "--part", "1/2").exit_code == 0
+    assert one.run("pull", REPO, "--part", "1/2").exit_code == 0
     one.pull(name=REPO)
     assert weights_of(joined()) == weights_of(one.hub.directory)
     assert one.run("rm", REPO).exit_code == 0

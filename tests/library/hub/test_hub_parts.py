@@ -1,4 +1,4 @@
-"""``meshmoe model fetch --part`` and its like: the trunk and some experts, by byte ranges."""
+"""``meshmoe pull --part`` and its like: the trunk and some experts, by byte ranges."""
 
 from __future__ import annotations
 
@@ -103,9 +103,9 @@ def test_capacity_profile_and_trunk_only_say_how_much(hub: Hub, tmp_path: Path, 
         store = PartialStore.open(tmp_path / name)
         assert len(store.stored_experts()) == count
         check_units(store, whole)
-    told = json.loads(meshmoe("model", "info", str(tmp_path / "quarter"), "--json").stdout)
+    told = json.loads(meshmoe("show", str(tmp_path / "quarter"), "--json").stdout)
     assert (told["experts_here"], sum(told["experts_per_layer"])) == (experts // 4, experts)
-    assert f"{experts // 4} of {experts} experts" in meshmoe("model", "info", str(tmp_path / "quarter")).stdout
+    assert f"{experts // 4} of {experts} experts" in meshmoe("show", str(tmp_path / "quarter")).stdout
 
 
 @pytest.mark.slow

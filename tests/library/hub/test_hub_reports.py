@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from meshmoe.cli.main import cli
-from meshmoe.cli.model_fetch import fetched
+from meshmoe.cli.manage.pull import fetched
 from meshmoe.core.errors import CheckpointError
 from meshmoe.library.hub.client import RangeReader
 from meshmoe.library.places import find_model, needs_download
@@ -98,7 +98,7 @@ def test_what_was_deleted_by_hand_is_downloaded_again(user, is_whole: bool) -> N
     if is_whole:
         shutil.rmtree(directory)
     assert needs_download(REPO)
-    assert REPO not in succeed(one, "list")
+    assert ("unfinished download" in succeed(one, "list")) != is_whole
     one.pull()
 
 
@@ -117,7 +117,7 @@ def test_the_hidden_files_of_macos_are_not_taken_for_weights(user, kind: str) ->
     succeed(one, "pull", REPO)
     succeed(one, "rm", REPO)
     assert find_model(REPO) == snapshot
-    assert "fetched" not in succeed(one, "model", "list")
+    assert "downloaded" not in succeed(one, "list")
 
 
 @pytest.mark.slow
@@ -141,7 +141,7 @@ def test_a_download_that_is_a_link_to_another_drive(user, is_whole: bool) -> Non
     one.pull(name=REPO)
     assert not one.hub.gets(GGUF)
     drive.rename(one.root / "ejected")
-    succeed(one, "model", "list")
+    succeed(one, "list")
     with pytest.raises(CheckpointError, match="mount its drive"):
         fetched(REPO, Console())
     (one.root / "ejected").rename(drive)
@@ -157,7 +157,7 @@ def test_a_loop_of_links_stops_no_command(user) -> None:
     one.pull(name=REPO)
     for place in (one.roots[0], one.roots[0] / "org", find_model(REPO)):
         (place / "loop").symlink_to("loop")
-    for words in (["list"], ["model", "list"], ["disk"], ["pull", f"{REPO}:Q4_K_M"], ["rm", REPO]):
+    for words in (["list"], ["disk"], ["pull", f"{REPO}:Q4_K_M"], ["rm", REPO]):
         succeed(one, *words)
 
 

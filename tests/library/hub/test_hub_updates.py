@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
-from meshmoe.cli.model import info
+from meshmoe.cli.manage.show import show
 from meshmoe.cli.plan.commands import plan
 from meshmoe.core.errors import CheckpointError
 from meshmoe.encoders.vision.mmproj import find_mmproj
@@ -236,7 +236,7 @@ def test_another_spelling_is_the_same_download_and_other_programs_files_stay(hub
 def test_info_describes_a_model_without_downloading_it(hub, revisions, tmp_path, monkeypatch, revision) -> None:
     shutil.copytree(revisions[revision], hub.directory, dirs_exist_ok=True)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "own cache"))
-    result = CliRunner().invoke(info, [REPO, "--json", "--socket", str(tmp_path / "none")], catch_exceptions=False)
+    result = CliRunner().invoke(show, [REPO, "--json", "--socket", str(tmp_path / "none")], catch_exceptions=False)
     found = json.loads(result.stdout)
     whole = open_model(next(hub.directory.glob("*.gguf"), hub.directory), tmp_path / "own cache")
     assert found["expert_bytes_total"] == sum(map(whole.expert_bytes, whole.experts()))

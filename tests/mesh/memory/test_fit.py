@@ -1,4 +1,4 @@
-"""The one calculation behind the verdicts of ``model info``, ``model use`` and ``join``."""
+"""The one calculation behind the verdicts of ``show``, ``model use`` and ``join``."""
 
 import pytest
 from hypothesis import given

@@ -17,7 +17,7 @@ from meshmoe.model.store.unit_names import ORIGIN_FILE
 
 
 def install(source: Path, models_dir: Path, name: str) -> Path:
-    """Put a checkpoint where ``meshmoe model fetch`` would."""
+    """Put a checkpoint where ``meshmoe pull`` would."""
     directory = models_dir / name.replace("/", "-")
     shutil.copytree(source, directory)
     (directory / ORIGIN_FILE).write_text(f"{name}@{'0' * 40}", encoding="utf-8")

@@ -153,7 +153,7 @@ def llama(
     first = Path(commands[0][0])
     import torch
 
-    from meshmoe.cli.model_fetch import fetched
+    from meshmoe.cli.manage.pull import fetched
     from meshmoe.lab.bench.cpu.decode import llama_table, measure_llama, quantised
 
     torch.set_num_threads(1)
