@@ -76,8 +76,8 @@ API_KEY = Caller("api-key", "api-key", Permission.ADMINISTER)
 ANONYMOUS = Caller("anonymous", "anonymous", Permission.NONE)
 
 _MODELS_REMEDY = (
-    "needs an administrator's key: use `meshmoe pull`, `meshmoe rm` or `meshmoe model use` on the node's machine, or "
-    "start it with --allow-pull to allow clients on loopback"
+    "needs an administrator's key: use `meshmoe pull NAME`, `meshmoe rm NAME` or `meshmoe model use NAME` on the "
+    "node's machine, or start it with --allow-pull to allow clients on loopback"
 )
 
 _REFUSALS = {

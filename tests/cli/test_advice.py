@@ -18,6 +18,7 @@ from meshmoe.cli.doctor import Finding
 from meshmoe.cli.main import cli
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
+from tests.docs.command_checks import leaf_of
 
 PACKAGE = Path(meshmoe.__file__).parent
 
@@ -78,16 +79,6 @@ def messages():
             if not is_help and ("meshmoe " in text or calls[-1:] in (("command",), ("commands",))):
                 found.append(Message(path.relative_to(PACKAGE).as_posix(), text, calls))
     return found
-
-
-def leaf_of(words):
-    """Return the command that some words name, and its arguments."""
-    command = cli
-    while isinstance(command, click.Group) and words and not words[0].startswith("-"):
-        command = command.get_command(click.Context(command), words[0])
-        assert command is not None, f"no such command: {words[0]}"
-        words = words[1:]
-    return command, words
 
 
 def is_complete(line):
@@ -195,7 +186,9 @@ def test_advice_fits_the_situation(invoke, monkeypatch, wanted, with_node, witho
 def test_only_commands_that_take_a_socket_are_given_one():
     root = click.Context(cli)
     lines = cli.list_commands(root)
-    lines += [f"{group} {name}" for group in ("model", "token") for name in cli.get_command(root, group).commands]
+    lines += [
+        f"{group} {name}" for group in ("model", "token", "key") for name in cli.get_command(root, group).commands
+    ]
     commands = {line: leaf_of(line.split())[0] for line in lines}
     found = {line for line, one in commands.items() if any("--socket" in option.opts for option in one.params)}
     assert set(NODE_COMMANDS) <= found

@@ -50,6 +50,13 @@ def joined(invoke, monkeypatch):
     return run
 
 
+def test_flags_reach_the_nodes_settings(file, joined):
+    node = joined("--membership", "wan", "--half-life", "60", "--kv-sharing", "offer", "--spare-experts", "0.1")
+    assert (node.membership, node.demand_half_life_s, node.kv_sharing, node.spare_share) == ("wan", 60, "offer", 0.1)
+    node = joined("--shared-keep-alive", "2m", "--http", "9090", "--allow-pull")
+    assert (node.shared_keep_alive_s, node.allow_pull) == (120, True)
+
+
 @pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
 def test_join_takes_its_flags_from_the_file(file, joined, encoding, newline):
     lines = ["http = 8080  # the page", "KV_Cache = '1GiB'", "spans = false", "temperature = 0", "reasoning = “off”"]

@@ -36,3 +36,13 @@ def parse(command: click.Command, words: list[str]) -> None:
         _, inner, _ = command.resolve_command(context, rest)
         assert inner is not None
         parse(inner, rest)
+
+
+def leaf_of(words):
+    """Return the command that some words name, and its arguments."""
+    command = cli
+    while isinstance(command, click.Group) and words and not words[0].startswith("-"):
+        command = command.get_command(click.Context(command), words[0])
+        assert command is not None, f"no such command: {words[0]}"
+        words = words[1:]
+    return command, words

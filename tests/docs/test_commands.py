@@ -12,6 +12,7 @@ A reason is required, so that the exceptions can be read in the source of the pa
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import sys
@@ -22,9 +23,9 @@ from pathlib import Path
 import pytest
 
 from tests.docs.command_checks import ROOT, check
+from tests.docs.pages import PAGES, inline_code, manual
 from tests.docs.running import RunningNode
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 LIVES_ON = re.compile(r"^meshmoe join\b")
 FENCE = re.compile(
     r"(?:<!-- (?:not run: (?P<why>[^>]+)|on (?P<machine>\w+)) -->\n+)?"
@@ -32,6 +33,8 @@ FENCE = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 BLOCK_S_MAX = 300
+ONLY_LOOKS = re.compile(r"meshmoe (--version|status|list|ps|show|disk|key list|token list)( -(?!-watch)[\w-]+)*")
+"""Matches the commands in the pages' text that end by themselves, change nothing, and need no argument."""
 
 
 @dataclass(frozen=True)
@@ -109,6 +112,47 @@ def test_commands_work(block: Block, node: RunningNode, tmp_path: Path) -> None:
     )
     assert done.returncode == 0, f"{block}\n{script}\n{done.stdout}\n{done.stderr}"
     assert '"error":' not in done.stdout  # as a key: a model may write the word
+
+
+@pytest.mark.slow
+@pytest.mark.mesh
+@pytest.mark.parametrize("command", sorted({code for code in inline_code(manual()) if ONLY_LOOKS.fullmatch(code)}))
+def test_commands_in_the_text_work(command: str, node: RunningNode, tmp_path: Path) -> None:
+    environment = node.environment(tmp_path)
+    done = subprocess.run(["sh", "-c", command], env=environment, capture_output=True, text=True, timeout=BLOCK_S_MAX)
+    assert (done.returncode, bool(done.stdout)) == (0, True), done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.mesh
+def test_tokens_and_keys_are_made_listed_and_revoked(node: RunningNode, tmp_path: Path) -> None:
+    def output_of(command: str) -> str:
+        return subprocess.check_output(["sh", "-c", command], env=node.environment(tmp_path), text=True)
+
+    output_of("meshmoe token new --for 2h --label attic")
+    (made,) = (one for one in json.loads(output_of("meshmoe token list --json"))["tokens"] if one["label"] == "attic")
+    output_of(f"meshmoe token revoke {made['id']}")
+    assert re.search("attic.*revoked", output_of("meshmoe token list"))
+    assert "new secret" in output_of("meshmoe token rotate")
+    output_of("meshmoe key new anna --admin")
+    before = output_of("meshmoe key list")
+    output_of("meshmoe key revoke anna")
+    assert "anna" in before
+    assert output_of("meshmoe key list") != before
+
+
+@pytest.mark.slow
+@pytest.mark.mesh
+def test_a_plan_takes_the_routing_that_the_node_has_traced(node: RunningNode, tmp_path: Path) -> None:
+    script = """
+        curl -s --unix-socket "$XDG_RUNTIME_DIR/meshmoe/meshmoe.sock" http://localhost/v1/completions \\
+            -d '{"prompt": "telescope: an", "max_tokens": 300, "ignore_eos": true}'
+        meshmoe trace --out mine.npz
+        meshmoe plan three-rooms --trace mine.npz
+    """
+    assert "tokens/s" in subprocess.check_output(
+        ["sh", "-ec", script], cwd=tmp_path, env=node.environment(tmp_path), text=True
+    )
 
 
 def test_the_pages_have_commands() -> None:

@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.docs.message_page import PAGE, page
+from tests.docs.pages import PAGES, ROOT, listed_under, manual
 from tests.docs.reference_page import REFERENCE, reference
 
-ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 MANUAL_WORDS_MAX = 15_000
 ALL_WORDS_MAX = 45_000
 
@@ -42,19 +41,9 @@ def test_links_lead_somewhere(source: Path) -> None:
             assert anchor in {anchor_of(heading) for heading in headings}, f"{target}: no such heading"
 
 
-def listed_under(heading: str, index: Path = ROOT / "docs" / "index.md") -> set[Path]:
-    """The pages that one section of an index links to."""
-    section = index.read_text(encoding="utf-8").split(f"# {heading}\n")[1].split("\n#")[0]
-    return {index.parent / name for name in re.findall(r"\]\(([^)#]+\.md)\)", section)}
-
-
 def words_in(pages: Iterable[Path]) -> int:
     """As ``wc -w`` counts them."""
     return sum(len(source.read_text(encoding="utf-8").split()) for source in pages)
-
-
-def manual() -> set[Path]:
-    return {ROOT / "README.md", ROOT / "docs" / "index.md", *listed_under("User's manual")}
 
 
 def test_every_page_is_either_for_users_or_for_contributors() -> None:

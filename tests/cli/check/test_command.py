@@ -55,6 +55,18 @@ def test_bad_input_gets_one_line_before_any_node_starts(check, tmp_path, monkeyp
     assert message in result.stderr and result.stderr.count("\n") == 1
 
 
+def test_flags_reach_the_plan(check, monkeypatch):
+    plans = []
+
+    def stop(*arguments, **keywords):
+        plans.append(keywords)
+        raise SystemExit(0)
+
+    monkeypatch.setattr("meshmoe.cli.check.command.Plan", stop)
+    assert check("edge-12m", "--base", "--recall-tokens", 3000).exit_code == 0
+    assert (plans[0]["is_base"], plans[0]["recall_tokens"]) == (True, 3000)
+
+
 @pytest.mark.parametrize(("encoding", "expected"), [("utf-8-sig", "\ufeffa\r\nb"), ("utf-16", "a\nb")])
 def test_a_text_is_read_as_llama_perplexity_reads_it_where_that_can(tmp_path, encoding, expected):
     (tmp_path / "text").write_bytes("a\r\nb".encode(encoding))
