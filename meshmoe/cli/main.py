@@ -58,7 +58,7 @@ _SECTIONS = {
         "check": _Lazy("meshmoe.cli.check.command", "check", "Test whether a model answers rightly on your machines."),
         "stop": _Lazy("meshmoe.cli.manage.models", "stop", "Unload a model."),
         "rm": _Lazy("meshmoe.cli.manage.models", "rm", "Delete a downloaded model."),
-        "model": _Lazy("meshmoe.cli.model", "model", "Switch the mesh's model, or write a model's manifest."),
+        "model": _Lazy("meshmoe.cli.model", "model", "Switch or unshare the mesh's model, or write a manifest."),
     },
     "Managing machines": {
         "token": _Lazy("meshmoe.cli.node", "token", "Create, list and revoke the tokens that let machines join."),

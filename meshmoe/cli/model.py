@@ -34,7 +34,7 @@ from meshmoe.status.schema import SwitchStatus
 
 @click.group()
 def model() -> None:
-    """Switch the mesh's model, or write a model's manifest."""
+    """Switch or unshare the mesh's model, or write a manifest."""
 
 
 @model.command()

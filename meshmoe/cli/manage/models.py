@@ -97,8 +97,8 @@ def _with_mesh(models: list[StoredModel], status: NodeStatus) -> list[StoredMode
         mesh = msgspec.structs.replace(own, size_bytes=served.trunk_bytes + served.expert_bytes_total, place="mesh")
         models = [mesh, *(one for one in models if one.name != mesh.name)]
     for shared in status.shared_models:
-        if all(shared.name != one.name for one in models):
-            models.append(_Listed(shared.name, shared.size_bytes, "shared by the mesh"))
+        if all(shared.name != one.name for one in models if one.place != "packed"):
+            models.append(StoredModel(shared.name, shared.name, "shared by the mesh", "", shared.size_bytes))
     holders: dict[tuple[str, int], list[str]] = {}
     for local in status.local_models:
         if all(local.name not in (one.name, one.full_name) for one in models if one.place != "packed"):
