@@ -190,7 +190,7 @@ def _can_use(ollamas: Copy) -> bool:
 def _report_ollamas(found: Copy, *, as_json: bool) -> None:
     require_intact_blob(found.path)
     if as_json:
-        from meshmoe.model.embedding.files import kind_of
+        from meshmoe.encoders.embedding_files.files import kind_of
 
         click.echo(json.dumps({"model": found.name, "kind": kind_of(found.path), "path": str(found.path)}))
     else:
