@@ -12,6 +12,9 @@ from meshmoe.core.errors import RequestError
 CALLER_KEY = "meshmoe.caller"
 """The key of the `Caller` in an ASGI scope."""
 
+GUEST_KEY = "meshmoe.guest"
+"""The key in an ASGI scope of the account for the chats of an anonymous caller's browser, if that has one."""
+
 
 class Permission(IntEnum):
     """What a caller may do. Each permission includes those before it."""

@@ -98,11 +98,17 @@ def _assumed_offer(peer: PeerStatus, nodes_there: int) -> MemoryOffer:
     return MemoryOffer(peer.ram_bytes // nodes_there, gpu_bytes=gpu_bytes)
 
 
+def _within_memory(offer: MemoryOffer, needs: ModelNeeds) -> MemoryOffer:
+    """Drop a ``--capacity`` in percent where that share of this model is more than the machine has memory for."""
+    automatic = msgspec.structs.replace(offer, capacity_share=None)
+    return min(offer, automatic, key=lambda one: expert_memory_bytes(one, needs))
+
+
 def _fit(nodes: Sequence[tuple[str, str, MemoryOffer]], needs: ModelNeeds) -> MeshFit:
     """Decide for some nodes, each given by its name, its host and its offer."""
     holdable = list[tuple[str, int]]()
     too_small = []
-    offers = [usable_offer(offer, needs) for *_, offer in nodes]
+    offers = [_within_memory(usable_offer(offer, needs), needs) for *_, offer in nodes]
     for at, (name, host, _) in enumerate(nodes):
         try:
             holdable.append((host, holdable_bytes(offers[at], needs, offers[:at] + offers[at + 1 :])))

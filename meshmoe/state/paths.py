@@ -35,6 +35,9 @@ REFERENCES_FILE = "local-models.msgpack"
 CUSTODY_FILE = "custody.msgpack"
 """The file in the state directory with the node's claims on the experts of its current model."""
 
+CHATS_FILE = "chats.sqlite"
+"""The file in the state directory with the chats of the web page (`meshmoe.api.chats`)."""
+
 EARLIER_CUSTODY = "custody-earlier"
 """The subdirectory of the state directory for the claims on models that the mesh has switched away from, by digest."""
 

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 import re
 import shutil
 from collections.abc import Callable, Iterator
@@ -18,8 +19,8 @@ CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", 
 LOOPBACK_ONLY = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost"
 """Chromium would otherwise contact its maker for updates, accounts and autofill."""
 
-WAIT_MS_MAX = 300_000
-"""This only catches a hang. Playwright's defaults are too short for a busy machine."""
+WAIT_MS_MAX = int(os.environ.get("MESHMOE_BROWSER_WAIT_MS", "300000"))
+"""This only catches a hang. Playwright's defaults are too short for a busy machine. Lower it while you debug."""
 
 NODE_IS_GONE = re.compile(r"net::ERR_(CONNECTION_|EMPTY_RESPONSE|INCOMPLETE_CHUNKED|CONTENT_LENGTH|SOCKET_)")
 """A page outlives the node of its test, and any request may be under way when that stops."""
@@ -53,7 +54,7 @@ def opened(browser: Browser) -> Iterator[Callable[..., Page]]:
     hosts: set[str] = set()
 
     def note(said: ConsoleMessage) -> None:
-        is_status = "net::ERR_" in said.text and said.location["url"].endswith("/mesh/status")
+        is_status = "net::ERR_" in said.text and re.search(r"/mesh/(status|chats)", said.location["url"])
         if said.type in ("error", "warning") and not is_status and not NODE_IS_GONE.search(said.text):
             problems.append(said.text)
 
@@ -70,6 +71,7 @@ def opened(browser: Browser) -> Iterator[Callable[..., Page]]:
         return page
 
     open_page.problems = problems  # type: ignore[attr-defined]
+    open_page.hosts = hosts  # type: ignore[attr-defined]
     yield open_page
     for context in {page.context for page in pages}:
         context.close()

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import base64
+import io
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Page
+from PIL import Image
+from playwright.sync_api import Page, expect
 
 from meshmoe.node.serving.requests import HistorySample
 from meshmoe.status.groups import GroupsStatus, GroupStatus
@@ -79,6 +82,82 @@ class ThreeNodes(ScriptedService):
 def send(page: Page, text: str) -> None:
     page.locator("#prompt").fill(text)
     page.locator("#prompt").press("Enter")
+
+
+def answered(page, text):
+    """Send a message, and wait until its answer has ended."""
+    count = page.locator(".after").count()
+    send(page, text)
+    expect(page.locator(".after").nth(count)).to_contain_text("tokens/s")
+
+
+def new_chat(page):
+    page.get_by_role("link", name="New chat").click()
+    expect(page).to_have_url(page.url.partition("#")[0] + "#chat")
+    expect(page.locator(".message")).to_have_count(0)
+    expect(page.locator("#prompt")).to_be_empty()
+
+
+def choose(page, row, action):
+    """Choose one of the options of a chat in the list."""
+    item = page.locator("#chats li").nth(row)
+    if item.locator(".actions").is_hidden():
+        item.locator(".more").click()
+    item.get_by_role("button", name=action, exact=True).click()
+
+
+def attach(page, name, content):
+    page.locator("#file").set_input_files({"name": name, "mimeType": "application/octet-stream", "buffer": content})
+
+
+def edit(page, number, text):
+    page.get_by_role("button", name="Edit").nth(number).click()
+    page.get_by_label("Edited message").fill(text)
+    page.keyboard.press("Enter")
+    expect(page.get_by_label("Edited message")).to_have_count(0)
+
+
+def png(color):
+    file = io.BytesIO()
+    Image.new("RGB", (24, 24), color).save(file, "PNG")
+    return file.getvalue()
+
+
+def data_url(image):
+    return f"data:image/png;base64,{base64.b64encode(image).decode()}"
+
+
+_SAVE_AS_RELEASED = """async (chats) => {
+  const opening = indexedDB.open("meshmoe", 1);
+  opening.onupgradeneeded = () => ["summaries", "bodies"].forEach((name) => opening.result.createObjectStore(name));
+  await new Promise((resolve) => { opening.onsuccess = resolve; });
+  const writing = opening.result.transaction(["summaries", "bodies"], "readwrite");
+  for (const { id, title, updated, exchanges, settings } of chats) {
+    writing.objectStore("summaries").put({ id, title, updated, revision: 1 }, id);
+    writing.objectStore("bodies").put({ exchanges, settings }, id);
+  }
+  await new Promise((resolve) => { writing.oncomplete = resolve; });
+  opening.result.close();
+}"""
+
+
+def released_chat(exchanges, **fields):
+    """Return a chat as the release that kept them in the browser has saved it."""
+    blank = {"model": "", "mode": "chat", "images": [], "files": [], "reasoning": ""}
+    whole = [blank | one for one in exchanges]
+    return {"id": "a", "title": "Old", "updated": 1_700_000_000_000, "exchanges": whole, "settings": {}, **fields}
+
+
+def save_in_browser(page, *chats):
+    page.evaluate(_SAVE_AS_RELEASED, list(chats))
+
+
+def store_chat(page, exchanges):
+    """Have the page import a chat, and open it."""
+    save_in_browser(page, released_chat(exchanges))
+    page.reload()
+    page.get_by_role("link", name="Old").click()
+    expect(page.locator(".answer")).to_have_count(len(exchanges))
 
 
 def chat_of(*answers: str, path: Path) -> Served:

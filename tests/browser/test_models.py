@@ -5,15 +5,17 @@ import re
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx2
 import pytest
+from msgspec.structs import replace
 from playwright.sync_api import expect
 
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.mesh.memory.needs import MemoryOffer
-from tests.browser.support import limit, send
+from tests.browser.support import assert_accessible, limit, send
 from tests.docs.machine import Machine
 from tests.library.hub.hub_support import open_hub
 
@@ -33,7 +35,7 @@ def test_without_permission_the_list_has_estimates_and_commands(url, opened, ser
         peer.read_bytes_per_s = 20 * 10**9
     service.status = lambda: status
     page = opened(f"{url}#models")
-    expect(card(page, status.model.name)).to_contain_text("In use")
+    expect(card(page, status.model.name)).to_contain_text("Shared by the mesh · loaded")
     expect(page.locator("#model option")).to_have_text([status.model.name])
     assert page.locator("img").count() == 0
     facts = r"Fits this mesh · context of .*\d tokens · about \d+ tokens/s"
@@ -41,6 +43,19 @@ def test_without_permission_the_list_has_estimates_and_commands(url, opened, ser
     expect(card(page, "gemma4:26b")).to_contain_text("Does not fit")
     expect(card(page, "gemma4:26b").locator("code")).to_have_text("meshmoe model use gemma4:26b")
     expect(page.get_by_role("button", name="Download")).to_have_count(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("nodes", "smallest"), [(1, "Fits this machine"), (3, "Fits this mesh")])
+def test_a_capacity_in_percent_neither_adds_memory_nor_takes_it_away(url, opened, service, nodes, smallest):
+    status = service.status()
+    del status.peers[nodes:]
+    for peer in status.peers:
+        peer.memory_offer = MemoryOffer(8 << 30, capacity_share=0.6, maps_trunk=True)
+    service.status = lambda: status
+    page = opened(f"{url}#models")
+    expect(card(page, SMALLEST.name)).to_contain_text(smallest)
+    expect(card(page, max(RECOMMENDED, key=lambda model: model.download_gb).name)).to_contain_text("Does not fit")
 
 
 @pytest.mark.slow
@@ -73,7 +88,7 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
 
     def switch(route):
         switches.append(route.request.post_data_json)
-        route.fulfill(json={"done": True})
+        route.fulfill(json={"done": True, "model": "org/big"})
 
     pulled = []
     switches = []
@@ -83,6 +98,7 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
     page.route("**/mesh/models/*", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
     page.route("**/mesh/place", lambda route: route.fulfill(json={"model": "org/big", "place": "mesh", "text": "Big"}))
     page.route("**/api/pull", pull)
+    page.route("**/api/show", lambda route: route.fulfill(json={"template": "", "capabilities": [], "parameters": ""}))
     page.route("**/mesh/model", switch)
     page.get_by_role("link", name="Models").click()
     page.get_by_label("Any other model").fill(" ollama run hf.co/org/big ")
@@ -91,7 +107,7 @@ def test_a_named_model_is_downloaded_and_the_mesh_is_switched_only_with_consent(
     with page.expect_event("dialog") as question:
         page.once("dialog", lambda dialog: dialog.dismiss())
         chat.click()
-    assert question.value.message == "Big. Switch the mesh to it?"
+    assert question.value.message == "Big. Share it with the mesh?"
     expect(page.locator("#models-named .card")).to_have_count(0)
     page.once("dialog", lambda dialog: dialog.accept())
     chat.click()
@@ -114,8 +130,119 @@ def test_an_embedding_model_is_listed_and_can_be_deleted(url, opened):
     page.on("dialog", lambda dialog: dialog.accept())
     page.get_by_role("link", name="Models").click()
     expect(card(page, "org/vectors")).to_contain_text("For embeddings")
-    card(page, "org/vectors").get_by_role("button").click()
+    card(page, "org/vectors").get_by_role("button", name="Delete").click()
     expect(card(page, "org/vectors")).to_have_count(0)
+
+
+@pytest.fixture
+def table(url, opened, service):
+    """The page of a node that may change models, with its ``status`` and its list of ``models`` for a test to set."""
+    status = service.status()
+    service.status = lambda: status
+    listed = httpx2.get(f"{url}mesh/models").json() | {"may_change": True}
+    page = opened(url)
+    page.route("**/mesh/models", lambda route: route.fulfill(json=listed))
+    page.route("**/mesh/models/*", lambda route: route.fulfill(json={"fits": True, "verdict": "fits"}))
+    return SimpleNamespace(page=page, status=status, models=listed["models"])
+
+
+def actions(item):
+    return item.locator(".actions button")
+
+
+@pytest.mark.slow
+def test_each_model_has_its_state_and_its_actions(table):
+    def generate(route):
+        body = route.request.post_data_json
+        loaded.memory_bytes = 0 if body.get("keep_alive") == 0 else 700 << 20
+        route.fulfill(json={"done": True})
+
+    page = table.page
+    loaded = replace(table.status.local_models[0], name="org/here", node="a", kind="generate", memory_bytes=700 << 20)
+    table.status.local_models += [loaded, replace(loaded, name="org/there", node="b", memory_bytes=0)]
+    table.status.phase = "asleep"
+    own = {"size_bytes": 1 << 20, "disk_bytes": 2 << 20, "command": "", "can_be_deleted": True}
+    for name, state in (("org/here", "downloaded"), ("org/half", "interrupted"), ("earlier", "copied")):
+        table.models.append({"name": name, "state": state, **own})
+    page.route("**/api/generate", generate)
+    page.get_by_role("link", name="Models").click()
+    expected = {
+        "edge-12m": ("Shared by the mesh · asleep until a request needs it", ["Stop sharing", "Load", "Chat"]),
+        "org/here": ("On this machine · loaded on a, with 700 MiB of memory", ["Delete", "Share", "Unload", "Chat"]),
+        "org/there": ("On b", ["Load", "Chat"]),
+        "Org/Vectors": ("On c", ["Load"]),
+        "org/half": ("Partly downloaded", ["Delete", "Resume"]),
+        "earlier": ("Parts from when the mesh shared it", ["Delete"]),
+    }
+    for name, (place, labels) in expected.items():
+        expect(card(page, name).locator(".place")).to_have_text(place)
+        expect(actions(card(page, name))).to_have_text(labels)
+    expect(card(page, "org/here")).to_contain_text("2 MiB on this disk")
+    for label, place in (("Unload", "On this machine"), ("Load", expected["org/here"][0])):
+        card(page, "org/here").get_by_role("button", name=label, exact=True).click()
+        expect(card(page, "org/here").locator(".place")).to_have_text(place)
+    page.set_viewport_size({"width": 360, "height": 740})
+    assert_accessible(page)
+
+
+@pytest.mark.slow
+def test_sharing_begins_and_ends_only_after_a_question(table):
+    def change(route):
+        changes.append((route.request.method, route.request.post_data_json["name"]))
+        route.fulfill(json={"done": True})
+
+    page = table.page
+    changes = []
+    table.models.append({"name": "org/big", "state": "downloaded", "size_bytes": 1, "command": ""})
+    page.route("**/mesh/model", change)
+    page.get_by_role("link", name="Models").click()
+    for name, label in (("org/big", "Share"), ("edge-12m", "Stop sharing")):
+        page.once("dialog", lambda dialog: dialog.dismiss())
+        card(page, name).get_by_role("button", name=label).click()
+        page.once("dialog", lambda dialog: dialog.accept())
+        with page.expect_response("**/mesh/model"):
+            card(page, name).get_by_role("button", name=label).click()
+    assert changes == [("POST", "org/big"), ("DELETE", "edge-12m")]
+
+
+@pytest.mark.slow
+def test_an_error_goes_when_its_cause_does(table, opened):
+    page = table.page
+    table.status.peers[2].state = "dead"
+    page.route("**/api/embed", lambda route: route.fulfill(status=503, json={"error": "start c with `meshmoe start`"}))
+    page.get_by_role("link", name="Models").click()
+    card(page, "Org/Vectors").get_by_role("button", name="Load").click()
+    problem = card(page, "Org/Vectors").locator("[role=alert]")
+    expect(problem).to_have_text("start c with “meshmoe start”.")
+    for _ in range(2):
+        page.wait_for_event("response", lambda response: response.url.endswith("/mesh/status"))
+    expect(problem).not_to_be_empty()
+    table.status.peers[2].state = "alive"
+    expect(problem).to_be_empty()
+    assert "503" in opened.problems.pop()
+
+
+@pytest.mark.slow
+def test_a_download_says_that_it_is_retrying(table):
+    page = table.page
+    page.evaluate(
+        """() => {
+          const usual = fetch;
+          const body = new ReadableStream({ start: (stream) => { window.pull = stream; } });
+          const headers = { "content-type": "application/x-ndjson" };
+          const response = new Response(body.pipeThrough(new TextEncoderStream()), { headers });
+          window.fetch = async (path, options) => (path === "api/pull" ? response : usual(path, options));
+        }"""
+    )
+    page.clock.install()
+    page.get_by_role("link", name="Models").click()
+    card(page, SMALLEST.name).get_by_role("button", name="Download", exact=True).click()
+    step = card(page, SMALLEST.name).locator(".step")
+    for line, words in (({"status": "retrying"}, "Retrying"), ({"total": 2, "completed": 1}, "Downloading")):
+        page.evaluate("line => pull.enqueue(JSON.stringify(line) + '\\n')", line)
+        expect(step).to_contain_text(words)
+    page.clock.fast_forward(11_000)
+    expect(step).to_contain_text("Retrying")
 
 
 @pytest.mark.slow
@@ -140,6 +267,7 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         page.get_by_label("Any other model").fill("org/misspelled")
         page.keyboard.press("Enter")
         expect(card(page, "org/misspelled").get_by_role("alert")).to_contain_text("org/misspelled")
+        expect(page.get_by_label("Any other model")).to_have_value("org/misspelled")
         card(page, "org/misspelled").get_by_role("button", name="Dismiss").click()
         expect(card(page, "org/misspelled")).to_have_count(0)
         hub.stall_after_bytes = 100_000
@@ -149,10 +277,12 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         smallest.get_by_role("button", name="Pause").click()
         expect(smallest.locator(".step")).to_contain_text("Paused")
         page.reload()  # half a download does not pass for a model
-        smallest.get_by_role("button", name="Download and use").click()
+        expect(smallest).to_contain_text("Partly downloaded")
+        smallest.get_by_role("button", name="Resume").click()
         # The node takes a moment to end the paused download, so the hub stalls until here to keep it incomplete.
         hub.stall_after_bytes = None
         hub.released.set()
+        smallest.get_by_role("button", name="Chat").click()
 
         expect(page.locator("#prompt")).to_be_visible()
         expect(page.locator("#model")).to_have_value(SMALLEST.hub_name)
@@ -169,6 +299,9 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
         expect(page.locator(".after")).to_contain_text("tokens/s")
         assert page.locator(".answer").text_content() == answer
         page.get_by_role("link", name="Models").click()
+        expect(card(page, SMALLEST.name)).to_contain_text(re.compile("on this disk.*On this machine · loaded on"))
+        card(page, SMALLEST.name).get_by_role("button", name="Unload").click()
+        expect(card(page, SMALLEST.name).get_by_role("button", name="Load", exact=True)).to_be_visible()
         page.on("dialog", lambda dialog: dialog.accept())
         card(page, SMALLEST.name).get_by_role("button", name="Delete").click()
         expect(card(page, SMALLEST.name)).to_contain_text("to download")
@@ -188,7 +321,7 @@ def test_from_an_empty_machine_to_an_answer_that_outlasts_its_tab(opened):
             assert httpx2.post(url + path, json={"name": SMALLEST.hub_name}).status_code == 401
 
         # The permission covers listed models, but neither paths nor the mesh's membership.
-        key = {"authorization": "Bearer " + page.evaluate("localStorage.getItem('meshmoe-owner')")}
+        key = {"authorization": "Bearer " + page.evaluate("localStorage.getItem('meshmoe-session')")}
         for path, body in (("mesh/model", {"path": str(repository)}), ("mesh/tokens", {})):
             assert httpx2.post(url + path, json=body, headers=key).json()["error"]["code"] == "socket_only"
         assert httpx2.post(f"{url}mesh/model", json={"name": str(repository)}, headers=key).status_code == 404

@@ -18,7 +18,7 @@ from meshmoe.chat.images import PreparedImage
 from meshmoe.status.slowdowns import find_slowdowns
 from tests.api.scripted import tokenizer
 from tests.api.serving import Served
-from tests.browser.support import Opened, ThreeNodes, assert_accessible, chat_of, limit, send, url_of
+from tests.browser.support import Opened, ThreeNodes, assert_accessible, chat_of, limit, png, send, url_of
 
 
 def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
@@ -96,28 +96,28 @@ def test_images_go_with_a_message(url: str, opened: Opened, service: ThreeNodes)
     )
     page = opened(url)
     expect(page.locator("#mode")).to_have_value("continue")  # The page has asked what the model can do.
-    files = [{"name": f"{name}.png", "mimeType": "image/png", "buffer": name.encode()} for name in ("one", "two")]
+    files = [{"name": f"{name}.png", "mimeType": "image/png", "buffer": png(name)} for name in ("red", "blue")]
     page.locator("#file").set_input_files(files)
     expect(page.locator("#shown img")).to_have_count(2)
-    page.get_by_role("button", name="Remove image 1").click()
+    page.get_by_role("button", name="Remove red.png").click()
     for kind, where in (("paste", "#prompt"), ("drop", "#chat-form")):
         page.evaluate(
-            """([kind, where]) => {
+            """([kind, where, bytes]) => {
                 const data = new DataTransfer();
-                data.items.add(new File([kind], "a.png", { type: "image/png" }));
+                data.items.add(new File([new Uint8Array(bytes)], "a.png", { type: "image/png" }));
                 const event = kind === "drop"
                     ? new DragEvent(kind, { dataTransfer: data, bubbles: true, cancelable: true })
                     : new ClipboardEvent(kind, { clipboardData: data, bubbles: true, cancelable: true });
                 document.querySelector(where).dispatchEvent(event);
             }""",
-            [kind, where],
+            [kind, where, list(png("black" if kind == "drop" else "white"))],
         )
     expect(page.locator("#shown img")).to_have_count(3)
     page.locator("#prompt").fill("What is it?")
     page.locator("#prompt").press("Enter")
     expect(page.locator(".message.mine img")).to_have_count(3)
     expect(page.locator(".message.theirs")).to_contain_text("the mesh answers")
-    assert sorted(seen) == [b"drop", b"paste", b"two"]
+    assert sorted(seen) == sorted(map(png, ("black", "white", "blue")))
     expect(page.locator("#shown img")).to_have_count(0)
 
 
@@ -164,7 +164,7 @@ def test_a_conversation_goes_on_after_a_reload(opened: Opened, tmp_path: Path) -
         expect(page.locator(".thought")).to_be_hidden()
         page.locator(".reasoning summary").click()
         expect(page.locator(".thought")).to_have_text("What was it?")
-        expect(page.locator(".after")).not_to_be_empty()  # The response has ended.
+        expect(page.locator(".after")).to_contain_text("tokens/s")  # The response has ended.
         page.reload()
         expect(page.locator(".answer em")).to_have_text("net")
         send(page, "Is it large?")
@@ -174,7 +174,7 @@ def test_a_conversation_goes_on_after_a_reload(opened: Opened, tmp_path: Path) -
         assert "What is a mesh?" in before
         assert "A *net*." in before
         assert "What was it?" not in before
-        page.get_by_role("button", name="Regenerate").click()
+        page.get_by_role("button", name="Regenerate").last.click()
         expect(page.locator(".answer").nth(1)).to_have_text("Yes.")
         assert served.service.prompt() == before
         page.get_by_role("link", name="New chat").click()
@@ -208,7 +208,7 @@ def test_how_far_the_prompt_is(url: str, opened: Opened, service: ThreeNodes) ->
     service.reads, service.stays_at = (0, 1), 2
     page = opened(url)
     send(page, "hello, you")
-    expect(page.locator(".after")).to_have_text(re.compile("prefill: 1 of [0-9] tokens"))
+    expect(page.locator(".after")).to_have_text(re.compile("Reading the prompt: 1 of [0-9]+ tokens"))
 
 
 PARTS = [
@@ -277,7 +277,7 @@ def test_markdown_is_shown_and_html_is_text(opened: Opened, tmp_path: Path) -> N
         page = opened(url_of(served))
         expect(page.locator("#mode")).to_have_value("chat")
         send(page, "<img src=x onerror=alert(0)>")
-        expect(page.locator(".after")).not_to_be_empty()
+        expect(page.locator(".after")).to_contain_text("tokens/s")
         answer = page.locator(".answer")
         expect(page.locator(".message.mine")).to_contain_text("<img src=x onerror=alert(0)>")
         expect(answer.locator("h3")).to_have_text("Title")
@@ -323,13 +323,13 @@ def test_by_keyboard_alone(url: str, opened: Opened) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize("width", [1280, 390])
+@pytest.mark.parametrize("width", [1280, 360])
 def test_accessible(url: str, opened: Opened, service: ThreeNodes, scheme: str, width: int) -> None:
     page = opened(url, color_scheme=scheme, viewport={"width": width, "height": 900}, reduced_motion="reduce")
     page.locator("#mode").select_option("chat")
     service.text, service.once = MARKDOWN, True
     send(page, "hello")
-    expect(page.locator(".after")).not_to_be_empty()
+    expect(page.locator(".after")).to_contain_text("tokens/s")
     assert_accessible(page)
     page.locator("#state").click()
     expect(page.locator("#nodes tbody tr")).to_have_count(3)
@@ -358,26 +358,14 @@ def test_the_node_goes_and_comes_back(service: ThreeNodes, opened: Opened, tmp_p
         assert served.addresses is not None
         assert served.addresses.http is not None
         port = served.addresses.http[1]
-        page = opened(f"http://127.0.0.1:{port}/")
+        page = opened(f"http://127.0.0.1:{port}/#mesh")
         expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
-    expect(page.locator("#state")).to_have_text("the node does not answer")
+    expect(page.locator("#state")).to_contain_text("the node does not answer")
+    expect(page.locator("#lost")).to_contain_text("a does not answer: run “meshmoe start”")
+    expect(page.locator("#nodes td:nth-child(2)")).to_have_text(["dead", "unknown", "unknown"])
     with Served(service, tmp_path / "m.sock", ("127.0.0.1", port)):
         expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
     opened.problems.clear()  # type: ignore[attr-defined]  # Chromium reports refused connections
-
-
-@pytest.mark.slow
-def test_a_page_that_asks_for_its_key(service: ThreeNodes, opened: Opened, tmp_path: Path) -> None:
-    key = "0123456789abcdef0123"
-    with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0), api_key=key) as served:
-        assert served.addresses is not None
-        assert served.addresses.http is not None
-        page = opened(f"http://127.0.0.1:{served.addresses.http[1]}/")
-        page.locator("#key").fill(key)
-        page.locator("#key").press("Enter")
-        expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes")
-        expect(page.locator("#key-form")).to_be_hidden()
-    opened.problems.clear()  # type: ignore[attr-defined]  # Chromium reports answers with status 401
 
 
 def test_the_files_and_their_headers(url: str) -> None:
@@ -390,9 +378,10 @@ def test_the_files_and_their_headers(url: str) -> None:
     )
     for path in ("page/", "page/../page.py", "page/%2e%2e/app.py", "page/none.js"):
         assert httpx2.get(url + path).status_code == 404
-    for file in (Path(__file__).parents[2] / "meshmoe/api/page_files").iterdir():
-        if file.is_file():
-            assert httpx2.get(f"{url}page/{file.name}").content == file.read_bytes()
+    root = Path(__file__).parents[2] / "meshmoe/api/page_files"
+    with httpx2.Client(base_url=url) as client:
+        for file in filter(Path.is_file, root.rglob("*")):
+            assert client.get(f"page/{file.relative_to(root).as_posix()}").content == file.read_bytes()
 
 
 @pytest.mark.slow
@@ -432,21 +421,13 @@ def test_line_breaks_slash_words_and_reasoning_off(opened: Opened, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_held_experts_transfers_and_a_full_context(url: str, opened: Opened, service: ThreeNodes) -> None:
+def test_held_experts_and_transfers(url: str, opened: Opened, service: ThreeNodes) -> None:
     status = service.status()
     status.peers[1] = replace(status.peers[1], layers="0-23", loading_bytes=1 << 30, loading_bytes_per_s=10 << 20)
     service.status = lambda: status  # type: ignore[method-assign]
     page = opened(f"{url}#mesh")
     expect(page.locator("#nodes td:nth-child(3)").nth(1)).to_contain_text("3 in layers 0-1")
     expect(page.locator("#moving")).to_contain_text("b is loading experts for layers 0-23: 1 GiB to go at 10 MiB/s")
-    page.get_by_role("link", name="New chat").click()
-    page.select_option("#mode", "chat")
-    send(page, "hello")
-    expect(page.locator(".after")).to_contain_text("the context is full")
-    expect(page.locator("#send")).to_be_visible()
-    send(page, "two " * 100)
-    expect(page.locator(".after").last).to_contain_text("or choose New chat")
-    opened.problems.clear()  # type: ignore[attr-defined]  # Chromium reports answers with status 400
 
 
 OVERFLOW = "boxes => boxes.map((box) => box.scrollWidth - box.clientWidth)"
@@ -484,14 +465,13 @@ def test_the_chat_asks_the_chosen_model(url: str, opened: Opened, service: Three
     card = {"template": "{{ messages }}", "capabilities": ["completion"], "parameters": ""}
     page.route("**/api/show", lambda route: route.fulfill(json=card))
     page.route("**/mesh/place", lambda route: route.fulfill(json={"model": "Org/Small", "place": "peer", "text": ""}))
-    page.route("**/v1/chat/completions", lambda route: route.fulfill(body="data: [DONE]\n\n"))
     expect(page.locator("#mode")).to_have_value("continue")
     page.locator("#model").select_option("Org/Small")
     expect(page.locator("#mode")).to_have_value("chat")
-    with page.expect_request("**/v1/chat/completions") as asked:
+    with page.expect_request("**/answer") as asked:
         send(page, "hello")
     assert (asked.value.post_data_json or {})["model"] == "Org/Small"
-    expect(page.locator("#send")).to_be_visible()  # The conversation is stored when the answer has ended.
+    expect(page.locator(".after.bad")).to_be_visible()  # The service does not really have that model.
     page.reload()
     expect(page.locator("#model")).to_have_value("Org/Small")
     expect(page.locator(".theirs .who")).to_have_text("Org/Small")
@@ -506,3 +486,43 @@ def test_a_node_that_only_dials_out_names_the_machine_that_it_needs(
     status.peers[1] = replace(status.peers[1], dials_out_only=True, depends_on=[needed])
     service.status = lambda: status  # type: ignore[method-assign]
     expect(opened(f"{url}#mesh").get_by_text(f"only dials out, and depends on {needed}")).to_have_count(1)
+
+
+@pytest.mark.slow
+def test_a_sleeping_mesh_that_lacks_a_node_is_red_and_names_it(url, opened, service):
+    status = service.status()
+    status.phase = "asleep"
+    status.coverage = None
+    status.peers[0] = replace(status.peers[0], layers="0-1", switch_off="service")
+    service.status = lambda: status
+    page = opened(f"{url}#mesh")
+    expect(page.locator("#state.good")).to_have_text("ready, 3 of 3 nodes")
+    expect(page.locator("#nodes tbody tr").first).to_contain_text(re.compile("4 in layers 0-1.*no service"))
+    status.serving = replace(status.serving, ready=False, reason="start laptop")
+    expect(page.locator("#state.bad")).to_have_text("start laptop")
+
+
+@pytest.mark.slow
+def test_the_mesh_view_says_what_each_machine_adds_and_what_the_last_move_saved(url, opened):
+    status = httpx2.get(f"{url}mesh/status").json()
+    status["peers"][1]["adds"] = "makes decode 2.4× as fast"
+    status["placement"]["last_move"] = {"at_s": 0, "text": "saves 14 ms per token"}
+    page = opened(url)
+    page.route("**/mesh/status", lambda route: route.fulfill(json=status))
+    page.locator("#state").click()
+    expect(page.locator("#adds li")).to_have_text(["b makes decode 2.4× as fast"])
+    expect(page.locator("#last-move")).to_have_text(re.compile("Last move, .* ago: saves 14 ms per token"))
+
+
+@pytest.mark.slow
+def test_a_narrow_phone_shows_the_models_name_and_whole_labels(url, opened, service):
+    service.model_name = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    page = opened(url, viewport={"width": 360, "height": 740})
+    page.select_option("#mode", "chat")
+    expect(page.locator("#model option")).to_have_text(["SmolLM2-135M-Instruct"])
+    lacking_pixels = """(menus) => menus.map((menu) => {
+      const shown = menu.offsetWidth;
+      Object.assign(menu.style, { flex: "none", width: "max-content" });
+      return Math.max(0, menu.offsetWidth - shown);
+    })"""
+    assert page.locator("select").evaluate_all(lacking_pixels) == [0, 0, 0]

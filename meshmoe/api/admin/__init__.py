@@ -4,7 +4,7 @@
 - ``GET /mesh/fallbacks``: Only on the local socket. Lists the nodes at which a client can continue: ``node``, then
   ``address`` or the ``reason`` why there is none, and ``signatures`` of its URLs if it needs a key, with ``api_key`` if
   this node has the same one.
-- ``POST /mesh/page`` and ``POST /mesh/session``: See `meshmoe.api.http.owner`.
+- ``/mesh/page``, ``/mesh/session`` and ``/mesh/session/key``: See `meshmoe.api.http.owner`.
 - ``/mesh/keys``: Only on the local socket. See `meshmoe.api.admin.keys`.
 - ``POST /mesh/leave``: Does the same as ``meshmoe leave``, even if the client disconnects. It streams lines of
   ``{"remaining", "total", "text", "is_warning"}``, then ``{"done": true}`` or ``error``.
@@ -21,14 +21,12 @@
 The web page follows the system's light or dark theme, and works with a keyboard.
 
 The chat offers the mesh's model and the local models. It uses the model's chat template, or continues your text if the
-model has none. You can attach, paste or drop text files of up to 4 MiB, and with a vision model images. Shift+Enter
+model has none. You can attach, paste or drop text, PDF and Word files, and with a vision model images. Shift+Enter
 starts a new line, and the *Reasoning* menu turns reasoning off or sets its effort. *System prompt and sampling* opens
 the chat's settings, where an empty field means the model's default.
 
-Chats are in the browser's IndexedDB, which is separate for each address of a node. Editing an earlier message continues
-in a copy of the chat, and so does the slower of two tabs that write to one chat at once. A tab asks for the status only
-while it is visible, and keeps a connection open only for an answer, a download or a switch. Browsers allow six of those
-at a time.
+The node keeps the chats (`meshmoe.api.chats`). A tab asks for them and for the status only while it is visible, and
+keeps a connection open only for a download or a switch. Browsers allow six of those at a time.
 
 A model that reads only text gets a note in place of each earlier image.
 

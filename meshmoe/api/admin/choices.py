@@ -20,17 +20,22 @@ from meshmoe.api.pulling import may_change_models
 from meshmoe.core.errors import RequestError
 from meshmoe.core.system import system
 from meshmoe.library.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
+from meshmoe.library.disk_use import disk_bytes, is_interrupted
+from meshmoe.library.finding import Copy
 from meshmoe.library.matching import NAME_CHARS_MAX, is_among
-from meshmoe.library.mesh_fit import running_fit, shared_options
+from meshmoe.library.mesh_fit import machine_fit, offers_of, running_fit, shared_options
+from meshmoe.library.places import list_copies
 from meshmoe.library.recommended import RECOMMENDED, RecommendedModel, recommended_as
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.files.names import USUAL
 from meshmoe.model.store.partial import open_model
 from meshmoe.node.local.catalog import Catalog, CatalogEntry
 from meshmoe.node.local.usage import read_usage
-from meshmoe.status.schema import NodeStatus
+from meshmoe.status.schema import ModelStatus, NodeStatus
 
 _OUTLINES_MAX = 256
+
+_State = Literal["served", "downloaded", "interrupted", "copied", "missing"]
 
 
 class ModelChoice(msgspec.Struct, kw_only=True):
@@ -38,17 +43,20 @@ class ModelChoice(msgspec.Struct, kw_only=True):
 
     Attributes:
         name: The name for ``/api/pull``, ``POST /mesh/model`` and ``GET /mesh/models/NAME``.
-        state: ``served`` by the mesh, ``downloaded`` to this machine, or ``missing`` and recommended.
+        state: ``served`` by the mesh, ``downloaded`` to this machine, ``interrupted`` while it was being downloaded,
+            ``copied`` in part from the mesh when that shared it, or ``missing`` and recommended.
         size_bytes: The size of its weights, or of the download.
+        disk_bytes: What it takes on this machine's disk, with its packed copy; 0 if that is not known.
         command: The command that switches the mesh to it.
         short_name, description: Empty unless it is recommended.
         can_be_deleted: Whether it is one of meshmoe's own downloads, which ``/api/delete`` deletes.
     """
 
     name: str
-    state: Literal["served", "downloaded", "missing"]
+    state: _State
     size_bytes: int
     command: str
+    disk_bytes: int = 0
     short_name: str = ""
     description: str = ""
     can_be_deleted: bool = False
@@ -62,6 +70,7 @@ class OtherModel(msgspec.Struct, kw_only=True):
     size_bytes: int
     short_name: str
     can_be_deleted: bool
+    disk_bytes: int = 0
 
 
 class ModelEstimate(msgspec.Struct, kw_only=True):
@@ -69,6 +78,7 @@ class ModelEstimate(msgspec.Struct, kw_only=True):
 
     Attributes:
         fits: Whether the running nodes can hold it in memory. None if one of them does not report its memory.
+        fits_here: Whether this machine could run it by itself, although the nodes' ``--capacity`` prevents sharing it.
         verdict: That in words, with the memory that is missing.
         context_tokens: The context that it has or would get, or else its own limit.
         is_context_known: Whether that takes the nodes' memory into account.
@@ -79,6 +89,7 @@ class ModelEstimate(msgspec.Struct, kw_only=True):
     fits: bool | None
     verdict: str
     context_tokens: int
+    fits_here: bool = False
     is_context_known: bool = False
     tokens_per_s: float | None = None
 
@@ -133,6 +144,22 @@ class ModelChoices:
 
         return await trio.to_thread.run_sync(scan, limiter=self._scanning, abandon_on_cancel=True)
 
+    async def sizes_on_disk(self, request: Request) -> list[tuple[Copy, int]]:
+        """List the copies of models on this machine, complete or not, with the disk space of each."""
+        host = registry_of(request).host
+        if host is None:
+            return []
+
+        def measure() -> list[tuple[Copy, int]]:
+            found = []
+            for copy in list_copies(host.settings.state_dir):
+                if copy.state in (None, host.settings.state_dir.resolve()):
+                    with suppress(OSError):  # it has just been deleted
+                        found.append((copy, disk_bytes(copy)))
+            return found
+
+        return await trio.to_thread.run_sync(measure, limiter=self._scanning, abandon_on_cancel=True)
+
     async def estimate(self, request: Request, model: _Files | RecommendedModel, status: NodeStatus) -> ModelEstimate:
         """Estimate how a model would do on the mesh. Raises `MeshmoeError` if it is damaged or not supported."""
 
@@ -161,7 +188,9 @@ def _estimate(outline: ModelOutline, status: NodeStatus) -> ModelEstimate:
             fits=None, verdict="not all nodes have reported their memory", context_tokens=outline.context_tokens
         )
     if not fit.fits:
-        return ModelEstimate(fits=False, verdict=str(fit), context_tokens=outline.context_tokens)
+        own = msgspec.structs.replace(offers_of(status)[0][1], capacity_bytes=None, capacity_share=None)
+        fits_here = machine_fit(outline.needs, own).fits
+        return ModelEstimate(fits=False, fits_here=fits_here, verdict=str(fit), context_tokens=outline.context_tokens)
     return ModelEstimate(
         fits=True,
         verdict=str(fit),
@@ -193,15 +222,41 @@ async def list_choices(request: Request) -> JsonResponse:
             if name in updated:
                 choice.description = "Newer than the revision in use"
             models.append(choice)
+    sizes = await request.app.state.choices.sizes_on_disk(request)
+    for listed in (*models, *others):
+        listed.disk_bytes = _disk_bytes_of(listed.name, everything.get(listed.name), served, sizes)
+    leftovers = _leftovers(sizes, [*mesh_names, *everything])
+    models += leftovers
     models += [
         _choice(model.hub_name, "missing", round(1e9 * model.download_gb), model)
         for model in RECOMMENDED
         if not any(
-            is_among(name, [*mesh_names, *on_disk])
+            is_among(name, [*mesh_names, *on_disk, *(one.name for one in leftovers)])
             for name in (model.name, model.hub_name, f"{model.hub_name}:{USUAL[0]}")
         )
     ]
     return JsonResponse({"models": models, "others": others, "may_change": may_change_models(request)})
+
+
+def _disk_bytes_of(name: str, files: _Files | None, served: ModelStatus | None, sizes: list[tuple[Copy, int]]) -> int:
+    """Return the disk space of a listed model, which has ``files`` unless it is the ``served`` one."""
+    path = Path(served.path) if served is not None and name == served.name else files and files.path
+    return next((size for copy, size in sizes if path in (copy.path, copy.directory) or name == copy.name), 0)
+
+
+def _leftovers(sizes: list[tuple[Copy, int]], listed: list[str]) -> list[ModelChoice]:
+    """List what takes disk space and cannot be run here: interrupted downloads, and weights that peers have sent."""
+    found: dict[str, ModelChoice] = {}
+    for copy, size_bytes in sizes:
+        if (is_interrupted(copy) or copy.place == "peers") and not is_among(copy.name, listed):
+            state: _State = "interrupted" if is_interrupted(copy) else "copied"
+            choice = _choice(copy.name, state, size_bytes, recommended_as(copy.name))
+            verb = "pull" if is_interrupted(copy) else "rm"
+            choice.command = f"meshmoe {verb} {system.shell_word(choice.short_name or copy.name)}"
+            choice.disk_bytes = size_bytes
+            choice.can_be_deleted = True
+            found.setdefault(copy.name, choice)
+    return list(found.values())
 
 
 def _other(request: Request, name: str, files: _Files) -> OtherModel:
@@ -220,9 +275,7 @@ def _mesh_names(request: Request) -> list[str]:
     return [registry.mesh.model_name] if registry.host is None else registry.mesh_names()
 
 
-def _choice(
-    name: str, state: Literal["served", "downloaded", "missing"], size_bytes: int, model: RecommendedModel | None
-) -> ModelChoice:
+def _choice(name: str, state: _State, size_bytes: int, model: RecommendedModel | None) -> ModelChoice:
     command = f"meshmoe model use {system.shell_word(name if model is None else model.name)}"
     choice = ModelChoice(name=name, state=state, size_bytes=size_bytes, command=command)
     if model is None:

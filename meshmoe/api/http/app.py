@@ -48,13 +48,15 @@ from meshmoe.api.admin.mesh import (
 )
 from meshmoe.api.admin.metrics import metrics
 from meshmoe.api.anthropic import count_tokens, messages
+from meshmoe.api.chats.keeper import ChatKeeper
+from meshmoe.api.chats.routes import CHAT_ROUTES
 from meshmoe.api.document_text import DocumentBody, extract_text
 from meshmoe.api.embeddings import EmbeddingsBody, RerankBody, embeddings, ollama_embed, ollama_embeddings, rerank
 from meshmoe.api.errors import ErrorAnswer, JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
 from meshmoe.api.http.lan import Network
 from meshmoe.api.http.middleware import Gate
-from meshmoe.api.http.owner import SESSION_PATH, OwnerAccess, new_link, new_session
+from meshmoe.api.http.owner import SESSION_PATH, OwnerAccess, exchange_key, new_link, new_session
 from meshmoe.api.http.permissions import ROUTE_PERMISSIONS
 from meshmoe.api.http.vector_queue import VectorQueue
 from meshmoe.api.infill import InfillBody, infill
@@ -84,6 +86,7 @@ def build_app(
     owner: OwnerAccess | None = None,
     *,
     needs_key: bool = False,
+    chats: ChatKeeper | None = None,
 ) -> ASGIApp:
     """Build the ASGI application of one node.
 
@@ -96,6 +99,7 @@ def build_app(
         networks: Networks whose machines may use the inference routes without the key.
         owner: Recognizes the machine's owner.
         needs_key: Whether requests over TCP need one of the mesh's keys, if there is no ``api_key``.
+        chats: The web page's chats, which the caller runs.
     """
     unlisted = [route.path for route in _ROUTES if route.path not in ROUTE_PERMISSIONS]
     assert not unlisted, f"{unlisted} must be in ROUTE_PERMISSIONS"
@@ -111,6 +115,7 @@ def build_app(
     app.state.responses = ResponseStore()
     app.state.api_key = api_key
     app.state.owner = owner or OwnerAccess()
+    app.state.chats = chats or ChatKeeper(None)
     app.state.vector_queue = VectorQueue()
     app.state.downloads = set()
     app.state.choices = ModelChoices()
@@ -365,7 +370,9 @@ _ROUTES = [
     Route("/mesh/status", mesh_status),
     Route("/mesh/address", mesh_address),
     Route("/mesh/page", new_link, methods=["POST", "DELETE"]),
-    Route(SESSION_PATH, new_session, methods=["POST"]),
+    Route(SESSION_PATH, new_session, methods=["GET", "POST"]),
+    Route(f"{SESSION_PATH}/key", exchange_key, methods=["POST"]),
+    *CHAT_ROUTES,
     Route("/mesh/fallbacks", mesh_fallbacks),
     Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
     Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),

@@ -146,6 +146,7 @@ class Gate:
 
     async def _identify(self, scope: Scope, needed: Permission) -> Caller:
         """Find out who has sent a request. Raises `MeshmoeError` if they may not use the API from where they are."""
+        is_owner = scope["state"]["over_tcp"] and self._owner.recognize(scope)
         headers = Headers(scope=scope)
         path = scope["path"]
         on_page_port = scope["state"].get("on_page_port")
@@ -155,7 +156,7 @@ class Gate:
             return OWNER
         if on_page_port:
             _check_browser_headers(headers, opens_page=path == "/")
-        if self._owner.is_owner(headers):
+        if is_owner:
             return OWNER._replace(permission=Permission.ADMINISTER)
         if on_page_port:
             if needed or path == "/health":

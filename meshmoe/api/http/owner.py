@@ -1,27 +1,39 @@
-"""Lets the machine's owner, and nobody else, use the web page without an API key.
+"""Lets the machine's owner use the web page without an API key, and keeps every lasting secret out of browsers.
 
 ``meshmoe open`` gets a secret on the Unix socket, and passes it to the browser in the fragment of the page's URL. The
-page exchanges it, once, for a key that lasts until ``meshmoe open --revoke``. With that key it may also download,
-delete and switch models. Membership is still managed on the socket only.
+page exchanges it, once, for a key. With that it may also download, delete and switch models. Membership is still
+managed on the socket only. On the page's own loopback port (`meshmoe.api.http.page_address`), everything but its static
+files needs such a key. It is not a cookie, because browsers send cookies to all ports of a host.
 
-On the page's own loopback port (`meshmoe.api.http.page_address`), everything but its static files needs such a key. The
-key is not a cookie, because browsers send cookies to all ports of a host, and so to other users' servers.
+While the node is stopped, another user can serve a page at its address, and so read what the browser stores for it.
+Therefore all that a browser can hand over ends with the node's process:
+
+- The page imports the digest of its key into Web Crypto, from where no script can read it, and forgets the key. It
+  sends the HMAC of a challenge, which is new in each process. That works until ``meshmoe open --revoke``, but only on
+  the port at which the key was issued: the other user may hold that one while the node runs on another.
+- The page exchanges an API key for a session, which stands for that key until the process ends.
+
+On a port that needs no key, a browser gets such a key as a guest. It permits nothing, and only keeps its chats apart.
 """
 
 from __future__ import annotations
 
 import hashlib
+import hmac
 import logging
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 import trio
-from starlette.datastructures import Headers
+from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
+from starlette.types import Scope
 
+from meshmoe.api.callers import GUEST_KEY, OWNER, caller_of
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.core.errors import MeshmoeError, RequestError
@@ -33,40 +45,67 @@ SECRET_S_MAX = 300.0
 """How long an unused secret stays valid."""
 
 _KEPT_MAX = 256
-"""The most secrets, and the most keys. A further one ends the oldest."""
+"""The most secrets, and the most keys of each kind. A further one ends the oldest, unless that is a guest's."""
 
 _KEYS_FILE = "page-keys"
-"""In the state directory: the digests of the browsers' keys in hexadecimal, one on each line and the oldest first."""
+"""In the state directory: a line for each `_Browser`, the oldest first. Earlier releases wrote only the digest."""
+
+_PLAIN_GUEST = "plain-guest-"
+"""Begins the account of a guest who sends the key itself. Browsers have Web Crypto only on loopback and with HTTPS."""
 
 log = logging.getLogger(__name__)
 
 
+@dataclass
+class _Browser:
+    """A browser with a lasting key.
+
+    Attributes:
+        digest: The key's digest in hexadecimal.
+        port: The port at which it is valid; 0 for a key from an earlier release, until its next use.
+        account: Whose chats it reaches: the owner's, or those of a guest.
+    """
+
+    digest: str
+    port: int = 0
+    account: str = OWNER.id
+
+
 class OwnerAccess:
-    """The page's address, and the digests of the secrets and keys that have been issued.
+    """The page's address, and the secrets, keys and sessions that have been issued.
 
     Args:
         state_dir: Where browsers' keys are kept across restarts. Without it, they end with the process.
 
     Attributes:
+        state_dir: As given.
         url: Where the page is served. Empty until there is a port.
         open_port: Opens the page's own port, and returns its URL. The server sets it.
+        challenge: What browsers sign to show this process that they have a key.
     """
 
     def __init__(self, state_dir: Path | None = None) -> None:
+        self.state_dir = state_dir
         self.url = ""
         self.open_port: Callable[[], str] | None = None
+        self.challenge = secrets.token_hex(16)
         self._deadlines_s: dict[bytes, float] = {}
-        self._file = None if state_dir is None else state_dir / _KEYS_FILE
-        self._keys: dict[bytes, None] = {}
+        self._browsers: dict[bytes, _Browser] = {}
+        """By the digest of what they send."""
         self._passing_keys: dict[bytes, None] = {}
-        if self._file is not None:
+        self._api_keys: dict[bytes, str] = {}
+        """By the digest of their session."""
+        self._session_secret = secrets.token_bytes(32)
+        if state_dir is not None:
             with suppress(OSError, ValueError):  # after damage, browsers need a new link
-                self._keys = dict.fromkeys(map(bytes.fromhex, self._file.read_text("ascii").split()))
+                for line in (state_dir / _KEYS_FILE).read_text("ascii").splitlines():
+                    digest, port, account = line.split() if " " in line else (line, "0", OWNER.id)
+                    self._add(_Browser(digest, int(port), account))
 
     @property
     def has_browsers(self) -> bool:
-        """Whether a browser has a key, and so may come without a link."""
-        return bool(self._keys)
+        """Whether a browser has the owner's key, and so may come without a link."""
+        return any(browser.account == OWNER.id for browser in self._browsers.values())
 
     def page_url(self) -> str:
         """Return the page's URL, after opening its port if there is none. Raises `ConfigError` if that fails."""
@@ -82,8 +121,8 @@ class OwnerAccess:
             del self._deadlines_s[next(iter(self._deadlines_s))]
         return secret
 
-    def redeem(self, secret: str, *, is_lasting: bool = True) -> str:
-        """Exchange a secret for a key. Unless that ``is_lasting``, it ends with the node's process.
+    def redeem(self, secret: str, port: int | None = None) -> str:
+        """Exchange a secret for a key, which ends with the process. Signatures with it last at ``port``, if any.
 
         Raises:
             RequestError: The secret is wrong, used or too old.
@@ -93,37 +132,89 @@ class OwnerAccess:
             what = "this link has been used or has expired: run `meshmoe open` for a new one"
             raise RequestError(what, code="invalid_secret", http_status=403)
         key = secrets.token_urlsafe(32)
-        keys = self._keys if is_lasting else self._passing_keys
-        keys[_digest(key)] = None
-        if len(keys) > _KEPT_MAX:
-            del keys[next(iter(keys))]
-        if is_lasting:
-            try:
-                self._save()
-            except MeshmoeError as error:
-                log.warning("this browser's access ends when the node stops: %s", error)
+        self._passing_keys[_digest(key)] = None
+        if len(self._passing_keys) > _KEPT_MAX:
+            del self._passing_keys[next(iter(self._passing_keys))]
+        if port is not None:
+            own = [signed for signed, browser in self._browsers.items() if browser.account == OWNER.id]
+            if len(own) >= _KEPT_MAX:
+                del self._browsers[own[0]]
+            self._add(_Browser(_digest(key).hex(), port))
+            self._try_to_save()
         return key
 
+    def admit_guest(self, port: int, *, can_sign: bool) -> str:
+        """Return the key for a new guest. Raises `RequestError` if there are too many: none may lose its chats."""
+        if sum(browser.account != OWNER.id for browser in self._browsers.values()) >= _KEPT_MAX:
+            what = "this node keeps the chats of too many browsers without a key: run `meshmoe open`"
+            raise RequestError(what, code="too_many_guests", http_status=403)
+        key = secrets.token_urlsafe(32)
+        prefix = "guest-" if can_sign else _PLAIN_GUEST
+        self._add(_Browser(_digest(key).hex(), port, prefix + secrets.token_hex(8)))
+        self._try_to_save()
+        return key
+
+    def open_session(self, api_key: str) -> str:
+        """Return the session that stands for an API key. It is the same for every call."""
+        session = hmac.digest(self._session_secret, api_key.encode(errors="replace"), "sha256").hex()
+        self._api_keys[_digest(session)] = api_key
+        return session
+
     def revoke(self) -> None:
-        """End all secrets and keys. Raises `MeshmoeError` if a restart would bring keys back."""
+        """End the owner's secrets and keys. Raises `MeshmoeError` if a restart would bring keys back."""
         self._deadlines_s.clear()
-        self._keys.clear()
+        self._browsers = {signed: one for signed, one in self._browsers.items() if one.account != OWNER.id}
         self._passing_keys.clear()
         self._save()
 
-    def _save(self) -> None:
-        if self._file is not None:
-            write_whole(self._file, "".join(f"{digest.hex()}\n" for digest in self._keys).encode(), 0o600)
+    def recognize(self, scope: Scope) -> bool:
+        """Return whether a request over TCP is the owner's.
 
-    def is_owner(self, headers: Headers) -> bool:
-        """Return whether a request carries a key from `redeem`."""
-        return any(digest in self._keys or digest in self._passing_keys for digest in map(_digest, keys_in(headers)))
+        In its ``scope``, a session is replaced by its API key, and a guest's account is added as `GUEST_KEY`.
+        """
+        for digest in map(_digest, keys_in(Headers(scope=scope))):
+            if digest in self._passing_keys:
+                return True
+            if digest in self._api_keys:
+                MutableHeaders(scope=scope)["authorization"] = f"Bearer {self._api_keys[digest]}"
+            browser = self._browsers.get(digest)
+            if browser is None or browser.port not in (0, _port_of(scope)):
+                continue
+            if not browser.port:
+                browser.port = _port_of(scope)
+                self._try_to_save()
+            if browser.account == OWNER.id:
+                return True
+            scope[GUEST_KEY] = browser.account
+        return False
+
+    def _add(self, browser: _Browser) -> None:
+        digest = bytes.fromhex(browser.digest)
+        if browser.account.startswith(_PLAIN_GUEST):
+            self._browsers[digest] = browser
+        elif digest:  # an empty line would be a key that everybody has
+            self._browsers[_digest(hmac.digest(digest, self.challenge.encode(), "sha256").hex())] = browser
+
+    def _try_to_save(self) -> None:
+        try:
+            self._save()
+        except MeshmoeError as error:
+            log.warning("this browser's access ends when the node stops: %s", error)
+
+    def _save(self) -> None:
+        if self.state_dir is not None:
+            lines = "".join(f"{one.digest} {one.port} {one.account}\n" for one in self._browsers.values())
+            write_whole(self.state_dir / _KEYS_FILE, lines.encode(), 0o600)
 
 
 def keys_in(headers: Headers) -> list[str]:
     """Return the keys of a request as Anthropic's clients send one, and as others do. A missing one is empty."""
     scheme, _, bearer = headers.get("authorization", "").partition(" ")
     return [headers.get("x-api-key", "").strip(), bearer.strip() if scheme.lower() == "bearer" else ""]
+
+
+def _port_of(scope: Scope) -> int:
+    return int(scope["server"][1])
 
 
 def _digest(text: str) -> bytes:
@@ -133,6 +224,11 @@ def _digest(text: str) -> bytes:
 
 class _SessionBody(msgspec.Struct):
     secret: str
+    can_sign: bool = True
+
+
+class _GuestBody(msgspec.Struct):
+    can_sign: bool = True
 
 
 async def new_link(request: Request) -> JsonResponse:
@@ -148,8 +244,27 @@ async def new_link(request: Request) -> JsonResponse:
 
 
 async def new_session(request: Request) -> JsonResponse:
-    """Answer ``POST /mesh/session``: exchange the body's ``secret`` for a ``key``."""
+    """Answer ``POST /mesh/session``: exchange the body's ``secret`` for a ``key``. ``GET`` gives the ``challenge``."""
     owner: OwnerAccess = request.app.state.owner
-    secret = decode_json(await request.body(), _SessionBody).secret
+    if request.method != "POST":
+        return JsonResponse({"challenge": owner.challenge}, headers={"cache-control": "no-store"})
+    body = decode_json(await request.body(), _SessionBody)
     # On the socket, `meshmoe launch` gets a key for each run of an agent. Those must not crowd out the browsers'.
-    return JsonResponse({"key": owner.redeem(secret, is_lasting=request.scope["state"]["over_tcp"])})
+    is_lasting = body.can_sign and request.scope["state"]["over_tcp"]
+    key = owner.redeem(body.secret, _port_of(request.scope) if is_lasting else None)
+    if (guest := request.scope.get(GUEST_KEY)) is not None:  # the new key replaces that guest's
+        await request.app.state.chats.adopt(OWNER.id, guest)
+    return JsonResponse({"key": key})
+
+
+async def exchange_key(request: Request) -> JsonResponse:
+    """Answer ``POST /mesh/session/key`` with a ``session`` for the request's API key, or else a guest's ``key``."""
+    owner: OwnerAccess = request.app.state.owner
+    caller = caller_of(request)
+    if caller.is_anonymous:
+        can_sign = decode_json(await request.body(), _GuestBody).can_sign
+        return JsonResponse({"key": owner.admit_guest(_port_of(request.scope), can_sign=can_sign)})
+    other, bearer = keys_in(request.headers)
+    if caller.id == OWNER.id or other:  # then the bearer may be any text
+        raise RequestError("send an API key, as `Authorization: Bearer KEY`", code="invalid_api_key", http_status=401)
+    return JsonResponse({"session": owner.open_session(bearer)})

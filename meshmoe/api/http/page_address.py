@@ -1,4 +1,4 @@
-"""Keeps the address to which ``meshmoe open`` leads, because browsers store chats by address.
+"""Keeps the address to which ``meshmoe open`` leads, because bookmarks and browsers' keys belong to it.
 
 The page has a loopback port of its own, which no change of ``--http`` affects. It is at the API's address instead if
 that is where the node's browsers are likely to be: on a node from before this rule, whose page was always there, and on
@@ -77,7 +77,7 @@ def listen_for_page(state_dir: Path | None) -> socket.socket:
     for port in kept:
         with suppress(ConfigError):
             return listen_http(LOOPBACK, port)
-        log.warning("port %d is in use, so the page gets another one, at which it lacks its earlier chats", port)
+        log.warning("port %d is in use, so the page gets another one, at which browsers need `meshmoe open`", port)
     for _ in range(_TRIES_MAX):
         port = secrets.choice(_PORTS)
         with suppress(ConfigError):

@@ -44,6 +44,13 @@ ROUTE_PERMISSIONS = {
     "/mesh/models": Permission.READ,
     "/mesh/models/{name:path}": Permission.READ,
     "/mesh/place": Permission.READ,
+    "/mesh/session/key": Permission.READ,
+    "/mesh/chats": Permission.READ,  # each caller reaches only its own
+    "/mesh/chats/{id}": Permission.READ,
+    "/mesh/chats/{id}/answer": Permission.READ,
+    "/mesh/chats/{id}/files": Permission.READ,
+    "/mesh/chats/{id}/files/{file}": Permission.READ,
+    "/mesh/chats/{id}/export": Permission.READ,
     "/api/pull": Permission.READ,  # clients pull models that are there already; a download needs CHANGE_MODELS
     "/api/create": Permission.CHANGE_MODELS,
     "/api/copy": Permission.CHANGE_MODELS,

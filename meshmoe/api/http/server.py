@@ -32,6 +32,7 @@ from hypercorn.utils import parse_socket_addr
 
 from meshmoe.api.admin.fallbacks import announce_api
 from meshmoe.api.admin.mesh import StatusFeed
+from meshmoe.api.chats.keeper import ChatKeeper
 from meshmoe.api.errors import error_response
 from meshmoe.api.http.app import build_app
 from meshmoe.api.http.lan import Network
@@ -138,6 +139,7 @@ async def serve_api(
         owner.url = _page_url_at_api(state_dir, http_address, has_tls=tls is not None)
         server = _Server(service, api_key, origins, networks, owner, needs_key=needs_key)
         async with trio.open_nursery() as nursery:
+            await nursery.start(server.chats.run)
             handlers = await nursery.start(server.host_handlers)
             owner.open_port = partial(server.open_page_port, state_dir, nursery, handlers)
             nursery.start_soon(server.feed.run)
@@ -175,7 +177,10 @@ class _Server:
     ) -> None:
         self.stopping = trio.Event()
         self.feed = StatusFeed(service)
-        app = build_app(service, self.feed, self.stopping, api_key, origins, networks, owner, needs_key=needs_key)
+        self.chats = ChatKeeper(None if owner is None else owner.state_dir)
+        app = build_app(
+            service, self.feed, self.stopping, api_key, origins, networks, owner, needs_key=needs_key, chats=self.chats
+        )
         self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # the two libraries type ASGI messages differently
         self._config = Config()
         self._config.accesslog = None

@@ -1,42 +1,28 @@
-// Requests to the node. Streams are read with fetch, because EventSource cannot send a key.
+// Requests to the node.
+
+import { renew, session } from "./access.js";
 
 const STATUS_MS_MAX = 30_000;
 
-// An API key is for one tab. The owner's key is for this browser, and outlasts restarts of the node.
-const API_KEY = "meshmoe-key", OWNERS_KEY = "meshmoe-owner";
-
-let redeeming = null;
-
-export function setKey(value) {
-  sessionStorage.setItem(API_KEY, value);
-}
-
-/** Exchange the secret of a link from `meshmoe open` for a key, and take it out of the address. Requests wait for that. */
-export function redeemSecret() {
-  const secret = location.hash.match(/^#secret=([\w-]+)$/)?.[1];
-  if (!secret) return;
-  history.replaceState(null, "", "#chat");
-  redeeming = fetch("mesh/session", post({ secret })).then(async (response) => {
-    if (!response.ok) return; // the next request says what to do, unless this browser has a key already
-    localStorage.setItem(OWNERS_KEY, (await response.json()).key);
-    sessionStorage.removeItem(API_KEY);
-  }).catch(() => {});
-}
-
-/** Fetch a path from the node. On failure, throws an Error with the node's message. */
+/** Fetch a path from the node. On failure, throws an Error with the node's message, its `status` and its `code`. */
 export async function ask(path, options = {}) {
-  await redeeming;
-  const key = sessionStorage.getItem(API_KEY) ?? localStorage.getItem(OWNERS_KEY);
-  const headers = { ...options.headers, ...(key ? { authorization: `Bearer ${key}` } : {}) };
-  const response = await fetch(path, { ...options, headers });
-  if (!response.ok) {
+  const storesChats = path.startsWith("mesh/chats") && Boolean(options.method);
+  if (storesChats && !await session()) await renew(null, true);
+  while (true) {
+    const bearer = await session();
+    const headers = { ...options.headers, ...(bearer ? { authorization: `Bearer ${bearer}` } : {}) };
+    const response = await fetch(path, { ...options, headers });
+    if (response.ok) return response;
     const body = await response.json().catch(() => null);
-    const error = new Error(errorIn(body) ?? `the node answers with HTTP ${response.status}`);
-    error.status = response.status;
-    error.code = body?.error?.code;
-    throw error;
+    const code = body?.error?.code;
+    if (response.status === 401 && await renew(bearer, storesChats && code === "browser_key_needed")) continue;
+    throw Object.assign(new Error(errorIn(body) ?? `the node answers with HTTP ${response.status}`), { status: response.status, code });
   }
-  return response;
+}
+
+/** Like `ask`, with a JSON body if one is given, and return the JSON of the response. */
+export async function call(path, method = undefined, body = undefined, options = {}) {
+  return (await ask(path, { ...(body ? post(body) : {}), method, ...options })).json();
 }
 
 /** Return the options with which `ask` posts a JSON body. */
@@ -51,7 +37,12 @@ export function errorIn(body) {
 
 /** Describe a failed request. Browsers have different words for a broken connection. */
 export function reason(error) {
-  return error instanceof TypeError || error.name === "TimeoutError" ? "the node does not answer" : error.message;
+  if (error.status === 401 && error.code !== "owner_only") return "the node needs an API key";
+  return isUnreachable(error) ? "the node does not answer: run “meshmoe start” on its machine" : error.message;
+}
+
+export function isUnreachable(error) {
+  return error instanceof TypeError || error.name === "TimeoutError";
 }
 
 /** Yield the lines of a response as they arrive. */
@@ -71,30 +62,39 @@ export async function* lines(response) {
   }
 }
 
-/** Yield the data of a response's server-sent events, which the node writes on one line each. */
-export async function* events(response) {
-  for await (const line of lines(response)) {
-    if (line.startsWith("data: ")) yield line.slice(6);
-  }
+/**
+ * Call `step` again and again while the tab is visible, with the pause in milliseconds that it returns. Returns a function
+ * that ends the pause. A browser opens only six connections to an address, for all of its tabs together, so the page
+ * asks repeatedly instead of keeping one open for events.
+ */
+export function repeat(step) {
+  let wake = () => {};
+  document.addEventListener("visibilitychange", () => wake());
+  queueMicrotask(async () => {
+    while (true) {
+      const woken = new Promise((resolve) => { wake = resolve; });
+      const pauseMs = await step().catch((error) => {
+        reportError(error);
+        return 1000;
+      });
+      const timer = document.hidden ? undefined : setTimeout(wake, pauseMs);
+      await woken;
+      clearTimeout(timer);
+    }
+  });
+  return () => wake();
 }
 
 /**
- * Ask for the node's status again and again while the tab is visible. A browser opens only six connections to an address,
- * for all of its tabs together, so the page must not keep one open for /mesh/events.
+ * Follow the node's status, and return a function that asks for it at once.
  * @param {{status: function(object), lost: function(Error), pauseMs: function(): number}} told
  */
-export async function follow(told) {
-  let wake = () => {};
-  document.addEventListener("visibilitychange", () => wake());
+export function follow(told) {
   let retryMs = 500;
-  while (true) {
-    const asking = ask("mesh/status", { signal: AbortSignal.timeout(STATUS_MS_MAX) }).then((response) => response.json());
-    const status = await asking.catch(told.lost);
-    if (status) queueMicrotask(() => told.status(status)); // an error in a view must not end this loop
-    retryMs = status ? 500 : Math.min(2 * retryMs, 15_000);
-    await new Promise((resolve) => {
-      wake = resolve;
-      if (!document.hidden) setTimeout(resolve, status ? told.pauseMs() : retryMs);
-    });
-  }
+  return repeat(async () => {
+    const status = await call("mesh/status", undefined, undefined, { signal: AbortSignal.timeout(STATUS_MS_MAX) }).catch(told.lost);
+    if (status) told.status(status);
+    retryMs = status ? 500 : Math.min(2 * retryMs, 5000);
+    return status ? told.pauseMs() : retryMs;
+  });
 }

@@ -36,6 +36,17 @@ export function percent(share) {
   return `${Math.round(share * 100)} %`;
 }
 
+/** Make a sentence of one of the node's messages. A name at its beginning keeps its spelling. */
+export function sentence(text) {
+  const begun = /^(the|this|that|a|an|another|no|cannot|there)\s/.test(text) ? text[0].toUpperCase() + text.slice(1) : text;
+  return /[.?…]$/.test(begun) ? begun : `${begun}.`;
+}
+
+/** Set an element's text only if it differs, because screen readers announce every assignment. */
+export function setText(shown, text) {
+  if (shown.textContent !== text) shown.textContent = text;
+}
+
 export function three(value) {
   return String(Number(value.toPrecision(3)));
 }

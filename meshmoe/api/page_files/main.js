@@ -2,11 +2,12 @@
 //
 // The addresses are #chat for a new conversation, #chat/ID, #models and #mesh.
 
-import { Chat } from "./chat.js";
-import { follow, reason, redeemSecret, setKey } from "./feed.js";
-import { RESTING } from "./format.js";
-import { History } from "./history.js";
-import { showMesh } from "./mesh.js";
+import { redeemSecret, resumeAccess, signIn } from "./access.js";
+import { Chat } from "./chat/chat.js";
+import { History } from "./chat/history.js";
+import { follow, isUnreachable, reason } from "./feed.js";
+import { RESTING, sentence, setText } from "./format.js";
+import { showMesh } from "./mesh/mesh.js";
 import { Models } from "./models.js";
 
 const VIEWS = ["chat", "models", "mesh"];
@@ -15,56 +16,82 @@ const SWITCHING = ["checking", "preparing", "draining", "loading"];
 const find = (id) => document.getElementById(id);
 const viewNow = () => VIEWS.find((name) => location.hash === `#${name}`) ?? "chat";
 
-let latest = null;
-let served = null; // the digest of the model that the chat has adapted to
-let isRouted = false; // false while the address names a conversation that is still being loaded
+let latest = null; // the last status
+let failure = null; // why there has been none since
+let routed = ""; // the address that is shown
+let listed = ""; // what the list of chats has of the open one
 
+resumeAccess();
 redeemSecret();
 
-const chats = new History(find("chats"), () => [...chat.held]);
-const chat = new Chat(document, showAddress);
+const chats = new History(find("chats"), find("chats-problem"), (id) => {
+  if (id === chat.open.id) chat.open.sync();
+});
+const chat = new Chat(document, showConversation);
 const models = new Models(document, (name) => {
+  chat.visit("");
   chat.choose(name);
-  if (name || viewNow() === "models") location.hash = "#chat";
+  location.hash = "#chat";
 });
 
 /** Put the conversation that is shown into the address, so that a reload and the Back button find it. */
-function showAddress({ id, exchanges }) {
-  if (!isRouted) return;
-  const isShown = viewNow() === "chat", address = exchanges.length ? `#chat/${id}` : "#chat";
-  if (isShown && location.hash !== address) history.replaceState(null, "", address);
+function showConversation({ id, head, isEmpty }) {
+  const isShown = viewNow() === "chat";
+  const isRouted = location.hash === routed; // otherwise the address has just been changed
+  if (isShown && isRouted && !isEmpty && routed !== `#chat/${id}`) {
+    routed = `#chat/${id}`;
+    history.replaceState(null, "", routed);
+  }
   chats.mark(isShown ? id : "");
+  const entry = JSON.stringify([head.title, head.used_s]);
+  if (entry !== listed) chats.refresh();
+  listed = entry;
+  showState();
 }
 
-/** Show what the address names. At first, an address without an id keeps the conversation that the chat has begun with. */
-async function route(isFirst = false) {
-  const view = viewNow(), id = location.hash.match(/^#chat\/(\w+)$/)?.[1] ?? "";
+/** Show what the address names. */
+function route() {
+  const view = viewNow();
+  const id = location.hash.match(/^#chat\/(\w{1,64})$/)?.[1] ?? "";
+  routed = location.hash;
   for (const name of VIEWS) find(`view-${name}`).hidden = name !== view;
   for (const link of document.querySelectorAll("[data-view]")) link.ariaCurrent = link.dataset.view === view ? "page" : null;
   find("menu").ariaExpanded = "false";
+  if (view === "chat" || !chat.open) chat.visit(id);
   models.forget();
-  if (latest) show(latest);
-  const address = location.hash;
-  isRouted = false;
-  if (view === "chat" && (id || !isFirst)) await chat.visit(id);
-  if (address !== location.hash) return; // another call has taken over
-  isRouted = true;
-  showAddress(chat.open);
+  showView();
+  showConversation(chat.open);
   if (view === "chat" && !id) find("prompt").focus();
 }
 
-function show(status) {
+function showStatus(status) {
   latest = status;
+  failure = null;
   document.title = `${status.node}: meshmoe`;
   find("node-name").textContent = status.node;
-  setState(...health(status));
-  chat.showModels(status);
-  if (status.serving.ready && served !== status.model?.digest) {
-    served = status.model?.digest;
-    chat.suit();
-  }
-  if (viewNow() === "models") models.show(status);
-  if (viewNow() === "mesh") showMesh(status);
+  find("key-form").hidden = true;
+  chat.showStatus(status);
+  showView();
+}
+
+function showFailure(error) {
+  failure = error;
+  find("key-form").hidden = error.status !== 401 || error.code === "owner_only";
+  showState();
+  showView();
+}
+
+function showView() {
+  if (latest && !failure && viewNow() === "models") models.show(latest);
+  if (latest && viewNow() === "mesh") showMesh(latest, Boolean(failure) && isUnreachable(failure));
+}
+
+function showState() {
+  if (!latest && !failure) return;
+  const isLoading = chat.open.progress?.stage === "loading" && latest?.serving.ready;
+  const [text, kind] = failure ? [reason(failure), "bad"] : isLoading ? ["loading the model", "warn"] : health(latest);
+  setText(find("state-text"), text);
+  find("state").className = `state ${kind}`;
 }
 
 /** Return the mesh's health as one line, and whether that is good, a warning or bad. */
@@ -79,32 +106,27 @@ function health({ peers, serving, slowdowns, coverage, phase, switch: change }) 
   return [`serving, ${nodes}`, "good"];
 }
 
-function setState(text, kind) {
-  const shown = find("state-text");
-  if (shown.textContent !== text) shown.textContent = text; // screen readers announce every assignment
-  find("state").className = `state ${kind}`;
-}
-
-follow({
-  status: show,
-  pauseMs: () => (viewNow() === "mesh" ? 1000 : 2000),
-  lost: (error) => {
-    latest = null;
-    setState(reason(error), "bad");
-    find("key-form").hidden = error.status !== 401 || error.code === "owner_only";
-  },
-});
+const askForStatus = follow({ status: showStatus, lost: showFailure, pauseMs: () => (viewNow() === "mesh" ? 1000 : 2000) });
 addEventListener("hashchange", () => {
   redeemSecret();
   route();
 });
-route(true);
+route();
 
-find("model").addEventListener("change", ({ target }) => target.value && models.offerSwitch(target.value));
+find("model").addEventListener("change", ({ target }) => target.value && models.offerSharing(target.value));
 find("menu").addEventListener("click", ({ currentTarget: menu }) => { menu.ariaExpanded = String(menu.ariaExpanded !== "true"); });
 find("side").addEventListener("click", ({ target }) => target.hash === location.hash && route());
-find("key-form").addEventListener("submit", (event) => {
+find("key-form").addEventListener("submit", async (event) => {
   event.preventDefault();
-  setKey(find("key").value);
-  location.reload();
+  try {
+    await signIn(find("key").value.trim());
+  } catch (error) {
+    setText(find("key-problem"), error.status === 401 ? "That is not a valid key for this node." : sentence(reason(error)));
+    find("key").select();
+    return;
+  }
+  setText(find("key-problem"), "");
+  find("key-form").reset();
+  askForStatus();
+  chats.refresh();
 });

@@ -11,7 +11,7 @@ import cjkFriendly from "./vendor/marked-cjk-friendly.js";
 import { Marked } from "./vendor/marked.esm.js";
 
 const DEPTH_MAX = 30;
-const COLORED_CHARS_MAX = 30_000; // longer code would take too long, because it is colored again at each frame while it grows
+const COLORED_CHARS_MAX = 30_000; // longer code would take too long, because it is colored again at each update while it grows
 const marked = new Marked(cjkFriendly(), LITERALS, MATH, DIALECT); // later options are asked first
 
 /** Streamed Markdown in `container`. Only its end is parsed again, which preserves the scroll position and selection. */
@@ -21,25 +21,29 @@ export class Markdown {
     this.text = "";
     this.readChars = 0; // the length of the prefix that later text can no longer change
     this.readParts = 0;
-    this.waiting = false;
   }
 
-  append(piece) {
-    this.text += piece;
-    if (this.waiting) return;
-    this.waiting = true;
-    requestAnimationFrame(() => this.draw()); // draw once per frame, however many tokens arrive
+  /** Show a text, which as a rule begins with the one that is shown. */
+  show(text) {
+    if (text === this.text) return;
+    if (!text.startsWith(this.text)) this.restart();
+    this.text = text;
+    this.draw();
+  }
+
+  restart() {
+    this.readChars = 0;
+    this.readParts = 0;
   }
 
   /** Parse the whole text again if it has reference links or displayed formulas, whose ends may come much later. */
   end() {
     if (!/^ {0,3}\[[^\]]+\]:|\$\$|\\\[/m.test(this.text)) return;
-    this.readChars = this.readParts = 0;
+    this.restart();
     this.draw();
   }
 
   draw() {
-    this.waiting = false;
     const parts = partsOf(this.text.replace(/\r\n?/g, "\n").slice(this.readChars));
     while (this.container.children.length > this.readParts) this.container.lastElementChild.remove();
     this.container.append(...parts.filter(isShown).map((part) => directed(block(part))));

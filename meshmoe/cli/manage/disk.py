@@ -24,7 +24,16 @@ from meshmoe.core.units import format_size
 from meshmoe.library.dependents import what_depends_on
 from meshmoe.library.inventory import directory_bytes, folders, folders_bytes
 from meshmoe.library.places import list_copies
-from meshmoe.state.paths import KV_FILES, MODELS, cache_dirs, download_dirs, is_running, state_dirs, weight_dirs
+from meshmoe.state.paths import (
+    CHATS_FILE,
+    KV_FILES,
+    MODELS,
+    cache_dirs,
+    download_dirs,
+    is_running,
+    state_dirs,
+    weight_dirs,
+)
 from meshmoe.state.security import KEY_FILE
 
 _WEIGHTS = {"fetched": "download of {}", "peers": "{}, copied from the mesh", "packed": "cache: packed copy of {}"}
@@ -130,7 +139,9 @@ def _other_files() -> Iterator[_Kept]:
         for prompts in (place / KV_FILES for place in weight_dirs(state)):
             paths = list(prompts.glob(f"{_KV_FOLDER}*"))
             found.append(_Kept(f"cache: long prompts of node {state.name}", prompts, paths, is_cache=True))
-        found.append(_Kept(f"keys and membership of node {state.name}", state, _children(state, MODELS, KV_FILES)))
+        found.append(_Kept(f"chats of the web page of node {state.name}", state / CHATS_FILE, [state / CHATS_FILE]))
+        others = _children(state, MODELS, KV_FILES, CHATS_FILE)
+        found.append(_Kept(f"keys and membership of node {state.name}", state, others))
     found.append(_Kept("saved chats and input history", chats_dir(), [chats_dir()]))
     if settings_path().is_file():
         found.append(_Kept("settings", settings_path(), [settings_path()]))

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from meshmoe.api.chats.store import take_over_chats
 from meshmoe.api.http.page_address import take_over_address
 from meshmoe.cli.starting.records import ANSWER_FILE, last_start_s, recorded_flags
 from meshmoe.core.errors import ConfigError, MeshmoeError
@@ -60,10 +61,11 @@ def _last_state(socket_path: Path) -> Path | None:
 
 
 def take_over_from_last_node(state: Path, socket_path: Path) -> None:
-    """Keep the page's address and the first start's answer for a node that must join under a new name."""
+    """Keep the page's address and chats, and the first start's answer, for a node that must join under a new name."""
     if was_member(state) or (last := _last_state(socket_path)) is None or is_running(last):
         return
     take_over_address(state, last)
+    take_over_chats(state, last)
     with suppress(OSError, MeshmoeError):
         if not (state / ANSWER_FILE).exists():
             write_whole(state / ANSWER_FILE, (last / ANSWER_FILE).read_bytes())

@@ -23,6 +23,9 @@ from meshmoe.model.files.names import HubName
 
 _NAME = re.compile(r"(?!.*(?:\.\.|//))(?:[\w.-]+/){0,2}[\w.-]+(?:[:@][\w./:@-]+)?", re.ASCII)
 
+_BRANCH_PAGE = re.compile(r"(?<=\w)/tree/([\w.-]+)/?\Z")
+"""The end of the address under which the hub shows a model's files."""
+
 
 class DownloadProgress(msgspec.Struct, frozen=True):
     """One line of ``meshmoe pull --json``."""
@@ -34,7 +37,7 @@ class DownloadProgress(msgspec.Struct, frozen=True):
 
 def pullable_name(text: str) -> HubName | None:
     """Parse ``[hf.co/]OWNER/NAME[:TAG][@REVISION]`` or a name of Ollama's. Returns None for anything else."""
-    name = without_host(text)
+    name = _BRANCH_PAGE.sub(r"@\1", without_host(text))
     with suppress(CheckpointError):
         if len(name) <= NAME_CHARS_MAX and _NAME.fullmatch(name):
             return name_to_pull(name)

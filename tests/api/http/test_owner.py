@@ -1,5 +1,7 @@
 """The page's own port serves the machine's owner, and nobody else."""
 
+import hashlib
+import hmac
 import itertools
 import re
 import socket
@@ -11,7 +13,6 @@ import httpx2
 import pytest
 import trio
 from click.testing import CliRunner
-from starlette.datastructures import Headers
 
 from meshmoe.api.http import owner, page_address
 from meshmoe.api.http.app import _ROUTES
@@ -142,21 +143,54 @@ def test_a_released_node_keeps_its_page_when_the_api_gets_its_first_port(tmp_pat
     assert "port 11434 directly" in CliRunner().invoke(cli, ["settings", "set", "http", "8080"]).stderr
 
 
-def test_a_browser_keeps_its_access_through_restarts_until_that_is_revoked(tmp_path):
-    def has_access(key):
-        return owner.OwnerAccess(tmp_path).is_owner(Headers(bearer(key)))
+def signature(key, challenge):
+    return hmac.digest(hashlib.sha256(key.encode()).digest(), challenge.encode(), "sha256").hex()
 
+
+def is_owner(access, sent, port=20_000):
+    return access.recognize({"headers": [(b"authorization", f"Bearer {sent}".encode())], "server": ("127.0.0.1", port)})
+
+
+def test_a_browser_keeps_its_access_through_restarts_but_nothing_that_it_has_sent_does(tmp_path):
     async def two_keys():
-        return access.redeem(access.new_secret()), access.redeem(access.new_secret(), is_lasting=False)
+        return before.redeem(before.new_secret(), 20_000), before.redeem(before.new_secret())
 
-    access = owner.OwnerAccess(tmp_path)
+    before = owner.OwnerAccess(tmp_path)
     browsers, agents = trio.run(two_keys)
-    assert has_access(browsers)
-    assert not has_access(agents)
-    assert not has_access("")
+    sent = [browsers, agents, signature(browsers, before.challenge)]
+    assert all(is_owner(before, one) for one in sent)
+    after = owner.OwnerAccess(tmp_path)
+    assert not any(is_owner(after, one) for one in [*sent, "", signature(agents, after.challenge)])
+    assert is_owner(after, signature(browsers, after.challenge))
+    assert not is_owner(after, signature(browsers, after.challenge), port=20_001)
     assert browsers not in (tmp_path / "page-keys").read_text()
-    access.revoke()
-    assert not has_access(browsers)
+    after.revoke()
+    for access in (after, owner.OwnerAccess(tmp_path)):
+        assert not is_owner(access, signature(browsers, access.challenge))
+
+
+def test_a_key_of_the_earlier_release_stays_valid_at_the_port_where_it_is_next_used(tmp_path):
+    (tmp_path / "page-keys").write_text(f"\n{hashlib.sha256(b'old').hexdigest()}\n")
+    access = owner.OwnerAccess(tmp_path)
+    assert is_owner(access, signature("old", access.challenge))
+    assert not is_owner(access, hmac.digest(b"", access.challenge.encode(), "sha256").hex())
+    access = owner.OwnerAccess(tmp_path)
+    assert not is_owner(access, signature("old", access.challenge), port=20_001)
+    assert is_owner(access, signature("old", access.challenge))
+
+
+def test_a_session_stands_for_an_api_key_until_the_process_ends(tmp_path):
+    def status_with(sent):
+        return httpx2.get(f"{url}/v1/models", headers=bearer(sent)).status_code
+
+    with Served(ScriptedService(), tmp_path / "m.sock", ("127.0.0.1", 0), api_key=API_KEY) as served:
+        url = link_of(served)["url"]
+        assert httpx2.post(f"{url}/mesh/session/key", json={}, headers=bearer("wrong")).status_code == 401
+        session = httpx2.post(f"{url}/mesh/session/key", json={}, headers=bearer(API_KEY)).json()["session"]
+        assert status_with(session) == 200
+    with Served(ScriptedService(), tmp_path / "m.sock", ("127.0.0.1", 0), api_key=API_KEY) as served:
+        url = link_of(served)["url"]
+        assert status_with(session) == 401
 
 
 def test_the_command_revokes_keys_and_links(served):

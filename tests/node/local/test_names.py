@@ -107,6 +107,8 @@ def test_a_name_that_fits_several_models_is_refused_with_them(asked, listed):
         ("hf.co/Org/Name:Q4_K_M", "Org/Name:Q4_K_M"),
         ("HF.CO/Org/Name:latest", "Org/Name"),
         ("Org/Name@v1.0", "Org/Name@v1.0"),
+        ("https://huggingface.co/Org/Name/tree/main", "Org/Name"),
+        ("hf.co/Org/Name/tree/v2/", "Org/Name@v2"),
         *((text, "None") for text in ("llama3.2", "llama3.2:1b", "", "Org/..", "../Name", "/etc/passwd", "-x/y")),
         *((text, "None") for text in ("https://example.com/Org/Name", "example.com/library/llama3", "a/b c")),
         ("registry.ollama.ai/library/llama3", "ollama.com/llama3"),

@@ -10,6 +10,8 @@ import trio
 
 from meshmoe.api.http.server import serve_api
 from meshmoe.client.answer import NO_TLS
+from meshmoe.core.files import PACKED, cache_dir
+from meshmoe.library.places import find_named
 from tests.library.hub.hub_support import REPO, environment, open_hub
 from tests.node.local.support import client_of, complete, in_trio, install
 from tests.node.support import open_test_mesh
@@ -52,6 +54,41 @@ async def test_a_model_is_pulled_used_and_deleted_and_only_a_pull_reaches_the_hu
             missing = await client.post("/api/pull", json={"model": "org/missing"})
             assert "org/missing" in json.loads(missing.text.splitlines()[-1])["error"]
             assert list(models.iterdir()) == []
+
+
+@pytest.mark.slow
+@in_trio
+async def test_the_page_lists_an_interrupted_download_and_counts_packed_copies(tiny, tmp_path, monkeypatch):
+    async def listed():
+        return next((one for one in (await client.get("/mesh/models")).json()["models"] if one["name"] == REPO), None)
+
+    models = tmp_path / "data" / "meshmoe" / "models"
+    with open_hub(tiny(seed=1)) as hub:
+        for name, value in environment(hub, tmp_path / "target").items():
+            monkeypatch.setenv(name, value)
+        async with open_test_mesh(tmp_path) as mesh:
+            client = await client_of(await mesh.add("a", tiny(), 1.0, models_dir=models), mesh)
+            delete = partial(client.request, "DELETE", "/api/delete", json={"model": REPO})
+            hub.stall_after_bytes = 50_000
+            async with client.stream("POST", "/api/pull", json={"model": REPO}):
+                await trio.to_thread.run_sync(hub.stalled.wait, 300)
+                assert (await delete()).status_code == 409
+            assert (await listed())["state"] == "interrupted"
+            while (deleted := await delete()).status_code == 409:  # until the node has ended the download
+                await trio.sleep(0.05)
+            assert (deleted.status_code, await listed()) == (200, None)
+            hub.stall_after_bytes = None
+            hub.released.set()
+
+            await client.post("/api/pull", json={"model": REPO, "stream": False})
+            await complete(client, REPO)
+            before = await listed()
+            assert before["disk_bytes"] >= before["size_bytes"]
+            (digest,) = find_named(REPO).digests
+            packed = cache_dir() / PACKED / f"any-{digest[:16]}-other-1"
+            packed.mkdir(parents=True)
+            (packed / "trunk").write_bytes(bytes(1 << 20))
+            assert (await listed())["disk_bytes"] >= before["disk_bytes"] + (1 << 20)
 
 
 @pytest.mark.slow

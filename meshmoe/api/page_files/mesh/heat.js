@@ -1,7 +1,7 @@
 // The map of experts: one row per layer and one column per expert, in the color of the node that holds it. Replicas share
 // a cell in stripes, and a missing expert is crossed out. It uses a canvas because a large model has ten thousand cells.
 
-import { RESTING, colour, element, nodeColour, partWord } from "./format.js";
+import { RESTING, colour, element, nodeColour, partWord } from "../format.js";
 
 const HEIGHT_MAX = 320; // exceeded only if rows would become too thin to see
 

@@ -2,7 +2,7 @@
 // experts. Nodes sit on a circle in the order of the status, so nothing jumps when figures change. The table below the
 // graph has the same information for keyboards and screen readers.
 
-import { GONE, RESTING, colour, duration, nodeColour, partWord, percent, rate } from "./format.js";
+import { GONE, RESTING, colour, duration, nodeColour, partWord, percent, rate } from "../format.js";
 
 const MANY = 6;
 

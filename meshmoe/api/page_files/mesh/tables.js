@@ -1,6 +1,6 @@
 // The tables of nodes and local models, and the lists of groups and of running and recent expert transfers.
 
-import { GONE, ago, duration, element, partWord, percent, rate, size } from "./format.js";
+import { GONE, ago, duration, element, partWord, percent, rate, setText, size } from "../format.js";
 
 const WORDS = { alive: "word-good", suspect: "word-warn", joining: "word-warn", leaving: "word-warn", dead: "word-bad", left: "" };
 
@@ -76,6 +76,17 @@ function switchOff(peer) {
   return [element("span", { text, className, attributes: { title: peer.switch_off_note ?? "" } })];
 }
 
+/** Say what each machine adds. */
+export function showAdds(list, status) {
+  list.replaceChildren(...status.peers.filter(({ adds }) => adds).map(({ node, adds }) => element("li", { text: `${node} ${adds}` })));
+}
+
+/** Say what the last move of weights has saved. */
+export function showLastMove(line, status) {
+  const move = status.placement?.last_move;
+  setText(line, move ? `Last move, ${ago(Math.max(0, Date.now() / 1000 - move.at_s))}: ${move.text}` : "");
+}
+
 /** Say why some nodes cannot be switched off, and what would change that. For a single node, that is obvious. */
 export function showIndispensable(list, status) {
   const running = status.peers.filter((peer) => peer.switch_off);
@@ -131,7 +142,7 @@ function held(status, peer, index) {
     if (count && counts[layer - 1]) runs.at(-1)[1] = layer;
     else if (count) runs.push([layer]);
   });
-  if (!runs.length) return String(peer.experts_held);
+  if (!runs.length) return peer.layers && peer.experts_held ? `${peer.experts_held} in layers ${peer.layers}` : String(peer.experts_held);
   const noun = counts.filter(Boolean).length > 1 ? "layers" : "layer";
   return `${counts.reduce((sum, count) => sum + count)} in ${noun} ${runs.map((run) => run.join("-")).join(", ")}`;
 }
@@ -212,6 +223,5 @@ export function showAgreement(line, status) {
     words.push(status.agreement.equal ? "all nodes agree on the placement" : `waiting for updates from ${status.agreement.differ.join(", ")}`);
   }
   if (!status.secured) words.push("connections are not encrypted (--insecure)");
-  const text = words.join("; ");
-  if (line.textContent !== text) line.textContent = text;
+  setText(line, words.join("; "));
 }

@@ -1,6 +1,6 @@
 // Three small charts of the last hour. A sample has no value if no request finished in its interval, and leaves a gap.
 
-import { element, percent, three } from "./format.js";
+import { element, percent, three } from "../format.js";
 
 const SAMPLES_MAX = 720;
 const WIDTH = 600, HEIGHT = 74;

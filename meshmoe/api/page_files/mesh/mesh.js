@@ -1,11 +1,11 @@
 // The mesh view: the picture of the nodes, the counters below it, the map of experts, the charts and the transfers.
 
 import { Charts } from "./charts.js";
-import { ask } from "./feed.js";
-import { RESTING, duration, partWord, percent, three } from "./format.js";
+import { ask } from "../feed.js";
+import { RESTING, duration, partWord, percent, setText, three } from "../format.js";
 import { Graph } from "./graph.js";
 import { HeatMap } from "./heat.js";
-import { showAgreement, showGroups, showIndispensable, showLocalModels, showMoves, showNodes } from "./tables.js";
+import { showAdds, showAgreement, showGroups, showIndispensable, showLastMove, showLocalModels, showMoves, showNodes } from "./tables.js";
 
 const find = (id) => document.getElementById(id);
 const graph = new Graph(find("graph"), pick);
@@ -20,7 +20,7 @@ let sampledMs = -Infinity;
 
 function pick(node) {
   picked = node;
-  if (latest) showMesh(latest);
+  if (latest) showMesh(...latest);
 }
 
 async function showHistory() {
@@ -29,9 +29,12 @@ async function showHistory() {
   charts.show(await (await ask("mesh/history")).json());
 }
 
-/** Show a status. The view must be visible, because the picture and the map take their sizes from it. */
-export function showMesh(status) {
-  latest = status;
+/** Show a status, which `isLost` if its node has since gone. The view must be visible, because the picture and the map take their sizes from it. */
+export function showMesh(reported, isLost) {
+  latest = [reported, isLost];
+  const status = isLost ? withoutOwnNode(reported) : reported;
+  find("lost").hidden = !isLost;
+  setText(find("lost"), `${status.node} does not answer: run “meshmoe start” on its machine. The figures below are from before.`);
   showHistory().catch(() => {}); // the next status reports a node that is gone
   const model = status.model;
   const about = model && `${model.name}, ${model.experts} ${partWord(status)}s in ${model.moe_layers} layers`;
@@ -56,15 +59,22 @@ export function showMesh(status) {
   find("figure-p99").textContent = p99 === null ? "–" : duration(p99 / 1000);
   graph.show(status, picked);
   showNodes(document.querySelector("#nodes tbody"), status, picked, pick);
+  showAdds(find("adds"), status);
   showIndispensable(find("indispensable"), status);
   showGroups(find("groups"), status);
   showLocalModels(find("local-models"), status.local_models);
   heat.show(status, picked);
   showAgreement(find("agreement"), status);
+  showLastMove(find("last-move"), status);
   showMoves(find("moving"), find("moved"), status);
   const own = status.peers.find((peer) => peer.is_self);
   const isReachable = own && !/^(127\.|\[::1\])/.test(own.address);
   find("join").textContent = isReachable ? "To add a machine, run “meshmoe token new” on this one." : "";
+}
+
+/** Return a status in which the node that has reported it is dead. Nothing is known of the others then. */
+function withoutOwnNode(status) {
+  return { ...status, peers: status.peers.map((peer) => ({ ...peer, state: peer.is_self ? "dead" : "unknown", switch_off: "", adds: "" })) };
 }
 
 /** Turn a slowdown's text into a sentence. A node's name at its beginning keeps its spelling. */

@@ -1,0 +1,113 @@
+"""Turns the path of a chat that is shown into a request for a model, or into a file for the user."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any
+
+from meshmoe.api.chats.records import FileContent, Settings, Turn
+
+Json = dict[str, Any]
+ReadFile = Callable[[int], FileContent]
+
+CONTINUED_TOKENS = 32
+"""Unlike an answer, a completion does not end by itself, and a small model soon repeats itself."""
+
+_UNSEEN_IMAGE = "[An image that you cannot see]\n"
+_FENCE = re.compile(r"(?P<indent> *)(?P<item>(?:[-+*]|\d+[.)]) +)?(?P<marks>`{3,}|~{3,})(?P<info>[^`]*)")
+
+
+def request_of(
+    path: list[Turn], settings: Settings, read: ReadFile, *, takes_images: bool, is_greedy: bool
+) -> tuple[str, Json]:
+    """Return the route and the body that generate the answer of a path's last turn, or continue it.
+
+    ``is_greedy`` says that a completion should have temperature 0 by default.
+    """
+    last = path[-1]
+    body: Json = {"stream": True, "stream_options": {"include_usage": True}, "return_progress": True}
+    if last.model:
+        body["model"] = last.model
+    # The API takes numbers as text too, and checks them.
+    sampling = {name: value for name, value in settings.items() if value and name not in ("system", "reasoning")}
+    if last.mode == "continue":
+        defaults = {"max_tokens": CONTINUED_TOKENS, **({"temperature": 0} if is_greedy else {})}
+        return "/v1/completions", {**body, **defaults, **sampling, "prompt": last.text + last.answer}
+    body["messages"] = messages_of(path, settings, read, takes_images=takes_images)
+    if last.answer:
+        body["continue_final_message"] = True
+    if effort := settings.get("reasoning"):
+        body["reasoning_effort"] = effort
+    return "/v1/chat/completions", {**body, **sampling}
+
+
+def messages_of(path: list[Turn], settings: Settings, read: ReadFile, *, takes_images: bool = True) -> list[Json]:
+    """Return a path as messages in OpenAI's format, which ``meshmoe run --conversation`` reads too.
+
+    A message without an answer is joined to the next one, because many chat templates require the roles to alternate.
+    """
+    system = settings.get("system", "")
+    messages: list[Json] = [{"role": "system", "content": system}] if system.strip() else []
+    texts: list[str] = []
+    images: list[str] = []
+    for turn in path:
+        text, own_images = _message(turn, read)
+        if takes_images:
+            images += own_images
+        else:
+            text = _UNSEEN_IMAGE * len(own_images) + text
+        texts.append(text)
+        if turn.answer or turn is path[-1]:
+            messages.append(_user_message("\n\n".join(filter(None, texts)), images))
+            texts = []
+            images = []
+        if turn.answer:
+            messages.append({"role": "assistant", "content": turn.answer})
+    return messages
+
+
+def _user_message(text: str, images: list[str]) -> Json:
+    parts: list[Json] = [{"type": "image_url", "image_url": {"url": url}} for url in images]
+    return {"role": "user", "content": [*parts, {"type": "text", "text": text}] if images else text}
+
+
+def _message(turn: Turn, read: ReadFile) -> tuple[str, list[str]]:
+    """Return a message's text and its images. The text follows its files, each in a fence that it cannot close."""
+    pieces = []
+    images = []
+    for file in turn.files:
+        content = read(file.id)
+        images += content.images
+        if content.text is not None:
+            fence = "`" * (1 + max(map(len, ["``", *re.findall("`+", content.text)])))
+            text = content.text.removesuffix("\n")
+            pieces.append(f"File: {file.name}\n{fence}\n{text}\n{fence}")
+    return "\n\n".join(filter(None, [*pieces, turn.text])), images
+
+
+def markdown_of(title: str, path: list[Turn], settings: Settings, read: ReadFile) -> str:
+    """Return a path as a Markdown document."""
+    parts = [f"# {title}"]
+    if (system := settings.get("system", "")).strip():
+        parts += ["## System", _with_closed_fence(system)]
+    for turn in path:
+        text, images = _message(turn, read)
+        parts += ["## You", *(f"![attached image]({url})" for url in images), _with_closed_fence(text)]
+        parts += [f"## {turn.model or 'Assistant'}", _with_closed_fence(turn.answer)]
+    return "\n\n".join(filter(None, parts)) + "\n"
+
+
+def _with_closed_fence(text: str) -> str:
+    """Close a code block that a text leaves open, or all that follows it would be code."""
+    closing = ""
+    for line in text.splitlines():
+        if (fence := _FENCE.fullmatch(line)) is None:
+            continue
+        indent = len(fence["indent"]) + len(fence["item"] or "")
+        if not closing:
+            closing = " " * indent + fence["marks"]
+        elif fence["marks"].startswith(closing.lstrip()) and not fence["item"] and not fence["info"].strip():
+            is_content = indent > closing.count(" ") + 3
+            closing = closing if is_content else ""
+    return f"{text}\n{closing}" if closing else text
