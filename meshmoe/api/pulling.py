@@ -29,9 +29,8 @@ from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, while_wanted
 from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.library.created import remove_created, require_no_created
-from meshmoe.library.disk_use import is_interrupted
+from meshmoe.library.inventory import stored_models
 from meshmoe.library.matching import NAME_CHARS_MAX, is_among, is_default
-from meshmoe.library.places import list_copies
 from meshmoe.library.recommended import full_name, recommended_as, recommended_model
 from meshmoe.library.removal import remove_model
 from meshmoe.model.files.names import HubName
@@ -182,7 +181,7 @@ async def delete(request: Request) -> Response:
     if await trio.to_thread.run_sync(remove_created, settings.models_dir, name):
         await registry.refresh()
         return Response()
-    if not is_among(name, registry.mesh_names()) and await trio.to_thread.run_sync(_is_leftover, name, settings):
+    if not is_among(name, registry.mesh_names()) and await trio.to_thread.run_sync(_is_leftover, name):
         if full_name(name).lower() in request.app.state.downloads:
             raise RequestError(f"{name} is being downloaded: end that first", param="model", http_status=409)
         await trio.to_thread.run_sync(remove_model, name, settings.state_dir)
@@ -216,10 +215,10 @@ async def delete(request: Request) -> Response:
     raise RequestError(f"{selection.name} {why}", param="model", http_status=409)
 
 
-def _is_leftover(name: str, settings: NodeSettings) -> bool:
+def _is_leftover(name: str) -> bool:
     """Return whether all that this machine has of a model is an interrupted download, or weights from peers."""
-    copies = [copy for copy in list_copies(settings.state_dir) if copy.name == name]
-    return bool(copies) and all(is_interrupted(copy) or copy.place == "peers" for copy in copies)
+    stored = [one for one in stored_models() if one.full_name == name and one.place != "packed"]
+    return bool(stored) and all(one.is_interrupted or one.place == "peers" for one in stored)
 
 
 def may_change_models(request: Request) -> bool:

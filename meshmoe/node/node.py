@@ -67,7 +67,7 @@ from meshmoe.node.mtp_sharing import share_mtp
 from meshmoe.node.reporting import add_needs, model_status, with_network, with_worker
 from meshmoe.node.run import Joining, Loading, Run, Running
 from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
-from meshmoe.node.serving.requests import HistorySample, Meters
+from meshmoe.node.serving.requests import History, HistorySample, Meters
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import failure
 from meshmoe.node.table.shared import SharedDriver
@@ -169,6 +169,7 @@ class Node(MeshModel):
         self._stop = trio.Event()
         self._failure: MeshmoeError | None = None
         self._meters = Meters()
+        self._history = History()
         """The statistics of the shared model's requests, which outlast its sleep."""
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
@@ -208,6 +209,7 @@ class Node(MeshModel):
             await nursery.start(self.models.run)
             nursery.start_soon(self.switcher.run)
             nursery.start_soon(self.shared.run)
+            nursery.start_soon(self._history.run, lambda: [self.meters(), *self.models.table.meters.values()])
             while not self._stop.is_set():
                 await self._run_once(self._run, rng)
                 if not self._stop.is_set():
@@ -708,7 +710,7 @@ class Node(MeshModel):
 
     def history(self) -> Sequence[HistorySample]:
         """Return the recent throughput samples, oldest first."""
-        return self.worker.serving.history.samples if self.worker is not None else ()
+        return self._history.samples
 
     def routing(self, tokens: int) -> NDArray[np.int16]:
         """Return the experts chosen for recently generated tokens: ``[windows, tokens, MoE layers, top_k]``."""

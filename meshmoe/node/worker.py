@@ -145,7 +145,6 @@ class Worker:
             for part in (*parts, *upkeep, self.expert_scores, self.images):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
-            nursery.start_soon(self.serving.keep_history)
             nursery.start_soon(self._warm_up)
             nursery.start_soon(release_buffers, self.placement.peers)
             nursery.start_soon(release_pinned_memory, self.engine)

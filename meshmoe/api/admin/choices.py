@@ -20,11 +20,9 @@ from meshmoe.api.pulling import may_change_models
 from meshmoe.core.errors import RequestError
 from meshmoe.core.system import system
 from meshmoe.library.choosing import ModelOutline, outline_of, predicted_tokens_per_s, read_outline
-from meshmoe.library.disk_use import disk_bytes, is_interrupted
-from meshmoe.library.finding import Copy
+from meshmoe.library.inventory import StoredModel, stored_models
 from meshmoe.library.matching import NAME_CHARS_MAX, is_among
 from meshmoe.library.mesh_fit import machine_fit, offers_of, running_fit, shared_options
-from meshmoe.library.places import list_copies
 from meshmoe.library.recommended import RECOMMENDED, RecommendedModel, recommended_as
 from meshmoe.model.files.local import weight_files
 from meshmoe.model.files.names import USUAL
@@ -144,21 +142,11 @@ class ModelChoices:
 
         return await trio.to_thread.run_sync(scan, limiter=self._scanning, abandon_on_cancel=True)
 
-    async def sizes_on_disk(self, request: Request) -> list[tuple[Copy, int]]:
-        """List the copies of models on this machine, complete or not, with the disk space of each."""
-        host = registry_of(request).host
-        if host is None:
+    async def stored(self, request: Request) -> list[StoredModel]:
+        """List all that this machine has of models, as ``meshmoe list`` does."""
+        if registry_of(request).host is None:
             return []
-
-        def measure() -> list[tuple[Copy, int]]:
-            found = []
-            for copy in list_copies(host.settings.state_dir):
-                if copy.state in (None, host.settings.state_dir.resolve()):
-                    with suppress(OSError):  # it has just been deleted
-                        found.append((copy, disk_bytes(copy)))
-            return found
-
-        return await trio.to_thread.run_sync(measure, limiter=self._scanning, abandon_on_cancel=True)
+        return await trio.to_thread.run_sync(stored_models, limiter=self._scanning, abandon_on_cancel=True)
 
     async def estimate(self, request: Request, model: _Files | RecommendedModel, status: NodeStatus) -> ModelEstimate:
         """Estimate how a model would do on the mesh. Raises `MeshmoeError` if it is damaged or not supported."""
@@ -222,10 +210,10 @@ async def list_choices(request: Request) -> JsonResponse:
             if name in updated:
                 choice.description = "Newer than the revision in use"
             models.append(choice)
-    sizes = await request.app.state.choices.sizes_on_disk(request)
+    stored = await request.app.state.choices.stored(request)
     for listed in (*models, *others):
-        listed.disk_bytes = _disk_bytes_of(listed.name, everything.get(listed.name), served, sizes)
-    leftovers = _leftovers(sizes, [*mesh_names, *everything])
+        listed.disk_bytes = _disk_bytes_of(listed.name, everything.get(listed.name), served, stored)
+    leftovers = _leftovers(stored, [*mesh_names, *everything])
     models += leftovers
     models += [
         _choice(model.hub_name, "missing", round(1e9 * model.download_gb), model)
@@ -238,25 +226,25 @@ async def list_choices(request: Request) -> JsonResponse:
     return JsonResponse({"models": models, "others": others, "may_change": may_change_models(request)})
 
 
-def _disk_bytes_of(name: str, files: _Files | None, served: ModelStatus | None, sizes: list[tuple[Copy, int]]) -> int:
+def _disk_bytes_of(name: str, files: _Files | None, served: ModelStatus | None, stored: list[StoredModel]) -> int:
     """Return the disk space of a listed model, which has ``files`` unless it is the ``served`` one."""
-    path = Path(served.path) if served is not None and name == served.name else files and files.path
-    return next((size for copy, size in sizes if path in (copy.path, copy.directory) or name == copy.name), 0)
+    path = served.path if served is not None and name == served.name else str(files.path) if files else None
+    own = [one for one in stored if one.path == path] or [one for one in stored if one.full_name == name]
+    return own[0].size_bytes + own[0].packed_bytes if own else 0
 
 
-def _leftovers(sizes: list[tuple[Copy, int]], listed: list[str]) -> list[ModelChoice]:
+def _leftovers(stored: list[StoredModel], listed: list[str]) -> list[ModelChoice]:
     """List what takes disk space and cannot be run here: interrupted downloads, and weights that peers have sent."""
-    found: dict[str, ModelChoice] = {}
-    for copy, size_bytes in sizes:
-        if (is_interrupted(copy) or copy.place == "peers") and not is_among(copy.name, listed):
-            state: _State = "interrupted" if is_interrupted(copy) else "copied"
-            choice = _choice(copy.name, state, size_bytes, recommended_as(copy.name))
-            verb = "pull" if is_interrupted(copy) else "rm"
-            choice.command = f"meshmoe {verb} {system.shell_word(choice.short_name or copy.name)}"
-            choice.disk_bytes = size_bytes
+    found = []
+    for one in stored:
+        if (one.is_interrupted or one.place == "peers") and not is_among(one.full_name, listed):
+            state: _State = "interrupted" if one.is_interrupted else "copied"
+            choice = _choice(one.full_name, state, one.size_bytes, recommended_as(one.full_name))
+            choice.command = f"meshmoe {'pull' if one.is_interrupted else 'rm'} {system.shell_word(one.name)}"
+            choice.disk_bytes = one.size_bytes + one.packed_bytes
             choice.can_be_deleted = True
-            found.setdefault(copy.name, choice)
-    return list(found.values())
+            found.append(choice)
+    return found
 
 
 def _other(request: Request, name: str, files: _Files) -> OtherModel:

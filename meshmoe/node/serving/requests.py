@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -72,11 +72,13 @@ class Meters:
         totals: Sums over the requests that have finished.
         first_token: Time from the arrival of a request to its first token.
         between_tokens: Time between two tokens of a request.
+        tokens_written: Tokens generated, including those of running requests.
     """
 
     totals: GenerationStats = field(default_factory=GenerationStats)
     first_token: LatencyMeter = field(default_factory=LatencyMeter)
     between_tokens: LatencyMeter = field(default_factory=LatencyMeter)
+    tokens_written: int = 0
 
     def add(self, stats: GenerationStats) -> None:
         """Add a finished request to the totals."""
@@ -106,39 +108,49 @@ class HistorySample(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class History:
-    """The samples of the last hour."""
+    """The samples of the last hour, for the requests of all of a node's models."""
 
     def __init__(self) -> None:
         self.samples: deque[HistorySample] = deque(maxlen=_SAMPLES_MAX)
-        self._before = GenerationStats()
-        self._written_before = 0
+        self._before: list[tuple[Meters, Counter[str]]] = []
         self._at_s = time.monotonic()
         self._epoch_s = time.time() - self._at_s
 
-    def sample(self, totals: GenerationStats, tokens_written: int) -> None:
-        """Take a sample.
+    async def run(self, meters: Callable[[], Sequence[Meters]]) -> None:
+        """Take samples until cancelled. ``meters`` returns those of each model."""
+        while True:
+            await trio.sleep(_SAMPLE_INTERVAL_S)
+            self.sample(meters())
 
-        Args:
-            totals: Sums over all requests that have finished since the node's start.
-            tokens_written: Tokens generated since then, including those of running requests.
-        """
+    def sample(self, meters: Sequence[Meters]) -> None:
+        """Take a sample of what some meters have counted since the last one. New ones count from their start."""
         now_s = time.monotonic()
-        local = totals.expert_calls_local - self._before.expert_calls_local
-        calls = local + totals.expert_calls_remote - self._before.expert_calls_remote
-        decoded = totals.decode_tokens - self._before.decode_tokens
-        rounds = totals.decode_rounds - self._before.decode_rounds
-        written = max(0, tokens_written - self._written_before)
+        counts = [(one, _counts(one)) for one in meters]
+        added = Counter[str]()
+        for one, now in counts:
+            added += now - next((before for known, before in self._before if known is one), Counter[str]())
+        calls = added["local"] + added["remote"]
         self.samples.append(
             HistorySample(
                 at_s=round(self._epoch_s + now_s, 1),
-                tokens_per_s=round(written / max(now_s - self._at_s, 1e-3), 2),
-                hit_ratio=round(local / calls, 4) if calls else None,
-                rounds_per_token=round(rounds / decoded, 3) if decoded else None,
+                tokens_per_s=round(added["written"] / max(now_s - self._at_s, 1e-3), 2),
+                hit_ratio=round(added["local"] / calls, 4) if calls else None,
+                rounds_per_token=round(added["rounds"] / added["decoded"], 3) if added["decoded"] else None,
             )
         )
-        self._before = msgspec.structs.replace(totals)
-        self._written_before = tokens_written
+        self._before = counts
         self._at_s = now_s
+
+
+def _counts(meters: Meters) -> Counter[str]:
+    totals = meters.totals
+    return Counter(
+        written=meters.tokens_written,
+        local=totals.expert_calls_local,
+        remote=totals.expert_calls_remote,
+        decoded=totals.decode_tokens,
+        rounds=totals.decode_rounds,
+    )
 
 
 _REQUESTS_RECENT = 64
@@ -159,7 +171,6 @@ class Serving:
         self.cancelled = 0
         self.completion_tokens = 0
         self.meters = Meters()
-        self.history = History()
         self._recent: deque[GenerationStats] = deque(maxlen=_REQUESTS_RECENT)
         self._open = 0
         self._idle = trio.Event()
@@ -191,6 +202,7 @@ class Serving:
                             self.meters.add(event.stats)
                         elif isinstance(event, TokenEvent):
                             now_s = perf_counter()
+                            self.meters.tokens_written += 1
                             meter.observe(now_s - since_s)
                             meter = self.meters.between_tokens
                             since_s = now_s
@@ -287,12 +299,6 @@ class Serving:
                 for share, seconds in zip((50, 99), pair, strict=True)
             }
         )
-
-    async def keep_history(self) -> None:
-        """Take samples until cancelled."""
-        while True:
-            await trio.sleep(_SAMPLE_INTERVAL_S)
-            self.history.sample(self.meters.totals, self._engine.stats().tokens_written)
 
     async def drain(self, timeout_s: float) -> None:
         """Wait until none of this node's requests is active, or until the timeout."""
