@@ -17,6 +17,7 @@ const LITERAL_MARKS = new RegExp([
   String.raw`(?<=[/(\[])\*+(?=[/),\]])`, // COUNT(*), src/**/lib
   String.raw`(?<=/)${ONE_STAR}(?!${WORD})|(?<!${WORD})${ONE_STAR}(?=/|\.\w)`, // /* a comment */, *.py
   String.raw`${ONE_STAR}(?==)`, // x*=2
+  String.raw`(?<=\b(?:char|int|void|float|double))${ONE_STAR}`, // char* name
 ].join("|"), "gu");
 
 const SIGNED_NUMBER = /^ *[-+*] +[\d($][\d\s.,$%()+*/×=-]*$/;

@@ -133,7 +133,8 @@ export class Exchange {
       this.editor?.remove();
       this.editor = null;
       this.sent.hidden = false;
-      this.edit.focus();
+      if (this.root.classList.contains("orphan")) this.root.remove();
+      else this.edit.focus();
     };
     const submit = async () => {
       if ((!field.value.trim() && !files.size) || field.readOnly) return;

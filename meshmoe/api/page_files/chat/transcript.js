@@ -33,7 +33,7 @@ export class Transcript {
     let hasPrepended = false;
     for (let index = turns.length - 1; index >= 0; index--) {
       const turn = turns[index];
-      if (!this.views.has(turn.id)) {
+      if (!this.views.get(turn.id)?.root.parentNode) {
         if (next && performance.now() > deadlineMs) {
           this.growLater(loading);
           break;
