@@ -211,7 +211,8 @@ async def list_choices(request: Request) -> JsonResponse:
                 choice.description = "Newer than the revision in use"
             models.append(choice)
     stored = await request.app.state.choices.stored(request)
-    for listed in (*models, *others):
+    entries: list[ModelChoice | OtherModel] = [*models, *others]
+    for listed in entries:
         listed.disk_bytes = _disk_bytes_of(listed.name, everything.get(listed.name), served, stored)
     leftovers = _leftovers(stored, [*mesh_names, *everything])
     models += leftovers

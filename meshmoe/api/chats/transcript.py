@@ -30,7 +30,7 @@ def request_of(
     if last.model:
         body["model"] = last.model
     # The API takes numbers as text too, and checks them.
-    sampling = {name: value for name, value in settings.items() if value and name not in ("system", "reasoning")}
+    sampling: Json = {name: text for name, text in settings.items() if text and name not in ("system", "reasoning")}
     if last.mode == "continue":
         defaults = {"max_tokens": CONTINUED_TOKENS, **({"temperature": 0} if is_greedy else {})}
         return "/v1/completions", {**body, **defaults, **sampling, "prompt": last.text + last.answer}
