@@ -74,9 +74,7 @@ _SECTIONS = {
     },
     "For developers": {
         "demo": _Lazy("meshmoe.cli.lab.commands", "demo", "Run a whole mesh on this machine and verify its output."),
-        "bench": _Lazy(
-            "meshmoe.cli.lab.bench.command", "bench", "Benchmark kernels, decoding, placement or a whole mesh."
-        ),
+        "bench": _Lazy("meshmoe.cli.lab.bench.command", "bench", "Benchmark servers, kernels, links or placement."),
         "sim": _Lazy("meshmoe.cli.lab.commands", "sim", "Simulate meshes with faults and check their invariants."),
         "chaos": _Lazy(
             "meshmoe.cli.lab.commands", "chaos", "Inject faults into a mesh of real processes and check it."

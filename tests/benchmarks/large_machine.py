@@ -68,7 +68,8 @@ class Plan:
 
     def offload(self):
         model = yield from self._gemma()
-        yield Step("Gemma with 12 GB", [*MESHMOE, "bench", "offload", model, "--vram", "11.5GiB", "--threads", "8"])
+        options = "--row", "offload", "--device", "cuda", "--vram", "11.5GiB", "--threads", "8"
+        yield Step("Gemma with 12 GB", [*MESHMOE, "bench", "kernels", model, *options])
 
     def starts(self):
         model = yield from self._qwen() if self.is_small else self._gemma()

@@ -22,14 +22,11 @@ from tests.namespaces import skip_without_limits, skip_without_namespaces
 ROOT = Path(__file__).parents[2]
 
 ELSEWHERE = {
-    "bench gpu": "tests/lab/bench/test_gpu_llama.py, and an emulated GPU in tests/engine",
     "bench gpu-report": "tests/lab/bench/test_gpu_report.py",
     "bench start": "tests/lab/bench/test_http.py",
-    "bench offload": "tests/lab/bench/test_offload.py",
     "bench http": "tests/lab/bench/test_http.py",
     "bench links": "tests/lab/bench/test_links.py",
-    "bench llama": "tests/lab/bench/test_bench_engine.py",
-    "bench decode": "tests/lab/bench/test_bench_engine.py",
+    "bench kernels": "tests/lab/bench/test_bench_engine.py and test_offload.py, and an emulated GPU in tests/engine",
 }
 """Benchmarks that other tests run."""
 
@@ -59,8 +56,6 @@ PLACEMENT = "meshmoe.lab.bench.placement."
 
 CASES = {
     "bench mesh": (f"--topology {{pair}} --links namespaces --adapt 0 --streams 0 {ONE_TURN}", {}),
-    "bench watchers": (f"--watchers 1 --pages 1 --streams 1 {ONE_TURN}", {}),
-    "bench calls": ("--turns 1 --rounds 100", {"meshmoe.lab.bench.cpu.calls._START_S": 300.0}),
     "bench make-model": ("{directory}/model --experts 8", {}),
     "bench placement": ("--quick --no-optimum", {PLACEMENT + "compare.cells": 1}),
     "bench paper": ("--requests 1", {PLACEMENT + "paper_command.run_paper": 1}),

@@ -264,7 +264,7 @@ GGUF_SHAPES: dict[str, GgufShape] = {
         ("MXFP4",),
     ),
 }  # fmt: skip
-"""Shapes from published configurations, keyed by the names that `meshmoe bench gpu` accepts."""
+"""Shapes from published configurations, keyed by the names that `meshmoe bench kernels --shape` accepts."""
 
 
 def _kind_of(name: str, shape: tuple[int, ...], layers: int, weights: str) -> str:

@@ -21,7 +21,7 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import Row
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.cpu.decode import resident_pool
-from meshmoe.lab.bench.gpu.measure import _Alone, _kv_bytes, equal_shares, fill
+from meshmoe.lab.bench.gpu.measure import _Alone, equal_shares, fill, kv_cache_bytes
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.library import ThreadPool
@@ -50,7 +50,7 @@ def main(path):
     while fill(residents):
         pass
     with ThreadPool(1) as threads:
-        engine = NativeBackend(residents, None, _kv_bytes(model, 33000), threads)
+        engine = NativeBackend(residents, None, kv_cache_bytes(model, 33000), threads)
         batch = engine.batch(_Alone())
 
         def read(texts, count):

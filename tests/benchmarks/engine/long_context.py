@@ -1,4 +1,4 @@
-"""``meshmoe bench llama`` for decode after a long context, on a machine that would take an hour to prefill it.
+"""``meshmoe bench kernels`` for decode after a long context, on a machine that would take an hour to prefill it.
 
 ``python -m tests.benchmarks.engine.long_context DIR llama-bench [THREADS [CONTEXT]]`` uses the models of
 `many_threads`. Both programs skip the prefill's arithmetic, so they attend to a KV cache of zeros. For that, llama.cpp
@@ -12,6 +12,7 @@ llama.cpp runs with and without flash attention, and its better speed counts. At
 
 import ctypes
 import os
+import shutil
 import sys
 from itertools import product
 from pathlib import Path
@@ -22,7 +23,8 @@ import torch
 
 from meshmoe.engine.backends.native.residents import ResidentExperts
 from meshmoe.engine.kvcache import memory as kv_memory
-from meshmoe.lab.bench.cpu.decode import llama_table, measure_llama
+from meshmoe.lab.bench.kernels import KernelTrial, measure_kernels
+from meshmoe.lab.bench.llama_builds import find_build
 from meshmoe.native.library import ROW, Mixer
 from tests.benchmarks.engine.many_threads import models
 
@@ -51,15 +53,15 @@ def main(directory, program, threads=2, context=16_000):
     torch.set_num_threads(1)
     os.environ["SKIP_PREFILL"] = "1"
     lazy_buffer = kv_memory.lazy_buffer
-    cases = {"contexts": [int(context)], "options": ["-fa", "0,1"]}
+    build = find_build(Path(shutil.which(program) or program), "llama-bench", ["-fa", "0,1"])
+    cases = {"threads": [int(threads)], "turns": TURNS, "builds": [build], "rows": [("write", 1, int(context))]}
     with (
         patch.object(ResidentExperts, "run", skipping_prefill(int(context))),
         # Pages that were never written would all be the same page, which stays in the CPU's cache.
         patch.object(kv_memory, "lazy_buffer", lambda size_bytes: lazy_buffer(size_bytes).zero_()),
     ):
         for file in models(Path(directory)):
-            figures = measure_llama(file, Path(program), int(threads), (), TURNS, lambda _: None, **cases)
-            print(llama_table(figures), flush=True)
+            measure_kernels([], KernelTrial(models=[file], **cases), print)
 
 
 if __name__ == "__main__":

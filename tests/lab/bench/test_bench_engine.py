@@ -9,9 +9,11 @@ import trio
 from click.testing import CliRunner
 
 from meshmoe.cli.lab.bench.command import bench
+from meshmoe.core.errors import ConfigError
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.cpu.calls import _SHAPE, _two_nodes, call_table, measure_calls
 from meshmoe.lab.bench.cpu.decode import token_bytes
+from meshmoe.lab.bench.kernels import KernelTrial, _parts, decode_rate, parse_row
 from meshmoe.lab.bench.turns import in_turns
 from meshmoe.lab.models.random_checkpoint import make_bench_checkpoint
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -39,7 +41,7 @@ def test_candidates_are_measured_in_turns_and_the_first_turn_does_not_count():
 @pytest.mark.parametrize("family", ["qwen3_moe", "longcat_flash"])
 def test_decode_as_json(family, tmp_path):
     make_tiny_checkpoint(family, tmp_path / "tiny", dtype=torch.float32)
-    asked = ["decode", "--model", str(tmp_path / "tiny"), "--tokens", "16", "--turns", "1", "--json"]
+    asked = ["kernels", str(tmp_path / "tiny"), "--row", "backends:16", "--turns", "1", "--json"]
     done = CliRunner().invoke(bench, asked)
     assert done.exit_code == 0, done.output
     report = json.loads(done.stdout)
@@ -55,10 +57,9 @@ def test_decode_as_json(family, tmp_path):
 
 def test_decode_as_a_table(tmp_path):
     make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny", dtype=torch.float32)
-    done = CliRunner().invoke(bench, ["decode", "--model", str(tmp_path / "tiny"), "--tokens", "8", "--turns", "1"])
+    done = CliRunner().invoke(bench, ["kernels", str(tmp_path / "tiny"), "--row", "backends:8", "--turns", "1"])
     assert done.exit_code == 0, done.output
     assert "| tiny | float32 | 16 | " in done.stdout
-    assert "load of this machine" in done.stdout
 
 
 def test_the_bytes_of_a_token(tmp_path):
@@ -99,35 +100,58 @@ def test_an_expert_call_from_node_to_node_costs_more_than_its_parts():
     assert "| two blocking DEALER sockets (raw ZeroMQ) |" in call_table(figure)
 
 
-def test_files_are_made_of_a_checkpoint_for_llama_cpp(tmp_path, monkeypatch):
-    """Its programs are stand-ins here: what they are asked for is what counts."""
-    make_tiny_checkpoint("llama", tmp_path / "tiny")
-    fixture = Path(__file__).parents[2] / "model" / "gguf_fixtures" / "qwen3moe-Q4_K_M.gguf"
-    (tmp_path / "convert.py").write_text(f"import shutil, sys\nshutil.copy({str(fixture)!r}, sys.argv[5])\n")
-    rows = [{"n_threads": count, "samples_ts": [rate]} for count, rate in ((2, 20), (1, 10), (2, 30))]
-    answer = f"""[ "$1" = --help ] || echo "$@" >> asked; echo '{json.dumps(rows)}'"""
-    for name, does in (("llama-quantize", 'cp "$1" "$2"'), ("llama-bench", answer)):
-        (tmp_path / name).write_text(f"#!/bin/sh\n{does}\n")
-        (tmp_path / name).chmod(0o755)
-    monkeypatch.chdir(tmp_path)
+def test_the_cpu_is_compared_with_llama_cpp_at_each_number_of_threads(tmp_path, monkeypatch):
+    """Its program is a stand-in here."""
+    model = Path(__file__).parents[2] / "model" / "gguf_fixtures" / "qwen3moe-Q4_K_M.gguf"
+    results = [
+        {"n_prompt": 8, "n_depth": 8, "flash_attn": flash, "samples_ts": [rate]} for flash, rate in ((1, 30), (0, 20))
+    ]
+    (tmp_path / "llama-bench").write_text(f"#!/bin/sh\necho '{json.dumps(results)}'\n")
+    (tmp_path / "llama-bench").chmod(0o755)
     monkeypatch.setattr("meshmoe.lab.bench.cpu.bandwidth.READ_BYTES", 1 << 20)
-    not_in_path = CliRunner().invoke(bench, ["llama", "./tiny", "--program", "convert.py"])
-    assert "convert.py is not a program that can be run" in not_in_path.stderr
-    asked = ["llama", "./tiny", "--program", "./llama-bench", "--length", "8"]
-    asked += ["--threads", "1", "--threads", "2", "--context", "40", "--program-options", "-fa 0,1"]
-    asked += ["--turns", "1", "--json", "--converter"]
-    done = CliRunner().invoke(bench, [*asked, str(tmp_path / "convert.py")])
-    assert done.exit_code == 0, done.output
+    asked = [
+        "kernels",
+        str(model),
+        "--program",
+        str(tmp_path),
+        "--row",
+        "prefill:8",
+        "--row",
+        "decode:8",
+        "--turns",
+        "1",
+    ]
+    done = CliRunner().invoke(bench, [*asked, "--threads", "1", "--threads", "2", "--json"], catch_exceptions=False)
     figures = json.loads(done.stdout)["figures"]
-    assert [(each["file"], each["what"], each["tokens"], each["threads"], each["theirs"]) for each in figures] == [
-        (f"tiny-{kind}", *case, *threads)
-        for kind in ("Q8_0", "Q4_0")
-        for case in (("read", 8), ("write", 8), ("write", 40))
-        for threads in ((1, 10), (2, 30))
+    assert [(each["threads"], each["what"], each["theirs"]) for each in figures] == [
+        (threads, what, {"llama.cpp": [30, "-fa 1"]}) for threads in (1, 2) for what in ("write", "read")
     ]
     assert all((each["bandwidth_share"] is None) == (each["what"] == "read") for each in figures)
-    runs = (tmp_path / "asked").read_text().splitlines()
-    assert len(runs) == 6
-    assert runs[-1].endswith("-fa 0,1 -t 2,1 -r 1 -o json -p 0 -n 32 -d 40")
-    failed = CliRunner().invoke(bench, [*asked, str(tmp_path / "none.py")])
-    assert "none.py could not convert" in str(failed.exception)
+    assert "on 2 threads, llama.cpp 30.0 (-fa 1), ratio " in done.stderr
+
+
+def test_sampling_brings_its_greedy_row():
+    rows = [parse_row(text) for text in ("prefill:4096", "top-p:16x64", "sampled:16x64")]
+    assert _parts(KernelTrial(rows=rows)) == {
+        "chosen": [("write", 16, 64), ("read", 1, 4096), ("top-p", 16, 64), ("sampled", 16, 64)]
+    }
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        *((["--row", text], "is not a row") for text in ("", "prefill", "prefill:0", "prefill:2x64", "decode:32k")),
+        (["--row", "calls:many"], "its size is a number"),
+        (["--row", "bits"], "--row bits needs a GPU"),
+        (["--shape", "gpt-oss-20b", "--type", "Q2_K"], "is not available in Q2_K"),
+        (["--program", "."], "has no llama-bench"),
+        ([*3 * ["--program", "."], *2 * ["--program-options", "-fa 1"]], "once for each --program"),
+    ],
+)
+def test_a_wrong_option_is_named(flags, message):
+    with pytest.raises(ConfigError, match=message):
+        CliRunner().invoke(bench, ["kernels", *flags], catch_exceptions=False)
+
+
+def test_tokens_that_come_together_do_not_flatter_the_rate():
+    assert decode_rate([[0.5, 2.0, 2.0, 3.0, 3.0], [1.0, 2.0, 2.0, 3.0, 3.0]]) == 4.0

@@ -17,6 +17,7 @@ from click.testing import CliRunner
 from meshmoe.cli.lab.bench.command import bench
 from meshmoe.lab.bench.gpu import report_steps as gpu_report
 from meshmoe.lab.bench.gpu.report_steps import PARTS, Report, ReportPlan, Step
+from meshmoe.model.bundled import bundled_model_dir
 
 EMULATED = """
 import sys
@@ -51,7 +52,7 @@ def test_the_most_important_steps_come_first():
 
 
 def test_every_step_is_a_valid_command(tmp_path):
-    plan = ReportPlan(["cuda"], PARTS[1:], ["gpt_oss"], {"big": ["--model", str(tmp_path)]}, ["--program", "."])
+    plan = ReportPlan(["cuda"], PARTS[1:], ["gpt_oss"], {"big": [str(bundled_model_dir())]}, ["--program", "."])
     for (step,) in plan.stages():
         _, name, *arguments = step.arguments
         assert bench.commands[name].make_context(name, arguments).params["device"] == "cuda"

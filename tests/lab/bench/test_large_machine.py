@@ -4,6 +4,7 @@ import pytest
 
 from meshmoe.cli.lab.bench.command import bench
 from meshmoe.lab.bench.gpu.report_steps import MESHMOE
+from meshmoe.model.bundled import bundled_model_dir
 from tests.benchmarks.large_machine import PARTS, Plan, ratios, remaining
 
 
@@ -17,7 +18,7 @@ def test_every_benchmark_accepts_its_options_and_no_step_that_has_passed_is_repe
         report.write_text(f"{report.read_text()}[   20 s] {step.name}: passed\n")
         if tuple(step.arguments[: len(MESHMOE)]) == MESHMOE:
             _, command, _, *options = step.arguments[len(MESHMOE) :]
-            bench.commands[command].make_context(command, [str(report), *options])
+            bench.commands[command].make_context(command, [str(bundled_model_dir()), *options])
     assert len(names) == len(set(names))
     assert "one node" in names
     assert "racecheck" not in names

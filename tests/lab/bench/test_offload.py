@@ -1,4 +1,4 @@
-"""``meshmoe bench offload`` on the emulated GPU."""
+"""``meshmoe bench kernels --row offload`` on the emulated GPU."""
 
 import json
 
@@ -20,8 +20,9 @@ def _run(tmp_path, monkeypatch, *flags):
     monkeypatch.setitem(tiny_configs._FAMILIES, "qwen3_moe", config)
     monkeypatch.setattr("meshmoe.native.cuda.open_gpus", lambda: [EmulatedGpu(520 << 20)])
     model = make_tiny_checkpoint("qwen3_moe", tmp_path, seed=5)
-    sizes = ["--context", "1024", "--tokens", "70", "--max-tokens", "24", "--turns", "1", "--threads", "1"]
-    return CliRunner().invoke(bench, ["offload", str(model), *sizes, *flags], catch_exceptions=False)
+    monkeypatch.setattr("meshmoe.cli.lab.bench.kernels._OFFLOAD_RESPONSE_TOKENS", 24)
+    sizes = ["--context", "1024", "--row", "offload:70", "--device", "cuda", "--turns", "1", "--threads", "1"]
+    return CliRunner().invoke(bench, ["kernels", str(model), *sizes, *flags], catch_exceptions=False)
 
 
 @pytest.mark.slow

@@ -11,10 +11,10 @@ import click
 import msgspec
 
 from meshmoe.cli.lab.bench.console import EXISTING, turns_option
-from meshmoe.cli.lab.bench.cpu import calls, decode, gpu, llama, make_model
 from meshmoe.cli.lab.bench.gpu_report import gpu_report, gpu_serve, gpu_split
 from meshmoe.cli.lab.bench.http import http, start
-from meshmoe.cli.lab.bench.offload import offload
+from meshmoe.cli.lab.bench.kernels import kernels
+from meshmoe.cli.lab.bench.make_model import make_model
 from meshmoe.cli.options import option
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def _contest_options(command: Command) -> Command:
 
 @click.group()
 def bench() -> None:
-    """Benchmark decoding, placement or a whole mesh."""
+    """Benchmark servers, kernels, links or placement."""
 
 
 @bench.command()
@@ -87,12 +87,8 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
         click.echo("\n" + gap_table(distances))
 
 
-for command in (calls, decode, llama, make_model):
+for command in (http, start, kernels, make_model, gpu_report, gpu_serve, gpu_split):
     bench.add_command(command)
-for command in (gpu, gpu_report, gpu_serve, gpu_split, offload):
-    bench.add_command(command)
-bench.add_command(http)
-bench.add_command(start)
 
 
 @bench.command()

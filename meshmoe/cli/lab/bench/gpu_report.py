@@ -39,7 +39,7 @@ _RANDOM_MODELS = {"qwen3-30b": "Q4_K_M", "qwen3.6-35b": "Q4_K_M", "gpt-oss-20b":
     help="The model to measure. Can be repeated; the first is also served.  [default: three with random weights]",
 )
 @click.option("--family", "families", multiple=True, metavar="NAME", help="Compare only this family. Can be repeated.")
-@click.option("--program", type=PATH, help="Also measure llama.cpp, as in `meshmoe bench gpu`.")
+@click.option("--program", type=PATH, help="Also measure llama.cpp, as in `meshmoe bench kernels`.")
 @click.option("--minutes", type=click.FloatRange(0, min_open=True), help="Stop after this long.  [default: no limit]")
 @click.option(
     "--jobs",
@@ -63,14 +63,14 @@ def gpu_report(
     """
     import trio
 
-    from meshmoe.lab.bench.gpu.llama import llama_directory
     from meshmoe.lab.bench.gpu.measure import chosen_families
     from meshmoe.lab.bench.gpu.report_steps import PARTS, Report, ReportPlan, usable_devices
+    from meshmoe.lab.bench.llama_builds import find_build
 
-    selected: dict[str, Sequence[str]] = {str(path): ["--model", str(path)] for path in models}
-    served = next(iter(selected.values()), ())
+    selected: dict[str, Sequence[str]] = {str(path): [str(path.absolute())] for path in models}
+    served = ["--model", str(models[0])] if models else []
     selected = selected or {name: ["--shape", name, "--type", kind] for name, kind in _RANDOM_MODELS.items()}
-    options = [] if program is None else ["--program", str(llama_directory(program))]
+    options = [] if program is None else ["--program", str(find_build(program, "llama-bench").directory)]
     compared = chosen_families(families)
     plan = ReportPlan(devices or usable_devices(), parts or PARTS, compared, selected, options, served)
     try:

@@ -1,15 +1,8 @@
-"""Decode speed through meshmoe's own generation loop: the native backend, the transformers backend and the roofline.
-
-It also compares one node with llama.cpp and ik_llama.cpp on a GGUF file, at several thread counts and context lengths.
-"""
+"""The row ``backends`` of ``meshmoe bench kernels``: decode on both backends, against the roofline."""
 
 from __future__ import annotations
 
 import os
-import random
-import subprocess
-import sys
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
@@ -19,15 +12,12 @@ import msgspec
 import torch
 import trio
 
-from meshmoe.core.errors import ConfigError
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, SamplingParams, TokenEvent
 from meshmoe.engine.loaded_model import Decode, LoadedModel, load_model
 from meshmoe.engine.speculative import OFF
-from meshmoe.lab.bench.cpu.bandwidth import read_bandwidth, readers
-from meshmoe.lab.bench.cpu.llama_bench import BestSpeed, LlamaRunner
-from meshmoe.lab.bench.llama_builds import LLAMA
+from meshmoe.lab.bench.cpu.bandwidth import readers
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.model.checkpoint import Checkpoint
 
@@ -205,172 +195,4 @@ def decode_table(figures: list[DecodeFigure]) -> str:
                 f"{head}| {f.lean:,.1f} | {f.generic:,.1f} | {f.lean / f.generic:.1f} | {roof} "
                 f"| {f.lean / f.roofline:.2f} | {f.agree} of {f.compared} |"
             )
-    return "\n".join(lines)
-
-
-WRITTEN = 32
-"""Tokens generated per turn."""
-
-_WARMING = 64
-"""The maximum length of the warm-up prompt in tokens. Long prompts take llama.cpp minutes."""
-
-
-class LlamaFigure(msgspec.Struct, frozen=True):
-    """One comparison with another program, as medians over the turns.
-
-    Attributes:
-        file: The model's file name without its extension.
-        threads: The number of threads that each program used.
-        what: ``read`` for prefill, ``write`` for decode.
-        tokens: The prompt length.
-        ours: meshmoe's tokens/s.
-        theirs: The other program's tokens/s.
-        bandwidth_share: The bytes of weights and KV cache that meshmoe decodes per second, as a fraction of what that
-            many threads can read from memory. None for prefill, and on a GPU.
-        program: llama.cpp or ik_llama.cpp.
-        setting: The main options of that program's fastest run.
-    """
-
-    file: str
-    threads: int
-    what: str
-    tokens: int
-    ours: float
-    theirs: float
-    bandwidth_share: float | None = None
-    program: str = LLAMA
-    setting: str = ""
-
-
-def quantised(directory: Path, kind: str, program: Path, converter: Path, into: Path) -> Path:
-    """Convert a checkpoint to GGUF the way publishers do, with llama.cpp's converter and ``llama-quantize``.
-
-    Args:
-        directory: The checkpoint.
-        kind: The quantization format, such as ``Q4_0``.
-        program: The path of ``llama-bench``. ``llama-quantize`` must be in the same directory.
-        converter: The path of ``convert_hf_to_gguf.py`` in llama.cpp's sources.
-        into: The output directory. A conversion made for another format is reused.
-
-    Raises:
-        ConfigError: The converter or the quantizer failed.
-    """
-    whole = into / "BF16.gguf"
-    file = into / f"{directory.name}-{kind}.gguf"
-    commands = [[str(program.with_name("llama-quantize")), str(whole), str(file), kind]]
-    if not whole.exists():
-        convert = [sys.executable, str(converter), str(directory), "--outtype", "bf16", "--outfile", str(whole)]
-        commands.insert(0, convert)
-    for command in commands:
-        try:
-            subprocess.run(command, capture_output=True, text=True, check=True)
-        except (OSError, subprocess.CalledProcessError) as error:
-            told = (getattr(error, "stderr", "") or str(error)).strip().splitlines()[-1]
-            raise ConfigError(f"{' '.join(command[:2])} could not convert {directory} to GGUF: {told}") from None
-    return file
-
-
-def measure_llama(
-    model_path: Path,
-    program: Path | Sequence[Sequence[str]],
-    threads: int | Sequence[int],
-    lengths: tuple[int, ...],
-    turns: int,
-    progress: Progress,
-    device: str = "cpu",
-    *,
-    contexts: Sequence[int] = (),
-    options: Sequence[str] = (),
-) -> list[LlamaFigure]:
-    """Measure one file. The programs alternate case by case, and each case covers all thread counts.
-
-    Args:
-        model_path: A GGUF file.
-        program: The ``llama-bench`` of llama.cpp or ik_llama.cpp, or several as commands with their own options.
-        threads: The numbers of threads for each program.
-        lengths: The prompt lengths at which prefill and decode are measured.
-        turns: The number of turns to take the median over, after one warm-up prompt.
-        progress: Receives progress messages.
-        device: See `load_model`. With a GPU, the other programs also run all layers on it.
-        contexts: The prompt lengths at which only decode is measured. See `LlamaRunner.decode`.
-        options: More arguments for every program. If they multiply its cases, the fastest counts.
-
-    Raises:
-        ConfigError: A program failed.
-        CheckpointError: The file cannot be loaded.
-    """
-    counts = sorted({threads} if isinstance(threads, int) else set(threads), reverse=True)
-    depths = sorted({*lengths, *contexts})
-    checkpoint = Checkpoint.open(model_path)
-    progress("loading")
-    model = load_model(checkpoint, device=device)
-    pool = resident_pool(model, checkpoint)
-    commands = [[str(program)]] if isinstance(program, os.PathLike) else program
-    runners = [LlamaRunner([*one, *options], model_path, progress, on_gpu=bool(model.gpus)) for one in commands]
-    bandwidths = {} if model.gpus else {count: read_bandwidth(count) for count in counts}
-
-    async def main() -> list[LlamaFigure]:
-        figures = []
-        room_bytes = 2 * model.cache.bytes_for(depths[-1] + 2 * WRITTEN)
-        limits = EngineLimits(threads=counts[0], drafts=OFF, kv_cache_bytes=room_bytes)
-        async with open_engine(model, pool, limits=limits) as engine:
-            await write_text(engine, _prompt(model, min(depths[0], _WARMING), "warming"), WRITTEN + 1)
-            cases = [*(("read", length) for length in lengths), *(("write", depth) for depth in depths)]
-            for what, tokens in cases:
-                progress(_case_name(what, tokens))
-                ours = await _ours(engine, what, tokens, counts, turns)
-                theirs = [await trio.to_thread.run_sync(_theirs, one, what, tokens, counts, turns) for one in runners]
-                read_bytes = token_bytes(model) + model.cache.bytes_for(tokens)
-                for count in reversed(counts):
-                    case = model_path.stem, count, what, tokens
-                    share = ours[count] * read_bytes / bandwidths[count] if bandwidths and what == "write" else None
-                    for runner, speeds in zip(runners, theirs, strict=True):
-                        rate, setting = speeds[count]
-                        figures.append(LlamaFigure(*case, ours[count], rate, share, runner.project, setting))
-        return figures
-
-    return trio.run(main)
-
-
-def _prompt(model: LoadedModel, length: int, seed: str) -> tuple[int, ...]:
-    rng = random.Random(f"{length} {seed}")
-    return tuple(rng.randrange(3, model.vocabulary_size) for _ in range(length))
-
-
-async def _ours(engine: Engine, what: str, tokens: int, counts: Sequence[int], turns: int) -> dict[int, float]:
-    """Return meshmoe's median tokens/s by thread count. ``counts`` begins with the largest."""
-    rates: dict[int, list[float]] = {count: [] for count in counts}
-    for turn in range(turns):
-        for count in counts:
-            engine.backend.threads.use(count)
-            if what == "read":  # a new prompt each time, so that prefix caching does not skip the prefill
-                _, stats = await write_text(engine, _prompt(engine.model, tokens, f"{count} {turn}"), 1)
-                rates[count].append(tokens / stats.prefill_s)
-            else:  # the same prompt each time, so that it does
-                _, stats = await write_text(engine, _prompt(engine.model, tokens, "context"), WRITTEN + 1)
-                rates[count].append(stats.decode_tokens / stats.decode_s)
-    return {count: median(figures) for count, figures in rates.items()}
-
-
-def _theirs(runner: LlamaRunner, what: str, tokens: int, counts: Sequence[int], turns: int) -> dict[int, BestSpeed]:
-    if what == "read":
-        return runner.prefill(tokens, counts, turns)
-    return runner.decode(tokens, WRITTEN, counts, turns)
-
-
-def _case_name(what: str, tokens: int) -> str:
-    return f"prefill of {tokens:,} tokens" if what == "read" else f"decode after {tokens:,} tokens"
-
-
-def llama_table(figures: list[LlamaFigure]) -> str:
-    """Format the results as a Markdown table."""
-    lines = [
-        "| model | threads | | meshmoe, tok/s | other, tok/s | ratio | meshmoe / memory bandwidth | other program |",
-        "|---" * 8 + "|",
-    ]
-    for f in figures:
-        speeds = f"{f.ours:,.1f} | {f.theirs:,.1f} | {f.ours / f.theirs:.2f}"
-        share = "" if f.bandwidth_share is None else f"{f.bandwidth_share:.0%}"
-        other = f"{f.program} {f.setting}".strip()
-        lines.append(f"| {f.file} | {f.threads} | {_case_name(f.what, f.tokens)} | {speeds} | {share} | {other} |")
     return "\n".join(lines)

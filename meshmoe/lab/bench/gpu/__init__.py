@@ -1,1 +1,1 @@
-"""``meshmoe bench gpu`` and ``gpu-report``: the correctness and speed of a GPU."""
+"""``meshmoe bench kernels`` and ``gpu-report``: the correctness and speed of a GPU."""

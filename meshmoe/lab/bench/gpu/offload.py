@@ -1,4 +1,4 @@
-"""``meshmoe bench offload``: the speed of a GPU that holds only some of the experts.
+"""The row ``offload`` of ``meshmoe bench kernels``: the speed of a GPU that holds only some of the experts.
 
 A model with random weights routes evenly, and no policy can gain there. So one row replays a trained model's recorded
 routing through the real engine. Its tokens are meaningless, and are not compared.
@@ -35,7 +35,7 @@ from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.bench.cpu.decode import resident_pool
-from meshmoe.lab.bench.gpu.measure import as_in_a_node, decode_rate, timed_tokens
+from meshmoe.lab.bench.kernels import as_in_a_node, decode_rate, timed_tokens
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.mesh.memory.division import MEMORY_SHARE
 from meshmoe.model.checkpoint import Checkpoint

@@ -35,7 +35,7 @@ MESHMOE = (sys.executable, "-m", "meshmoe.cli.main")
 STEP_S_MAX = 1800.0
 """The time after which a step counts as hung."""
 
-_MAIN_ROWS = ("decode:64", "replayed:64", "prefill:4096", "decode:4096", "decode:16x64", "prefill:32000")
+_MAIN_ROWS = ("bits", "decode:64", "replayed:64", "prefill:4096", "decode:4096", "decode:16x64", "prefill:32000")
 """The rows of the part ``speed``."""
 
 _PROMPTS = ("The quick brown fox", "def fibonacci(n):\n    return n if n < 2 else " * 6)
@@ -63,8 +63,8 @@ class ReportPlan:
         devices: The GPU APIs to test, as values of ``--device``.
         parts: Some of `PARTS`.
         families: The families to compare with the CPU.
-        models: The arguments of ``bench gpu`` that select each full-size model, by the model's name.
-        options: Further arguments of ``bench gpu`` for those models.
+        models: The arguments of ``bench kernels`` that select each full-size model, by the model's name.
+        options: Further arguments of ``bench kernels`` for those models.
         served: The arguments that select the model of the parts ``serve`` and ``split``; empty for their defaults.
     """
 
@@ -80,23 +80,24 @@ class ReportPlan:
         if "machine" in self.parts:
             yield [Step("machine", ["doctor"])]
         for device in self.devices:
-            bench = "bench", "gpu", "--device", device
+            bench = "bench", "kernels", "--device", device, "--row", "bits"
             if "serve" in self.parts:
                 yield [Step(f"{device} serve", ["bench", "gpu-serve", "--device", device, *self.served])]
             if "families" in self.parts:
-                yield [Step(f"{device} {one}", [*bench, "--shape", "none", "--family", one]) for one in self.families]
+                yield [Step(f"{device} {one}", [*bench, "--family", one]) for one in self.families]
             if "speed" in self.parts:
-                yield from self._measure(device, "speed", [word for row in _MAIN_ROWS for word in ("--row", row)])
+                yield from self._measure(device, "speed", _MAIN_ROWS)
             if "split" in self.parts:
                 yield [Step(f"{device} split", ["bench", "gpu-split", "--device", device, *self.served])]
         if "rest" not in self.parts:
             return
         for device in self.devices:
-            yield from self._measure(device, "rest", ["--skip", "bits"])
+            yield from self._measure(device, "rest", ("whole", "long", "half"))
 
     def _measure(self, device: str, part: str, rows: Sequence[str]) -> Iterator[list[Step]]:
         for name, model in self.models.items():
-            arguments = ["bench", "gpu", "--device", device, "--family", "none", *model, *rows, *self.options]
+            chosen = [word for row in rows for word in ("--row", row)]
+            arguments = ["bench", "kernels", "--device", device, *model, *chosen, *self.options]
             yield [Step(f"{device} {name} {part}", arguments)]
 
 

@@ -29,7 +29,8 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, Row
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, GpuTrial, _Alone, differences, equal_shares, outputs, try_gpus
+from meshmoe.lab.bench.gpu.measure import GPU_FAMILIES, _Alone, differences, equal_shares, outputs
+from meshmoe.lab.bench.kernels import PARTS, KernelTrial, measure_kernels
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny_configs
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -308,12 +309,12 @@ def test_the_bench_says_what_it_finds(tmp_path, monkeypatch):
     small = {"WRITTEN": 4, "STREAMS": ((1, 8), (2, 8)), "PROMPTS": (16,), "PART_STREAMS": ((1, 8),), "PART_PROMPTS": ()}
     small |= {"SAMPLED_STREAMS": ((2, 8),), "LONG_ROWS": (("read", 1, 24), ("write", 1, 32_000))}
     for name, value in {**small, "BITS_PASSES": (1, 70), "BITS_FAR": 600, "API_STREAMS": ((2, 8),)}.items():
-        monkeypatch.setattr(f"meshmoe.lab.bench.gpu.measure.{name}", value)
+        monkeypatch.setattr(f"meshmoe.lab.bench.{'gpu.measure' if 'BITS' in name else 'kernels'}.{name}", value)
     monkeypatch.setattr("meshmoe.node.measure.warm_up.STEP_ROWS_MAX", 2)
     monkeypatch.setattr("meshmoe.engine.backends.native.gpu.GPU_ROWS_MAX", 256)
     lines = []
     model_path = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
-    report = try_gpus(lambda: [gpu], GpuTrial(["qwen3_moe"], [model_path], turns=1), lines.append)
+    report = measure_kernels([gpu], KernelTrial(["qwen3_moe"], [model_path], turns=1, parts=PARTS), lines.append)
     assert report.equal and report.differences == {"qwen3_moe": [], "model": []}
     assert lines[1:3] == ["qwen3_moe: the same bits", "model: the same bits"]
     assert [line.rpartition(":")[0] for line in lines[3:] if "ready after" not in line] == [

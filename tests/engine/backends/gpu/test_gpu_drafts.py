@@ -14,8 +14,8 @@ from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.speculative import OFF, parse_draft_mode
-from meshmoe.lab.bench.gpu.measure import GpuTrial, parse_row, try_gpus
 from meshmoe.lab.bench.gpu.replay import drafts_on_gpu
+from meshmoe.lab.bench.kernels import KernelTrial, measure_kernels, parse_row
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.native.gpu_model import GpuModel
@@ -162,13 +162,11 @@ def test_with_two_gpus_the_one_with_the_head_drafts(family, tmp_path, gpu):
 
 
 def test_the_benchmark_has_a_row_with_replayed_drafts(tmp_path, gpu, monkeypatch):
-    monkeypatch.setattr("meshmoe.lab.bench.gpu.measure.WRITTEN", 12)
+    monkeypatch.setattr("meshmoe.lab.bench.kernels.WRITTEN", 12)
     monkeypatch.setattr("meshmoe.node.measure.warm_up.STEP_ROWS_MAX", 2)
     models = [make_with_mtp("qwen3_moe", tmp_path / "with"), make_tiny_checkpoint("qwen3_moe", tmp_path / "without")]
     lines = []
-    try_gpus(
-        lambda: [gpu], GpuTrial(models=models, turns=1, skip=["bits"], rows=[parse_row("replayed:8")]), lines.append
-    )
+    measure_kernels([gpu], KernelTrial(models=models, turns=1, rows=[parse_row("replayed:8")]), lines.append)
     (row,) = (line for line in lines if "with replayed drafts" in line)
     assert row.startswith("with: ") and "of greedy decode" in row
     assert lines[-1].startswith("without: no drafts are replayed")

@@ -108,7 +108,7 @@ def test_no_cpu_makes_a_group_prefill_faster_than_its_link_allows(faster):
 def xeon_mesh(count):
     """The nodes to which `PEER_S` is fitted: one thread each on a Xeon with 16 cores, at release 0a320c6d.
 
-    They ran ``meshmoe bench chain --split tensors --nodes N --link loopback``, with a vocabulary of 4,096.
+    They ran ``meshmoe bench http --nodes 1 --nodes N --row decode``, with a vocabulary of 4,096.
     """
     model = dataclasses.replace(MOE, expert_bytes=MOE.expert_bytes[:12, :32], head_bytes=6_881_280, vocabulary=4096)
     mesh = mesh_of(model, graph_of(model, [9e9] * count, (10e-6, 700e6), 1.5 / count), prompt_rows=0.0)
