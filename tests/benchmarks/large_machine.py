@@ -4,6 +4,13 @@ The most important steps come first, and each line goes to ``DIR/report.txt`` at
 command continues with the steps that have not passed. ``DIR`` needs 70 GB for models and packed copies. The replicas
 need the vocabularies that ``.ci/replica-tools`` downloads, and nothing else uses the network. Each part writes the
 models that it needs. The part ``files`` writes them all, and may run in a second process beside the part ``tests``.
+
+    tests, racecheck   the GPU tests, alone and under NVIDIA's race detector
+    encoders           a screenshot and two embedding models on the GPU
+    cores              four nodes of four cores against one
+    shared-gpu         two nodes on one GPU against one
+    offload            Gemma 4 with 12 GB of VRAM
+    starts             Gemma 4's time until the first token
 """
 
 import argparse
@@ -133,7 +140,7 @@ def ratios(text):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--part", action="append", choices=PARTS, help="run only this part; can be repeated")
     parser.add_argument("--minutes", type=float, default=25, help="stop after this long")
