@@ -13,7 +13,7 @@ from rich.console import Console
 
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.manage.pull import ProgressBars, fetched
-from meshmoe.cli.manage.show import named_or_served
+from meshmoe.cli.manage.served import named_or_served
 from meshmoe.cli.options import MODEL_OR_NAME, PATH, socket_option
 from meshmoe.cli.views.status_summary import switch_step
 from meshmoe.core.errors import (

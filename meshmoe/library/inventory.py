@@ -13,8 +13,9 @@ import msgspec
 from meshmoe.core.files import PACKED
 from meshmoe.library.created import read_created
 from meshmoe.library.finding import DIGEST_CHARS, Copy, revision_note
-from meshmoe.library.places import downloads, list_copies, own_models_dir
+from meshmoe.library.places import can_serve, downloads, list_copies, own_models_dir
 from meshmoe.model.files.local import is_unfinished, weight_files
+from meshmoe.model.files.replacements import replacement_of
 from meshmoe.native.packed_cache import packed_models
 from meshmoe.state.paths import MODELS, cache_dirs, data_dir, name_of_store, state_dirs, stores_of
 
@@ -117,6 +118,12 @@ def _is_packed_from(folder: Folder, copy: Copy) -> bool:
         return any(f"-{digest[:DIGEST_CHARS]}-" in folder.directory.name for digest in digests)
     names = copy.name, copy.name.removesuffix(":latest"), copy.path.name.removesuffix(".gguf")
     return copy.place != "fetched" and folder.name in (re.sub(r"[^\w.-]+", "-", name) for name in names)
+
+
+def replacement_for(name: str, path: Path) -> str:
+    """Return the download that is known to replace one of Ollama's models, if that cannot be served."""
+    replacement = replacement_of(name)
+    return replacement if replacement and not can_serve(path) else ""
 
 
 def folders() -> Iterator[Folder]:

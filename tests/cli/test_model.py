@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -91,3 +92,15 @@ def test_list_shows_unfinished_downloads_and_packed_copies(
     assert "Named-MoE 1.00 KiB copied from the mesh, 4.00 KiB packed" in lines
     assert invoke("rm", "Org/Tiny", "Gone").exit_code == 0
     assert list(listed()) == ["Named-MoE"]
+
+
+def test_unshare_asks_the_node(invoke: Callable[..., Result], monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = []
+
+    def post(_client, *request):
+        asked.append(request)
+        return nullcontext(['{"model": "Org/Tiny"}'])
+
+    monkeypatch.setattr("meshmoe.cli.client.NodeClient.post", post)
+    assert invoke("model", "unshare", "tiny").stdout == "the mesh no longer shares Org/Tiny\n"
+    assert asked == [("/mesh/model", {"name": "tiny"}, "DELETE")]

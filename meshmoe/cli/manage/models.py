@@ -23,10 +23,9 @@ from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.library.created import remove_created
-from meshmoe.library.inventory import Folder, StoredModel, folders, stored_models
-from meshmoe.library.places import can_serve, find_in_ollama, find_named, list_copies, own_models_dir
+from meshmoe.library.inventory import Folder, StoredModel, folders, replacement_for, stored_models
+from meshmoe.library.places import find_in_ollama, find_named, list_copies, own_models_dir
 from meshmoe.model.files.ollama import read_modelfile
-from meshmoe.model.files.replacements import replacement_of
 from meshmoe.native.packed_cache import PackedModel
 from meshmoe.status.schema import NodeStatus
 
@@ -80,12 +79,6 @@ def _ollama_note(name: str, path: Path) -> str:
     except CheckpointError:
         return ", damaged"
     return f", not supported: use {replacement}" if (replacement := replacement_for(name, path)) else ""
-
-
-def replacement_for(name: str, path: Path) -> str:
-    """Return the download that is known to replace one of Ollama's models, if that cannot be served."""
-    replacement = replacement_of(name)
-    return replacement if replacement and not can_serve(path) else ""
 
 
 def _with_mesh(models: list[StoredModel], status: NodeStatus) -> list[StoredModel]:

@@ -29,7 +29,6 @@ from rich.progress import (
 from meshmoe.cli.advice import addressed, command, commands
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.join_options import join_parameters
-from meshmoe.cli.manage.models import replacement_for
 from meshmoe.cli.options import PATH
 from meshmoe.cli.progress import ANSWERS
 from meshmoe.cli.settings.schema import checked_settings
@@ -41,6 +40,7 @@ from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.library.finding import Copy
+from meshmoe.library.inventory import replacement_for
 from meshmoe.library.matching import best_match
 from meshmoe.library.places import (
     fetched_into,
@@ -133,7 +133,7 @@ def pull(
     checked_settings(join_parameters())  # a misspelled `storage` would fill the wrong disk
     choose = _choice(**selection)
     asked = name.strip()
-    is_plain = target is revision is manifest_file is choose is None
+    is_plain = not (target or revision or manifest_file or choose)
     if is_plain and (found := find_in_ollama(asked)) is not None and _can_use(found):
         _report_ollamas(found, as_json=as_json)
         return

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -17,17 +16,17 @@ from rich.table import Table
 from meshmoe.cli.chat.models import describe as describe_listed
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.manage.on_hub import looked_up
-from meshmoe.cli.options import MODEL, socket_option
+from meshmoe.cli.manage.served import named_or_served, status_if_running
+from meshmoe.cli.options import socket_option
 from meshmoe.core.config import Profile, parse_profile
-from meshmoe.core.errors import MeshmoeError, NoNodeError, RequestError
+from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.core.files import PACKED, cache_dir
 from meshmoe.core.units import format_size
 from meshmoe.library.matching import is_among
 from meshmoe.library.mesh_fit import MeshFit, machine_fit, running_fit, shared_options
-from meshmoe.library.places import is_short_name, needs_download
+from meshmoe.library.places import needs_download
 from meshmoe.library.recommended import name_to_pull
 from meshmoe.mesh.memory.needs import ModelNeeds
-from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.state.paths import model_name, name_of_store, read_data_file, shipped_names
 from meshmoe.status.schema import NodeStatus
 
@@ -110,7 +109,7 @@ def show(directory: str | None, with_profiles: bool, as_json: bool, socket_path:
     """
     status = None
     with suppress(MeshmoeError):  # the description does not depend on a node
-        status = _status(socket_path)
+        status = status_if_running(socket_path)
     if directory is None and status is not None and status.phase == "idle":
         with suppress(RequestError):  # no model has been run yet
             directory = describe_listed(NodeClient(socket_path), None)["id"]
@@ -170,24 +169,6 @@ def _describe_for(source: WeightSource, status: NodeStatus | None) -> tuple[Mode
 
     needs = needs_of(source, *shared_options(status))
     return _describe(source, needs), needs
-
-
-def _status(socket_path: Path) -> NodeStatus | None:
-    """Return the status of this machine's node, or None if none runs."""
-    try:
-        return msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
-    except NoNodeError:
-        return None
-
-
-def named_or_served(text: str | None, socket_path: Path) -> Path:
-    """Resolve a model argument. Without one, return the model that the node serves, or else the bundled one."""
-    served = None
-    if (text is None or is_short_name(text)) and (status := _status(socket_path)) is not None:
-        served = status.model
-    if served is not None and (text is None or is_among(text, [served.name])):
-        text = served.path if os.path.lexists(served.path) else served.name  # the node may be in a container
-    return bundled_model_dir() if text is None else MODEL.convert(text, None, None)
 
 
 def _show_encoder(name: str, found: EncoderSummary, *, as_json: bool) -> None:

@@ -347,7 +347,7 @@ def measure_kernels(devices: list[Device], trial: KernelTrial, tell: Progress) -
     return report
 
 
-def _parts(trial: KernelTrial) -> dict[str, Sequence[RowName]]:
+def _parts(trial: KernelTrial) -> dict[str, list[RowName]]:
     """Return the cases of each engine that a trial starts. Greedy decode precedes the cases that it is the base of."""
     greedy = [("write", texts, tokens) for what, texts, tokens in trial.rows if what != "read"]
     chosen = {"chosen": list(dict.fromkeys([*greedy, *trial.rows]))} if trial.rows else {}

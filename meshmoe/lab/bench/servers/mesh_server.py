@@ -146,7 +146,7 @@ class MeshServer(Server):
         environment = self._environment(machine)
         for words in (*self.options.flags, self.options.node_flags.get(at, ())):
             variables = list(takewhile(lambda word: re.match(r"\w+=", word), words))
-            environment.update(variable.split("=", 1) for variable in variables)
+            environment |= dict(variable.split("=", 1) for variable in variables)
             flags += words[len(variables) :]
 
         def launch(_: Sequence[str], arguments: Sequence[str], whole: Mapping[str, str], *__: object) -> Running:
