@@ -115,6 +115,18 @@ def test_a_sample_has_as_many_calls_of_rare_experts_as_the_rates_say():
         assert is_rare.mean() == pytest.approx(0.06 * 32 / 48, rel=0.06)
 
 
+def test_more_counts_of_the_same_workloads_move_few_experts():
+    windows = load_recorded("edge-12m").windows
+    model = ModelBytes(np.full((8, 32), 1000), 1000, 100, 4)
+    mesh = mesh_of(model, graph_of(model, "pi pi pi", [0.8] * 3, 5.0))
+    held = np.zeros((3, 8, 32), bool)
+    for texts in (14, 28):
+        calls = [np.concatenate(windows[kind][:texts]) for kind in ("prose", "arithmetic", "c")]
+        before = held
+        held = local_placement(mesh, np.stack([count_calls(model, own) for own in calls]), 2, before)
+    assert (held & ~before).sum() < 0.05 * held.sum()
+
+
 def test_fewer_calls_leave_their_home_than_with_dancemoe():
     windows = load_recorded("edge-12m").windows
     model = ModelBytes(np.full((8, 32), 1000), 1000, 100, 4)
