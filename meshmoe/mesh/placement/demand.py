@@ -45,6 +45,9 @@ workload, if there has been no other lately."""
 _ENOUGH_BLOCKS = 24
 """The history with which a workload counts as known. On the bundled model, a longer one saves few remote calls."""
 
+_FADED_SHARE = 0.25
+"""Once the counts have decayed to this share of their peak, the history counts as new again."""
+
 _FOLDS = 4
 
 _RARE_SHARE = 0.2
@@ -131,7 +134,8 @@ class DemandKeeper:
         self._block: _Block | None = None
         self._blocks: deque[_Block] = deque(maxlen=_BLOCKS_KEPT)
         self._history_blocks = 0
-        """The number of blocks since the workload last changed."""
+        """The number of blocks since the workload last changed or faded."""
+        self._peak_calls = 0.0
         self._held_out: float | None = None
         self._differing: list[_Block] = []
         self._differed_s = -math.inf
@@ -217,6 +221,14 @@ class DemandKeeper:
             self._counts *= kept
             self._decode_counts *= kept
             self._counted_s = now
+            # The next doubling would take as long as all earlier use: test_use_after_a_long_pause_is_announced_soon.
+            if self._peak_calls and self._counts.sum() < _FADED_SHARE * self._peak_calls:
+                self._begin_history(0)
+
+    def _begin_history(self, blocks: int) -> None:
+        self._history_blocks = blocks
+        self._version_blocks = 0
+        self._peak_calls = 0.0
 
     def _count(self, sets: NDArray[np.int16]) -> Floats:
         layers, experts = self._shape
@@ -235,6 +247,7 @@ class DemandKeeper:
         self._held_out = None
         if block.decode_rows >= BLOCK:
             self._compare(block, now)
+        self._peak_calls = max(self._peak_calls, float(self._counts.sum()))
         if self._history_blocks >= max(_FIRST_BLOCKS, 2 * self._version_blocks):
             self._version_blocks = self._history_blocks
             self._layers_to_publish = self._shape[0]
@@ -261,8 +274,7 @@ class DemandKeeper:
         self._first_s = blocks[0].began_s
         self._written = deque(list(self._written)[-sum(block.decode_rows for block in blocks) :], maxlen=CALLS_MAX)
         self._blocks = deque(blocks, maxlen=_BLOCKS_KEPT)
-        self._history_blocks = len(blocks)
-        self._version_blocks = 0
+        self._begin_history(len(blocks))
 
 
 def _difference(one: Floats, other: Floats) -> float:

@@ -71,6 +71,17 @@ def test_a_change_of_use_is_noticed_within_256_tokens_and_what_came_before_is_fo
     assert len(kept.windows(10)) <= 30
 
 
+def test_use_after_a_long_pause_is_announced_soon():
+    kept = keeper()
+    *_, before = versions_of(kept, [0] * 200)
+    kept.news(1000.0)
+    assert not kept.knows_workload
+    for second in range(1000, 1022):
+        kept.add(spoken(0, second), float(second), decode=True)
+        kept.news(float(second))
+    assert kept.version == before + 1
+
+
 def test_workloads_that_take_turns_become_one_mixture():
     kept = keeper(600.0)
     versions = versions_of(kept, [second // 40 % 2 for second in range(1000)])
