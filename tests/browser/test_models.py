@@ -209,7 +209,9 @@ def test_sharing_begins_and_ends_only_after_a_question(table):
 def test_an_error_goes_when_its_cause_does(table, opened):
     page = table.page
     table.status.peers[2].state = "dead"
-    page.route("**/api/embed", lambda route: route.fulfill(status=503, json={"error": "start c with `meshmoe start`"}))
+    page.route(
+        "**/api/generate", lambda route: route.fulfill(status=503, json={"error": "start c with `meshmoe start`"})
+    )
     page.get_by_role("link", name="Models").click()
     card(page, "Org/Vectors").get_by_role("button", name="Load").click()
     problem = card(page, "Org/Vectors").locator("[role=alert]")

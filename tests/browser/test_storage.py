@@ -94,6 +94,17 @@ def test_what_the_browser_holds_is_of_no_use_once_the_node_has_stopped(opened, t
         expect(bookmark.locator("#chats a")).to_have_text(["confidential question"])
 
 
+def test_a_guest_keeps_its_chats_when_the_node_begins_to_ask_for_a_key(opened, tmp_path):
+    with node(tmp_path, api_key=None) as served:
+        page = opened(url_of(served))
+        answered(page, "Early")
+    with node(tmp_path, served.addresses.http):
+        sign_in(page)
+        expect(page.locator("#key-form")).to_be_hidden()
+        page.reload()
+        expect(page.locator("#chats a")).to_have_text(["Early"])
+
+
 def test_a_wrong_key_gets_the_form_again_and_a_right_one_serves_all_tabs(opened, tmp_path):
     with node(tmp_path) as served:
         page = opened(url_of(served))

@@ -261,6 +261,8 @@ def import_chat(chat: StoredChat, imported: ImportedChat) -> None:
         last = turn.id
         _show(chat, last)
     if is_new and last:
+        for file in head.draft.files:  # from an import that was interrupted
+            detach(chat, file.id)
         head.title = imported.title or "Chat"
         head.used_s = imported.used_s
         head.settings = imported.settings

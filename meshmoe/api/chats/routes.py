@@ -41,7 +41,7 @@ def _keeper(request: Request) -> ChatKeeper:
     return keeper
 
 
-def _account(request: Request) -> str:
+def account_of(request: Request) -> str:
     """Return whose chats a request reaches. The node's own API key is the owner's, who needs it on a phone."""
     caller = caller_of(request)
     if caller.is_anonymous and GUEST_KEY in request.scope:
@@ -57,7 +57,7 @@ def _key(request: Request) -> ChatKey:
     chat_id = request.path_params["id"]
     if not re.fullmatch(r"\w{1,64}", chat_id, re.ASCII):
         raise RequestError("the id of a chat has up to 64 letters and digits", code="not_found", http_status=404)
-    return ChatKey(_account(request), chat_id)
+    return ChatKey(account_of(request), chat_id)
 
 
 def _number(name: str, text: str) -> int:
@@ -77,7 +77,7 @@ async def _list(request: Request) -> Response:
             return {"stamp": stamp}
         return {"stamp": stamp, "chats": [{"id": chat_id, "title": title} for chat_id, title in account.titles()]}
 
-    return _json(await _keeper(request).with_account(_account(request), read))
+    return _json(await _keeper(request).with_account(account_of(request), read))
 
 
 async def _chat(request: Request) -> Response:

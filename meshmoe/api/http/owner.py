@@ -34,6 +34,7 @@ from starlette.requests import Request
 from starlette.types import Scope
 
 from meshmoe.api.callers import GUEST_KEY, OWNER, caller_of
+from meshmoe.api.chats.routes import account_of
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.core.errors import MeshmoeError, RequestError
@@ -188,6 +189,11 @@ class OwnerAccess:
             scope[GUEST_KEY] = browser.account
         return False
 
+    def guest_with(self, proof: str, port: int) -> str:
+        """Return the account of the guest who sends a proof, or an empty string."""
+        browser = self._browsers.get(_digest(proof))
+        return "" if browser is None or browser.port != port or browser.account == OWNER.id else browser.account
+
     def _add(self, browser: _Browser) -> None:
         digest = bytes.fromhex(browser.digest)
         if browser.account.startswith(_PLAIN_GUEST):
@@ -227,8 +233,11 @@ class _SessionBody(msgspec.Struct):
     can_sign: bool = True
 
 
-class _GuestBody(msgspec.Struct):
+class _ExchangeBody(msgspec.Struct):
+    """``proof`` is what the browser has sent as a guest, whose chats then pass to the API key."""
+
     can_sign: bool = True
+    proof: str | None = None
 
 
 async def new_link(request: Request) -> JsonResponse:
@@ -261,10 +270,13 @@ async def exchange_key(request: Request) -> JsonResponse:
     """Answer ``POST /mesh/session/key`` with a ``session`` for the request's API key, or else a guest's ``key``."""
     owner: OwnerAccess = request.app.state.owner
     caller = caller_of(request)
+    body = decode_json(await request.body(), _ExchangeBody)
+    port = _port_of(request.scope)
     if caller.is_anonymous:
-        can_sign = decode_json(await request.body(), _GuestBody).can_sign
-        return JsonResponse({"key": owner.admit_guest(_port_of(request.scope), can_sign=can_sign)})
+        return JsonResponse({"key": owner.admit_guest(port, can_sign=body.can_sign)})
     other, bearer = keys_in(request.headers)
     if caller.id == OWNER.id or other:  # then the bearer may be any text
         raise RequestError("send an API key, as `Authorization: Bearer KEY`", code="invalid_api_key", http_status=401)
+    if guest := owner.guest_with(body.proof or "", port):
+        await request.app.state.chats.adopt(account_of(request), guest)
     return JsonResponse({"session": owner.open_session(bearer)})

@@ -102,7 +102,7 @@ export function redeemSecret() {
 export function signIn(apiKey) {
   return change(async () => {
     if (!/^[ -~]+$/.test(apiKey)) throw Object.assign(new Error("a header cannot hold this key"), { status: 401 });
-    setSession((await exchange("mesh/session/key", {}, apiKey)).session);
+    setSession((await exchange("mesh/session/key", { proof: await proof() }, apiKey)).session);
   });
 }
 

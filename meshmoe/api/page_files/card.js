@@ -166,8 +166,7 @@ export class Card {
 
   /** Have the node load the model, or unload it if `keepAlive` is 0. */
   keep(keepAlive) {
-    const body = { model: this.model.name, keep_alive: keepAlive, stream: false };
-    return this.model.kind in PURPOSES ? call("api/embed", "POST", { ...body, input: [] }) : call("api/generate", "POST", body);
+    return call("api/generate", "POST", { model: this.model.name, keep_alive: keepAlive, stream: false });
   }
 
   async load() {
@@ -239,7 +238,8 @@ function amountOf({ state, size_bytes: bytes, disk_bytes: diskBytes }) {
 }
 
 /** Say where a model is, and whether it is loaded. */
-function placeOf({ state, isShared, nodes, loaded }) {
+function placeOf({ state, isShared, isServed, nodes, loaded }) {
+  if (isShared && !isServed) return "Shared by the mesh · not serving now";
   const inMemory = loaded.map(({ node, memory_bytes: bytes }) => (node ? `loaded on ${node}, with ${size(bytes)} of memory` : "loaded"));
   if (isShared) return `Shared by the mesh · ${inMemory.join(" · ") || "asleep until a request needs it"}`;
   const here = { interrupted: "Partly downloaded", copied: "Parts from when the mesh shared it" }[state];

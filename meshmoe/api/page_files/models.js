@@ -83,7 +83,7 @@ export class Models {
 
   /** Join the node's list with what the status says of all nodes. `loaded` has an entry for each loaded copy. */
   rows() {
-    const { model: current, phase, node: own, local_models: local, shared_models: shared = [] } = this.status;
+    const { model: current, phase, serving, node: own, local_models: local, shared_models: shared = [] } = this.status;
     const rows = new Map(this.listed.map((model) => [model.name, { kind: "generate", state: "downloaded", ...model }]));
     for (const { name, kind = "generate", size_bytes: bytes } of [...shared, ...local]) {
       const isHere = rows.has(name) && rows.get(name).state !== "missing";
@@ -97,6 +97,7 @@ export class Models {
       return {
         ...row,
         isShared: isCurrent || shared.some(({ name }) => name === row.name),
+        isServed: !isCurrent || serving.ready,
         nodes: copies.map(({ node }) => (node === own ? "this machine" : node)),
         loaded: isCurrent && phase !== "asleep" ? [{}] : copies.filter(({ memory_bytes: bytes }) => bytes),
       };

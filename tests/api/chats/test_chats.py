@@ -123,7 +123,9 @@ def test_importing_a_chat_again_adds_only_what_has_changed(tmp_path):
         return [len(versions) for _, versions in client.get(CHAT).json()["path"]]
 
     with node(tmp_path) as (_, client):
+        client.post(f"{CHAT}/files", json={"text": "from an interrupted import"})
         assert [put("A", "B"), put("A", "B"), put("A", "C", "D")] == [[1, 1], [1, 1], [1, 2, 1]]
+        assert client.get(CHAT).json()["head"]["draft"]["files"] == []
 
 
 def test_an_answer_that_cannot_be_stored_is_shown_until_it_can(tmp_path, monkeypatch):

@@ -78,14 +78,19 @@ async function importDatabase() {
   }
 }
 
+/** The files go first, one by one, because all of them together may be too large for a request. */
 async function importChat({ id, title, updated, exchanges = [], settings }) {
   const turns = [];
-  for (const { model, mode, text, images = [], files = [], answer, reasoning, note, failed, cut } of exchanges) {
-    const fileIds = [];
-    for (const file of [...images.map((url) => ({ images: [url] })), ...files]) {
-      fileIds.push((await call(`mesh/chats/${id}/files`, "POST", file)).id);
+  try {
+    for (const { model, mode, text, images = [], files = [], answer, reasoning, note, failed, cut } of exchanges) {
+      turns.push({ model, mode, text, file_ids: [], answer, reasoning, note, is_failed: failed, is_cut: cut });
+      for (const file of [...images.map((url) => ({ images: [url] })), ...files]) {
+        turns.at(-1).file_ids.push((await call(`mesh/chats/${id}/files`, "POST", file)).id);
+      }
     }
-    turns.push({ model, mode, text, file_ids: fileIds, answer, reasoning, note, is_failed: failed, is_cut: cut });
+    await call(`mesh/chats/${id}`, "PUT", { title, used_s: updated / 1000, settings: knownSettings(settings), turns });
+  } catch (error) {
+    for (const fileId of turns.flatMap((turn) => turn.file_ids)) await call(`mesh/chats/${id}/files/${fileId}`, "DELETE");
+    throw error;
   }
-  await call(`mesh/chats/${id}`, "PUT", { title, used_s: updated / 1000, settings: knownSettings(settings), turns });
 }
