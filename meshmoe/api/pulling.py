@@ -192,7 +192,7 @@ async def delete(request: Request) -> Response:
     if wanted is not None and recommended_as(str(wanted)) is not None and not is_exact:
         why = f"is only similar to {name}: give its own name to delete it"
     elif selection.is_mesh_model:
-        why = "is the mesh's model: switch to another with `meshmoe model use NAME` first"
+        why = "is the mesh's model: stop sharing it with `meshmoe model unshare NAME` first"
     elif is_default(name) or is_among(name, registry.mesh.model_aliases):
         why = f"is only what {name!r} means at present: give its own name to delete it"
     elif selection.entry is None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError
+from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, cause
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
@@ -258,6 +258,8 @@ class Arrival:
         wanted = self._wanted
         own = self.own
         is_named = own is not None and own.path is not None and own.path == self._settings.model
+        decided = self._switcher.ledger.decided
+        is_named = is_named and not (decided is not None and decided.is_turn)
         if wanted is not None and own is not None and is_named and own.manifest.model_digest != wanted.digest:
             log_following(own.name, wanted)
         following = Arrival(self._settings, self._switcher)
@@ -391,7 +393,7 @@ class Arrival:
         # Members that have probed this node meanwhile are no longer among the former ones, but have the model too.
         while former := [*former_members(network), *self.peers, *(_tracked(network) if self.own is None else ())]:
             try:
-                welcome = await rejoin(greeter, former, hello, own)
+                welcome = await self._unless_met(network, partial(rejoin, greeter, former, hello, own))
             except RefusedError as error:
                 is_free = self._settings.model is None and self._wanted is None
                 if error.reason != "other_model" or not is_free or own is None:
@@ -416,6 +418,30 @@ class Arrival:
             own = await self._open_reappeared()
             self.own = own
         return None
+
+    async def _unless_met(self, network: Network, greet: Callable[[], Awaitable[Welcome | None]]) -> Welcome | None:
+        """Greet, but return None once a peer's greeting has brought the two together.
+
+        Nodes that begin a run together greet each other, and a hello to a run that is ending is never answered.
+        """
+        if self._is_first or self.own is None:
+            return await greet()
+        digest = self.own.manifest.model_digest
+        welcome = None
+
+        async def cancel_when_met(scope: trio.CancelScope) -> None:
+            while not any(view.info and view.info.model_digest == digest for view in network.peers.serving().values()):
+                await network.gossip.changes.wait()
+            scope.cancel()
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cancel_when_met, nursery.cancel_scope)
+                welcome = await greet()
+                nursery.cancel_scope.cancel()
+        except Exception as group:
+            raise cause(group) from None
+        return welcome
 
     async def _open_reappeared(self) -> ModelSource | None:
         """Open the mesh's model if its files have appeared since the start, as those on a late drive do."""

@@ -13,7 +13,8 @@ from meshmoe.mesh.gossip.messages import Endpoints, NodeInfo
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.mesh.gossip.store import NodeView
-from meshmoe.mesh.gossip.whereabouts import layer_bitmaps
+from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.mesh.switching.sleep import SleepReport
 from meshmoe.status.availability import Availability, OwnState, SwitchOff
 from meshmoe.status.schema import PeerStatus
 
@@ -47,6 +48,36 @@ def test_the_member_that_closed_nodes_talk_through_is_needed_unless_each_can_ser
     assert without_desk(400) == SwitchOff(
         "service", "it is the only way from a and b to the other nodes; open the ports of a second machine"
     )
+
+
+def sleeping(name, experts, capacity_bytes):
+    stored = Stored(layer_bitmaps(ExpertId(0, index) for index in experts), capacity_bytes)
+    info = NodeInfo("starting", Endpoints("10.0.0.1", 7337), "test", DIGEST)
+    return NodeView(name, 1, info=info, stored=stored, sleep=SleepReport("asleep"))
+
+
+@given(st.lists(st.tuples(st.sets(st.integers(0, 3)), st.sampled_from([100, 250, 400])), min_size=2, max_size=4))
+@example([({0, 1, 2, 3}, 250), ({2, 3}, 250)])
+def test_a_sleeping_mesh_says_what_waking_would_show_with_and_without_each_node(nodes):
+    sizes = {ExpertId(0, index): 100 for index in range(4)}
+    machines = dict(zip("abcd", nodes, strict=False))
+    views = {name: sleeping(name, *machine) for name, machine in machines.items()}
+    roster = Roster("a")
+    roster.observe(views, 0)
+    availability = Availability("a", DIGEST, sizes, "expert", roster)
+    own = OwnState(frozenset(ExpertId(0, index) for index in nodes[0][0]), is_dormant=True)
+
+    def can_serve(names):
+        stored = set().union(*(machines[name][0] for name in names))
+        return len(stored) == 4 and sum(machines[name][1] // 100 for name in names) >= 4
+
+    assert (availability.problem(views, own, 0) is None) == can_serve(views)
+    costs = availability.switch_off(views, {})
+    for off in list(views)[1:] if can_serve(views) else ():
+        rest = {name: view for name, view in views.items() if name != off}
+        problem = availability.problem(rest, own, 0)
+        assert (problem is None) == can_serve(rest) == (costs[off].cost != "service")
+        assert problem is None or f"start {off}" in str(problem)
 
 
 def linked_views(graph, holder):

@@ -124,7 +124,7 @@ def _machine_of(offer: MemoryOffer, needs: ModelNeeds) -> Machine:
     # The engine decides on its GPUs before the node's other options are known, and must come to the same result.
     plain = MemoryOffer(offer.free_bytes, context_tokens=offer.context_tokens, maps_trunk=True)
     alone = _Mesh(needs, (Machine(plain, needs),), 0)
-    tokens = min(alone.promised_tokens, CONTEXT_TOKENS_WANTED)
+    tokens = alone.promised_tokens
     whole = Stage(min(tokens, alone.division.context_tokens), 1.0)
     return Machine(offer, needs, cpu_stages=(whole, alone.machines[0].stage(tokens)))
 
@@ -334,7 +334,7 @@ def usable_offer(offer: MemoryOffer, needs: ModelNeeds) -> MemoryOffer:
 
 
 def context_loss(offer: MemoryOffer, needs: ModelNeeds) -> str:
-    """Describe how a node's GPUs would take its context below the default, and the remedy. Empty if they would not."""
+    """Describe how a node's GPUs would take its context below the default or ``--context``. Empty if they would not."""
     machine = _machine_of(offer, needs)
     if not machine.lost_tokens:
         return ""

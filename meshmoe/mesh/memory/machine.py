@@ -148,9 +148,13 @@ class Machine:
 
     @cached_property
     def offered_kv_bytes(self) -> float:
-        """`MemoryOffer.kv_bytes_max`, but enough for the context that it would have without GPUs."""
+        """`MemoryOffer.kv_bytes_max`, but enough for the context that it would have without GPUs, up to the default."""
         offered_bytes = self.offer.kv_bytes_max
-        return math.inf if offered_bytes is None else max(offered_bytes, self._cpu_cache_bytes)
+        if offered_bytes is None:
+            return math.inf
+        stages = () if self.lost_tokens else self.cpu_stages
+        capped = ((min(tokens, CONTEXT_TOKENS_WANTED), share) for tokens, share in stages)
+        return max([offered_bytes, *(_cache_bytes_min(self.needs.context, *stage) for stage in capped)])
 
     @cached_property
     def default_vram_bytes(self) -> float:

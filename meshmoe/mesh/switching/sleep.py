@@ -159,11 +159,10 @@ class SleepMachine:
             return False
         # A newcomer may fetch the trunk for minutes, and resumes that. Only an idle mesh can afford to wait for it.
         ignored = ("asleep", "starting", "empty") if self.is_pressed else ("asleep",)
-        self._step(use, [peer for peer in peers if peer.stage not in ignored], now)
-        return self.stage == "asleep"
+        return self._step(use, [peer for peer in peers if peer.stage not in ignored], now) == "asleep"
 
-    def _step(self, use: Use, peers: Collection[SleepReport], now: float) -> None:
-        """Move between the stages in which the model is loaded. ``peers`` are those whose consent is needed."""
+    def _step(self, use: Use, peers: Collection[SleepReport], now: float) -> SleepStage:
+        """Return the next stage of a node whose model is loaded. ``peers`` are those whose consent is needed."""
         are_idle = all(peer.stage in ("idle", "drained") for peer in peers)
         latest = max([self._round, *(peer.round for peer in peers)])
         # A peer may have ended its run because this node has reported that it is drained.
@@ -180,6 +179,7 @@ class SleepMachine:
         elif self.stage != "drained":
             self.enter("drained")
             self._drained_s = now
+        return self.stage
 
     def _agreed_keep_alive_s(self, use: Use, reports: Collection[SleepReport]) -> float | None:
         """Return the longest ``--shared-keep-alive`` of any node, so that it has to be set on only one of them."""

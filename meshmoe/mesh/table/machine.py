@@ -20,7 +20,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from meshmoe.core.errors import MeshmoeError, NotReadyError
+from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
 from meshmoe.mesh.switching.sleep import SleepMachine, SleepReport, SleepStage, Use
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.entries import Entry, Need
@@ -209,8 +209,7 @@ class ModelTable:
             case events.Opened(key):
                 self._note_open(self.entries[key], now)
             case events.Closing(key):
-                self.entries[key].state = "closing"
-                self.bookings.needs.pop(self.entries[key], None)
+                yield from self._note_closing(self.entries[key])
             case events.Closed(key, error):
                 yield from self._note_closed(self.entries[key], error)
 
@@ -335,6 +334,12 @@ class ModelTable:
             entry.used_s = now
         if entry.is_shared:
             self.sleep.enter("awake")
+
+    def _note_closing(self, entry: Entry) -> Iterator[events.Refuse]:
+        need = self.bookings.needs.pop(entry, None)
+        if need is not None and entry.state == "open":  # It has failed while a request was booking more for it.
+            yield events.Refuse(entry.key, CapacityError(f"{entry.key.name} has been unloaded: try again"))
+        entry.state = "closing"
 
     def _note_closed(self, entry: Entry, error: MeshmoeError | None) -> Iterator[Reject]:
         self.bookings.forget(entry)

@@ -62,7 +62,7 @@ def identity_of(entry: CatalogEntry, settings: NodeSettings, *, is_native: bool,
     facts: list[object] = [revision, FINGERPRINT, version("transformers"), version("tokenizers")]
     if entry.kind == "generate":
         facts.append(settings.image_tokens)
-        if (settings.rounding, settings.dtype) != ("published", "auto"):  # Older nodes ignore these options.
+        if (settings.rounding, settings.dtype) != ("published", "auto"):  # Stored references lack the defaults.
             facts += [settings.rounding, settings.dtype]
     if not is_native:  # The order of torch's sums depends on these.
         facts += [

@@ -131,7 +131,7 @@ class ModelRegistry:
         self._lists_bundled = False
         """Whether a request has named the bundled model."""
         self._saving = trio.Lock()
-        self.table = new_table(host and host.settings) if shared is None else shared.table
+        self.table = shared.table if shared is not None else new_table(None if host is None else host.settings)
         self.table.on_change = self.announce
         self.memory = ModelMemory(mesh, self.table) if shared is not None and isinstance(mesh, MeshModel) else None
         self.spreading: Spreading | None = None
@@ -458,7 +458,7 @@ class ModelRegistry:
     def _is_unheard_of(self, name: str) -> bool:
         """Return whether only a new search of the disk could find a model of this name."""
         shared = [model.name for model in self._shared_models()]
-        return best_match(name, [self._listing.entries, self._of_peers(), shared]) is None
+        return best_match(name, [[*self._listing.entries, *self._of_peers(), *shared]]) is None
 
     def _select_loaded(self) -> Selection:
         """Select the model of the current run. Raises `NotReadyError` while the mesh is changing to another."""
@@ -482,8 +482,10 @@ class ModelRegistry:
         by_name = {one: ref for ref in reversed(refs) for one in (ref.name, ref.hub_name) if one}
         if match is not None and match[0] != 0 and match[1] in by_name:
             return by_name[match[1]]
-        found = best_match(name, [[] if match is None else [match[1]], by_name])
-        return None if found is None or found[0] == 0 else by_name[found[1]]
+        if (found := best_match(name, [by_name])) is None:
+            return None
+        is_closer = match is None or best_match(name, [[match[1]], [found[1]]]) == (1, found[1])
+        return by_name[found[1]] if is_closer else None
 
     def _fits_one_node(self, model: ModelRef, name: str) -> bool:
         """Return whether a node has a shared model as a local one too, and the memory to run it alone.

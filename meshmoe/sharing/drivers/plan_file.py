@@ -1,4 +1,4 @@
-"""Stores a node's part of the plan, so that a restart loads the same experts from its disk and fetches none."""
+"""Stores a node's part of the plan, so that a restart or a turn loads the same experts and fetches none."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
 from meshmoe.mesh.placement.messages import unpack_held
 
-_PLAN_FILE = "plan.msgpack"
+_PLANS = "plans"
+"""Has a file for each shared model, named by its digest."""
+
+_ONLY_PLAN = "plan.msgpack"
+"""Where earlier releases have stored the plan of their one model."""
 
 _MEMORY_CHANGE_MAX = 0.1
 """A node whose capacity has changed by more than this share plans anew. The default capacity varies a little."""
@@ -42,7 +46,8 @@ class PlanFile:
         would otherwise plan to hold all of it.
         """
         self._share = share
-        self._path = directory / _PLAN_FILE
+        self._path = directory / _PLANS / model_digest
+        self._earlier_path = directory / _ONLY_PLAN
         self._model_digest = model_digest
         self._memory_bytes = memory_bytes
 
@@ -54,7 +59,8 @@ class PlanFile:
                 held[expert] = True
             return held
         try:
-            stored = _STORED.decode(checked(self._path.read_bytes()) or b"")
+            path = self._path if self._path.exists() else self._earlier_path
+            stored = _STORED.decode(checked(path.read_bytes()) or b"")
             is_alike = abs(stored.memory_bytes - self._memory_bytes) <= _MEMORY_CHANGE_MAX * self._memory_bytes
             return unpack_held(stored.held, model) if is_alike and stored.model_digest == self._model_digest else None
         except (OSError, ValueError, msgspec.MsgspecError):

@@ -216,6 +216,12 @@ def test_a_gpu_keeps_the_context_whatever_part_of_the_experts_its_peers_hold(nam
         assert divide_memory(needs, [with_gpu], peers_bytes).context_tokens >= promised
 
 
+@pytest.mark.parametrize("gpu_gib", [8, 12, 16, 24])
+def test_a_gpu_never_cuts_an_explicit_context(gpu_gib):
+    needs = NEEDS["qwen3.8:27b"]
+    assert divide_memory(needs, [Machine(65, gpu_gib, 131_072).started(needs)]).context_tokens >= 131_072
+
+
 def test_a_gpu_that_is_refused_is_used_with_the_advised_context():
     needs = NEEDS["qwen3.8:27b"]
     advised = re.search(r"--context (\d+)", context_loss(Machine(65, 8).checked(), needs))

@@ -80,12 +80,15 @@ class LetsForwardedRequestsPass(ModelTable):
         return super()._admits(entry, Request(request.key))
 
 
-class EndsTurnsAtOnce(ModelTable):
-    can_end_turn = True
+class ForgetsWaitingRequests(ModelTable):
+    def _use(self, now):
+        return replace(super()._use(now), is_awaited=False)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("faulty", [IgnoresPeers, CutsForwardedResponses, LetsForwardedRequestsPass, EndsTurnsAtOnce])
+@pytest.mark.parametrize(
+    "faulty", [IgnoresPeers, CutsForwardedResponses, LetsForwardedRequestsPass, ForgetsWaitingRequests]
+)
 def test_the_simulator_catches_a_faulty_table(faulty):
     with pytest.raises(InvariantError):
         for seed in range(1, 40):
