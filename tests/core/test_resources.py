@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from meshmoe.core import resources
+from meshmoe.core.resources import limit_memory, memory
 from meshmoe.core.system import linux
 
 GIB = 1 << 30
@@ -129,3 +130,14 @@ def test_the_carve_out_is_that_of_the_named_gpu(tmp_path: Path, monkeypatch: pyt
             (tmp_path / slot / name).write_text(f"{text}\n")
     assert linux.Linux().gpu_carve_out_bytes(0x1002, 0x1586) == 64 * GIB
     assert linux.Linux().gpu_carve_out_bytes(0x8086, 0x1586) == 0
+
+
+def test_a_limit_counts_what_the_process_has_taken():
+    limit_bytes = psutil.Process().memory_info().rss + (64 << 20)
+    limit_memory(limit_bytes)
+    try:
+        limited = memory()
+    finally:
+        limit_memory(None)
+    assert limited.total_bytes == limit_bytes < memory().total_bytes
+    assert limited.available_bytes < 128 << 20

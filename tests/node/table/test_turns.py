@@ -4,7 +4,9 @@ import shutil
 
 import pytest
 import trio
+from click.testing import CliRunner
 
+from meshmoe.cli.main import cli
 from meshmoe.sharing.weights.unit_server import UnitServer
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, complete, in_trio, tokens_of
@@ -58,7 +60,9 @@ async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path
         assert sum(server.sent_bytes for server in servers) == sent_bytes
 
         for name, left in (("night", ["day"]), ("day", [])):
-            assert (await there.request("DELETE", "/mesh/model", json={"name": name})).status_code == 200
+            command = ["model", "unshare", name, "--socket", str(b.settings.socket_path)]
+            result = await trio.to_thread.run_sync(CliRunner().invoke, cli, command)
+            assert result.output == f"the mesh no longer shares {name}\n"
             await until(lambda left=left: [model.name for model in a.status().shared_models] == left)
             assert (await complete(there, name)).status_code == 404
         await until(lambda: (a.phase, b.phase) == ("idle", "idle"))
