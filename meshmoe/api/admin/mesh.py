@@ -292,7 +292,9 @@ async def mesh_model(request: Request) -> ASGIApp:
         elif (known := await trio.to_thread.run_sync(switcher.history.called, body.name)) is not None:
             wanted = known.ref
         elif holders := registry_of(request).holders_of(body.name):
-            what = f"{body.name} is on {holders[0]}: run `meshmoe model use` there, or `meshmoe pull` it here first"
+            what = (
+                f"{body.name} is on {holders[0]}: run `meshmoe model use NAME` there, or first `meshmoe pull NAME` here"
+            )
             raise RequestError(what, code="model_on_peer", http_status=409)
         else:
             raise RequestError(f"this mesh has not served a model named {body.name!r}", http_status=404)
