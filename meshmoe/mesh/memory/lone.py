@@ -13,29 +13,30 @@ from meshmoe.mesh.memory.division import divide_memory
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 
 _CONTEXT_TOKENS_MIN = 4096
-"""Idle models are unloaded to give a new one this context, or its own if that is shorter."""
+"""Idle models are unloaded to give a new one this context or ``--context``, or its own if that is shorter."""
 
 _STEP_BYTES = 1 << 20
 _STEPS_MAX = 1 << 24
 
 
 def wanted_ram_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
-    """Return the least `MemoryOffer.free_bytes` with which a node holds all weights and a small context."""
+    """Return the least `MemoryOffer.free_bytes` with which a node holds all weights and the least context."""
 
     def outcome(steps: int) -> tuple[int, int]:
         division = divide_memory(needs, [replace(offer, free_bytes=steps * _STEP_BYTES)])
         expert_bytes = min(division.nodes[0].expert_bytes, needs.expert_bytes)
-        return expert_bytes, min(division.context_tokens, _CONTEXT_TOKENS_MIN)
+        return expert_bytes, min(division.context_tokens, offer.context_tokens or _CONTEXT_TOKENS_MIN)
 
     best = outcome(_STEPS_MAX)
     return _STEP_BYTES * bisect_left(range(_STEPS_MAX), True, key=lambda steps: outcome(steps) == best)
 
 
-def small_cache_bytes(needs: ModelNeeds) -> int:
-    """Return the size of the KV cache for the small context."""
-    return needs.context.size_bytes(_CONTEXT_TOKENS_MIN)
+def least_cache_bytes(needs: ModelNeeds, context_tokens: int | None = None) -> int:
+    """Return the size of the KV cache for the least context. ``context_tokens`` is ``--context``."""
+    return needs.context.size_bytes(context_tokens or _CONTEXT_TOKENS_MIN)
 
 
-def resident_bytes(needs: ModelNeeds, *, can_page: bool = False) -> int:
-    """Return the memory for the small context and the weights, without the experts if they can be paged from disk."""
-    return needs.trunk_bytes + (needs.expert_bytes_max if can_page else needs.expert_bytes) + small_cache_bytes(needs)
+def resident_bytes(needs: ModelNeeds, context_tokens: int | None = None, *, can_page: bool = False) -> int:
+    """Return the memory for the least context and the weights, without the experts if they can be paged from disk."""
+    expert_bytes = needs.expert_bytes_max if can_page else needs.expert_bytes
+    return needs.trunk_bytes + expert_bytes + least_cache_bytes(needs, context_tokens)

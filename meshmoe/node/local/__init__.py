@@ -12,9 +12,9 @@ request to ``/api/generate`` or ``/api/chat`` without a prompt only loads the mo
 0.
 
 A model is loaded as the shared one is (`meshmoe.node.engine_plan`), and `meshmoe.mesh.memory.division` divides the
-memory that it gets. Idle models are unloaded until it has room for its weights and 4,096 tokens, and ``/api/ps``
-reports the context length that results. The shared model gives way too, unless it must stay loaded. A model that is too
-large even then is paged from disk, unless there is a ``--local-memory``.
+memory that it gets. Idle models are unloaded until it has room for its weights and ``--context``, or else 4,096 tokens.
+``/api/ps`` reports the context length that results. The shared model gives way too, unless it must stay loaded. A model
+that is too large even then is paged from disk, unless there is a ``--local-memory``.
 
 If models in use hold the memory that another needs, its requests wait for up to 5 minutes. A model that cannot fit gets
 a 503 at once, which says how many bytes are missing.
@@ -45,7 +45,7 @@ Limits:
 - The memory of a vision encoder is booked only once the first image has loaded it.
 - A forwarded request must carry its images; ``--images-from`` does not apply to it. A forwarded ``/v1/responses``
   request is stored on the node that answered, so ``GET /v1/responses/ID`` works only there.
-- While the mesh switches its model, loaded local models answer only on their own node, and under their full name.
+- While the mesh switches its model, requests for the local models of other nodes wait.
 - A stream that moves to another node is generated again from its start, so it pauses for as long as that takes.
 - A forwarded request gets the defaults, such as ``--system``, of the node that received it.
 - A node announces about 80 models. Further ones answer only requests sent to that node.

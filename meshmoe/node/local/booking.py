@@ -13,7 +13,7 @@ _WORKING_BYTES = 64 << 20
 
 _TOKENIZER_BYTES = 400
 _GRAMMAR_BYTES = 1400
-"""For each token of the vocabulary: the tokenizer, and the tables for schemas and tool calls [measured]."""
+"""For each token of the vocabulary: the tokenizer, and the tables for schemas and tool calls."""
 
 
 def overhead_bytes(vocabulary_size: int = 0) -> int:

@@ -28,7 +28,7 @@ from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.library.needs import needs_of
 from meshmoe.library.removal import mark_in_use, note_custody, release_in_use
 from meshmoe.mesh.memory.division import context_loss, divide_memory, usable_offer
-from meshmoe.mesh.memory.lone import resident_bytes, small_cache_bytes, wanted_ram_bytes
+from meshmoe.mesh.memory.lone import least_cache_bytes, resident_bytes, wanted_ram_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.forms import Conditions, may_write_files
@@ -194,7 +194,7 @@ async def _load_trunk(
     has_files = may_write_files(settings.packed_copy, is_from_peers=False) and needs.expert_bytes_max >= SIZE_BYTES_MIN
     can_page = has_files and node_settings.local_memory_bytes is None
     async with make_room(settings, needs, reserve) as wanted_bytes:
-        least_bytes = min(wanted_bytes, resident_bytes(needs, can_page=can_page))
+        least_bytes = min(wanted_bytes, resident_bytes(needs, settings.context_tokens, can_page=can_page))
         spare_bytes = await reserve(wanted_bytes + other_bytes, least_bytes=least_bytes + other_bytes)
         source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint)
         # From this note, `meshmoe rm` learns which packed copy to delete with the model.
@@ -205,21 +205,21 @@ async def _load_trunk(
     await trio.to_thread.run_sync(lambda: add_modelfile(modelfile_of(entry), model.tokenizer))
     plan = await plan_engine(settings, source, model, wanted_bytes + spare_bytes)
     if can_page and not plan.maps and spare_bytes < 0:  # the disk has no space for the packed experts
-        await reserve(min(wanted_bytes, resident_bytes(needs)) + other_bytes)
+        await reserve(min(wanted_bytes, resident_bytes(needs, settings.context_tokens)) + other_bytes)
     return plan
 
 
 async def _size_kv_cache(plan: EnginePlan, engine: Engine, *, is_limited: bool) -> int:
     """Give the KV cache its part of the memory, and return the RAM that the model then takes at most.
 
-    Where experts cannot give way, because they have no files or ``--local-memory`` is a limit, the context does.
+    Where experts cannot give way, for lack of files or under ``--local-memory``, the default context does.
     """
     needs = plan.needs
     (own,) = divide_memory(needs, [plan.offer]).nodes
     is_on_gpu = engine.backend.gpu is not None
     expert_bytes = min(own.expert_bytes, needs.expert_bytes) if plan.maps and not is_limited else needs.expert_bytes
     weight_bytes = needs.trunk_bytes + expert_bytes
-    left_bytes = max(small_cache_bytes(needs), plan.offer.free_bytes - weight_bytes)
+    left_bytes = max(least_cache_bytes(needs, plan.offer.context_tokens), plan.offer.free_bytes - weight_bytes)
     if not is_on_gpu and left_bytes < own.kv_bytes:
         (own,) = divide_memory(needs, [msgspec.structs.replace(plan.offer, kv_bytes_max=left_bytes)]).nodes
     if plan.offer.kv_cache_bytes is None:

@@ -28,6 +28,7 @@ from meshmoe.mesh.memory.division import (
     usable_offer,
 )
 from meshmoe.mesh.memory.limits import Limit
+from meshmoe.mesh.memory.lone import resident_bytes, wanted_ram_bytes
 from meshmoe.mesh.memory.machine import CONTEXT_TOKENS_WANTED, holds
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.native.gpu import GpuError
@@ -220,6 +221,14 @@ def test_a_gpu_keeps_the_context_whatever_part_of_the_experts_its_peers_hold(nam
 def test_a_gpu_never_cuts_an_explicit_context(gpu_gib):
     needs = NEEDS["qwen3.8:27b"]
     assert divide_memory(needs, [Machine(65, gpu_gib, 131_072).started(needs)]).context_tokens >= 131_072
+
+
+def test_a_local_model_books_the_memory_for_an_explicit_context():
+    needs = NEEDS["qwen3.8:27b"]
+    offer = Machine(65, 0, 131_072).started(needs)
+    booked = msgspec.structs.replace(offer, free_bytes=wanted_ram_bytes(offer, needs))
+    assert divide_memory(needs, [booked]).context_tokens >= 131_072
+    assert resident_bytes(needs, 131_072) >= needs.expert_bytes + needs.context.size_bytes(131_072)
 
 
 def test_a_gpu_that_is_refused_is_used_with_the_advised_context():

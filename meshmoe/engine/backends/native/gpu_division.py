@@ -122,7 +122,7 @@ def lone_memory(
     """Return how a node without peers divides this machine's memory. With the first three, this is a `KvSizing`.
 
     Raises:
-        GpuError: The GPUs would take the context below the default. That is no error for a user who ``insists``.
+        GpuError: The GPUs would take the context below the default or ``--context``, unless the user ``insists``.
     """
     expert_bytes = max(1, sum(sizes.experts))
     model = needs.ModelNeeds(sum(sizes.trunk) + sizes.head, expert_bytes, 1, expert_bytes, sizes.head, context)

@@ -186,11 +186,12 @@ def sized(context_tokens):
     return sizes, 1 << 50, partial(lone_memory, sizes, ContextNeeds(1 << 20, 1 << 16), context_tokens)
 
 
-def test_a_context_that_is_too_large_for_the_gpu_shrinks_and_leaves_the_gpu_in_use(monkeypatch):
+def test_a_gpu_that_cannot_hold_an_explicit_context_is_refused(monkeypatch):
     monkeypatch.setattr(system, "memory", lambda: Memory(64 * GIB, 64 * GIB))
     gpus = [fake_gpu(12, integrated=False)]
     assert divide(gpus, *sized(65_472)).kv_bytes == 4 * GIB
-    assert 5 * GIB < divide(gpus, *sized(1 << 18)).kv_bytes < 6 * GIB
+    with pytest.raises(GpuError, match=r"too small for a context of 262,144 tokens.*--context 107520 or less"):
+        divide(gpus, *sized(1 << 18))
 
 
 def test_a_second_gpu_is_used_only_if_it_adds_context(monkeypatch):
