@@ -15,6 +15,7 @@ from playwright.sync_api import expect
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.mesh.memory.needs import MemoryOffer
+from meshmoe.status.schema import SharedModelStatus
 from tests.browser.support import assert_accessible, limit, send
 from tests.docs.machine import Machine
 from tests.library.hub.hub_support import open_hub
@@ -164,6 +165,10 @@ def test_each_model_has_its_state_and_its_actions(table):
     own = {"size_bytes": 1 << 20, "disk_bytes": 2 << 20, "command": "", "can_be_deleted": True}
     for name, state in (("org/here", "downloaded"), ("org/half", "interrupted"), ("earlier", "copied")):
         table.models.append({"name": name, "state": state, **own})
+    table.models.append({"name": "org/night", "state": "downloaded", "shared_as": "night", **own})
+    table.status.shared_models = [
+        SharedModelStatus(name="night", digest="", size_bytes=1, is_current=False, is_default=False)
+    ]
     page.route("**/api/generate", generate)
     page.get_by_role("link", name="Models").click()
     expected = {
@@ -174,6 +179,8 @@ def test_each_model_has_its_state_and_its_actions(table):
         "org/half": ("Partly downloaded", ["Delete", "Resume"]),
         "earlier": ("Parts from when the mesh shared it", ["Delete"]),
     }
+    expected["org/night"] = expected["edge-12m"]
+    expect(page.locator("#models-here .card")).to_have_count(len(expected))
     for name, (place, labels) in expected.items():
         expect(card(page, name).locator(".place")).to_have_text(place)
         expect(actions(card(page, name))).to_have_text(labels)

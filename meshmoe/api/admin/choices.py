@@ -46,6 +46,7 @@ class ModelChoice(msgspec.Struct, kw_only=True):
         size_bytes: The size of its weights, or of the download.
         disk_bytes: What it takes on this machine's disk, with its packed copy; 0 if that is not known.
         command: The command that switches the mesh to it.
+        shared_as: Its name among the status's ``shared_models``, if it is downloaded and waits for its turn.
         short_name, description: Empty unless it is recommended.
         can_be_deleted: Whether it is one of meshmoe's own downloads, which ``/api/delete`` deletes.
     """
@@ -55,6 +56,7 @@ class ModelChoice(msgspec.Struct, kw_only=True):
     size_bytes: int
     command: str
     disk_bytes: int = 0
+    shared_as: str = ""
     short_name: str = ""
     description: str = ""
     can_be_deleted: bool = False
@@ -207,6 +209,7 @@ async def list_choices(request: Request) -> JsonResponse:
             if (pulled_as := registry_of(request).listed_name(name)) != name:
                 choice.short_name = pulled_as
             choice.can_be_deleted = files.is_download
+            choice.shared_as = _shared_name(request, files)
             if name in updated:
                 choice.description = "Newer than the revision in use"
             models.append(choice)
@@ -225,6 +228,15 @@ async def list_choices(request: Request) -> JsonResponse:
         )
     ]
     return JsonResponse({"models": models, "others": others, "may_change": may_change_models(request)})
+
+
+def _shared_name(request: Request, files: _Files) -> str:
+    """Return the name under which the mesh shares some files, or an empty string."""
+    for shared in request.app.state.feed.status().shared_models:
+        known = request.app.state.service.switcher.history.of_digest(shared.digest)
+        if known is not None and files.path in (Path(known.path), Path(known.path).parent):
+            return str(shared.name)
+    return ""
 
 
 def _disk_bytes_of(name: str, files: _Files | None, served: ModelStatus | None, stored: list[StoredModel]) -> int:

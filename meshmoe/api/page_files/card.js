@@ -198,7 +198,7 @@ export class Card {
   async stopSharing() {
     if (!confirm(`Stop sharing ${this.title.textContent}, for everybody who uses the mesh? Its files stay.`)) return;
     this.showStep("Ending the sharing");
-    await call("mesh/model", "DELETE", { name: this.model.name });
+    await call("mesh/model", "DELETE", { name: this.model.shared_as || this.model.name });
   }
 
   /** Share a model, which sleeps when it is idle. Returns its name in the mesh. */

@@ -41,7 +41,7 @@ export class Models {
   show(status) {
     this.status = status;
     const nodes = status.peers.map((peer) => [peer.node, peer.state, peer.read_bytes_per_s > 0]);
-    const mesh = JSON.stringify([status.model?.digest, status.serving.ready, nodes, status.local_models.map(({ name }) => name)]);
+    const mesh = JSON.stringify([status.model?.digest, status.shared_models, status.serving.ready, nodes, status.local_models.map(({ name }) => name)]);
     if (mesh !== this.mesh) this.refresh().then(() => this.estimate());
     else if (performance.now() > this.staleMs) this.refresh();
     else this.arrange();
@@ -83,9 +83,10 @@ export class Models {
 
   /** Join the node's list with what the status says of all nodes. `loaded` has an entry for each loaded copy. */
   rows() {
-    const { model: current, phase, serving, node: own, local_models: local, shared_models: shared = [] } = this.status;
+    const { model: current, phase, serving, node: own, local_models: local, shared_models: shared } = this.status;
     const rows = new Map(this.listed.map((model) => [model.name, { kind: "generate", state: "downloaded", ...model }]));
-    for (const { name, kind = "generate", size_bytes: bytes } of [...shared, ...local]) {
+    const unlisted = shared.filter(({ name }) => !this.listed.some((model) => model.shared_as === name));
+    for (const { name, kind = "generate", size_bytes: bytes } of [...unlisted, ...local]) {
       const isHere = rows.has(name) && rows.get(name).state !== "missing";
       if (!isHere) rows.set(name, { ...rows.get(name), name, kind, state: "elsewhere", size_bytes: bytes });
     }
@@ -96,7 +97,7 @@ export class Models {
       const isCurrent = row.name === current?.name;
       return {
         ...row,
-        isShared: isCurrent || shared.some(({ name }) => name === row.name),
+        isShared: isCurrent || shared.some(({ name }) => name === (row.shared_as || row.name)),
         isServed: !isCurrent || serving.ready,
         nodes: copies.map(({ node }) => (node === own ? "this machine" : node)),
         loaded: isCurrent && phase !== "asleep" ? [{}] : copies.filter(({ memory_bytes: bytes }) => bytes),

@@ -92,6 +92,29 @@ async def test_the_page_lists_an_interrupted_download_and_counts_packed_copies(t
 
 
 @pytest.mark.slow
+@in_trio
+async def test_a_model_can_be_deleted_as_soon_as_it_is_no_longer_shared(tiny, tmp_path, monkeypatch):
+    async def states():
+        models = (await client.get("/mesh/models")).json()["models"]
+        return {model["name"]: (model["state"], model["shared_as"]) for model in models if "Org" in model["name"]}
+
+    models = tmp_path / "data" / "meshmoe" / "models"
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
+    for seed, name in enumerate(("Org/X", "Org/Y")):
+        install(tiny(seed=seed + 1), models, name)
+    async with open_test_mesh(tmp_path) as mesh:
+        client = await client_of(await mesh.add("a", None, 1.0, no_model=True, models_dir=models), mesh)
+        for name in ("Org/X", "Org/Y"):
+            assert '"done":true' in (await client.post("/mesh/model", json={"name": name, "may_sleep": True})).text
+        assert await states() == {"Org/X": ("downloaded", "Org-X"), "Org-Y": ("served", "")}
+        for name in ("Org/X", "Org/Y"):
+            stopped = await client.request("DELETE", "/mesh/model", json={"name": name.replace("/", "-")})
+            deleted = await client.request("DELETE", "/api/delete", json={"model": name})
+            assert (stopped.status_code, deleted.status_code) == (200, 200), (stopped.text, deleted.text)
+        assert await states() == {}
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("allow_pull", "key", "sent", "status"),
     [

@@ -25,9 +25,10 @@ export class ModelPicker {
   }
 
   take(status) {
-    const shared = status.shared_models ?? [];
     const local = status.local_models.filter(({ kind }) => kind === "generate");
-    this.meshModel = shared.find((one) => one.is_default)?.name ?? status.model?.name ?? "";
+    // The mesh names a download without its owner. While that waits for its turn, it is also listed as a local model.
+    const shared = status.shared_models.filter(({ name }) => !local.some((one) => one.name.endsWith(`/${name}`)));
+    this.meshModel = status.shared_models.find((one) => one.is_default)?.name ?? status.model?.name ?? "";
     this.names = [...new Set([...shared, ...local].map(({ name }) => name))].filter((name) => name !== this.meshModel);
     this.sharesNone = status.phase === "idle";
     this.isComplete = status.serving.ready && status.peers.every(({ state }) => state === "alive");
