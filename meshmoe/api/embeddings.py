@@ -47,6 +47,7 @@ from meshmoe.api.streaming import dropped_field, while_wanted
 from meshmoe.chat.dropped import DroppedInput
 from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.formats.modelfile import context_tokens_of
+from meshmoe.encoders.embedding.embedder import Embeddings, Scores
 from meshmoe.encoders.embedding.inputs import Limit
 from meshmoe.encoders.embedding_files.description import TOKENS_MAX
 from meshmoe.node.local.catalog import modelfile_of
@@ -59,7 +60,7 @@ Positive = Annotated[int, Meta(ge=1, lt=1 << 31)]
 _DOCUMENT_KINDS = ("document", "passage", "corpus")
 
 Body = TypeVar("Body", bound=msgspec.Struct)
-_Result = TypeVar("_Result")
+_Result = TypeVar("_Result", Embeddings, Scores)
 
 
 class EmbeddingsBody(msgspec.Struct, kw_only=True):
@@ -224,7 +225,11 @@ def _truncation(dropped_tokens: int) -> dict[str, Any]:
 
 async def _in_turn(request: Request, compute: Callable[..., Awaitable[_Result]]) -> _Result:
     """Call a method of `Embedder` with the request's line, for as long as the client wants the result."""
-    return await while_wanted(request, partial(compute, line=state_of(request).line))
+    state = state_of(request)
+    state.meter.begin()
+    result = await while_wanted(request, partial(compute, line=state.line))
+    state.meter.add(prompt_tokens=result.tokens)
+    return result
 
 
 async def _read(request: Request, body_type: type[Body]) -> Body:

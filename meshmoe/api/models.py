@@ -121,7 +121,6 @@ async def _use(request: Request, kind: ModelKind) -> Any:
     if lease is None:
         return request.app.state.service
     if state.model is None:
-        state.has_waited |= registry.delays(selection)
         keep_alive_s = keep_alive_s_of(lease.keep_alive)
         using = registry.use(selection, keep_alive_s, lease.attempt, is_forwarded=state.forwarded is not None)
         state.model = await while_wanted(request, partial(lease.stack.enter_async_context, using))

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from starlette.requests import Request
 
 from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.engine.generation import GenerationRequest
+from meshmoe.mesh.gossip.usage import KeyUsage
 from meshmoe.node.local.ranking import Attempt
 from meshmoe.node.local.registry import Selection
 from meshmoe.node.served_model import ServedModel
+from meshmoe.node.serving.key_usage import RequestMeter
 from meshmoe.transport.messages import RequestHead, ResponseOrigin
 
 STATE_KEY = "meshmoe"
@@ -60,7 +62,8 @@ class RequestState:
         line: Where it waits among the embedding requests.
         lease: Set once its model has been selected.
         model: Set while it holds that model: a `ServedModel` or an `Embedder`.
-        has_waited: Whether it has waited for its model, after which a full queue does not refuse it.
+        meter: Counts it for its key.
+        priority: See `meshmoe.engine.generation.Sender`.
         is_transient: Whether it has ``store: false``.
     """
 
@@ -70,10 +73,11 @@ class RequestState:
     origin: ResponseOrigin | None = None
     calls: bytes = b""
     journal: _Journal | None = None
-    line: tuple[int, Hashable] | None = None
+    line: tuple[Hashable, ...] | None = None
     lease: Lease | None = None
     model: Any = None
-    has_waited: bool = False
+    meter: RequestMeter = field(default_factory=lambda: RequestMeter(KeyUsage("")))
+    priority: int = 0
     is_transient: bool = False
 
 

@@ -38,6 +38,7 @@ from meshmoe.engine.generation import (
     GenerationEvent,
     GenerationRequest,
     GenerationStats,
+    Sender,
     TokenEvent,
 )
 from meshmoe.node.served_model import ServedModel
@@ -117,19 +118,19 @@ def client_of(request: Request) -> str:
     return xxh3_64_hexdigest(ascii((sender, request.headers.get("user-agent"))).encode())
 
 
+def sender_of(request: Request) -> Sender:
+    """Return what decides a request's turn in a queue."""
+    return Sender(caller_of(request).id, client_of(request), state_of(request).priority)
+
+
 async def respond(
     request: Request, generations: Sequence[GenerationRequest], dialect: Dialect, *, stream: bool
 ) -> ASGIApp:
     """Run the generations of a request, one per choice, and return the response."""
-    is_transient = state_of(request).is_transient
+    terms = {"sender": sender_of(request), "is_transient": state_of(request).is_transient}
     salt_of = caller_of(request).cache_salt
-    generations = [
-        replace(one, client=client_of(request), cache_salt=salt_of(one.cache_salt), is_transient=is_transient)
-        for one in generations
-    ]
+    generations = [replace(one, cache_salt=salt_of(one.cache_salt), **terms) for one in generations]
     dialect.dropped = generations[0].dropped
-    if state_of(request).has_waited:
-        generations = [replace(generation, is_accepted=True) for generation in generations]
     if stream:
         if (journal := state_of(request).journal) is not None:  # see `meshmoe.api.http.journal`
             generations, dialect = await journal.attach(model_of(request), generations, dialect)
@@ -137,7 +138,7 @@ async def respond(
     tokens: list[list[TokenEvent]] = [[] for _ in generations]
     finishes: dict[int, FinishEvent] = {}
     try:
-        async with watching(request), _run_choices(model_of(request), generations) as events:
+        async with watching(request), _run_choices(request, generations) as events:
             async for choice, event in events:
                 if isinstance(event, FinishEvent):
                     finishes[choice] = event
@@ -164,7 +165,7 @@ class _AnswerStream:
             async with (
                 watching(self._request),
                 trio.open_nursery() as waiting,
-                _run_choices(model_of(self._request), self._generations) as events,
+                _run_choices(self._request, self._generations) as events,
             ):
                 waiting.start_soon(self._reassure, pieces)
                 while ready := await _receive_ready(events):
@@ -246,7 +247,7 @@ class StreamedResponse:
 
 @asynccontextmanager
 async def _run_choices(
-    service: ServedModel, generations: Sequence[GenerationRequest]
+    request: Request, generations: Sequence[GenerationRequest]
 ) -> AsyncIterator[trio.MemoryReceiveChannel[ChoiceEvent]]:
     """Run ``generations``, and yield a channel of their events that closes when all have finished.
 
@@ -254,12 +255,17 @@ async def _run_choices(
     """
     sender, receiver = trio.open_memory_channel[ChoiceEvent](_EVENTS_WAITING_MAX)
     places = trio.CapacityLimiter(_GENERATIONS_AT_ONCE_MAX)
+    service = model_of(request)
+    meter = state_of(request).meter
 
     async def run(index: int, generation: GenerationRequest, sender: trio.MemorySendChannel[ChoiceEvent]) -> None:
-        if index >= _GENERATIONS_AT_ONCE_MAX:  # it starts in the middle of the response
-            generation = replace(generation, is_accepted=True)
         async with places, service.generate(generation) as events:
+            meter.begin()
+            if not index or generation.prompt_ids != generations[index - 1].prompt_ids:  # choices share their prompt
+                meter.add(prompt_tokens=len(generation.prompt_ids))
             async for event in events:
+                if isinstance(event, TokenEvent):
+                    meter.add(completion_tokens=1)
                 try:
                     sender.send_nowait(ChoiceEvent(index, event))
                 except trio.WouldBlock:

@@ -24,7 +24,7 @@ _NEEDING_ONE = (
     *("token new", "token list", "token revoke", "token rotate", "key new", "key list", "key revoke"),
 )
 
-NODE_COMMANDS = (*_STARTING_ONE, *_NEEDING_ONE, "join", "start", "leave", "list", "show", "rm", "doctor")
+NODE_COMMANDS = (*_STARTING_ONE, *_NEEDING_ONE, "join", "start", "restart", "leave", "list", "show", "rm", "doctor")
 """The commands that take ``--socket``."""
 
 _ADVISED = re.compile(r"(?<!as in )`meshmoe ([^`]+)`(?!(?: running)? there\b| on (?!this\b))")
@@ -89,6 +89,8 @@ def _steps(wanted: str, socket_path: Path) -> list[str]:
         if has_node:
             return [switch]
         return ["start", switch] if is_in_mesh() else [wanted]  # a member cannot bring another model
+    if wanted == "restart" and not has_node:
+        return ["start"]
     if wanted.startswith("join ") and has_node:
         return ["leave", wanted]
     needs_node = _is_one_of(wanted, _NEEDING_ONE) or (_is_one_of(wanted, _STARTING_ONE) and not is_watched())

@@ -57,7 +57,7 @@ from meshmoe.library.finding import Flags, Start, choose_model
 from meshmoe.library.history import absolute_path, log_following, log_using_peers, read_history
 from meshmoe.library.lm_studio import lm_studio_dirs
 from meshmoe.model.files.ollama import ollama_dirs
-from meshmoe.network.addresses import everywhere, is_here_only
+from meshmoe.network.addresses import LOOPBACK, everywhere, is_here_only
 from meshmoe.state.paths import (
     data_dir,
     is_absent,
@@ -66,6 +66,7 @@ from meshmoe.state.paths import (
     settle,
     state_before_renaming,
     state_dir,
+    state_dirs,
     was_member,
 )
 from meshmoe.state.settings import NodeSettings, auto_threads, auto_threads_max, capacity_of, default_node_name
@@ -219,8 +220,11 @@ def join(  # noqa: D103 - the help text stands above
         require_no_insecure_mesh(state)
     if (name is not None or chosen_state is not None) and not (new_mesh or peers):
         warnings += leaving_warnings(state, socket_path)
+    is_private = listen is None and not discovery and _stays_private(settings)
     if discovery is None:
         discovery = not is_here_only(settings.listen[0])
+    if is_private:
+        settings = dataclasses.replace(settings, listen=(LOOPBACK, None), is_private=True)
     _allow_descriptors()
     system.interleave_memory(settings.threads_max)  # before other threads start, because they inherit it
     _require_own_socket(socket_path, model)
@@ -281,13 +285,22 @@ def join(  # noqa: D103 - the help text stands above
     return None
 
 
+def _stays_private(settings: NodeSettings) -> bool:
+    """Return whether a node runs in the background, and nothing suggests that another machine will join it."""
+    if BACKGROUND_VARIABLE not in os.environ or settings.peers or settings.insecure or settings.advertise:
+        return False
+    from meshmoe.state.security import has_invited  # too slow to import for every start
+
+    return not has_invited(settings.state_dir)
+
+
 def _http_address(text: str, state: Path, *, keyed: bool) -> tuple[str, int]:
     """Parse ``--http``. A mesh with API keys may serve other machines, which then need one. Raises `ConfigError`."""
     with suppress(ConfigError):
         return parse_http_address(text, keyed=keyed)
     from meshmoe.state.security import has_api_keys  # too slow to import for every start
 
-    return parse_http_address(text, keyed=has_api_keys(state))
+    return parse_http_address(text, keyed=any(map(has_api_keys, (state, *state_dirs()))))
 
 
 def _outlasts_this_start() -> bool:

@@ -13,7 +13,7 @@ from meshmoe.cli.options import PATH, REASONING, SAMPLING_OPTIONS, Command, opti
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import NO_SETTINGS_VARIABLE, settings_path
-from meshmoe.state.settings import DEFAULT_PORT
+from meshmoe.state.settings import DEFAULT_PORT, QUEUE_MAX
 
 _Decorator = Callable[[Any], Any]
 _DRY_RUN = object()
@@ -206,6 +206,14 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             "  [default: 1280, or the model's own limit if that is lower]",
         ),
         click.option(
+            "--max-queue",
+            "queue_max",
+            type=click.IntRange(1, 4096),
+            default=QUEUE_MAX,
+            metavar="N",
+            help="How many generation requests may wait for their turn.",
+        ),
+        click.option(
             "--allow-pull",
             is_flag=True,
             help="Let clients of a loopback --http address download, delete and switch models without an API key, as "
@@ -366,7 +374,8 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
         click.option(
             "--listen",
             metavar="HOST:PORT",
-            help=f"Listen for other nodes on this address.  [default: 0.0.0.0:{DEFAULT_PORT}]",
+            help=f"Listen for other nodes on this address.  [default: 0.0.0.0:{DEFAULT_PORT}, or loopback "
+            "for a lone node in the background]",
         ),
         click.option(
             "--advertise", metavar="HOST", help="The address that other nodes should use, if it differs from --listen."

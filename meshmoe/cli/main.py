@@ -43,6 +43,9 @@ _SECTIONS = {
         "start": _Lazy("meshmoe.cli.starting.background", "start", "Start this machine's node in the background."),
         "launch": _Lazy("meshmoe.cli.launch.command", "launch", "Start a coding agent with this node's model."),
         "status": _Lazy("meshmoe.cli.status", "status", "Show the mesh's health, model, nodes and speed."),
+        "restart": _Lazy(
+            "meshmoe.cli.starting.restart", "restart", "Restart the node, to apply settings or an upgrade."
+        ),
         "leave": _Lazy("meshmoe.cli.node", "leave", "Hand this node's weights over to other nodes, then stop it."),
         "settings": _Lazy(
             "meshmoe.cli.settings.command", "settings", "Show or change the options that every start uses."

@@ -244,7 +244,7 @@ def print_join_command(console: Console, status: NodeStatus, settings: NodeSetti
     With ``settings``, it includes the options that all nodes should share. If only this machine can reach the node, it
     also gives the new node its own name, socket and ports. Only a terminal gets a token.
     """
-    if status.secured and not console.is_terminal:  # logs end up in bug reports
+    if not status.join_command or (status.secured and not console.is_terminal):  # logs end up in bug reports
         console.print(f"  add a machine: {command('token new')}", markup=False, soft_wrap=True)
         return
     own = next((peer.address for peer in status.peers if peer.is_self), "")

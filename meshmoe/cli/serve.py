@@ -42,7 +42,7 @@ from meshmoe.core.system import system
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.core.units import format_size
 from meshmoe.mesh.switching.records import NO_MODEL
-from meshmoe.network.addresses import WILDCARDS, endpoints_now, has_network, is_of_link, local_addresses
+from meshmoe.network.addresses import WILDCARDS, endpoints_now, everywhere, has_network, is_of_link, local_addresses
 from meshmoe.network.discovery import Beacon, open_beacon, places_now
 from meshmoe.network.reachability import check_peers, name_taken
 from meshmoe.network.returning import is_returning
@@ -87,8 +87,11 @@ async def live(
     if not discovery:
         await _live_announced(settings, None, log, seeks_mesh, note)
         return
-    places = partial(places_now, settings.listen[0], settings.advertise)
-    async with open_beacon(settings.node, places) as beacon, trio.open_nursery() as nursery:
+    places = partial(places_now, everywhere() if settings.is_private else settings.listen[0], settings.advertise)
+    async with (
+        open_beacon(settings.node, places, is_silent=settings.is_private) as beacon,
+        trio.open_nursery() as nursery,
+    ):
         nursery.start_soon(beacon.follow)
         await _live_announced(settings, beacon, log, seeks_mesh, note)
         nursery.cancel_scope.cancel()
@@ -136,7 +139,7 @@ async def _live_announced(
         _freeze_gc()
         gc.set_threshold(700, 10, 200)  # a full collection takes 0.2 s while thousands of experts load
         gc.enable()
-    if beacon is not None and seeks_mesh and not settings.peers and settings.model is None:
+    if beacon is not None and seeks_mesh and not (settings.peers or settings.is_private) and settings.model is None:
         found = await _seek_mesh(beacon, console, settings, is_known=known)
         if found is not None:
             settings = dataclasses.replace(settings, peers=(found,))
@@ -172,6 +175,10 @@ async def _live_announced(
         with reading:
             await node.ready.wait()  # from then on, the plan says which experts to read
 
+    async def speak_once_open(beacon: Beacon) -> None:
+        await node.is_open.wait()
+        await beacon.end_silence()
+
     async def suggest() -> None:
         await announced.wait()
         await suggest_after_joins(node.status, console)
@@ -187,6 +194,8 @@ async def _live_announced(
             with suppress(ConfigError):  # `meshmoe open` reports it
                 owner.page_url()
         nursery.start_soon(end_reading)
+        if beacon is not None:
+            nursery.start_soon(speak_once_open, beacon)
         nursery.start_soon(keep_expiring, settings.state_dir)
         nursery.start_soon(_handle_signals, node, console, nursery)
         if settings.links_file is not None and system.hangup_signal is not None:

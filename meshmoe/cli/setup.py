@@ -13,9 +13,11 @@ import click
 from click.shell_completion import get_completion_class
 
 from meshmoe import __version__
+from meshmoe.api.http.listeners import read_api_key
 from meshmoe.cli.advice import addressed
+from meshmoe.cli.settings.command import store_words, stored_value
 from meshmoe.cli.starting.api_key import keep_api_key
-from meshmoe.cli.starting.records import last_start_s, recorded_flags
+from meshmoe.cli.starting.records import Flags, last_start_s, recorded_flags
 from meshmoe.cli.starting.terminal import node_runs
 from meshmoe.cli.starting.variables import login_variables
 from meshmoe.core.errors import ConfigError
@@ -30,6 +32,8 @@ _COMPLETIONS = {
     "zsh": "zsh/site-functions/_meshmoe",
 }
 
+_PORT_FLAGS = ("http", "trust-network", "tls-cert", "tls-key", "cors-origin")
+
 _BOOTED_WITH_SYSTEMD = Path("/run/systemd/system")
 """See sd_booted(3)."""
 
@@ -42,8 +46,8 @@ def setup(context: click.Context, remove: bool = False) -> None:
 
     Autostart is a systemd unit on Linux, a launchd agent on macOS, and a script in the Startup folder on Windows.
     Completions are written for bash, fish and zsh. Existing files are replaced, and each path is printed.
-    The node takes its options from `meshmoe settings`, and keeps this shell's API key and its variables for
-    directories, proxies and GPUs. On Linux:
+    The node takes its options from `meshmoe settings`, to which the flags of the last start are added. It keeps this
+    shell's API key, and its variables for directories, proxies and GPUs. On Linux:
 
     \b
       meshmoe setup
@@ -52,7 +56,8 @@ def setup(context: click.Context, remove: bool = False) -> None:
       loginctl enable-linger                  start it at boot, before any login
     """
     share = data_dir().parent
-    item = _login_item(login_variables(), *(["--no-model"] if _had_no_model() else []))
+    flags = _last_flags()
+    item = _login_item(login_variables(), *(["--no-model"] if "no-model" in flags else []))
     files = {item.path: item.content}
     advice = item.advice
     if system.name != "Linux":
@@ -66,6 +71,7 @@ def setup(context: click.Context, remove: bool = False) -> None:
     if remove:
         _remove(files, has_systemd=system.name == "Linux")
         return
+    _keep_as_settings(flags)
     keep_api_key(None)
     for path, content in files.items():
         _write(path, content, is_private=path == item.path)
@@ -73,10 +79,28 @@ def setup(context: click.Context, remove: bool = False) -> None:
     click.echo(advice, err=True)
 
 
-def _had_no_model() -> bool:
-    """Return whether the last node was started as ``meshmoe run`` starts one, which a login then does too."""
+def _last_flags() -> Flags:
+    """Return the flags of the node that was started last, which a login then starts too."""
     latest = max(state_dirs(), key=last_start_s, default=None)
-    return latest is not None and "no-model" in recorded_flags(latest)
+    return {} if latest is None else recorded_flags(latest)
+
+
+def _keep_as_settings(flags: Flags) -> None:
+    """Store the flags that are not settings yet. Raises `MeshmoeError` if the settings cannot be written."""
+    if "socket" in flags:  # They are those of a second node.
+        return
+    # That start's key may have come from another shell, and its port must not open without one.
+    lacks_key = "api-key-file" not in flags and read_api_key(None) is None and stored_value("http") is None
+    for key, words in sorted(flags.items()):
+        if key == "no-model" or stored_value(key) is not None:
+            continue
+        line = " ".join(["meshmoe settings set", key, *map(system.shell_word, words)])
+        if lacks_key and key in _PORT_FLAGS:
+            click.echo(f"the service lacks --{key} of the last start: to keep it, run `{line}`", err=True)
+        else:
+            with suppress(ConfigError):  # a flag of an earlier release
+                store_words(key, words)
+                click.echo(f"kept a flag of the last start: {line}", err=True)
 
 
 def starts_at_login() -> bool:

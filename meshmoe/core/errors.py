@@ -63,7 +63,7 @@ class JoinError(MeshmoeError):
 
 
 class StartAgainError(JoinError):
-    """The node must restart in order to adopt another model."""
+    """The node's process must start again: to adopt another model, or because its user asks for that."""
 
 
 class PeerError(MeshmoeError):

@@ -7,7 +7,7 @@ say otherwise.
 from __future__ import annotations
 
 import logging
-from collections import Counter, deque
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -15,7 +15,6 @@ from functools import partial
 from itertools import chain
 from time import perf_counter
 from typing import Any
-from weakref import WeakValueDictionary
 
 import outcome
 import torch
@@ -46,6 +45,7 @@ from meshmoe.engine.backends.transformers.backend import TransformersBackend
 from meshmoe.engine.context_needs import loaded_context_needs
 from meshmoe.engine.draft_loading import attach_drafters, move_mtp_to_gpu
 from meshmoe.engine.encoder_gpus import lending_vram
+from meshmoe.engine.fair_queue import FairQueue
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
 from meshmoe.engine.kvcache.disk import KvDisk, KvFiles
 from meshmoe.engine.kvcache.pool import BlockPool
@@ -94,8 +94,7 @@ class EngineLimits:
     """The engine's resource limits and defaults.
 
     Attributes:
-        active_max: Maximum number of concurrent requests for each route. Each one holds KV cache blocks.
-        queue_max: Maximum number of requests that wait for admission.
+        active_max: Number of concurrent requests for each route, besides the spare places of a `FairQueue`.
         peer_calls_max: Maximum number of queued or running expert calls from peers. At 1 ms per call, 256 calls are a
             quarter of a second of waiting. A peer that is refused tries another node.
         events_max: A request pauses when its consumer falls behind by this many events.
@@ -113,7 +112,6 @@ class EngineLimits:
     """
 
     active_max: int = 24
-    queue_max: int = 64
     peer_calls_max: int = 256
     events_max: int = 32
     threads: int = 1
@@ -185,7 +183,7 @@ class Engine:
         self._scheduler = Scheduler(backend, compute, nursery)
         self._nursery = nursery
         self._layer_server: LayerServer | None = None
-        self._admission = _Admission(limits.active_max, limits.queue_max)
+        self._admission = FairQueue(limits.active_max)
         self._grammars = Grammars(model.tokenizer, model.vocabulary_size, model.eos_ids)
         self._peer_calls = set[Callable[[Tensor | Exception], None]]()
         self._running: list[Request] = []
@@ -207,14 +205,13 @@ class Engine:
 
         Raises:
             RequestError: The request is invalid for this model.
-            OverloadedError: The admission queue is full.
         """
         tokens_max = check_request(request, self.model, self.backend.tokens_max, self.backend.tokens_max_before)
         schema = request.sampling.json_schema
         constraint = None if schema is None else await self._grammars.constraint(schema)
         arrived = perf_counter()
-        self._admission.fit(self.backend.routes.width)
-        async with self._admission.place(is_accepted=request.is_accepted, client=request.client):
+        self._admission.resize(self.limits.active_max * max(1, self.backend.routes.width))
+        async with self._admission.place(request.sender):
             if self.before_request is not None:
                 await self.before_request()
             if self.kv_epoch:
@@ -465,8 +462,8 @@ class Engine:
         since, written_then, idle_then = self._samples[0]
         took_s = max(now - since, 1e-6)
         return EngineStats(
-            active=self._admission.active,
-            queued=self._admission.queued,
+            active=self._admission.running,
+            queued=self._admission.waiting,
             peer_calls=len(self._peer_calls),
             tokens_written=written,
             tokens_per_s=(written - written_then) / took_s,
@@ -585,66 +582,6 @@ def _open_backend(
     assert model.native is not None
     experts = ResidentExperts(model.native, pool)
     return with_warnings(NativeBackend(experts, remote, kv_bytes, threads, limits.drafts, model.mtp))
-
-
-class _Admission:
-    """Admission control: limits concurrent requests, with a bounded queue in which clients take turns."""
-
-    def __init__(self, active_max: int, queue_max: int) -> None:
-        self.active_max = active_max
-        self.queue_max = queue_max
-        self._places = trio.CapacityLimiter(active_max)
-        self._waiting = Counter[str]()
-        self._lines = WeakValueDictionary[str, trio.Lock]()
-        """Only the request that holds its client's lock waits for a slot, so a flood does not delay other clients."""
-
-    def fit(self, routes: int) -> None:
-        """Allow ``active_max`` requests for each of so many routes, or for one if there are none."""
-        self._places.total_tokens = self.active_max * max(1, routes)
-
-    @property
-    def active(self) -> int:
-        """The number of running requests."""
-        return self._places.borrowed_tokens
-
-    @property
-    def queued(self) -> int:
-        """The number of waiting requests."""
-        return self._waiting.total()
-
-    @asynccontextmanager
-    async def place(self, *, is_accepted: bool = False, client: str = "") -> AsyncIterator[None]:
-        """Wait for a free slot, and hold it for the duration of the block.
-
-        Raises:
-            OverloadedError: The queue is full, and the request was not accepted earlier. For a client that has no
-                request in it, the queue is twice as long.
-        """
-        is_busy = self._places.available_tokens <= 0
-        queue_max = self.queue_max if self._waiting[client] else 2 * self.queue_max
-        if is_busy and self.queued >= queue_max and not is_accepted:
-            raise OverloadedError(
-                f"this node is serving {self.active} requests and {self.queued} are waiting already; "
-                "try again in a moment"
-            )
-        borrower = object()  # A task may run several requests.
-        if is_busy or self._waiting[client]:
-            await self._wait(client, borrower)
-        else:
-            await self._places.acquire_on_behalf_of(borrower)
-        try:
-            yield
-        finally:
-            self._places.release_on_behalf_of(borrower)
-
-    async def _wait(self, client: str, borrower: object) -> None:
-        line = self._lines.setdefault(client, trio.Lock())
-        self._waiting[client] += 1
-        try:
-            async with line:
-                await self._places.acquire_on_behalf_of(borrower)
-        finally:
-            self._waiting -= Counter([client])
 
 
 def default_kv_cache_bytes(model: LoadedModel, active_max: int, pool: ExpertPool) -> int:

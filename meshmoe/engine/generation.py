@@ -5,6 +5,8 @@ These plain data types are the boundary between the engine and its callers: the 
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
@@ -82,6 +84,25 @@ class PromptImage(msgspec.Struct, frozen=True, kw_only=True):
     whole: bool = False
 
 
+class Sender(NamedTuple):
+    """Who has sent a request, for taking turns (`meshmoe.engine.fair_queue`).
+
+    Attributes:
+        key: Equal for the requests of one API key.
+        program: Equal for those of one program, as far as programs can be told apart.
+        priority: As in vLLM, a lower value is served earlier.
+    """
+
+    key: str = ""
+    program: str = ""
+    priority: int = 0
+
+    @property
+    def is_low(self) -> bool:
+        """Whether its requests yield to ordinary ones."""
+        return self.priority > 0
+
+
 class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A prompt to continue.
 
@@ -93,8 +114,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
         progress: Whether to report prefill progress with `PromptProgressEvent`.
         cache_salt: Requests share a cached prefix only if their salts are equal, on any node and on disk.
         is_transient: Whether no node may save its KV cache or its images to disk.
-        is_accepted: Whether the request has waited in another bounded queue, so that a full one must not refuse it now.
-        client: Equal for the requests of one program. Programs take turns in the engine's queue.
+        sender: Decides its turn among other requests.
         scores_prompt: Whether the first `TokenEvent` or `FinishEvent` has ``prompt_scores``, with as many alternatives
             as ``sampling.logprobs``. Only then may ``sampling.max_tokens`` be 0.
         dropped: What the prompt lacks of the client's input.
@@ -107,8 +127,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     progress: bool = False
     cache_salt: str = ""
     is_transient: bool = False
-    is_accepted: bool = False
-    client: str = ""
+    sender: Sender = Sender()
     scores_prompt: bool = False
     dropped: DroppedInput = DroppedInput()
 

@@ -18,6 +18,7 @@ from meshmoe.core.system.firewalls import own_firewall
 from meshmoe.core.token import JoinToken, Ticket
 from meshmoe.mesh.admission.api_keys import KeyRecord
 from meshmoe.mesh.admission.member_list import (
+    STANDING_LABEL,
     AdmissionRecord,
     MemberList,
     MemberListDigest,
@@ -52,8 +53,7 @@ _OWN_LIFETIME_S = 24 * 3600
 """Lifetime of the ticket that a member issues to itself. It is long, because the clocks of booting machines differ."""
 
 _STANDING_LIFETIME_S = 24 * 3600
-_STANDING_LABEL = "join command"
-"""Labels the token in the join command that a node prints. It lasts a day, and is replaced when an hour is left."""
+"""Lifetime of the token in the join command that a node prints. It is replaced when an hour is left."""
 
 
 class AdmissionDriver:
@@ -192,10 +192,10 @@ class AdmissionDriver:
         """Return the ticket for the join command that this node prints."""
         soon_s = time.time() + 3600
         for note in self.member_list.tokens:
-            own = note.by == self._membership.node and note.label == _STANDING_LABEL
+            own = note.by == self._membership.node and note.label == STANDING_LABEL
             if own and not note.revoked and note.expires_s > soon_s:
                 return ticket_of(self.member_list.secret, note.token, note.expires_s)
-        return self.new_ticket(_STANDING_LIFETIME_S, _STANDING_LABEL)
+        return self.new_ticket(_STANDING_LIFETIME_S, STANDING_LABEL)
 
     def word(self, ticket: Ticket) -> str:
         """Encode a ticket as the token that users copy. It names another member if this node cannot be dialed."""

@@ -120,8 +120,9 @@ class Announcement(NamedTuple):
 class Beacon(ServiceListener):
     """Announces this node and collects the announcements of others. Created by `open_beacon`."""
 
-    def __init__(self, node: NodeId, places_now: Callable[[], Announcement]) -> None:
+    def __init__(self, node: NodeId, places_now: Callable[[], Announcement], *, is_silent: bool = False) -> None:
         self._node = node
+        self._is_silent = is_silent
         self._began_ms = began_ms = time.time_ns() // 1_000_000
         self._listens_since_s = 0.0
         self._places_now = places_now
@@ -165,11 +166,20 @@ class Beacon(ServiceListener):
 
     async def open(self) -> None:
         """Start listening and announce this node as a candidate. If multicast is unavailable, log a warning."""
+        if self._is_silent:
+            return
         self._listens_since_s = time.monotonic()
         try:
             await _bounded(self._start)
         except (OSError, ZeroconfError, trio.TooSlowError) as error:
             logger.warning("no discovery on this network (%s): use --peer", error or type(error).__name__)
+
+    async def end_silence(self) -> None:
+        """Start listening and announcing, if the beacon has been silent."""
+        async with self._moving:
+            if self._is_silent:
+                self._is_silent = False
+                await self.open()
 
     async def announce(self, port: int, mesh: Callable[[], str], *, needs_token: bool) -> None:
         """Announce this node as a member through which others can join. ``mesh`` returns its mesh's current id."""
@@ -318,9 +328,14 @@ def places_now(listen_host: str, advertise: str | None) -> Announcement:
 
 
 @asynccontextmanager
-async def open_beacon(node: NodeId, places_now: Callable[[], Announcement]) -> AsyncIterator[Beacon]:
-    """Announce this node for as long as the block lasts, wherever that can be done."""
-    beacon = Beacon(node, places_now)
+async def open_beacon(
+    node: NodeId, places_now: Callable[[], Announcement], *, is_silent: bool = False
+) -> AsyncIterator[Beacon]:
+    """Announce this node for as long as the block lasts, wherever that can be done.
+
+    A beacon that ``is_silent`` opens no socket before `Beacon.end_silence`.
+    """
+    beacon = Beacon(node, places_now, is_silent=is_silent)
     await beacon.open()
     try:
         yield beacon

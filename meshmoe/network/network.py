@@ -28,6 +28,7 @@ from meshmoe.network.link_probes import LinkProber, answer_probes
 from meshmoe.network.membership_driver import MembershipDriver
 from meshmoe.network.peers import Changes, GossipDriver, Peers
 from meshmoe.network.reach_driver import ReachDriver
+from meshmoe.network.restarts import RestartWatch
 from meshmoe.network.roster_driver import RosterDriver, read_roster
 from meshmoe.network.transfers.calls import CallTable
 from meshmoe.network.transfers.pacing import WeightPacer
@@ -115,6 +116,7 @@ class Network:
         gossip: Spreads each node's state.
         peers: Answers queries about peers from membership and gossip.
         roster: Remembers the members while they are off.
+        restarts: Keeps the places of members that are restarting.
         pacer: Makes background transfers yield to inference.
         unit_client: Fetches weights.
         basis: This node's model and arithmetic; None until the model is loaded.
@@ -165,6 +167,7 @@ class Network:
         self.peers = make_peers(node, self.gossip.view, self.gossip.changes, self.membership.machine)
         self.peers.roster = read_roster(settings, security)
         self.roster = RosterDriver(self.peers, self.gossip, settings.state_dir)
+        self.restarts = RestartWatch(self.messenger, self.gossip, node)
         self.pacer = WeightPacer()
         self.unit_client = UnitClient(self.messenger, self.calls, self.peers.observe_transfer, pacer=self.pacer)
         answer_probes(self.messenger, self.peers.rates)
@@ -201,6 +204,7 @@ class Network:
                 self.gossip,
                 self.admission,
                 self.roster,
+                self.restarts,
                 self._prober,
                 self._reach,
             )

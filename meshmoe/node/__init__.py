@@ -8,6 +8,7 @@ place for the socket, it is then ``DIR/meshmoe.sock``. Only one running process 
 The ``read`` directory makes prefix caching survive a restart for prefixes of 1,024 tokens or more. Its files encode the
 content of prompts and have mode 0600. Beyond ``--kv-cache-disk`` (4 GiB by default), the least recently used ones are
 deleted, and 5% of the disk always stays free. ``--kv-cache-disk off`` disables them.
+They also expire (`meshmoe.state.saved_prompts`).
 
 When a resource is exhausted:
 

@@ -38,6 +38,7 @@ from meshmoe.core.errors import (
     MeshmoeError,
     NotReadyError,
     RequestError,
+    StartAgainError,
     cause,
 )
 from meshmoe.core.ids import NodeId
@@ -51,6 +52,7 @@ from meshmoe.mesh.custody.records import next_generation
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.gossip.messages import ApiAccess
 from meshmoe.mesh.gossip.whereabouts import Stored
+from meshmoe.network.addresses import WILDCARDS, everywhere
 from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.network.compatibility import ModelFingerprint, arithmetic_of
 from meshmoe.network.key_directory import KeyDirectory
@@ -67,6 +69,7 @@ from meshmoe.node.mtp_sharing import share_mtp
 from meshmoe.node.reporting import add_needs, model_status, with_network, with_worker
 from meshmoe.node.run import Joining, Loading, Run, Running
 from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
+from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.serving.requests import History, HistorySample, Meters
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import failure
@@ -115,6 +118,8 @@ class Node(MeshModel):
             missing: `require_ready` says whether the shared model would serve a request.
         security: Its keys and the member list; None before it runs, and in an insecure mesh.
         keys: The mesh's API keys.
+        is_open: Set once it listens for other machines; see `open_to_network`.
+        usage: What each of them uses of this node.
         network: The network of its run's stage. Like ``model_source``, ``unit_server`` and ``worker``, it is None
             while the stage does not have that part.
         switcher: Takes part in switching the mesh's model.
@@ -149,6 +154,11 @@ class Node(MeshModel):
         self.ready = trio.Event()
         self.security: Security | None = None
         self.keys = KeyDirectory()
+        self.usage = UsageBook()
+        self._opening = trio.Lock()
+        self.is_open = trio.Event()
+        if not settings.is_private:
+            self.is_open.set()
         self.switcher = SwitchDriver(settings, self._end_run, self)
         self._gate = self.switcher.gate
         self.shared = SharedDriver(self, new_table(settings), self._end_run)
@@ -495,22 +505,22 @@ class Node(MeshModel):
         """Hand over the experts in this node's custody, announce the departure, and stop. Yields the progress."""
         yield self._leave()
 
-    async def _leave(self) -> AsyncIterator[LeaveProgress]:
-        if self._must_wake_to_leave():
+    async def _leave(self, *, restarts: bool = False) -> AsyncIterator[LeaveProgress]:
+        if not restarts and self._must_wake_to_leave():
             yield LeaveProgress(0, 0, f"waking {self.model_name}, to hand its weights over")
             with trio.move_on_after(_HANDOVER_TIMEOUT_S), suppress(MeshmoeError):
                 await self.shared.wake_all()
         loss = what_depends_on(Member(self.status(), self.settings.node))
         self.phase = Phase.LEAVING
         self.switcher.pause()
-        if loss:
+        if loss and not restarts:
             yield LeaveProgress(0, 0, f"warning: {loss}", is_warning=True)
         stage = None if self._run.over.is_set() else self._run.stage
         if isinstance(stage, Running):
             network = stage.network
             worker = stage.worker
-            if network.membership.present():
-                self._announce(network)
+            self._announce(network)
+            if network.membership.present() and not restarts:
                 async for step in worker.custody.hand_over(_HANDOVER_TIMEOUT_S, self.status().part):
                     yield step
             with trio.move_on_after(_DRAIN_TIMEOUT_S):
@@ -524,7 +534,16 @@ class Node(MeshModel):
         if stage is not None:
             await stage.network.membership.leave()
         yield LeaveProgress(0, 0, "left")
-        self.stop()
+        self.stop(StartAgainError("restarting, as requested") if restarts else None)
+
+    @asynccontextmanager
+    async def restart(self) -> AsyncIterator[AsyncIterator[LeaveProgress]]:
+        """Let running requests finish, and stop with a `StartAgainError`. Peers keep this node's place meanwhile."""
+        if self.phase == Phase.LEAVING:
+            raise leaving_error(self.settings.node)
+        if self.network is not None:
+            await self.network.restarts.announce()
+        yield self._leave(restarts=True)
 
     def _must_wake_to_leave(self) -> bool:
         """Return whether the model sleeps, and peers may need weights that only this node has."""
@@ -540,6 +559,7 @@ class Node(MeshModel):
             state = "leaving"
         api = None if self.api_access is None else self.api_access(network.endpoints.hosts)
         announce(network, state, self.model_source, self.worker, api, self._memory.offer())
+        network.gossip.publish(self.usage.news())
         self.models.announce()
 
     async def _announce_regularly(self, network: Network) -> None:
@@ -680,16 +700,38 @@ class Node(MeshModel):
                 add_needs(status, self.network, dormant.availability, dormant.on_disk, {})
         if status.model is not None and self.worker is not None and (backend := self.worker.serving.vision.backend):
             status.encoders[status.model.name] = backend
+        status.usage = self.usage.of_mesh(self.network)
         status.slowdowns = find_slowdowns(status)
         return status
 
     def join_token(self) -> str:
         """Return the ``--peer`` value for other nodes: a token, or an address if insecure. Empty until there is one."""
-        if self.network is None:
+        if self.network is None or not self.is_open.is_set():
             return ""
         if (admission := self.network.admission) is None:
             return (self.network.host_of_newcomers() or self.network).endpoints.address()
         return "" if admission.security.member_list is None else admission.word(admission.standing_ticket())
+
+    async def open_to_network(self) -> None:
+        """Listen for other machines, if this node has been private. It takes a new run, which reloads a shared model.
+
+        Raises:
+            NotReadyError: The node is stopping.
+        """
+        async with self._opening:
+            if self.is_open.is_set():
+                return
+            if self.worker is not None:
+                await self.worker.serving.drain(timeout_s=_DRAIN_TIMEOUT_S)
+            self.settings = replace(self.settings, listen=(everywhere(), None))
+            if self._run.stage is not None:
+                self._end_run()
+            while (network := self.network) is None or network.messenger.transport.endpoints.host not in WILDCARDS:
+                if self.is_stopping:
+                    raise leaving_error(self.settings.node)
+                await trio.sleep(0.02)
+            logger.info("listening for other machines at %s", network.endpoints.address())
+            self.is_open.set()
 
     def keeper(self) -> AdmissionDriver:
         """Return the admission driver, which manages the mesh's tokens and members.

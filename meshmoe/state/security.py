@@ -18,7 +18,14 @@ from meshmoe.core.errors import ConfigError, MeshmoeError, should_log
 from meshmoe.core.files import decode_text, write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
-from meshmoe.mesh.admission.member_list import AdmissionRecord, MemberList, MemberListState, MeshSecret, new_secret
+from meshmoe.mesh.admission.member_list import (
+    STANDING_LABEL,
+    AdmissionRecord,
+    MemberList,
+    MemberListState,
+    MeshSecret,
+    new_secret,
+)
 from meshmoe.state.paths import MESH_FILE
 from meshmoe.transport.keyring import KEY_BYTES, KeyPair, Keyring, new_key_pair
 
@@ -150,6 +157,15 @@ def has_api_keys(directory: Path) -> bool:
     """Return whether a state directory's mesh has ever had an API key."""
     state = _stored_state(directory)
     return state is not None and bool(state.keys)
+
+
+def has_invited(directory: Path) -> bool:
+    """Return whether a state directory's mesh has other members, or a valid token that its owner has asked for."""
+    state = _stored_state(directory)
+    if state is None:
+        return False
+    tokens = [note for note in state.tokens if note.label != STANDING_LABEL and not note.revoked]
+    return len(state.records) > 1 or any(not note.expires_s or note.expires_s > time.time() for note in tokens)
 
 
 def _stored_state(directory: Path) -> MemberListState | None:

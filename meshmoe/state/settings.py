@@ -28,6 +28,9 @@ if TYPE_CHECKING:  # these are slow to import, which ``--help`` should not wait 
     from meshmoe.native.gpu import Device
     from meshmoe.transport.base import Emulation
 
+QUEUE_MAX = 1024
+"""The default of ``--max-queue``."""
+
 DEFAULT_PORT = 7337
 """The control lane's port; the data and bulk lanes listen on the next two."""
 
@@ -82,6 +85,8 @@ class NodeSettings:
             them off.
         keep_alive_s: How long an idle model stays loaded; may be infinite.
         shared_keep_alive_s: The same for the shared model. With None, one that the user has named stays loaded.
+        is_private: Whether it is on loopback only until its owner invites a machine, and then listens everywhere.
+        queue_max: The most generation requests that may wait for their turn.
         allow_pull: Whether clients on loopback may download and delete models without an API key.
         allow_sleep: Whether the machine may fall asleep while the node holds experts for its peers.
         state_dir: Directory for data that must survive a restart.
@@ -136,6 +141,8 @@ class NodeSettings:
     offers_hub_cache: bool = False
     local_memory_bytes: int | None = None
     keep_alive_s: float = 300.0
+    is_private: bool = False
+    queue_max: int = QUEUE_MAX
     allow_pull: bool = False
     allow_sleep: bool = False
     state_dir: Path

@@ -13,6 +13,7 @@ from meshmoe.core.token import PREFIX
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.status.groups import GroupsStatus
 from meshmoe.status.kv import KvCacheStatus
+from meshmoe.status.usage import KeyUsageStatus
 from meshmoe.status.weights import AgreementStatus as AgreementStatus
 from meshmoe.status.weights import CustodyStatus as CustodyStatus
 from meshmoe.status.weights import ExchangeStatus as ExchangeStatus
@@ -486,6 +487,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         kv_cache: KV blocks in use, those exchanged with peers, and standby copies; None on the transformers backend.
         memory: The division of its memory; None until the model is loaded.
         groups: Tensor parallelism; None until the model is loaded.
+        usage: The running and waiting requests and the tokens of each API key, in the whole mesh.
         slowdowns: Why the mesh is slow; empty if no reason is known.
     """
 
@@ -525,6 +527,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     kv_cache: KvCacheStatus | None = None
     memory: MemoryStatus | None = None
     groups: GroupsStatus | None = None
+    usage: list[KeyUsageStatus] = []
     slowdowns: list[SlowdownStatus] = []
     schema: int = _SCHEMA
 

@@ -123,6 +123,10 @@ class Welcome(Message, frozen=True, tag="welcome"):
     """As in `Hello`."""
 
 
+class Restarting(Message, frozen=True, tag="restarting"):
+    """The sender is about to stop and start again, and keeps its weights. Control lane, to every peer."""
+
+
 class Refusal(Message, frozen=True, tag="refusal"):
     """Rejects a `Hello`, with an explanation for the user. Control lane.
 
@@ -431,6 +435,7 @@ RUNTIME_MESSAGES = (
     Hello,
     Welcome,
     Refusal,
+    Restarting,
     ExpertCall,
     ExpertReply,
     ExpertMoved,

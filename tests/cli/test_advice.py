@@ -209,7 +209,7 @@ def test_a_node_from_before_an_upgrade_is_reported(served, invoke, monkeypatch, 
     monkeypatch.setattr("meshmoe.api.admin.mesh.StatusFeed.status", lambda _: status)
     result = invoke(*command.split())
     assert result.exit_code == 0
-    assert re.search("still runs version 0.0.1.*`meshmoe leave`, then `meshmoe start`", result.stderr)
+    assert re.search("still runs version 0.0.1.*`meshmoe restart`", result.stderr)
 
 
 @pytest.mark.parametrize("command", [("status",), ("run", "Hi")])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import pty
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +18,7 @@ import trio
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.local_mesh import LocalNode, open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.state.security import has_invited
 
 pytestmark = pytest.mark.mesh
 
@@ -95,5 +97,42 @@ def test_a_mesh_is_found_asks_for_its_token_and_knows_its_members_again(tmp_path
             guest.start()
             await mesh.wait_serving("a", "c")
             assert (await guest.complete(ASKED))["choices"][0]["meshmoe"]["token_ids"] == tokens
+
+    trio.run(main)
+
+
+def listening_hosts(node: LocalNode) -> set[str]:
+    """Return the IPv4 addresses of the listening TCP sockets and of all UDP sockets in a node's namespace."""
+    hosts = set()
+    for protocol in ("tcp", "udp"):
+        for line in Path(f"/proc/{node.pid}/net/{protocol}").read_text().splitlines()[1:]:
+            _, address, _, state, *_ = line.split()
+            if protocol == "udp" or state == "0A":
+                hosts.add(f"{protocol} {socket.inet_ntoa(bytes.fromhex(address[:8])[::-1])}")
+    return hosts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [["--no-model"], []], ids=["no model", "shared model"])
+def test_a_lone_node_in_the_background_is_private_until_it_invites(tmp_path: Path, space: list[str], flags) -> None:
+    async def main() -> None:
+        async with open_local_mesh(tmp_path) as mesh:
+            lone = LocalNode("a", tmp_path / "a", ["--threads", "1", *flags], {"MESHMOE_BACKGROUND": "1"})
+            mesh.nodes[NodeId("a")] = lone
+            guest = mesh.add("b", "--threads", "1", "--no-model")
+            lone.prefix = guest.prefix = space
+            lone.start()
+            await mesh.wait_serving("a")
+            await said(lone, "add a machine")
+            assert (listening_hosts(lone), (await lone.status())["join_command"]) == ({"tcp 127.0.0.1"}, "")
+            async with lone.client() as client:
+                token = (await client.post("/mesh/tokens")).json()["word"]
+            with trio.fail_after(60):
+                while not {"tcp 0.0.0.0", "udp 0.0.0.0"} <= listening_hosts(lone):
+                    await trio.sleep(0.05)
+            guest.start("--peer", token)
+            await mesh.wait_serving("a", "b")
+            assert has_invited(lone.directory / "state")
+            assert "mm1-" not in lone.log_path.read_text() + guest.log_path.read_text()
 
     trio.run(main)

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import copy
 import io
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -46,7 +46,7 @@ from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.admission_driver import AdmissionDriver
 from meshmoe.node.local.registry import Selection
 from meshmoe.node.node import Node
-from meshmoe.status.schema import LocalModelStatus, NodeStatus
+from meshmoe.status.schema import LeaveProgress, LocalModelStatus, NodeStatus
 
 
 async def list_models(request: Request) -> JsonResponse:
@@ -154,11 +154,19 @@ async def mesh_leave(request: Request) -> ASGIApp:
     The lines are `LeaveProgress` objects. The last one is ``{"done":true}``, or an error in OpenAI's format. Leaving
     continues if the client disconnects, so that the node is never left half-way out.
     """
+    return _departure(request.app.state.service.leave)
 
+
+async def mesh_restart(request: Request) -> ASGIApp:
+    """Answer ``POST /mesh/restart`` like `mesh_leave`. The node hands nothing over, and its process starts again."""
+    return _departure(request.app.state.service.restart)
+
+
+def _departure(depart: Callable[[], AbstractAsyncContextManager[AsyncIterator[LeaveProgress]]]) -> ASGIApp:
     async def leave(scope: Scope, receive: Receive, send: Send) -> None:
         pieces = StreamedResponse(send, b"application/x-ndjson")
         try:
-            async with request.app.state.service.leave() as progress:
+            async with depart() as progress:
                 async for step in progress:
                     await pieces.send(encode_line(step) + b"\n")
                 await pieces.send(b'{"done":true}\n', more=False)
@@ -200,7 +208,9 @@ async def tokens(request: Request) -> JsonResponse:
     keeper = _keeper(request)
     if request.method == "POST":
         body = await _body(request, NewTokenBody)
-        return JsonResponse(keeper.new_token(body.lifetime_s, body.label))
+        if isinstance(node := request.app.state.service, Node):
+            await node.open_to_network()
+        return JsonResponse(_keeper(request).new_token(body.lifetime_s, body.label))
     return JsonResponse({"tokens": keeper.tokens()})
 
 

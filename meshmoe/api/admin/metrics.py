@@ -5,7 +5,7 @@ Nothing is counted here. Each scrape converts the node's own counters and its st
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
 
 from prometheus_client import CollectorRegistry
@@ -23,6 +23,7 @@ from starlette.responses import Response
 
 from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.models import registry_of
+from meshmoe.mesh.gossip.usage import KeyUsage
 from meshmoe.node.serving.requests import BUCKETS_S, LatencyMeter, Meters
 from meshmoe.node.table.driver import TableDriver
 from meshmoe.status.schema import NodeStatus
@@ -33,6 +34,7 @@ async def metrics(request: Request) -> Response:
     feed: StatusFeed = request.app.state.feed
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_NodeCollector(await feed.next_status(), request.app.state.service.meters()))
+    registry.register(_KeyCollector(request.app.state.usage.keys))
     if registry_of(request).host is not None:
         registry.register(_LocalModelCollector(registry_of(request).table))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
@@ -167,6 +169,27 @@ class _NodeCollector(Collector):
         yield CounterMetricFamily("meshmoe_group_wait_seconds", "Time spent in exchanges", groups.waited_s)
         yield CounterMetricFamily("meshmoe_group_failures", "Groups ended by a failed exchange", groups.failures)
         yield GaugeMetricFamily("meshmoe_group_blocked_peers", "Peers behind a blocked port", len(groups.blocked))
+
+
+class _KeyCollector(Collector):
+    """Collects what each API key uses of this node, so that the metrics of all nodes can be added up."""
+
+    def __init__(self, keys: Sequence[KeyUsage]) -> None:
+        self._keys = keys
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield all metric families."""
+        requests = {key.name: key.requests for key in self._keys}
+        yield _counters("meshmoe_key_requests", "Requests that have begun to run, by API key", "key", requests)
+        running = GaugeMetricFamily("meshmoe_key_requests_running", "Running requests, by API key", labels=["key"])
+        waiting = GaugeMetricFamily("meshmoe_key_requests_waiting", "Waiting requests, by API key", labels=["key"])
+        tokens = CounterMetricFamily("meshmoe_key_tokens", "Tokens, by API key", labels=["key", "kind"])
+        for key in self._keys:
+            running.add_metric([key.name], key.running)
+            waiting.add_metric([key.name], key.waiting)
+            tokens.add_metric([key.name, "prompt"], key.prompt_tokens)
+            tokens.add_metric([key.name, "completion"], key.completion_tokens)
+        yield from (running, waiting, tokens)
 
 
 class _LocalModelCollector(Collector):

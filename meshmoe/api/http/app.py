@@ -39,6 +39,7 @@ from meshmoe.api.admin.mesh import (
     mesh_history,
     mesh_leave,
     mesh_model,
+    mesh_restart,
     mesh_status,
     mesh_trace,
     one_model,
@@ -66,12 +67,14 @@ from meshmoe.api.openai.response_input import ResponsesBody
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.responses import input_items, input_tokens, responses, stored_response
 from meshmoe.api.placing import ModelPlace, PlaceBody, mesh_place
+from meshmoe.api.request_queue import RequestQueue
 from meshmoe.api.tokens import TokenizeBody, tokenize
 from meshmoe.chat.chat_body import ChatBody
 from meshmoe.core.errors import RequestError, cause
 from meshmoe.mesh.admission.status import TokenStatus
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.node import Node
+from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.serving.requests import HistorySample
 from meshmoe.status.schema import NodeStatus
 
@@ -116,6 +119,8 @@ def build_app(
     app.state.api_key = api_key
     app.state.owner = owner or OwnerAccess()
     app.state.chats = chats or ChatKeeper(None)
+    app.state.usage = getattr(service, "usage", None) or UsageBook()
+    app.state.request_queue = _request_queue(service)
     app.state.vector_queue = VectorQueue()
     app.state.downloads = set()
     app.state.choices = ModelChoices()
@@ -133,6 +138,16 @@ def build_app(
         return gate
     # CORS goes outside the gate so that a page can read why it was refused, and because preflights carry no key.
     return CORSMiddleware(gate, origins, allow_methods=["*"], allow_headers=["*"], allow_private_network=True)
+
+
+def _request_queue(service: Node) -> RequestQueue:
+    if not isinstance(service, Node):
+        return RequestQueue()
+
+    def count_nodes() -> int:
+        return 1 if service.network is None else len(service.network.gossip.view.nodes)
+
+    return RequestQueue(count_nodes, service.settings.queue_max)
 
 
 async def _error(request: Request, error: Exception) -> Response:
@@ -385,6 +400,7 @@ _ROUTES = [
     Route("/mesh/history", mesh_history),
     Route("/mesh/trace", mesh_trace),
     Route("/mesh/leave", mesh_leave, methods=["POST"]),
+    Route("/mesh/restart", mesh_restart, methods=["POST"]),
     Route("/mesh/model", mesh_model, methods=["POST", "DELETE"]),
     Route("/mesh/place", mesh_place, methods=["POST"]),
     Route("/mesh/models", list_choices),

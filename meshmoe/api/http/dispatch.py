@@ -21,7 +21,7 @@ from starlette.requests import Request
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from meshmoe.api.callers import CALLER_KEY, Caller, Permission
+from meshmoe.api.callers import CALLER_KEY, Caller, Permission, caller_of
 from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.http.early_stream import PREAMBLES, EarlyStream, preamble_of
 from meshmoe.api.http.failover import Failover, LimitedContextError, failure_of
@@ -60,6 +60,8 @@ class ModelFields(msgspec.Struct):
     keep_alive: Any = None
     stream: Any = None
     store: bool | None = None
+    priority: int | None = None
+    service_tier: Any = None
 
 
 def model_route(path: str, handler: Handler, *, is_queued: bool = False) -> Route:
@@ -84,14 +86,24 @@ class _ModelRoute:
         preamble = preamble_of(scope["path"], fields.stream, fields.model or DEFAULT_NAME)
         state = state_of(request)
         state.is_transient = fields.store is False
-        with registry_of(request).accepted():
+        state.priority = max(1, fields.priority or 0) if fields.service_tier == "flex" else fields.priority or 0
+        caller = caller_of(request)
+        log_level = logging.INFO if caller.has_named_key else logging.DEBUG
+        metering = request.app.state.usage.request(caller.name, scope["path"], log_level)
+        with registry_of(request).accepted(), metering as state.meter:
             if preamble is None or state.forwarded is not None:
-                turn = request.app.state.vector_queue.turn(request, fields.model or "") if self._is_queued else None
-                async with turn or nullcontext():
-                    await self._answer(request, fields, send)
+                await self._answer_in_turn(request, fields, send)
             else:
                 state.response_id = preamble.response_id
-                await EarlyStream(preamble, send).run(partial(self._answer, request, fields))
+                await EarlyStream(preamble, send).run(partial(self._answer_in_turn, request, fields))
+
+    async def _answer_in_turn(self, request: Request, fields: ModelFields, send: Send) -> None:
+        """Wait in the route's queue, if it has one. A forwarded generation has had its turn at the sender."""
+        queue = request.app.state.vector_queue if self._is_queued else None
+        if request.scope["path"] in PREAMBLES and state_of(request).forwarded is None:
+            queue = request.app.state.request_queue
+        async with nullcontext() if queue is None else queue.turn(request, fields.model or ""):
+            await self._answer(request, fields, send)
 
     async def _answer(self, request: Request, fields: ModelFields, send: Send) -> None:
         """Select a request's model, and have one of the nodes with that model answer."""
@@ -160,7 +172,6 @@ async def _select(request: Request, name: str | None) -> Selection:
     registry = registry_of(request)
     while (selection := await registry.select_now(name)) is None:
         await while_wanted(request, registry.wait)
-        state_of(request).has_waited = True
     return selection
 
 

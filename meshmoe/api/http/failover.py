@@ -221,7 +221,8 @@ class Failover:
         if attempt.expected is None and (known is None or known.copy is None):
             # Requests that arrive before its answer must not go to another revision.
             references.put(self._selection.name, Reference(attempt.node))
-        return await self._attempt(attempt.node, partial(self._forward, attempt))
+        with state_of(self._request).meter.forwarded():
+            return await self._attempt(attempt.node, partial(self._forward, attempt))
 
     async def _attempt(self, peer: NodeId | None, respond: Callable[[Send], Awaitable[None]]) -> bool:
         try:

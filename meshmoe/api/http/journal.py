@@ -146,7 +146,7 @@ class Journal(NamedTuple):
         if sampling.seed is None:
             seed = int.from_bytes(derived_bytes(self.origin, f"seed {choice}", 8), "little") >> 1
             sampling = replace(sampling, seed=seed)
-        return replace(generation, sampling=sampling, is_accepted=generation.is_accepted or bool(self.calls))
+        return replace(generation, sampling=sampling)
 
 
 def _repeat(call: _Call, dialect: Dialect, sent: dict[int, deque[int]]) -> None:

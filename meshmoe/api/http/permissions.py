@@ -58,6 +58,7 @@ ROUTE_PERMISSIONS = {
     "/mesh/model": Permission.CHANGE_MODELS,
     "/mesh/trace": Permission.ADMINISTER,  # the experts of each token reveal other callers' text
     "/mesh/leave": Permission.ADMINISTER,
+    "/mesh/restart": Permission.ADMINISTER,
     "/mesh/address": Permission.SOCKET,
     "/mesh/fallbacks": Permission.SOCKET,
     "/mesh/page": Permission.SOCKET,

@@ -46,7 +46,6 @@ from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.mesh.gossip.messages import ApiAccess
 from meshmoe.node.node import Node
-from meshmoe.state.security import has_api_keys
 from meshmoe.status.fallbacks import local_url
 from meshmoe.transport.base import next_beat
 
@@ -108,8 +107,8 @@ async def serve_api(
     Args:
         service: The node to serve.
         socket_path: Path of the Unix socket.
-        http: Host and port of an additional TCP listener; port 0 takes a free one. It must be on loopback unless there
-            is a key or a trusted network.
+        http: Host and port of an additional TCP listener; port 0 takes a free one. Beyond loopback, clients need a
+            key or a trusted network.
         api_key: The key that requests over TCP must carry, or None if no key is needed.
         origins: Origins of web pages that may use the API (CORS).
         networks: Networks whose machines may use the inference routes without the key.
@@ -127,7 +126,7 @@ async def serve_api(
         state_dir = service.settings.state_dir if isinstance(service, Node) else None
         needs_key = api_key is not None or (http is not None and not is_loopback_name(http[0]) and not networks)
         if http is not None:
-            keyed = api_key is not None or bool(networks) or (state_dir is not None and has_api_keys(state_dir))
+            keyed = api_key is not None or bool(networks) or isinstance(service, Node)
             port = stack.enter_context(listen_http(*http, keyed=keyed))
             listeners.append(trio.SocketListener(trio.socket.from_stdlib_socket(port)))
             http_address = port.getsockname()[:2]

@@ -3,8 +3,8 @@
 Programs that index documents send a request for every chunk at once, and do not retry. Letting only a few of them
 proceed keeps the rest away from the smaller queues for a model that is loading, for a peer, and for the model's thread.
 
-Requests of different sizes take turns, and among those of one size the programs do. That holds here, on the node that
-has the model, and on the model's thread, so a search query does not wait for a book.
+Requests of different sizes take turns, and among those of one size the keys and their programs do. That holds here, on
+the node that has the model, and on the model's thread, so a search query does not wait for a book.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 
 from starlette.requests import Request
 
+from meshmoe.api.callers import caller_of
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import client_of, while_wanted
 from meshmoe.core.errors import OverloadedError
@@ -24,7 +25,7 @@ from meshmoe.encoders.embedding.turns import Turns
 _RUNNING_MAX = 64
 """How many requests for one model proceed at once.
 
-Half as many more do if each is the only one of its size and program. A peer serves twice as many forwarded requests.
+Half as many more do if each is the only one of its size and program.
 """
 
 _REQUESTS_MAX = 8192
@@ -54,7 +55,7 @@ class VectorQueue:
         self._length += 1
         try:
             size_class = len(await request.body()).bit_length() // 2  # Each covers a factor of four.
-            line = state_of(request).line = size_class, client_of(request)
+            line = state_of(request).line = size_class, caller_of(request).id, client_of(request)
             async with AsyncExitStack() as stack:
                 await while_wanted(request, partial(stack.enter_async_context, places.take(line)))
                 yield

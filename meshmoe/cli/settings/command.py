@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -117,6 +118,11 @@ def unset(key: str) -> None:
 def stored_value(key: str) -> object:
     """Return a key's value in the settings file, or None."""
     return next((setting.value for setting in read_settings() if setting.key == key), None)
+
+
+def store_words(key: str, words: Sequence[str]) -> None:
+    """Do what `store` does, with a value as the command line has it. Raises `ConfigError` if that is invalid."""
+    store(key, _parsed(key, tuple(words)))
 
 
 def store(key: str, value: object) -> None:

@@ -11,9 +11,8 @@ from pathlib import Path
 import msgspec
 
 from meshmoe.api.http.listeners import read_api_key
-from meshmoe.cli.settings.command import stored_value
 from meshmoe.core.errors import ConfigError, MeshmoeError
-from meshmoe.core.files import settings_path, write_whole
+from meshmoe.core.files import read_settings, settings_path, write_whole
 from meshmoe.core.system import system
 
 
@@ -41,7 +40,7 @@ def keep_api_key(file: Path | None) -> None:
     path = kept_key_path()
     content = msgspec.json.encode(_Kept(key=key) if file is None else _Kept(file=str(file.absolute())))
     try:
-        if stored_value("api-key-file"):
+        if any(setting.key == "api-key-file" for setting in read_settings()):
             system.remove(path)
         else:
             write_whole(path, content, 0o600)

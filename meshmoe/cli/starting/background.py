@@ -88,7 +88,7 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
     """
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     with _naming_the_setting():
-        settings, configured = _settings_of(socket_path)
+        settings, configured = settings_of(socket_path)
     is_member = bool(settings.peers) or is_returning(settings) or knows_members(settings)
     if not node_runs(socket_path):
         _require_free(settings)
@@ -98,7 +98,7 @@ def start_node(socket_path: Path, name: str | None = None, *, needs_model: bool 
         if name is not None and can_ask() and not is_member and not _is_available(name, settings):
             _obtain(name, settings, console)
         offer_autostart(settings, login_variables())
-    is_enough = partial(_can_ask_for, socket_path, name, is_member) if needs_model else partial(_is_up, socket_path)
+    is_enough = partial(_can_ask_for, socket_path, name, is_member) if needs_model else partial(is_up, socket_path)
     with _only_starter(socket_path, console):
         if node_runs(socket_path) and _wait_until_served(settings, None, console, is_enough) is not None:
             return
@@ -131,7 +131,7 @@ def _can_ask_for(socket_path: Path, name: str | None, is_member: bool, status: N
     return False
 
 
-def _is_up(socket_path: Path, status: NodeStatus) -> bool:
+def is_up(socket_path: Path, status: NodeStatus) -> bool:
     """Return whether the node has done all that it can without other machines."""
     return _waits_for_peers(status) or (status.phase == "joining" and waits_for_mesh(NodeClient(socket_path)))
 
@@ -142,7 +142,7 @@ def _waits_for_peers(status: NodeStatus) -> bool:
     return is_short or is_unanswered or any(peer.needed_experts for peer in status.peers)
 
 
-def _settings_of(socket_path: Path) -> tuple[NodeSettings, Path | str | None]:
+def settings_of(socket_path: Path) -> tuple[NodeSettings, Path | str | None]:
     """Return the settings that the node will have, and the model that they name."""
     settings, model = dry_run(join, checked_settings(join.params) | {"socket_path": socket_path})
     return settings, model
@@ -228,7 +228,7 @@ def _start(settings: NodeSettings, console: Console, is_enough: Callable[[NodeSt
     console.print(f"  web page: {command('open')}", markup=False)
     if not status.serving.ready:
         console.print(f"  the mesh's model is not served yet: {addressed(status.serving.reason)}", markup=False)
-    if status.join_command:
+    if status.peers:
         print_join_command(console, status, settings)
 
 

@@ -14,7 +14,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.starting.crashes import warn_of_crash
 from meshmoe.core.errors import MeshmoeError
 
-RESTART_ADVICE = "restart it with `meshmoe leave`, then `meshmoe start`"
+RESTART_ADVICE = "restart it with `meshmoe restart`"
 
 
 class _Software(msgspec.Struct):

@@ -16,6 +16,7 @@ from rich.text import Text
 
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.views.connections import describe_connections
+from meshmoe.cli.views.usage import describe_usage
 from meshmoe.core.ids import in_runs, in_words
 from meshmoe.core.units import format_age, format_duration, format_size
 from meshmoe.status.groups import GroupStatus
@@ -110,6 +111,8 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         yield "Speed", _speed(status), ""
         counts = f"{serving.active} running, {serving.queued} queued, {serving.finished} finished"
         yield "Requests", f"{counts}, {serving.failed} failed (on this node)", ""
+    for number, text in enumerate(describe_usage(status.usage)):
+        yield "" if number else "Usage", text, ""
     if (groups := status.groups) is not None:
         if groups.groups:
             yield "Groups", "; ".join(map(_group, groups.groups)), ""

@@ -41,6 +41,8 @@ class Request:
         events: The queue of events for the client.
         emitter: Emits the generated tokens. ``emitter.ids`` is the prompt followed by the output so far.
         stats: Timings and counters.
+        sender: Who has sent it.
+        is_urgent: Whether it is its sender's only request, and has overtaken another's batch; see `position_among`.
         arrived_s: The ``perf_counter()`` time of admission.
         sequence: The request's KV cache.
         route: Where it should run. Only `meshmoe.engine.scheduler.route_queues` assigns it, and any thread may read it.
@@ -100,6 +102,8 @@ class Request:
         self.sequence = backend.sequence()
         self._backend = backend
         self._asked = asked
+        self.sender = asked.sender
+        self.is_urgent = False
         self._switch = model.cache.switch_tokens
         self._mode = (asked.sampling.drafts if backend.is_batch_invariant else None) or backend.drafts
         self.drafter = Drafter(backend, self._mode, self.emitter.sampler, has_images=bool(asked.images))

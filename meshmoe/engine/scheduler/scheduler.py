@@ -34,6 +34,7 @@ from torch import Tensor
 from meshmoe.core.errors import OverloadedError
 from meshmoe.engine.backends.base import Backend, Batch
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError
+from meshmoe.engine.fair_queue import position_among
 from meshmoe.engine.generation import GenerationEvent
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, NoBlocksError, Row
 from meshmoe.engine.pipeline.plan import chunk_work
@@ -98,7 +99,7 @@ class Scheduler:
         backend.on_wait.append(self._on_batch_wait)
         self._arrivals: deque[Request] = deque()
         self._requests: list[Request] = []
-        """Admitted requests, oldest first."""
+        """Admitted requests, oldest first. One that has overtaken others counts as older than those."""
         self._serving = 0
         self._turns = 0
         self._draft_lengths = backend.draft_lengths
@@ -160,8 +161,12 @@ class Scheduler:
 
     def _admit_and_release(self) -> None:
         while self._arrivals:
-            self._requests.append(self._arrivals.popleft())
-            self._steps.queues.assign(self._requests[-1])
+            request = self._arrivals[0]
+            senders = [one.sender for one in self._requests]
+            position = position_among(senders, request.sender)
+            request.is_urgent = position < len(senders) and request.sender not in senders
+            self._requests.insert(position, self._arrivals.popleft())
+            self._steps.queues.assign(request)
         ended = [
             r for r in self._requests if (r.cancelled or r.failure is not None or r.emitter.finished) and not r.busy
         ]

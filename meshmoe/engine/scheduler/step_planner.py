@@ -145,6 +145,8 @@ class StepPlanner:
     ) -> ScheduledStep | None:
         """Fill a prefill step with prompt chunks, on a route that has room for one."""
         beside = bool(decoding) and not self._holds_back(queue, decoding[0])
+        if (step := self._urgent_prefill(queue, beside=beside)) is not None:
+            return step
         routes = dict.fromkeys(request.next_pipelines for request in queue.requests if not request.decoding)
         takes = {route: self._takes(route, workers, beside=beside) for route in routes}
         for kind in (_Takes.SHORT, _Takes.ALL):
@@ -153,6 +155,21 @@ class StepPlanner:
                 if step is not None:
                     return step
         return None
+
+    def _urgent_prefill(self, queue: RouteQueue, *, beside: bool) -> ScheduledStep | None:
+        """Give urgent prompts on this node's own route a step to themselves, which interrupts a batch's chunk."""
+        urgent = [one for one in queue.requests if one.is_urgent and not one.decoding and not one.next_pipelines]
+        if not urgent or any(request.busy for request in urgent):
+            return None
+        self._job_loop.flush()
+        budget = step_budget(
+            self._backend, (), self.queues.chunk_rows(()), queue.decode_s, beside=beside, overtakes=True
+        )
+        chunks = self._prefill.chunks(urgent, [()], budget, lambda _: None, overtakes=False)
+        if not chunks:
+            return None
+        self._wake_workers()
+        return ScheduledStep(list(chunks), list(chunks.values()), budget.rows, beside, ahead=())
 
     def _takes(self, route: Route, workers: Sequence[Worker], *, beside: bool) -> _Takes:
         """Return which prompts may begin a step on a route, given the steps of its queue."""
@@ -216,6 +233,8 @@ class StepPlanner:
             return Priority.PEER_PREFILL if step.chunks else Priority.PEER_DECODE
         if isinstance(step, LargeStep):
             return Priority.LONG_PREFILL
+        if step.chunks and all(request.is_urgent for request in step.requests):
+            return Priority.PEER_PREFILL  # Ahead of the batch's decode steps, which still get a fifth of the time.
         return Priority.PREFILL if step.chunks or step.ahead else Priority.DECODE
 
     def pace_large_steps(self, queue: RouteQueue | None) -> None:

@@ -55,6 +55,9 @@ _EXPELLED_MAX = 1024
 _RECORDS_PER_MESSAGE = 256
 """256 records of some 250 bytes are 64 KiB, a quarter of what a message may have."""
 
+STANDING_LABEL = "join command"
+"""Labels the token that a node creates by itself, for the join command in its status."""
+
 WallClockMs = Annotated[int, Meta(ge=0, lt=1 << 50)]
 Epoch = Annotated[int, Meta(ge=1, lt=1 << 50)]
 Digest32 = Annotated[bytes, Meta(min_length=32, max_length=32)]

@@ -33,6 +33,7 @@ from meshmoe.core.messages import (
     ShortText,
 )
 from meshmoe.mesh.gossip.reach import Reach
+from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
@@ -414,6 +415,7 @@ Value = (
     | Stored
     | Absent
     | Reach
+    | Usage
 )
 
 _SINGLE: dict[str, type[Value]] = {
@@ -431,6 +433,7 @@ _SINGLE: dict[str, type[Value]] = {
     "stored": Stored,
     "absent": Absent,
     "reach": Reach,
+    "usage": Usage,
 }
 _LAYERED: dict[str, type[Holdings | Claims | Demand]] = {
     "holdings": Holdings,

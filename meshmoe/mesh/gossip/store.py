@@ -48,6 +48,7 @@ from meshmoe.mesh.gossip.messages import (
     unpack_bitmap,
 )
 from meshmoe.mesh.gossip.reach import Reach, Reaches
+from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
 from meshmoe.mesh.switching.sleep import SleepReport
@@ -362,6 +363,7 @@ class NodeView(msgspec.Struct, frozen=True):
         absent: Its records of the members that are not running.
         reach: How it is connected to each peer.
         sleep: Its part in letting the shared model sleep.
+        usage: What each API key uses of it.
     """
 
     node: NodeId
@@ -384,6 +386,7 @@ class NodeView(msgspec.Struct, frozen=True):
     absent: Absent | None = None
     reach: Reach | None = None
     sleep: SleepReport | None = None
+    usage: Usage | None = None
 
     @property
     def takes_requests(self) -> bool:
@@ -512,6 +515,8 @@ class View:
                 changed = msgspec.structs.replace(shown, info=value)
             case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent() | Reach() | KvEpoch():
                 changed = msgspec.structs.replace(shown, **{key_of(value): value})
+            case Usage():
+                changed = msgspec.structs.replace(shown, usage=value)
             case SleepReport():
                 changed = msgspec.structs.replace(shown, sleep=value)
             case Links():
@@ -564,6 +569,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "stored": {"stored": None},
     "absent": {"absent": None},
     "reach": {"reach": None},
+    "usage": {"usage": None},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""
 

@@ -46,7 +46,7 @@ from meshmoe.mesh.table.memory import Bookings
 WAIT_S_MAX = 300.0
 """How long a request waits for its model, including the load. A longer wait delays the error if it never loads."""
 
-WAITING_MAX = 256
+WAITING_MAX = 1024
 """How many requests may wait."""
 
 RETRY_S = 30.0

@@ -35,7 +35,7 @@ REPLY_S_MAX = 20.0
 _ABANDONED_S = 60.0
 """A request is cancelled after this long without a call. The caller may spend 30 s on a write to a slow client."""
 
-_EXCHANGES_MAX = 128
+_EXCHANGES_MAX = 1024
 """The most forwarded requests of one peer that a node serves at once."""
 
 _CANCEL_INTERVAL_S = 1.0

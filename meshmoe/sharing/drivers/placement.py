@@ -97,6 +97,7 @@ class PlacementDriver:
         """
         self._messenger = network.messenger
         self._gossip = network.gossip
+        self._restarts = network.restarts
         self.peers = network.peers
         self._emulated = settings.links
         self._take_routed = take_routed
@@ -200,6 +201,7 @@ class PlacementDriver:
             # Gossip first: a proposal is for what nodes hold by now.
             events: list[PlannerEvent] = []
             is_postponed = self._budget.postpones(self.mesh_state()) and not self._inbox
+            is_postponed |= self._restarts.is_waiting and planner.version > 0
             if not is_postponed and self.observer.take_plan_news(self.keeper.version):
                 events.append(self.planner_view())
             if self._inbox:

@@ -299,7 +299,7 @@ def test_a_bug_is_one_line_in_the_log(served: Served, caplog: pytest.LogCaptureF
     assert error_of(response)["type"] == "server_error"
     assert "secret" not in response.text
     ours = [record.getMessage() for record in caplog.records if not record.name.startswith("http")]
-    assert ours == ["POST /v1/completions: KeyError: 'secret of the inside'"]
+    assert ours == ["POST /v1/completions for owner: KeyError: 'secret of the inside'"]
 
 
 def test_quiet_when_all_goes_well(served: Served, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,8 +1,6 @@
 """Every route, with every kind of key, on the socket and on the port of a real node."""
 
 import re
-from contextlib import asynccontextmanager
-from functools import partial
 
 import httpx2
 import pytest
@@ -11,9 +9,7 @@ from starlette.responses import Response
 
 from meshmoe.api.http import app
 from meshmoe.api.http.permissions import ROUTE_PERMISSIONS
-from meshmoe.api.http.server import serve_api
-from meshmoe.client.answer import NO_TLS, place_of
-from meshmoe.client.transport import async_transport_to
+from tests.api.support import api_of, bearer
 from tests.node.local.support import in_trio
 from tests.node.support import open_test_mesh
 
@@ -30,24 +26,6 @@ SOCKET_ONLY = {
 
 def test_the_table_has_exactly_the_routes():
     assert {route.path for route in app._ROUTES} == set(ROUTE_PERMISSIONS)
-
-
-@asynccontextmanager
-async def api_of(node, http=("127.0.0.1", 0), **options):
-    """Serve a node's API, and yield a client of its socket and one of its port."""
-    async with trio.open_nursery() as nursery:
-        _, (_, port) = await nursery.start(partial(serve_api, node, node.settings.socket_path, http, **options))
-        place = place_of(node.settings.socket_path, None)
-        async with (
-            httpx2.AsyncClient(transport=async_transport_to(place), **{**place.client, "timeout": 120}) as local,
-            httpx2.AsyncClient(base_url=f"http://127.0.0.1:{port}", verify=NO_TLS, trust_env=False, timeout=120) as tcp,
-        ):
-            yield local, tcp
-        nursery.cancel_scope.cancel()
-
-
-def bearer(key):
-    return {"authorization": f"Bearer {key}"} if key else {}
 
 
 async def status_of(client, key):

@@ -231,13 +231,3 @@ def test_a_stream_is_not_silent_for_longer_when_its_wait_for_the_model_ends():
     stream = lambda: EarlyStream(PREAMBLES["/v1/completions"]("/v1/completions", "m"), send).run(respond)  # noqa: E731
     trio.run(stream, clock=MockClock(autojump_threshold=0))
     assert max(after - before for before, after in pairwise(times)) < 1.01 * streaming.SILENCE_S_MAX
-
-
-def test_only_a_request_that_has_waited_may_exceed_the_engines_queue(served, service, monkeypatch):
-    with served.client() as client:
-        client.post("/v1/completions", json={"prompt": "Hi", "n": 9, "max_tokens": 1})
-        assert sorted(request.is_accepted for request in service.requests) == [False] * 8 + [True]
-        waits = iter([True, True])
-        make_requests_wait(monkeypatch, lambda: next(waits, False))
-        client.post("/v1/completions", json={"prompt": "Hi"})
-    assert service.requests[-1].is_accepted

@@ -41,8 +41,10 @@ def test_a_keep_alive_reports_that_it_has_no_tokens(served: Served) -> None:
     served.service.stays_at = 0
     body = {**ASKED, "meshmoe": {"token_ids": True}}
     with served.client() as client, client.stream("POST", PATHS[0], json=body) as response:
-        lines = list(islice(filter(None, response.iter_lines()), 2))
-    (choice,) = json.loads(lines[-1].removeprefix("data: "))["choices"]
+        served.wait_until(lambda: served.service.active == 1)
+        choices = (json.loads(line.removeprefix("data: "))["choices"][0] for line in response.iter_lines() if line)
+        # On a busy machine, the first ones come before the request has its model.
+        choice = next(one for one in choices if "meshmoe" in one)
     assert choice["meshmoe"] == {"token_ids": []}
 
 

@@ -115,7 +115,7 @@ def test_two_commands_at_once_download_a_recommended_model_and_chat_with_one_nod
             assert list(pool.map(agree_and_chat, chats)) == [0, 0]
     (starter,) = [chat.shown for chat in chats if b"in the background" in chat.shown]
     assert b"stop it: meshmoe leave" in starter
-    assert b"--peer mm1-" in starter
+    assert b"add a machine: meshmoe token new" in starter
     assert len(nodes_of(home)) == 1
     assert output_of("list").splitlines()[1].split()[0] == SMALLEST.name
     leave(home)

@@ -10,7 +10,7 @@ import pytest
 from meshmoe.cli import setup
 from meshmoe.cli.serve import _usable_http
 from meshmoe.cli.starting import first_run
-from meshmoe.cli.starting.background import _settings_of
+from meshmoe.cli.starting.background import settings_of
 from meshmoe.cli.starting.records import required_http
 from meshmoe.core.files import forget_settings
 from meshmoe.core.system import system
@@ -40,8 +40,8 @@ def answer(tmp_path, monkeypatch, capsys, ollamas_port):
 
     def typed(text):
         monkeypatch.setattr("sys.stdin", io.StringIO(text))
-        first_run.offer_autostart(_settings_of(tmp_path / "m.sock")[0], {"OLLAMA_MODELS": '/mnt/100% "big"'})
-        return capsys.readouterr().err, _settings_of(tmp_path / "m.sock")[0]
+        first_run.offer_autostart(settings_of(tmp_path / "m.sock")[0], {"OLLAMA_MODELS": '/mnt/100% "big"'})
+        return capsys.readouterr().err, settings_of(tmp_path / "m.sock")[0]
 
     yield typed
     forget_settings()

@@ -103,7 +103,7 @@ async def test_a_node_that_waits_for_its_mesh_offers_downloads_but_no_switch(tmp
             await trio.to_thread.run_sync(use.callback, "org/new", socket_path, False)
 
         just_started = msgspec.structs.replace(laptop.status(), uptime_s=0.0)
-        assert await trio.to_thread.run_sync(background._is_up, socket_path, just_started)
+        assert await trio.to_thread.run_sync(background.is_up, socket_path, just_started)
 
 
 def test_only_the_path_of_weights_is_taken_for_a_model(tmp_path):

@@ -1,5 +1,6 @@
 """A node that a service starts is the node that its user has tried, and gives away nothing more."""
 
+import json
 import os
 import plistlib
 import re
@@ -10,11 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from meshmoe.cli.settings.command import stored_value
 from meshmoe.cli.starting import api_key
 from meshmoe.cli.starting.variables import login_variables
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import forget_settings
 from meshmoe.core.system import system
+from meshmoe.state.paths import state_dir
 
 KEY = "a-key-of-sixteen-characters"
 
@@ -86,6 +89,19 @@ def test_setup_keeps_the_key_and_the_variables_of_the_shell(invoke, monkeypatch,
     assert api_key.kept_api_key() == KEY
     assert sys.platform == "win32" or stat.S_IMODE(item.stat().st_mode) == 0o600
     assert not re.search(r"(?m)^(nonewprivileges|restrict\w+|lockpersonality|systemcall\w+|protect\w+)=", text)
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_setup_keeps_the_flags_of_the_last_start_but_opens_no_port_without_a_key(invoke, monkeypatch, has_key):
+    if has_key:
+        monkeypatch.setenv("MESHMOE_API_KEY", KEY)
+    assert invoke("settings", "set", "threads", "2").exit_code == 0
+    state_dir("a").mkdir(parents=True)
+    flags = {"device": ["cpu"], "threads": ["1"], "http": ["127.0.0.1:8080"], "gone": ["1"]}
+    (state_dir("a") / "flags.json").write_text(json.dumps(flags))
+    assert "meshmoe settings set http 127.0.0.1:8080" in invoke("setup").stderr
+    stored = [stored_value(key) and str(stored_value(key)) for key in flags]
+    assert stored == ["cpu", "2", "127.0.0.1:8080" if has_key else None, None]
 
 
 @posix_only

@@ -12,64 +12,34 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from meshmoe.core.errors import OverloadedError
 from meshmoe.engine.backends.transformers import backend as backend_module
 from meshmoe.engine.engine import EngineLimits, open_engine
-from meshmoe.engine.generation import TokenEvent
+from meshmoe.engine.generation import Sender, TokenEvent
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.scheduler.scheduler import Scheduler
 from tests.engine.support import Scattered, complete, edge, edge_pool, request, subset, until, with_engine
 
 
-def test_overload_is_said_at_once_and_the_queue_is_served_in_order():
+def test_programs_take_turns_in_the_engines_queue():
     async def test(engine):
         order = []
 
-        async def one(name):
-            await complete(engine, "a", max_tokens=3, ignore_eos=True)
-            order.append(name)
-
-        async def accepted_earlier():
-            async with engine.generate(replace(request(max_tokens=1), is_accepted=True)) as events:
+        async def one(program):
+            async with engine.generate(replace(request(max_tokens=1), sender=Sender(program=program))) as events:
                 await anext(events)
-            order.append("accepted")
+                order.append(program)
 
         first = engine.generate(request(max_tokens=500, ignore_eos=True))
         async with trio.open_nursery() as nursery, first as events:
             await anext(events)
-            for number, name in enumerate("abc", 1):
-                nursery.start_soon(one, name)
+            for number, program in enumerate("aaaabc", 1):
+                nursery.start_soon(one, program)
                 await until(lambda queued=number: engine.stats().queued == queued)
             assert engine.stats().active == 1
-            with pytest.raises(OverloadedError):
-                await one("d")
-            nursery.start_soon(accepted_earlier)
-            await until(lambda: engine.stats().queued == 4)
-        assert order == ["a", "b", "c", "accepted"]
-
-    with_engine(test, active_max=1, queue_max=3)
-
-
-def test_clients_take_turns_and_one_that_fills_the_queue_shuts_no_other_out():
-    async def test(engine):
-        order = []
-
-        async def one(client):
-            async with engine.generate(replace(request(max_tokens=1), client=client)) as events:
-                await anext(events)
-                order.append(client)
-
-        first = engine.generate(request(max_tokens=500, ignore_eos=True))
-        async with trio.open_nursery() as nursery, first as events:
-            await anext(events)
-            for number, client in enumerate("aaaabc", 1):
-                nursery.start_soon(one, client)
-                await until(lambda queued=number: engine.stats().queued == queued)
-            with pytest.raises(OverloadedError):
-                await one("a")
         assert "".join(order) == "abcaaa"
         assert engine.stats().queued == 0
 
-    with_engine(test, active_max=1, queue_max=4)
+    with_engine(test, active_max=1)
 
 
 def test_leaving_early_ends_everything_at_once():
@@ -165,3 +135,33 @@ def test_a_slow_consumer_pauses_only_itself():
         assert [event.token_id for event in taken] == whole.ids[1:]
 
     with_engine(test, events_max=8)
+
+
+def test_another_keys_prompt_passes_a_batch_in_steps_of_its_own_with_the_same_tokens(monkeypatch):
+    steps = []
+    forward = Scheduler._forward
+
+    def noting(scheduler, batch, step):
+        if step.chunks:
+            steps.append({one.sender.key for one in step.requests})
+        return forward(scheduler, batch, step)
+
+    async def test(engine):
+        async def tokens_of(key, seed, length):
+            ids = tuple(random.Random(seed).choices(range(3, 288), k=length))
+            asked = replace(request(max_tokens=4, ignore_eos=True), prompt_ids=ids, sender=Sender(key), cache_salt=key)
+            async with engine.generate(asked) as events:
+                return [event.token_id async for event in events if isinstance(event, TokenEvent)]
+
+        alone = await tokens_of("alone", 0, 100)
+        monkeypatch.setattr(Scheduler, "_forward", noting)
+        async with trio.open_nursery() as nursery:
+            for seed in range(1, 1000):
+                nursery.start_soon(tokens_of, "batch", seed, 100)
+            await until(lambda: steps)
+            assert await tokens_of("chat", 0, 100) == alone
+            assert engine.stats().queued > 0
+            nursery.cancel_scope.cancel()
+        assert {frozenset(keys) for keys in steps} == {frozenset(["batch"]), frozenset(["chat"])}
+
+    with_engine(test)

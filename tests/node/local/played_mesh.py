@@ -20,12 +20,14 @@ from meshmoe.api.callers import CALLER_KEY, OWNER
 from meshmoe.api.errors import JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
 from meshmoe.api.models import use_model
+from meshmoe.api.request_queue import RequestQueue
 from meshmoe.chat.errors import context_exceeded
 from meshmoe.core.errors import CheckpointError, MeshmoeError, PeerError, RequestError
 from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.node.local import registry, spreading
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.registry import ModelRegistry
+from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.table import driver
 
 PATH = "/v1/completions"
@@ -85,6 +87,8 @@ class PlayedNode:
         self.models.forwarding = self
         self.models.handler = lambda *request: serve_forwarded(self.app, *request)
         state = SimpleNamespace(models=self.models, service=service, stopping=trio.Event())
+        state.usage = UsageBook()
+        state.request_queue = RequestQueue()
         self.app = SimpleNamespace(state=state, routes=[model_route(PATH, self._generate)])
 
     async def run(self, task_status):

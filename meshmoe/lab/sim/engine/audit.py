@@ -71,7 +71,7 @@ def leftovers(engine: Engine, client: Client, server: Server) -> dict[str, int]:
     found = {
         "blocks": sum(bool(block.users) for pool in _pools(engine) for block in pool._blocks),
         "lent bytes": sum(abs(pool.lent_bytes) for pool in _pools(engine)),
-        "admitted requests": engine._admission.active + engine._admission.queued + len(engine._running),
+        "admitted requests": engine._admission.running + engine._admission.waiting + len(engine._running),
         "scheduled requests": scheduler._serving + len(scheduler._requests) + len(scheduler._arrivals),
         "jobs": engine.compute.live - layer_server.WORKERS,
         "standby copies that outlast their request": len(scheduler._transfers._finished),

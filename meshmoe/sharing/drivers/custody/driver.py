@@ -176,7 +176,8 @@ class CustodyDriver(CustodyInputs):
 
     def need(self, experts: Iterable[ExpertId]) -> None:
         """Load experts next, because a request cannot reach any holder of them. The node must be able to page."""
-        needed = list(experts)
+        restarts = self._network.restarts
+        needed = [expert for expert in experts if expert in self.on_disk or not restarts.brings_back(expert)]
         self.take_needs(needed, trio.current_time())
         self.intake.hurry(needed)
         self._network.pacer.queue.release_urgent()
@@ -240,7 +241,7 @@ class CustodyDriver(CustodyInputs):
         peers = self._network.peers
         seen: dict[NodeId, NodeView] | None = None
         while True:
-            others = {node: view for node, view in peers.view.nodes.items() if node != peers.node}
+            others = self._network.restarts.views()
             if others != seen:
                 seen = others
                 self.feed(ViewChanged(others))

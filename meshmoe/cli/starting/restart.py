@@ -1,0 +1,96 @@
+"""``meshmoe restart``: apply new settings or an upgrade to this machine's node."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import click
+import msgspec
+from rich.console import Console
+
+from meshmoe.cli.client import NodeClient
+from meshmoe.cli.options import socket_option
+from meshmoe.cli.progress import Step, showing, steps
+from meshmoe.cli.starting.background import is_up, settings_of
+from meshmoe.cli.starting.crashes import LOG_FILE
+from meshmoe.cli.starting.terminal import node_runs
+from meshmoe.core.errors import MeshmoeError, NoNodeError, RequestError, raise_if_error
+from meshmoe.core.starting import last_error, starting_activity
+from meshmoe.status.schema import NodeStatus
+
+_POLL_S = 0.1
+
+_MEETING_S = 15.0
+"""A node that has just started lacks experts only because it has not heard from all of its peers yet."""
+
+_SILENT_S_MAX = 20.0
+"""How long the new process may take to show that it is starting. After an upgrade, Python first compiles it."""
+
+
+@click.command()
+@socket_option
+def restart(socket_path: Path) -> None:
+    """Restart this machine's node, to apply new settings or an upgrade.
+
+    Its running requests get 30 s to finish. It keeps its flags, and no weights move.
+    """
+    client = NodeClient(socket_path)
+    settings, _ = settings_of(socket_path)  # A node with invalid settings would not come back.
+    console = Console(stderr=True, highlight=False, soft_wrap=True)
+    asked_s = time.monotonic()
+    with console.status("waiting for running requests"):
+        _ask_to_restart(client)
+    status = _wait_until_back(client, asked_s, console)
+    if status is None:
+        log_path = settings.state_dir / LOG_FILE
+        reason = last_error(log_path) or "see its terminal, or the log of its service"
+        raise MeshmoeError(f"the node has stopped, and does not start again: {reason}")
+    click.echo(f"{status.node} has restarted, and runs meshmoe {status.software}")
+    if not status.serving.ready:
+        click.echo(f"the mesh's model is not served yet: {status.serving.reason}", err=True)
+
+
+def _ask_to_restart(client: NodeClient) -> None:
+    try:
+        with client.post("/mesh/restart") as lines:
+            for line in lines:
+                raise_if_error(msgspec.json.decode(line))
+    except RequestError as error:
+        if error.code != "unknown_url":
+            raise
+        raise MeshmoeError(
+            "the running node is too old to restart: run `meshmoe leave`, then `meshmoe start`"
+        ) from None
+
+
+def _wait_until_back(client: NodeClient, asked_s: float, console: Console) -> NodeStatus | None:
+    """Return the new process's status once it has loaded its weights, or None if it has ended."""
+    seen_s = time.monotonic()
+    with showing(console) as show:
+        while time.monotonic() < seen_s + _SILENT_S_MAX:
+            if node_runs(client.socket_path):
+                seen_s = time.monotonic()
+            try:
+                answer = client.get("/mesh/status")
+            except NoNodeError:
+                show([Step(starting_activity(client.socket_path) or "restarting this machine's node")])
+            else:
+                # The old process may still answer, with the status of another version.
+                if msgspec.json.decode(answer)["uptime_s"] < time.monotonic() - asked_s:
+                    status = msgspec.json.decode(answer, type=NodeStatus)
+                    if _is_back(client.socket_path, status):
+                        return status
+                    show(steps(status))
+            time.sleep(_POLL_S)
+    return None
+
+
+def _is_back(socket_path: Path, status: NodeStatus) -> bool:
+    """Return whether the mesh can do without the next node, or this one has done all that it can without others."""
+    if not status.serving.ready:
+        return status.uptime_s > _MEETING_S and is_up(socket_path, status)
+    if status.custody is None:
+        return True
+    has_plan = status.placement is not None and status.placement.plan_version > 0
+    return has_plan and not status.custody.intakes and status.peers[0].experts_held >= status.experts_wanted

@@ -1,0 +1,25 @@
+"""The part of the status that says who uses the mesh."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class KeyUsageStatus(msgspec.Struct, kw_only=True):
+    """What an API key uses of all models on all running nodes. Each node counts from its own start.
+
+    Attributes:
+        name: The key's name, or ``owner`` for the socket, ``api-key`` for ``--api-key-file``, or ``anonymous``.
+        running: Its requests that are being computed.
+        waiting: Its requests that wait for their turn or for their model.
+        requests: Its requests that have begun to run.
+        prompt_tokens: The tokens of their prompts, including cached ones.
+        completion_tokens: The tokens that they have generated.
+    """
+
+    name: str
+    running: int
+    waiting: int
+    requests: int
+    prompt_tokens: int
+    completion_tokens: int
