@@ -33,6 +33,7 @@ from meshmoe.core.messages import (
     ShortText,
 )
 from meshmoe.core.token import TokenId, WallClockS
+from meshmoe.mesh.admission.api_keys import KeyName
 from meshmoe.mesh.admission.member_list import AdmissionRecord, Digest32, MeshSecret
 from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
 from meshmoe.mesh.switching.records import Ledger
@@ -383,7 +384,7 @@ class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     context_tokens_min: Annotated[int, Meta(ge=0, le=CONTEXT_UNKNOWN)] = 0
     """The terms of standing in for the ``expected`` copy; see `meshmoe.node.local.ranking.Attempt`."""
     caller_id: ShortText = "anonymous"
-    caller_name: ShortText = "anonymous"
+    caller_name: KeyName = "anonymous"
     """The client's key, as the sender has identified it (`meshmoe.api.callers`)."""
 
 

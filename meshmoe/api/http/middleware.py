@@ -170,7 +170,7 @@ class Gate:
     async def _named_caller(self, headers: Headers) -> Caller | None:
         """Return the caller whose key has the form of the mesh's, if one is sent. Raises like `KeyDirectory.find`."""
         key = next((key for key in keys_in(headers) if key.startswith(KEY_PREFIX)), None)
-        if key is None or self._keys is None or (self._api_key is not None and _has_key(headers, self._api_key)):
+        if key is None or self._keys is None:
             return None
         record = await self._keys.find(key)
         return Caller(record.id, record.name, Permission.ADMINISTER if record.is_admin else Permission.READ)

@@ -72,6 +72,8 @@ async def test_every_route_with_every_key(tmp_path, monkeypatch, api_key):
             assert await refusals(local, None) == {}
             assert await refusals(tcp, None) == (for_stranger if api_key else for_user)
             assert await refusals(tcp, API_KEY) == (for_admin if api_key else for_user)
+        async with api_of(node, api_key=revoked) as (_, tcp):  # as from a shell in which it is $MESHMOE_API_KEY
+            assert await refusals(tcp, revoked) == for_stranger
 
 
 @pytest.mark.slow
