@@ -16,7 +16,7 @@ from tests.node.support import open_test_mesh
 API_KEY = "a-key-of-sixteen-characters"
 
 OPEN = {"/", "/page/x", "/health", "/mesh/session"}
-CHANGING = {"/api/delete", "/mesh/model", "/mesh/leave", "/mesh/restart", "/mesh/trace"}
+CHANGING = {"/api/create", "/api/copy", "/api/delete", "/mesh/model", "/mesh/leave", "/mesh/restart", "/mesh/trace"}
 SOCKET_ONLY = {
     *("/mesh/address", "/mesh/fallbacks", "/mesh/page", "/mesh/rotate", "/mesh/expel", "/mesh/forget"),
     *("/mesh/tokens", "/mesh/tokens/x", "/mesh/keys", "/mesh/keys/x"),
