@@ -17,8 +17,10 @@ from meshmoe.engine.kvcache.remote import Route
 from meshmoe.engine.pipeline.plan import decode_plan
 from meshmoe.mesh.placement.cost.stages import PipelineCosts, Stage
 
-_GAIN_MIN = 0.02
-"""A change must save this share of the time, besides repaying itself and the way back."""
+_GAIN_SHARE = 0.02
+_GAIN_SHARE_MAX = 0.1
+"""Besides repaying itself and the way back, a change must save this share of the time, and as much again for each
+request that it moves. Many requests soon bring a load that calls for the opposite change."""
 
 _APART_S = 0.03
 """What it costs that requests cannot share their steps until all of them have moved."""
@@ -62,6 +64,7 @@ def choose_cut(cuts: Mapping[Route, Cut], present: Route, measured: PipelineCost
     predicted = cuts[present].costs
     size = max(1, decode_plan(measured, sum(one.response_tokens > 0 for one in work)).size)
     cached_tokens = sum(one.cached_tokens for one in work)
+    gain_share = min(_GAIN_SHARE_MAX, _GAIN_SHARE * (1 + sum(one.cached_tokens > 0 for one in work)))
     recomputed_s = sum(one.cached_tokens % BLOCK_TOKENS for one in work) * _prefill_row_s(measured)
 
     def time_s(route: Route) -> float:
@@ -70,7 +73,7 @@ def choose_cut(cuts: Mapping[Route, Cut], present: Route, measured: PipelineCost
         prefill = _corrected(costs.prefill, predicted.prefill, measured.prefill, ROWS_MAX)
         work_s = _work_s(costs._replace(decode=decode, prefill=prefill), work)
         if route == present:
-            return (1 - _GAIN_MIN) * work_s
+            return (1 - gain_share) * work_s
         copied_s = cached_tokens * max(copy_s, cuts[present].copy_s) if cached_tokens else 0.0
         return work_s + 2 * (recomputed_s + copied_s + _APART_S * bool(cached_tokens))
 

@@ -259,8 +259,10 @@ class RouteQueues:
             return
         present = table.usual if self._cut is None else self._cut
         cuts = {route: Cut(table.costs[route], copy_s) for route, copy_s in {table.usual: 0.0, **table.cuts}.items()}
-        work = [self._work(one) for one in self._due_tokens if one.route.reason in (Reason.USUAL, Reason.CUT)]
-        chosen = choose_cut(cuts, present, self.costs(present), work)
+        requests = [one for one in self._due_tokens if one.route.reason in (Reason.USUAL, Reason.CUT)]
+        if any(one.running and one.pipelines != one.route.now.pipelines for one in requests):
+            return  # The last change is still under way.
+        chosen = choose_cut(cuts, present, self.costs(present), list(map(self._work, requests)))
         if chosen != present:
             self._cut = None if chosen == table.usual else chosen
             self._is_due = True

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
 
 import pytest
 import trio
@@ -141,6 +142,40 @@ async def test_a_short_freeze_loses_nothing(port):
                 got = await receive_all(a, Lane.CONTROL, len(sizes))
             assert [int(frames[0]) for frames in got] == sizes
             assert a.stats(B).dropped_parcels == 0
+
+
+@trio_test
+async def test_a_message_may_take_longer_on_its_link_than_a_heartbeat_allows(monkeypatch):
+    apply_sending = ZmqKnobs.apply_sending
+    hasty = replace(LENIENT_KNOBS, heartbeat_interval_ms=10, heartbeat_timeout_ms=30, heartbeat_ttl_ms=100)
+
+    def apply_hasty(knobs, raw, lane, *rest):
+        apply_sending(hasty if lane is Lane.DATA else knobs, raw, lane, *rest)
+
+    async def copy(source, sink):
+        with suppress(trio.BrokenResourceError):
+            while data := await source.receive_some(4096):
+                await trio.sleep(0.01)
+                await sink.send_all(data)
+
+    async def slow_link(near):
+        async with await trio.open_tcp_stream("127.0.0.1", b.endpoints.data_port) as far, trio.open_nursery() as ways:
+            ways.start_soon(copy, near, far)
+            ways.start_soon(copy, far, near)
+
+    monkeypatch.setattr(ZmqKnobs, "apply_sending", apply_hasty)
+    async with (
+        open_zmq_transport(A, 1, knobs=LENIENT_KNOBS) as a,
+        open_zmq_transport(B, 1) as b,
+        trio.open_nursery() as nursery,
+    ):
+        (listener,) = await nursery.start(partial(trio.serve_tcp, slow_link, 0, host="127.0.0.1"))
+        data_port = listener.socket.getsockname()[1]
+        a.connect(B, Endpoints("127.0.0.1", b.endpoints.control_port, data_port, b.endpoints.bulk_port))
+        await a.send(B, Lane.DATA, [bytes(120_000)])
+        assert contents(await b.receive(Lane.DATA)) == [bytes(120_000)]
+        assert a.stats(B).lost_connections == 0
+        nursery.cancel_scope.cancel()
 
 
 @trio_test

@@ -1,0 +1,132 @@
+"""The plan of a pipeline's steps, its measurements and its cut, as pure functions."""
+
+import math
+from collections import deque
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
+from meshmoe.engine.pipeline.plan import chunk_plan, decode_plan
+from meshmoe.engine.pipeline.times import MeasuredStages
+from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
+
+
+def costs_of(*times_s, **fields):
+    stages = tuple(Stage(f"n{at}", *own_s, 1) for at, own_s in enumerate(times_s))
+    return PipelineCosts(stages, stages, **fields)
+
+
+STAGE = (0.01, 0.004)
+STAGES = st.lists(st.tuples(st.floats(1e-4, 1), st.floats(1e-6, 0.01)), min_size=1, max_size=6)
+
+
+@pytest.mark.parametrize(
+    "costs, responses, steps",
+    [
+        (costs_of(STAGE, STAGE), 1, 1),
+        (costs_of(STAGE, STAGE), 16, 2),
+        (costs_of(*[STAGE] * 6), 12, 6),
+        (costs_of(STAGE, (0.0005, 0.0)), 16, 1),  # The second stage would save less than reading the weights again.
+        (costs_of(STAGE, STAGE, latency_s=0.05), 16, 4),  # The links hold micro-batches too.
+    ],
+)
+def test_there_are_as_many_micro_batches_as_keep_the_slowest_stage_busy(costs, responses, steps):
+    assert decode_plan(costs, responses).steps == steps
+
+
+def test_fewer_do_while_chunks_fill_the_gaps():
+    assert decode_plan(costs_of(STAGE, STAGE), 16, beside=True).steps == 1
+
+
+@settings(max_examples=50)
+@given(sizes=st.lists(st.integers(1, 12), min_size=1, max_size=6), nodes=st.integers(2, 6))
+@example(sizes=[8, 5, 1, 1], nodes=2)
+def test_micro_batches_of_any_sizes_come_to_follow_the_plan(sizes, nodes):
+    plan = decode_plan(costs_of(*[STAGE] * nodes), sum(sizes))
+    in_flight = deque(sizes)
+    idle = 0
+    for _ in range(3 * len(sizes) + 3 * nodes):
+        idle += in_flight.popleft()
+        while size := plan.next_size(idle, len(in_flight)):
+            in_flight.append(size)
+            idle -= size
+    assert len(in_flight) == plan.steps and max(in_flight) <= plan.size and not idle
+
+
+@settings(max_examples=50, deadline=None)
+@given(
+    stages=STAGES,
+    tokens=st.integers(1, 60_000),
+    rows_max=st.integers(8, 4096),
+    position=st.integers(0, 100_000),
+    attention_tokens=st.sampled_from([500, 6000, math.inf]),
+    in_flight=st.lists(st.integers(1, 4096), max_size=4),
+)
+def test_chunks_cover_their_tokens_within_the_limit(stages, tokens, rows_max, position, attention_tokens, in_flight):
+    sizes = chunk_plan(costs_of(*stages, attention_tokens=attention_tokens), tokens, rows_max, position, in_flight)
+    assert all(0 < size <= rows_max for size in sizes)
+    assert sum(sizes) == min(tokens, 12 * rows_max)
+
+
+def test_chunks_take_the_shape_that_the_stages_call_for():
+    slow = (0.085, 0.002)
+    fast = (0.04, 0.001)
+    equal = chunk_plan(costs_of(slow, slow), 2048, 1024)
+    assert min(equal) >= 256 and max(equal) <= 352
+    assert chunk_plan(costs_of(slow), 2048, 1024) == [1024, 1024]
+    growing = chunk_plan(costs_of(fast, slow), 2048, 2048)
+    assert growing == sorted(growing) and growing[-1] > 2 * growing[0]
+    shrinking = chunk_plan(costs_of(slow, fast), 2048, 2048)
+    assert shrinking[0] > 2 * shrinking[-1]
+    with_attention = chunk_plan(costs_of(slow, slow, attention_tokens=2000), 4096, 1024)
+    assert with_attention[0] > 2 * with_attention[-1]
+
+
+def test_measured_times_replace_predicted_ones_and_ignore_a_stall():
+    predicted = (Stage("peer", 0.001, 0.01, 6), Stage(None, 0.0, 1e-4))
+    times = MeasuredStages()
+    for rows in (64, 512, 128, 256, 512, 64):
+        times.add(rows, {"peer": 5.0 if rows == 128 else 0.085 + 0.002 * rows})
+    peer, link = times.correct(predicted)
+    assert (peer.fixed_s, peer.row_s) == pytest.approx((0.085, 0.002), rel=0.15)
+    assert link == predicted[1]
+    for _ in range(60):  # The node becomes slower, and all chunks have one size.
+        times.add(256, {"peer": 2 * (0.085 + 0.002 * 256)})
+        peer, _ = times.correct(predicted)
+    assert peer.time_s(256) == pytest.approx(2 * (0.085 + 0.002 * 256))
+
+
+def cut_at(layers, copy_s=1e-5):
+    """Twelve layers on two equal nodes. The output head takes as long as six."""
+    counts = {"peer": layers, HOME: 12 - layers}
+    heads_s = {"peer": 0.0, HOME: 0.008}
+    decode = tuple(Stage(node, 6e-4 * count + heads_s[node], 7e-4 * count, count) for node, count in counts.items())
+    prefill = tuple(Stage(node, 0.014 * count, 3.5e-4 * count, count) for node, count in counts.items())
+    return Cut(PipelineCosts(decode, prefill), copy_s)
+
+
+@pytest.mark.parametrize(
+    "present, work, copy_s, chosen",
+    [
+        (6, [Work(0, 4, 48)] * 4, 1e-5, 7),
+        (7, [Work(0, 2048, 0)], 1e-5, 6),
+        (6, [Work(0, 4, 256)], 1e-5, 6),
+        (7, [Work(0, 4, 256)], 1e-5, 7),
+        (6, [Work(20_000, 0, 256)] * 4, 1e-4, 6),  # Copying would take longer than the cut saves.
+        (6, [Work(64, 0, 256)] * 4, math.inf, 6),
+        (6, [Work(0, 4, 256)] * 4, math.inf, 7),
+        (7, [], 1e-5, 7),
+    ],
+)
+def test_the_cut_changes_only_for_work_that_repays_it(present, work, copy_s, chosen):
+    cuts = {6: cut_at(6, 0.0), 7: cut_at(7, copy_s)}
+    assert choose_cut(cuts, present, cuts[present].costs, work) == chosen
+
+
+def test_a_peer_that_measures_slower_than_predicted_gets_no_further_layer():
+    cuts = {6: cut_at(6, 0.0), 7: cut_at(7)}
+    peer, home = cuts[6].costs.decode
+    measured = cuts[6].costs._replace(decode=(peer.scaled(1.8), home))
+    assert choose_cut(cuts, 6, measured, [Work(0, 4, 256)] * 4) == 6
