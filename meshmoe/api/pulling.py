@@ -126,7 +126,7 @@ async def _pull(request: Request, name: str, report: Callable[[DownloadProgress]
         raise OverloadedError(f"{_DOWNLOADS_MAX} models are being downloaded already: try again when one is complete")
     downloads.add(key)
     try:
-        await while_wanted(request, partial(download, name, report))
+        await while_wanted(request, partial(download, name, report, request.app.state.service.settings.socket_path))
     finally:
         downloads.remove(key)
     await registry_of(request).refresh()

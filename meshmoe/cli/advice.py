@@ -45,6 +45,11 @@ def note_socket(socket_path: Path | None) -> None:
     _sockets[:] = [] if socket_path is None else [socket_path]
 
 
+def noted_socket() -> Path:
+    """Return the socket of this machine's node, as the running command knows it. Raises `ConfigError`."""
+    return next(filter(None, _sockets), None) or default_socket_path()
+
+
 def note_remote_nodes() -> None:
     """Leave advice as it is, because the running command does not use this machine's node."""
     _sockets[:] = [None]

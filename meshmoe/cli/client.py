@@ -65,6 +65,11 @@ class NodeClient:
         with self._answer(method, path, b"" if body is None else msgspec.json.encode(body), None) as response:
             yield self._lines(response)
 
+    def post_for_bytes(self, path: str, body: Any) -> bytes:
+        """Do what `post` does, and return the whole response body."""
+        with self._answer("POST", path, msgspec.json.encode(body), None) as response, self._socket_errors():
+            return response.read()
+
     def post_events(self, path: str, body: Any) -> Iterator[dict[str, Any]]:
         """``POST path`` and decode its server-sent events.
 

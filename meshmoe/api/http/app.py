@@ -26,6 +26,7 @@ from meshmoe.api import ollama, ollama_create, ollama_models, pulling
 from meshmoe.api.admin import keys as api_keys
 from meshmoe.api.admin.choices import ModelChoices, list_choices, one_choice
 from meshmoe.api.admin.fallbacks import mesh_address, mesh_fallbacks
+from meshmoe.api.admin.files import member_files
 from meshmoe.api.admin.mesh import (
     ExpelBody,
     ForgetBody,
@@ -388,6 +389,7 @@ _ROUTES = [
     Route(SESSION_PATH, new_session, methods=["GET", "POST"]),
     Route(f"{SESSION_PATH}/key", exchange_key, methods=["POST"]),
     *CHAT_ROUTES,
+    Route("/mesh/files", member_files, methods=["POST"]),
     Route("/mesh/fallbacks", mesh_fallbacks),
     Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
     Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),

@@ -60,6 +60,7 @@ ROUTE_PERMISSIONS = {
     "/mesh/leave": Permission.ADMINISTER,
     "/mesh/restart": Permission.ADMINISTER,
     "/mesh/address": Permission.SOCKET,
+    "/mesh/files": Permission.SOCKET,
     "/mesh/fallbacks": Permission.SOCKET,
     "/mesh/page": Permission.SOCKET,
     "/mesh/tokens": Permission.SOCKET,

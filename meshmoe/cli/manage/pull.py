@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 from rich.console import Console
 from rich.progress import (
     BarColumn,
@@ -26,7 +27,8 @@ from rich.progress import (
     TransferSpeedColumn,
 )
 
-from meshmoe.cli.advice import addressed, command, commands
+from meshmoe.cli.advice import addressed, command, commands, noted_socket
+from meshmoe.cli.client import NodeClient
 from meshmoe.cli.failures import import_torch
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.options import PATH
@@ -34,7 +36,7 @@ from meshmoe.cli.progress import ANSWERS
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.config import Capacity, parse_capacity, parse_profile
-from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError, WireError
+from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, UnknownModelError, WireError
 from meshmoe.core.files import cache_dir, require_intact_blob
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.system import system
@@ -42,6 +44,7 @@ from meshmoe.core.units import format_size
 from meshmoe.library.finding import Copy
 from meshmoe.library.inventory import replacement_for
 from meshmoe.library.matching import best_match
+from meshmoe.library.offers import Offer
 from meshmoe.library.places import (
     fetched_into,
     find_in_ollama,
@@ -321,24 +324,61 @@ def _require_unneeded(directory: Path) -> None:
 
 
 def _fetch_whole(name: str, revision: str | None, directory: Path, progress: ProgressBars) -> Path:
-    """Download or update a model in a directory that the caller has locked. Returns the path to serve."""
-    with progress.console.status(f"looking up {name} on the hub"):  # also covers the slow imports
+    """Download or update a model in a directory that the caller has locked. Returns the path to serve.
+
+    A first copy comes from a member of the mesh that has one. An update, or a copy that fails, comes from the hub.
+    """
+    with progress.console.status(f"looking up {name}"):  # also covers the slow imports
         import_torch()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-        from meshmoe.encoders.embedding_files.description import EmbeddingModel
-        from meshmoe.library.hub.digests import fetch_with_digests
         from meshmoe.library.hub.download import look_up
-        from meshmoe.model.kinds import KIND_NAMES
+        from meshmoe.library.hub.members import look_up_at_member
 
         adopt(directory, parse_hub_name(name) or HubName(name), own_pointer(name, directory))
+        offers = _offers_of(name) if is_unfinished(directory) and needs_download(name) else []
+    for offer in offers:
+        progress.say(f"copying {name} from {offer.node}")
+        try:
+            read = partial(_read_from_member, name, offer.node)
+            wanted = look_up_at_member(name, offer, read, directory, stock_for(directory))
+            return _fetch_files(name, wanted, directory, progress, is_on_hub=False)
+        except MeshmoeError as error:
+            progress.say(f"the copy from {offer.node} has failed: {error}")
+    with progress.console.status(f"looking up {name} on the hub"):
         wanted = look_up(name, revision, directory, stock_for(directory))
+    return _fetch_files(name, wanted, directory, progress, is_on_hub=True)
+
+
+def _offers_of(name: str) -> list[Offer]:
+    """Return the copies of a model that other members have. There are none while this machine runs no node."""
+    with suppress(MeshmoeError):
+        answer = NodeClient(noted_socket()).post_for_bytes("/mesh/files", {"name": name})
+        return msgspec.json.decode(answer, type=list[Offer])
+    return []
+
+
+def _read_from_member(name: str, node: str, file: str, offset_bytes: int, length_bytes: int) -> bytes:
+    asked = {"name": name, "node": node, "file": file, "offset_bytes": offset_bytes, "length_bytes": length_bytes}
+    return NodeClient(noted_socket()).post_for_bytes("/mesh/files", asked)
+
+
+def _fetch_files(name: str, wanted: HubModel, directory: Path, progress: ProgressBars, *, is_on_hub: bool) -> Path:
+    """Fetch the files of a model that has been looked up. Returns the path to serve."""
+    from meshmoe.encoders.embedding_files.description import EmbeddingModel
+    from meshmoe.library.hub import download
+    from meshmoe.library.hub.digests import fetch_with_digests
+    from meshmoe.model.kinds import KIND_NAMES
+
     _remember_unfinished(name, directory)
     skipped = f", {format_size(wanted.skipped_bytes)} of other files left out" if wanted.skipped_bytes else ""
     count = len(wanted.all_files)
     noun = "file" if count == 1 else "files"
     progress.say(f"{_describe(name, wanted)}: {count} {noun}, {format_size(wanted.size_bytes)}{skipped}")
     with _resumable(), progress:
-        found = fetch_with_digests(wanted, directory, progress, cache_dir(), partial(_require_unneeded, directory))
+        if is_on_hub:
+            found = fetch_with_digests(wanted, directory, progress, cache_dir(), partial(_require_unneeded, directory))
+        else:  # hashing along would ask the hub for headers
+            found = download.fetch(wanted, directory, progress)
     remember(name, directory)
     if found is None:
         progress.say("complete: an assistant for --draft-model")

@@ -20,8 +20,9 @@ from msgspec import Meta
 
 from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
 from meshmoe.library.hub.remote import HubFile, HubModel
-from meshmoe.model.files.names import LIBRARY_HOST, HubName, short_name_of
+from meshmoe.model.files.names import LIBRARY_HOST, HubName, library_file_name, short_name_of
 from meshmoe.model.files.ollama import (
+    COMMIT_CHARS,
     MODELFILE_LAYERS,
     REGISTRY_VARIABLE,
     SMALL_BYTES_MAX,
@@ -31,7 +32,6 @@ from meshmoe.model.files.ollama import (
 
 _DEFAULT_URL = "https://registry.ollama.ai"
 _MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
-_COMMIT_CHARS = 40
 
 _Digest = Annotated[str, Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
 
@@ -71,7 +71,7 @@ def look_up_in_registry(name: HubName) -> HubModel:
     base = f"{_registry_url()}/v2/{path if '/' in path else f'library/{path}'}"
     shown = short_name_of(name)
     content = _get(f"{base}/manifests/{name.tag or 'latest'}", shown)
-    commit = hashlib.sha256(content).hexdigest()[:_COMMIT_CHARS]
+    commit = hashlib.sha256(content).hexdigest()[:COMMIT_CHARS]
     if not commit.startswith(name.revision):
         raise CheckpointError(f"Ollama's library has only the current revision of {shown}: omit @{name.revision}")
     manifest = _decode(content, shown)
@@ -157,23 +157,22 @@ def _not_gguf(shown: str, why: str) -> CheckpointError:
 
 
 def _model_of(name: HubName, commit: str, manifest: _Manifest, base: str) -> HubModel:
-    """Give the layers the names of files: ``STEM.gguf``, ``mmproj-STEM.gguf``, ``STEM.template`` and so on."""
-    stem = "-".join(filter(None, (name.repository.rpartition("/")[2], name.tag)))
     by_kind = {layer.kind: layer for layer in manifest.layers or ()}
     if manifest.config is not None:
         by_kind["config"] = manifest.config
 
-    def file(kind: str, file_name: str) -> HubFile:
+    def file(kind: str) -> HubFile:
         layer = by_kind[kind]
+        file_name = library_file_name(name, kind)
         return HubFile(file_name, layer.size, layer.digest.removeprefix("sha256:"), url=f"{base}/blobs/{layer.digest}")
 
     kinds = [kind for kind in (*MODELFILE_LAYERS, "config", "license") if kind in by_kind and by_kind[kind].size]
     return HubModel(
         name.repository,
         commit,
-        (file("model", f"{stem}.gguf"),),
+        (file("model"),),
         skipped_bytes=0,
         tag=name.tag,
-        mmproj=file("projector", f"mmproj-{stem}.gguf") if "projector" in by_kind else None,
-        extras=tuple(file(kind, f"{stem}.{kind}") for kind in kinds),
+        mmproj=file("projector") if "projector" in by_kind else None,
+        extras=tuple(map(file, kinds)),
     )

@@ -129,6 +129,12 @@ def short_name_of(name: HubName) -> str:
     return str(name).removeprefix(f"{LIBRARY_HOST}/") if name.repository.count("/") == 1 else str(name)
 
 
+def library_file_name(name: HubName, kind: str) -> str:
+    """Name the file for a layer of a model from Ollama's registry: ``STEM.gguf``, ``STEM.template`` and so on."""
+    stem = "-".join(filter(None, (name.repository.rpartition("/")[2], name.tag)))
+    return {"model": f"{stem}.gguf", "projector": f"mmproj-{stem}.gguf"}.get(kind, f"{stem}.{kind}")
+
+
 def _hub_name(repository: str, tag: str, revision: str) -> HubName:
     is_default = tag == "latest" or _CHECKPOINT_FILE.fullmatch(tag) is not None  # Ollama's default tag is "latest"
     return HubName(repository, "" if is_default else tag, "" if revision == "main" else revision)

@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
+from hashlib import sha256
 from pathlib import Path
 
 import msgspec
@@ -32,6 +33,9 @@ REGISTRY_VARIABLE = "MESHMOE_OLLAMA_REGISTRY"
 """Has the URL of a mirror of Ollama's registry, or ``off``."""
 
 _LIBRARY_HOSTS = ("registry.ollama.ai", "ollama.com")
+
+COMMIT_CHARS = 40
+"""How much of a manifest's SHA-256 is its model's commit."""
 
 SMALL_BYTES_MAX = 1 << 20
 """The largest manifest, and the largest layer of a Modelfile."""
@@ -138,6 +142,25 @@ def read_modelfile(name: str, weights: Path, named_files: Mapping[str, Path] | N
 def _modelfile(name: str, config: _Config, texts: Iterable[str]) -> Modelfile:
     template, system, parameters, messages = texts
     return Modelfile(name, config.model_family, config.renderer, template, system, parameters, messages)
+
+
+def layers_of(name: str, weights: Path) -> tuple[str, dict[str, Path]]:
+    """Return the commit of one of `ollama_models`, and the files that a pull would get by their kinds, weights first.
+
+    Raises:
+        CheckpointError: Its manifest is damaged or gone.
+    """
+    directory = weights.parent.parent
+    try:
+        path = manifests_in(directory)[name]
+        manifest = _by_weights(path, directory)[weights]
+        layers = {layer.media_type.rpartition(".")[2]: layer for layer in manifest.layers or ()}
+        layers |= {} if manifest.config is None else {"config": manifest.config}
+        kinds = [kind for kind in ("model", "projector", *MODELFILE_LAYERS, "config", "license") if kind in layers]
+        commit = sha256(_read_small(path)).hexdigest()[:COMMIT_CHARS]
+        return commit, {kind: _blob(layers[kind].digest, directory) for kind in kinds}
+    except (*_DAMAGED, KeyError) as error:
+        raise CheckpointError(f"Ollama's {name} is damaged ({error}): run `ollama pull {name}`") from None
 
 
 def projector_of(weights: Path) -> Path | None:

@@ -6,17 +6,20 @@ the node down. It obeys the node's environment, such as ``HF_ENDPOINT``, and it 
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 import trio
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
+from meshmoe.core.files import SOCKET_VARIABLE
 from meshmoe.library.matching import NAME_CHARS_MAX, without_host
 from meshmoe.library.recommended import name_to_pull
 from meshmoe.model.files.names import HubName
@@ -44,8 +47,10 @@ def pullable_name(text: str) -> HubName | None:
     return None
 
 
-async def download(name: HubName | str, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
-    """Download or update a model. Cancelling ends the child process.
+async def download(
+    name: HubName | str, report: Callable[[DownloadProgress], Awaitable[None]], socket_path: Path
+) -> None:
+    """Download or update a model for the node at a socket, whose peers may have it. Cancelling ends the child process.
 
     Raises:
         MeshmoeError: The download failed. The message is that of ``meshmoe pull``.
@@ -53,7 +58,10 @@ async def download(name: HubName | str, report: Callable[[DownloadProgress], Awa
     # -P keeps modules in the node's working directory from being imported.
     command = [sys.executable, "-P", "-m", "meshmoe", "pull", "--json", str(name)]
     with tempfile.TemporaryFile() as log:
-        child = await trio.lowlevel.open_process(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log)
+        environment = {**os.environ, SOCKET_VARIABLE: str(socket_path)}
+        child = await trio.lowlevel.open_process(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, env=environment
+        )
         assert child.stdout is not None
         try:
             rest = b""

@@ -34,6 +34,7 @@ from meshmoe.model.kinds import ModelKind
 from meshmoe.network.network import Network
 from meshmoe.node.local.cards import Cards
 from meshmoe.node.local.catalog import Catalog, CatalogEntry
+from meshmoe.node.local.copying import FILES_PATH, FileServer
 from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
 from meshmoe.node.local.listing import Listing
 from meshmoe.node.local.loading import ModelCard, card_of, open_local_model, read_card
@@ -140,6 +141,7 @@ class ModelRegistry:
         self.handler: Handler | None = None
         self._listing = Listing(self._note_scan)
         self._cards = Cards()
+        self._files = FileServer()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
@@ -754,6 +756,8 @@ class ModelRegistry:
                 if self.spreading is not None and (entry := self._own().get(head.model)) is not None:
                     await self.spreading.preload(entry)
             await write(Output(None, b"", more=False))
+        elif head.path == FILES_PATH:
+            await self._files.serve(self._listing.entries, body, write)
         elif self.handler is not None:
             await self.handler(head, body, write)
 

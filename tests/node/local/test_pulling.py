@@ -132,7 +132,7 @@ async def test_over_tcp_the_disk_changes_only_with_the_key_or_the_flag(
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
     directory, downloads = install(tiny(seed=1), models, "Org/Small"), []
 
-    async def download(name, _report):
+    async def download(name, _report, _socket_path):
         downloads.append(str(name))
 
     monkeypatch.setattr("meshmoe.api.pulling.download", download)
@@ -162,7 +162,7 @@ async def test_a_pull_downloads_the_model_that_its_name_means_and_not_a_similar_
     install(tiny(seed=2), models, "Org/Qwen3-4B")
     downloads = []
 
-    async def download(name, _report):
+    async def download(name, _report, _socket_path):
         downloads.append(name)
 
     monkeypatch.setattr("meshmoe.api.pulling.download", download)

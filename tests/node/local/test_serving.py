@@ -142,7 +142,7 @@ async def test_the_models_of_a_node_that_has_left_get_a_retryable_error(tiny, tm
         refused = await complete(client, "small")
         assert (refused.status_code, "is on node b, which is unavailable" in refused.text) == (503, True)
 
-        async def download(_name, _report):
+        async def download(_name, _report, _socket_path):
             install(tiny(seed=1), tmp_path / "empty", "Org/Small")
 
         monkeypatch.setattr("meshmoe.api.pulling.download", download)
