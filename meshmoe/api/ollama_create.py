@@ -30,7 +30,6 @@ from meshmoe.library.matching import is_among
 from meshmoe.model.files.ollama import SMALL_BYTES_MAX
 from meshmoe.node.local.catalog import modelfile_of
 from meshmoe.node.local.registry import ModelRegistry, Selection
-from meshmoe.node.served_model import switching_error
 
 _REFUSED = {
     "files": "only a model's name can follow FROM: list a file once with `meshmoe run PATH`, and then give its name",
@@ -71,7 +70,6 @@ async def create(request: Request) -> Response:
             raise unsupported(field, _REFUSED[field])
     body = decode_json(data, CreateBody)
     name = name_for_created(body.named, "model")
-    _check_layers(body)
     await _store(request, name, body)
     media_type = "application/json" if body.stream is False else "application/x-ndjson"
     return Response(b'{"status":"success"}\n', media_type=media_type)
@@ -84,13 +82,13 @@ async def copy(request: Request) -> Response:
     return Response()
 
 
-def _check_layers(body: CreateBody) -> None:
-    """Refuse the layers that could not be applied as they were written."""
+def _check_changes(body: CreateBody, source: Modelfile) -> None:
+    """Refuse the layers that could not be applied as they were written. An edited copy of the source's repeats some."""
     if len(msgspec.json.encode(body)) > SMALL_BYTES_MAX:
         raise RequestError(f"the Modelfile has more than {SMALL_BYTES_MAX} bytes: shorten it", http_status=413)
-    if body.template and not can_translate(body.template):
+    if body.template and body.template != source.template and not can_translate(body.template):
         raise wrong("template", "it is not a Go template that meshmoe can translate: leave it out to keep the model's")
-    if body.renderer and renderer_template(body.renderer) is None:
+    if body.renderer and body.renderer != source.renderer and renderer_template(body.renderer) is None:
         raise unsupported("renderer", "leave it out to keep the model's chat format")
     if (body.parameters or {}).get("typical_p") not in (None, 1):
         raise unsupported("parameters.typical_p", "only 1 is supported here")
@@ -114,6 +112,7 @@ async def _store(request: Request, name: str, changes: CreateBody) -> None:
     if is_among(name, [*others, *map(registry.listed_name, others)]):
         raise RequestError(f"another model is already named {name}: choose another name", http_status=409)
     source = await _source_of(registry, await registry.select(changes.source), created)
+    _check_changes(changes, source.modelfile)
     modelfile = _changed(source.modelfile, name, changes)
     try:
         check_modelfile(modelfile)
@@ -135,12 +134,11 @@ async def _source_of(registry: ModelRegistry, selection: Selection, created: lis
     if selection.peers:
         raise RequestError(f"{selection.name} is on node {selection.peers[0]}: create the model there", http_status=409)
     card = await registry.card_of(selection)
-    assert registry.host is not None
-    if (shared := registry.host.model_source) is None:
-        raise switching_error()
+    shared = await registry.source_of(selection)
     path = "" if shared.path is None else await trio.to_thread.run_sync(model_path, shared.path)
     size_bytes = shared.source.trunk_bytes + sum(map(shared.source.expert_bytes, shared.source.experts()))
-    return CreatedModel(modelfile_in(card.tokenizer) or no_modelfile, selection.name, str(path), size_bytes, 0)
+    modelfile = modelfile_in(card.tokenizer) or no_modelfile
+    return CreatedModel(modelfile, selection.name, str(path), size_bytes, 0, shared.manifest.model_digest)
 
 
 def _changed(source: Modelfile, name: str, changes: CreateBody) -> Modelfile:

@@ -35,6 +35,7 @@ class CreatedModel(msgspec.Struct, frozen=True):
         path: Their file or directory. Empty if they are the shared model's, and came from peers.
         size_bytes: Their size.
         created_s: The Unix time of its creation.
+        shared_digest: The source's digest if the mesh shared it then, and otherwise empty.
     """
 
     modelfile: Modelfile
@@ -42,6 +43,7 @@ class CreatedModel(msgspec.Struct, frozen=True):
     path: str
     size_bytes: int
     created_s: int
+    shared_digest: str = ""
 
     @property
     def name(self) -> str:

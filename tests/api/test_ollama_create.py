@@ -1,6 +1,7 @@
 """``/api/create`` and ``/api/copy`` give a model another name and Modelfile, and change none of its files."""
 
 import json
+import shutil
 
 import pytest
 import trio
@@ -98,6 +99,24 @@ async def test_a_model_created_from_the_shared_one_uses_its_weights_and_answers_
         assert answers[0][0] == len(f"{SYSTEM}|Hi".encode())
         assert await chat(clients[0], shared, num_predict=8) == plain
         assert [model["name"] for model in (await clients[0].get("/api/ps")).json()["models"]] == [shared]
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_model_created_from_a_shared_one_keeps_its_weights_when_another_is_shared(tiny, tmp_path):
+    other = shutil.copytree(tiny(seed=1), tmp_path / "other")
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models")
+        client = await client_of(node, mesh)
+        await mesh.settle()
+        first = node.model_name
+        expected = await chat(client, first, num_predict=8)
+        assert (await create(client, "early", first, parameters={"num_predict": 8})).is_success
+        await node.switcher.use(other)
+        assert (await create(client, "late", first, parameters={"num_predict": 8})).is_success
+        assert await chat(client, "other", num_predict=8) != expected
+        assert [await chat(client, name) for name in ("early", "late")] == [expected] * 2
+        assert [model["name"] for model in (await client.get("/api/ps")).json()["models"]] == [first]
 
 
 REFUSED = [

@@ -288,7 +288,7 @@ class ModelRegistry:
     def _own(self) -> dict[str, CatalogEntry]:
         """Return this node's local models, except those with a name of the mesh's model."""
         taken = [DEFAULT_NAME, *self.mesh_names(), self.listed_name(self.mesh.model_name)]
-        usable = [entry for entry in self._listing.entries.values() if entry.has_files or self._runs_on_shared(entry)]
+        usable = [entry for entry in self._listing.entries.values() if entry.has_files or self._on_shared(entry)]
         return {entry.name: entry for entry in usable if not is_taken(entry.name, taken)}
 
     def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
@@ -428,8 +428,8 @@ class ModelRegistry:
         if group == 0:
             return self._select_shared(found)
         entry = own.get(found)
-        if entry is not None and self._runs_on_shared(entry):
-            return self._select_loaded()._replace(modelfile=entry.modelfile)
+        if entry is not None and (on_shared := self._on_shared(entry)) is not None:
+            return on_shared
         holders = theirs.get(found, [])
         kind = holders[0][1].kind if entry is None else entry.kind
         return Selection(found, kind, entry, [node for node, model in holders if model.kind == kind])
@@ -447,11 +447,16 @@ class ModelRegistry:
                 return entry.modelfile
         return None
 
-    def _runs_on_shared(self, entry: CatalogEntry) -> bool:
-        """Return whether a model was created from the one that the mesh shares, whose weights it then uses."""
-        if entry.created is None or not (names := self.mesh_names()):
-            return False
-        return self._has_shared_files(entry) if entry.has_files else entry.created.source in names
+    def _on_shared(self, entry: CatalogEntry) -> Selection | None:
+        """Select the shared model whose weights a created model has, with its Modelfile. None if there is none."""
+        if entry.created is None:
+            return None
+        source = self._node.model_source
+        digest = entry.created.shared_digest
+        if source is not None and entry.has_files and self._has_shared_files(entry):
+            digest = source.manifest.model_digest
+        shared = next((model for model in self._shared_models() if model.digest == digest), None)
+        return None if shared is None else Selection(shared.name, shared=shared, modelfile=entry.modelfile)
 
     def _has_shared_files(self, entry: CatalogEntry) -> bool:
         source = self._node.model_source
@@ -623,9 +628,7 @@ class ModelRegistry:
         """
         if (entry := self._own().get(name)) is None:
             raise NotReadyError(f"{name} is no longer on the node that had it: try again")
-        if self._runs_on_shared(entry):
-            return Selection(self.mesh.model_name, modelfile=entry.modelfile)
-        return Selection(name, entry.kind, entry)
+        return self._on_shared(entry) or Selection(name, entry.kind, entry)
 
     # -- using a model -----------------------------------------------------------------------------------------------
 
@@ -727,14 +730,19 @@ class ModelRegistry:
         """Describe a model of this node without loading it. Raises `MeshmoeError`."""
         if selection.entry is not None:
             return await self.read_card(selection.entry)
+        source = await self.source_of(selection)
+        read = partial(card_of, source.source, selection.modelfile, has_vision=bool(source.encoder_digest))
+        return await self._cards.get((key_of(source), selection.modelfile), read)
+
+    async def source_of(self, selection: Selection) -> ModelSource:
+        """Open this node's files of a shared model. Raises `MeshmoeError`."""
         source = self._node.model_source
         key = selection.shared
         if key is not None and self._switcher is not None and (source is None or key != key_of(source)):
             source = await self._switcher.open_shared(key.digest)
         if source is None:
             raise NotReadyError(f"node {self._node.settings.node} has no files of {selection.name} yet: try again")
-        read = partial(card_of, source.source, selection.modelfile, has_vision=bool(source.encoder_digest))
-        return await self._cards.get((key_of(source), selection.modelfile), read)
+        return source
 
     async def read_card(self, entry: CatalogEntry) -> ModelCard:
         """Describe a local model without loading it. Raises `CheckpointError`."""

@@ -23,6 +23,7 @@ import pytest
 import torch
 import trio
 
+from meshmoe.api.http.server import serve_api
 from meshmoe.node.serving.requests import Serving
 from tests.encoders.embedding_files.embedding_models import make_model, write_gguf
 from tests.model.ollama.models import SERVED
@@ -31,6 +32,7 @@ from tests.model.ollama.templates import TEMPLATES
 from tests.node.local.support import client_of, in_trio
 from tests.node.support import open_test_mesh
 from tests.replicas.tools import TOOLS
+from tests.transport.support import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -207,6 +209,34 @@ async def test_embeddings_are_cut_where_ollama_cuts_them(ollama, tiny, tmp_path)
                 ours = (await client.post(route, json=request)).json()
                 assert vectors_of(ours)[0] == vectors_of(theirs)[0], request
                 torch.testing.assert_close(vectors_of(ours)[1], vectors_of(theirs)[1], atol=0.01, rtol=0)
+
+
+@in_trio
+async def test_ollamas_command_creates_a_model_from_what_it_shows(ollama, tiny, tmp_path):
+    messages = [{"role": "user", "content": 'Say "2"'}, {"role": "assistant", "content": "2"}]
+    layers = {"template": TEMPLATES["system first"], "system": 'Be "brief".\nAlways.', "messages": messages}
+    ollama.post(
+        "/api/create", model="odd", **{"from": "bare"}, **layers, parameters={"stop": [" Q:", "\n"], "top_p": 0.5}
+    )
+    async with open_test_mesh(tmp_path) as mesh:
+        places = {"models_dir": tmp_path / "models", "ollama_dirs": (ollama.directory,)}
+        node = await mesh.add("a", tiny(), 1.0, allow_pull=True, **places)
+        port = free_port(1)
+        await mesh.nursery.start(serve_api, node, tmp_path / "api.sock", ("127.0.0.1", port))
+        client = await client_of(node, mesh)
+
+        async def command(*arguments):
+            environment = {"HOME": str(tmp_path), "OLLAMA_HOST": f"127.0.0.1:{port}"}
+            program = [TOOLS / "ollama/bin/ollama", *arguments]
+            return (await trio.run_process(program, env=environment, cwd=tmp_path, capture_stdout=True)).stdout
+
+        (tmp_path / "Modelfile").write_bytes(await command("show", "--modelfile", "odd"))
+        await command("create", "again")
+        await command("cp", "again", "copied")
+        await command("rm", "again")
+        answers = [(await client.post("/api/show", json={"model": name})).json() for name in ("odd", "copied")]
+        assert shown(answers[0]) == shown(answers[1])
+        assert answers[1]["modelfile"].count("\n") == answers[0]["modelfile"].count("\n")
 
 
 def vectors_of(answer):
