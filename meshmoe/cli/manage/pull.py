@@ -43,10 +43,11 @@ from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.library.finding import Copy
 from meshmoe.library.inventory import replacement_for
-from meshmoe.library.matching import best_match
+from meshmoe.library.matching import best_match, is_among
 from meshmoe.library.offers import Offer
 from meshmoe.library.places import (
     fetched_into,
+    fetched_models,
     find_in_ollama,
     find_named,
     is_short_name,
@@ -54,6 +55,7 @@ from meshmoe.library.places import (
     needs_download,
     note_pulled,
     notes_in,
+    own_models_dir,
     own_pointer,
     place_beside,
     place_for,
@@ -66,7 +68,7 @@ from meshmoe.library.places import (
 )
 from meshmoe.library.recommended import name_to_pull, recommended_model
 from meshmoe.model.files.local import is_unfinished, origin_of
-from meshmoe.model.files.names import AmbiguousModelError, HubName, parse_hub_name
+from meshmoe.model.files.names import AmbiguousModelError, HubName, library_name, parse_hub_name
 from meshmoe.model.files.ownership import adopt, require_ours
 from meshmoe.model.store.unit_names import ORIGIN_FILE, STORE_FILES
 from meshmoe.state.paths import read_data_file
@@ -219,6 +221,8 @@ def _on_hub(short_name: str) -> str:
         return found.name
     if (name := name_to_pull(short_name)) is not None:
         return str(name)
+    if (name := library_name(short_name)) is not None and _offers_of(str(name)):  # the registry is turned off
+        return str(name)
     from meshmoe.library.choosing import what_fits  # too slow to import for a name that is known
 
     raise CheckpointError(
@@ -335,7 +339,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
         from meshmoe.library.hub.members import look_up_at_member
 
         adopt(directory, parse_hub_name(name) or HubName(name), own_pointer(name, directory))
-        offers = _offers_of(name) if is_unfinished(directory) and needs_download(name) else []
+        offers = _offers_of(name) if is_unfinished(directory) and not _is_downloaded(name) else []
     for offer in offers:
         progress.say(f"copying {name} from {offer.node}")
         try:
@@ -347,6 +351,11 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
     with progress.console.status(f"looking up {name} on the hub"):
         wanted = look_up(name, revision, directory, stock_for(directory))
     return _fetch_files(name, wanted, directory, progress, is_on_hub=True)
+
+
+def _is_downloaded(name: str) -> bool:
+    models = own_models_dir()
+    return models is not None and is_among(name, fetched_models(models))
 
 
 def _offers_of(name: str) -> list[Offer]:

@@ -42,6 +42,7 @@ async def pull(machine, name, node=None, **variables):
 async def two_nodes(mesh, tiny, tmp_path, **first):
     a = await mesh.add("a", tiny(), 1.0, models_dir=models_of(tmp_path / "one"), **first)
     b = await mesh.add("b", tiny(), 1.0, models_dir=models_of(tmp_path / "two"))
+    await client_of(a, mesh)
     client = await client_of(b, mesh)
     await mesh.settle()
     await a.models.refresh()
@@ -54,7 +55,7 @@ def contents(directory):
 
 @pytest.mark.slow
 @in_trio
-async def test_a_download_is_copied_and_a_damaged_or_edited_one_is_not(tiny, tmp_path):
+async def test_a_download_is_copied_unless_it_has_been_edited(tiny, tmp_path):
     with open_hub(tiny(seed=1)) as hub:
         online = environment(hub, tmp_path / "target")
         assert (await pull(tmp_path / "one", REPO, **online))[0] == 0
@@ -107,10 +108,10 @@ async def test_an_embedder_in_a_members_hub_cache_survives_that_member(tiny, tmp
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(folder.parent))
     async with open_test_mesh(tmp_path) as mesh:
         a, b, client = await two_nodes(mesh, tiny, tmp_path, offers_hub_cache=True)
+        request = {"model": "org/finder", "input": "the mesh"}
+        expected = (await client.post("/api/embed", json=request)).json()["embeddings"]
         status, output = await pull(tmp_path / "two", "org/finder", b, **NO_HUB)
         assert status == 0, output
-        request = {"model": "org/finder", "input": "the mesh"}
-        expected = (await (await client_of(a, mesh)).post("/api/embed", json=request)).json()["embeddings"]
         await mesh.remove(a)
         assert (await client.post("/api/embed", json=request)).json()["embeddings"] == expected
 

@@ -32,7 +32,6 @@ from tests.model.ollama.templates import TEMPLATES
 from tests.node.local.support import client_of, in_trio
 from tests.node.support import open_test_mesh
 from tests.replicas.tools import TOOLS
-from tests.transport.support import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -218,11 +217,10 @@ async def test_ollamas_command_creates_a_model_from_what_it_shows(ollama, tiny, 
     ollama.post(
         "/api/create", model="odd", **{"from": "bare"}, **layers, parameters={"stop": [" Q:", "\n"], "top_p": 0.5}
     )
-    async with open_test_mesh(tmp_path) as mesh:
+    async with open_test_mesh(tmp_path) as mesh, trio.open_nursery() as nursery:
         places = {"models_dir": tmp_path / "models", "ollama_dirs": (ollama.directory,)}
         node = await mesh.add("a", tiny(), 1.0, allow_pull=True, **places)
-        port = free_port(1)
-        await mesh.nursery.start(serve_api, node, tmp_path / "api.sock", ("127.0.0.1", port))
+        _, (_, port) = await nursery.start(serve_api, node, tmp_path / "s", ("127.0.0.1", 0))
         client = await client_of(node, mesh)
 
         async def command(*arguments):
@@ -237,6 +235,7 @@ async def test_ollamas_command_creates_a_model_from_what_it_shows(ollama, tiny, 
         answers = [(await client.post("/api/show", json={"model": name})).json() for name in ("odd", "copied")]
         assert shown(answers[0]) == shown(answers[1])
         assert answers[1]["modelfile"].count("\n") == answers[0]["modelfile"].count("\n")
+        nursery.cancel_scope.cancel()
 
 
 def vectors_of(answer):
