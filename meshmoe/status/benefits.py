@@ -37,7 +37,7 @@ def add_benefits(status: NodeStatus) -> None:
 def _benefit(status: NodeStatus, peer: PeerStatus, only_layers: set[int], copied_share: float) -> str:
     """Describe one node, given the layers in which it is some expert's only holder, and its share of second copies."""
     copies = f"a second copy of {max(0.01, copied_share):.0%} of the {status.part}s" if copied_share else ""
-    if peer.standby:
+    if peer.standby and not only_layers:
         what = f"{copies}, but no speed" if copies else "no speed"
         return f"adds {what}, because {peer.standby}"
     if peer.short_bytes_without:

@@ -51,6 +51,7 @@ def mesh(holders, **second):
             {"standby": "it is slow"},
             "adds a second copy of 50% of the experts, but no speed, because it is slow",
         ),
+        (HALVES, {"standby": "it was slow"}, "holds experts of layer 1 that the others could take over"),
         (COPIES, {"state": "dead"}, ""),
     ],
 )

@@ -199,7 +199,7 @@ class Planner:
         self.last_move: tuple[float, PlanMove] | None = None
         """When this node last saw any node's plan change by agreement, and what that achieves."""
         self.report = PlanReport()
-        """What the neighbors contribute, as of the last pass that found no better plan."""
+        """What the neighbors contribute, as of the last pass that found no better plan; empty after a change."""
 
     def layers(self, node: NodeId) -> str:
         """Format the layers whose experts a node should hold."""
@@ -247,6 +247,7 @@ class Planner:
         for name, plan in view.plans.items():
             known = self._rows.get(name)
             if name != self._node and (known is None or known[0] != plan):  # versions restart with the process
+                self.report = PlanReport()  # It describes the placement before this plan.
                 if known is not None and plan.move is not None:
                     self.last_move = now, plan.move
                 try:
@@ -418,6 +419,7 @@ class Planner:
         drops = self.held & ~held
         others = np.any([np.zeros_like(held), *(row for _, row in self._rows.values())], axis=0)
         self.held = held
+        self.report = PlanReport()
         self.version = self.version + 1
         self._follow_s = -np.inf
         out.append(PublishPlan(Plan(self.version, pack_held(held), move)))

@@ -115,6 +115,16 @@ def test_the_report_is_withdrawn_as_soon_as_a_node_has_gone():
     assert len(desk.planner.report.contributions.without) == 1
 
 
+def test_the_report_is_withdrawn_when_a_plan_changes():
+    desk = Desk()
+    better = desk.planner.held.copy()
+    desk.planner.held = better & False
+    desk.propose(pack_held(better))
+    assert desk.planner.report.contributions is not None
+    desk.hear(PlanDecision(1, True))
+    assert desk.planner.report.contributions is None
+
+
 def test_whoever_is_left_out_of_gossip_is_left_out_of_plans():
     graph = graph_of(MODEL, "mini mini", [1.2, 1.2], 0.3)
     mesh = agreed_on(graph, MODEL)
