@@ -118,5 +118,5 @@ def _links(status: NodeStatus, machines: dict[NodeId, KnownMachine]) -> dict[tup
             links[one, other] = lan
             unsure.add(name)
     for name in unsure:
-        machines[name].notes.append("gigabit Ethernet is assumed for a link that has not been measured yet")
+        machines[name].notes.append("1 Gbit/s is assumed for a link whose bandwidth is not known yet")
     return links
