@@ -92,5 +92,5 @@ def _is_back(socket_path: Path, status: NodeStatus) -> bool:
         return status.uptime_s > _MEETING_S and is_up(socket_path, status)
     if status.custody is None:
         return True
-    has_plan = status.placement is not None and status.placement.plan_version > 0
+    has_plan = status.placement is not None and status.placement.settled > 0
     return has_plan and not status.custody.intakes and status.peers[0].experts_held >= status.experts_wanted
