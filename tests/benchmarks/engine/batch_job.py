@@ -23,7 +23,7 @@ from meshmoe.engine.engine import EngineLimits
 from meshmoe.lab.local_mesh import open_local_mesh
 
 WINDOW_S = 4.0
-ROUNDS = 5
+ROUNDS = 3
 JOB_TOKENS = 16, 8
 """The prompt and the response of a request of the job."""
 CHAT_TOKENS = 64
@@ -62,7 +62,6 @@ class Clients:
             await trio.sleep(0.2)
 
     async def tokens_per_s(self):
-        await trio.sleep(WINDOW_S / 4)  # for the requests that have just come or gone
         before = (await self.usage())["completion_tokens"]
         began_s = perf_counter()
         await trio.sleep(WINDOW_S)
@@ -82,6 +81,7 @@ async def compare_speeds(clients, requests):
         for _ in range(RUNNING):
             running.start_soon(keep_running)
         await clients.wait_for(lambda: RUNNING // 2, RUNNING)
+        await trio.sleep(WINDOW_S / 2)
         alone.append(await clients.tokens_per_s())
         for _ in range(ROUNDS):
             async with trio.open_nursery() as waiting:
