@@ -31,6 +31,9 @@ _ENCODINGS = {
 }
 """The candidates, most usual first, with their names in a note. Those without a name need no guess."""
 
+_WIDE = ("utf_16", "utf_32", "utf_16_le")
+"""The encodings in which text has zero bytes."""
+
 _NOT_TEXT = "is not plain text, a PDF or a Word file: save it as one of these, or paste its text"
 
 
@@ -38,18 +41,16 @@ def read_text(data: bytes) -> Document:
     """Decode a text file. If its encoding is a guess, a note names it. Raises `UnreadableFileError`."""
     from charset_normalizer import from_bytes  # too slow to import for every command
 
+    candidates = [name for name in _ENCODINGS if b"\0" not in data or name in _WIDE]
     # With its default threshold, the library discards UTF-8 for a text of many symbols, such as "5 €".
-    matches = from_bytes(data, threshold=math.inf, cp_isolation=list(_ENCODINGS), preemptive_behaviour=False)
-    readings = {
-        encoding: match
-        for encoding in _ENCODINGS
-        for match in matches
-        if encoding in match.could_be_from_charset and "\0" not in str(match)
-    }
+    matches = from_bytes(data, threshold=math.inf, cp_isolation=candidates, preemptive_behaviour=False)
+    readings = {name: match for name in candidates for match in matches if name in match.could_be_from_charset}
     if not readings:
         raise UnreadableFileError(_NOT_TEXT)
     encoding = min(readings, key=lambda name: (bool(_ENCODINGS[name]), readings[name]))
     text = with_newlines(str(readings[encoding]))
+    if "\0" in text:
+        raise UnreadableFileError(_NOT_TEXT)
     if name := _ENCODINGS[encoding]:
         return with_notes(text, [f"The encoding was guessed to be {name}. If letters are wrong, save it as UTF-8."])
     return Document(text)
