@@ -201,9 +201,10 @@ def test_errors_are_one_line(hub: Hub, tmp_path: Path, name: str, words: str) ->
 @pytest.mark.slow
 def test_a_hub_that_says_later_is_asked_later(hub: Hub, tmp_path: Path) -> None:
     hub.refusals = [(429, "1"), (503, "0"), (500, ""), (429, "Wed, 21 Oct 2015 07:28:00 GMT"), (502, "")]
-    done = fetch(hub, tmp_path / "model")
+    done = fetch(hub, tmp_path / "model", REPO, "--json")
     assert done.returncode == 0, done.stderr
     assert "the hub answered 429 Too Many Requests: retrying in 1 s" in done.stderr
+    assert '{"activity": "retrying"' in done.stdout
     assert Checkpoint.open(tmp_path / "model").experts()
 
 
