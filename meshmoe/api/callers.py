@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import NamedTuple
-
-from starlette.requests import Request
+from typing import TYPE_CHECKING, NamedTuple
 
 from meshmoe.core.errors import RequestError
+
+if TYPE_CHECKING:  # `meshmoe join --help` imports this module, and should not wait for starlette
+    from starlette.requests import Request
 
 CALLER_KEY = "meshmoe.caller"
 """The key of the `Caller` in an ASGI scope."""

@@ -296,6 +296,7 @@ def _stays_private(settings: NodeSettings) -> bool:
 
 def _http_address(text: str, state: Path, *, keyed: bool) -> tuple[str, int]:
     """Parse ``--http``. A mesh with API keys may serve other machines, which then need one. Raises `ConfigError`."""
+    parse_http_address(text, keyed=True)  # A malformed address fails before the slow import.
     with suppress(ConfigError):
         return parse_http_address(text, keyed=keyed)
     from meshmoe.state.security import has_api_keys  # too slow to import for every start

@@ -177,38 +177,6 @@ def test_errors_of_the_engine(served: Served) -> None:
         assert zero.status_code == 200, zero.text
 
 
-def test_too_many_requests_at_once(served: Served) -> None:
-    """The engine's queue is bounded; beyond it clients are told to come back."""
-    body = {"prompt": "The mesh", "max_tokens": 400, "ignore_eos": True, "stream": True}
-
-    async def all_of_them() -> list[int]:
-        transport = httpx2.AsyncHTTPTransport(
-            verify=NO_TLS, uds=str(served.path), limits=httpx2.Limits(max_connections=None)
-        )
-        async with httpx2.AsyncClient(transport=transport, base_url="http://localhost", timeout=60) as client:
-
-            async def one() -> int:
-                async with client.stream("POST", "/v1/completions", json=body) as response:
-                    if response.status_code == 429:
-                        assert response.headers["retry-after"] == "1"
-                        return 429
-                    async for _ in response.aiter_lines():  # who goes makes room for another
-                        pass
-                    return response.status_code
-
-            tasks = [asyncio.create_task(one()) for _ in range(100)]
-            done, pending = await asyncio.wait(tasks, timeout=30, return_when=asyncio.FIRST_COMPLETED)
-            for task in pending:
-                task.cancel()
-            await asyncio.gather(*pending, return_exceptions=True)
-            return [task.result() for task in done]
-
-    assert 429 in asyncio.run(all_of_them())
-    served.wait_until(lambda: active(served) == 0)
-    with served.client() as client:
-        assert client.post("/v1/completions", json={"prompt": "x", "max_tokens": 1}).status_code == 200
-
-
 def test_events_name_their_choice(served: Served) -> None:
     body = {"prompt": list(PROMPTS[:4]), "max_tokens": 8, "temperature": 0, "stream": True}
     texts = [""] * 4

@@ -103,12 +103,12 @@ def test_a_blob_that_differs_from_the_digest_in_its_name_is_refused(invoke, tmp_
     assert "is damaged" in invoke("pull", "qwen3:4b").stderr
 
 
-def test_a_download_keeps_the_name_that_it_had_without_ollama(home):
-    in_ollama("registry.ollama.ai/library/qwen3/4b")
-    in_ollama("registry.ollama.ai/library/qwen3/8b")
+def test_ollamas_exact_name_selects_its_model_beside_a_download_of_a_similar_name(home):
+    ollamas = in_ollama("registry.ollama.ai/library/qwen3/4b")
     own = downloaded("Qwen/Qwen3-4B")
-    assert MODEL_OR_NAME.convert("qwen3:4b", None, None) == own
-    assert set(Catalog(home / "DATA/meshmoe/models", (), ollama_dirs()).scan()) == {"Qwen/Qwen3-4B", "qwen3:8b"}
+    assert MODEL_OR_NAME.convert("qwen3:4b", None, None) == ollamas
+    assert MODEL_OR_NAME.convert("Qwen/Qwen3-4B", None, None) == own
+    assert set(Catalog(home / "DATA/meshmoe/models", (), ollama_dirs()).scan()) == {"Qwen/Qwen3-4B", "qwen3:4b"}
 
 
 def test_list_and_ps_include_the_models_of_other_nodes(served, invoke, monkeypatch):

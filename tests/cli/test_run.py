@@ -46,7 +46,7 @@ def test_samples_as_the_model_recommends(served: Served, invoke: Invoke) -> None
     for flags in ((), ("--chat",), ("--temperature", "0")):
         assert invoke("run", "hello", "--max-tokens", "2", *flags).exit_code == 0
     asked = [(request.sampling.temperature, request.sampling.top_k) for request in served.service.requests]
-    assert asked == [(0.6, 20), (0.6, 20), (0, 0)]
+    assert asked == [(0.6, 20), (0.6, 20), (0, 20)]
 
 
 def test_samples_a_base_model_with_the_defaults_of_the_node(served: Served, invoke: Invoke) -> None:

@@ -141,7 +141,7 @@ def build_app(
     return CORSMiddleware(gate, origins, allow_methods=["*"], allow_headers=["*"], allow_private_network=True)
 
 
-def _request_queue(service: Node) -> RequestQueue:
+def _request_queue(service: object) -> RequestQueue:
     if not isinstance(service, Node):
         return RequestQueue()
 

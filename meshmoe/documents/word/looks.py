@@ -85,7 +85,8 @@ def _contrast(*colors: str) -> int:
     """Return the greatest difference between the levels of two colors. The automatic one differs from any."""
     if not all(re.fullmatch("[0-9A-Fa-f]{6}", color) for color in colors):
         return 255
-    return max(abs(one - other) for one, other in zip(*map(bytes.fromhex, colors), strict=True))
+    first, second = map(bytes.fromhex, colors)
+    return max(abs(one - other) for one, other in zip(first, second, strict=True))
 
 
 def drawn_text(text: str, layers: Sequence[Element]) -> str:

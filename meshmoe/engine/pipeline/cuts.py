@@ -97,5 +97,9 @@ def _corrected(
 ) -> tuple[Stage, ...]:
     """Scale each node's times by how wrong the prediction for steps of so many rows is on another cut."""
     pairs = zip(predicted, measured, strict=True)
-    factors = {before.node: after.time_s(rows) / before.time_s(rows) for before, after in pairs if before != after}
+    factors = {
+        before.node: after.time_s(rows) / before.time_s(rows)
+        for before, after in pairs
+        if before.time_s(rows) > 0  # A node whose speed is not measured yet has no prediction.
+    }
     return tuple(stage.scaled(factors.get(stage.node, 1.0)) for stage in stages)

@@ -142,7 +142,10 @@ class Catalog:
     def _of_created(self, created: CreatedModel, found: Mapping[str, CatalogEntry]) -> CatalogEntry:
         """Find the files of a created model: where they were, or else under the name of its source."""
         source = found.get(created.source)
-        for path in filter(None, (created.path and Path(created.path), source and source.path)):
+        paths = [Path(created.path)] if created.path else []
+        if source is not None:
+            paths.append(source.path)
+        for path in paths:
             with suppress(OSError, MeshmoeError):
                 if (entry := self._entry(created.name, path, created.modelfile)) is not None:
                     return replace(entry, modified_s=created.created_s, created=created)

@@ -19,6 +19,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.token import JoinToken, Ticket, parse_peer
 from meshmoe.node.node import Node
 from meshmoe.state.settings import NodeSettings
+from meshmoe.transport.messages import PROTOCOL_VERSION
 from tests.node.support import is_on_its_way, make_node
 
 BOUND_S = 90.0
@@ -114,9 +115,11 @@ def ends_within(seconds: float) -> Iterator[None]:
         signal.signal(signal.SIGALRM, before)
 
 
-def word_for(port: int) -> str:
+def word_for(port: int, protocol: int = PROTOCOL_VERSION) -> str:
     """A token that is right in form, for whatever listens there."""
-    return JoinToken([("127.0.0.1", port)], bytes(range(32)), Ticket(bytes(8), 0, bytes(16))).encode()
+    return JoinToken(
+        [("127.0.0.1", port)], bytes(range(32)), Ticket(bytes(8), 0, bytes(16)), protocol=protocol
+    ).encode()
 
 
 def the_line(stderr: str, exit_code: int | None, expected_code: int) -> str:

@@ -63,6 +63,14 @@ def test_something_else_listens_there(fails: Fails, monkeypatch: pytest.MonkeyPa
     assert line.startswith(f"cannot join: 127.0.0.1:{port} takes connections, but no node answered within 1 s: is it")
 
 
+def test_a_silent_node_of_an_earlier_version_is_named(fails: Fails, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 0.2)
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        line = fails("--peer", word_for(other.getsockname()[1], protocol=4), code=5)
+    assert "speaks protocol version 4" in line
+    assert line.endswith("upgrade meshmoe on 127.0.0.1")
+
+
 def test_an_address_without_a_token(fails: Fails, mesh: Mesh) -> None:
     line = fails("--peer", mesh.address, code=5)
     assert line == (

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import re
 import socket
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -13,6 +11,7 @@ from pathlib import Path
 
 import trio
 
+from meshmoe.core.system import system
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, call
 from meshmoe.lab.bench.servers.machines import LOOPBACK, Hardware, Machine, open_machines
 
@@ -110,8 +109,8 @@ def _read_into_page_cache(files: Iterable[Path]) -> None:
 
 
 def _drop_from_page_cache(files: Iterable[Path]) -> None:
-    if sys.platform == "linux":  # memory limits exist only there
-        for path in files:
-            with path.open("rb") as file:
-                os.fdatasync(file.fileno())
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    for path in files:
+        with path.open("rb") as file:
+            with suppress(OSError):  # Windows syncs only files that are open for writing.
+                system.sync(file.fileno())
+            system.evict(file.fileno(), 0, path.stat().st_size)
