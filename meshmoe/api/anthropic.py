@@ -138,7 +138,10 @@ async def messages(request: Request) -> ASGIApp:
     body = await read_request(request, MessagesBody)
     service = await use_model(request)
     service.require_ready()
-    generations, (reader,) = await ask(service, encoder_of(request, service), as_chat(body))
+    skipped_tools = sum(_function(tool) is None for tool in body.tools or ())
+    generations, (reader,) = await ask(
+        service, encoder_of(request, service), as_chat(body), skipped_tools=skipped_tools
+    )
     dialect = MessagesDialect(service.model_name, body, reader, len(generations[0].prompt_ids))
     return await respond(request, generations, dialect, stream=bool(body.stream))
 

@@ -15,9 +15,8 @@
 - Other servers' fields that would change the result, such as ``task`` and ``raw_scores``, are refused. So are model
   settings that cannot be applied.
 - Token ids must come from the model's own tokenizer, and include its special tokens. LangChain's ``OpenAIEmbeddings``
-  sends the ids of OpenAI's tokenizer by default. The node refuses those, because they lack the special tokens. If the
-  model has no special tokens, it cannot tell, and the vectors are wrong. In both cases, pass
-  ``check_embedding_ctx_length=False``, or use ``OllamaEmbeddings``.
+  sends the ids of OpenAI's tokenizer by default. The node refuses those, because they lack the special tokens. A model
+  without special tokens takes only text. Pass ``check_embedding_ctx_length=False``, or use ``OllamaEmbeddings``.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ class RemovedTool(Tool, frozen=True):
 
 
 class CustomFunction(msgspec.Struct, frozen=True):
-    """A tool whose input is free text. If it has a grammar, the grammar is shown to the model but not enforced."""
+    """A tool whose input is text. A regular expression for it is enforced, and a Lark grammar shown to the model."""
 
     name: ToolName
     description: str | None = None
@@ -100,10 +100,13 @@ class CustomTool(msgspec.Struct, frozen=True, tag_field="type", tag="custom"):
         form = self.custom.format or {}
         grammar = form.get("grammar", form)
         told = [self.custom.description]
+        text = {"type": "string"}
         if isinstance(grammar, dict) and "definition" in grammar:
             told.append(f"The input follows this {grammar.get('syntax')} grammar:\n{grammar['definition']}")
-        parameters = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
-        return FunctionTool(self.custom.name, "\n\n".join(filter(None, told)), parameters)
+            if grammar.get("syntax") == "regex":
+                text["pattern"] = f"^(?:{grammar['definition']})$"
+        parameters = {"type": "object", "properties": {"input": text}, "required": ["input"]}
+        return FunctionTool(self.custom.name, "\n\n".join(filter(None, told)), parameters, "pattern" in text or None)
 
 
 class FunctionName(msgspec.Struct, frozen=True):

@@ -12,12 +12,14 @@ class DroppedInput(msgspec.Struct, frozen=True, kw_only=True):
         turns: The oldest turns of a chat that did not fit into the context.
         tokens: The tokens that were cut from texts. Of a text that is many times too long, only a part is counted.
         attachments: The unreadable images, files and other parts that a note to the model has replaced.
+        tools: The offered tools that only their vendor's servers can run.
     """
 
     turns: int = 0
     tokens: int = 0
     attachments: int = 0
+    tools: int = 0
 
     def __bool__(self) -> bool:
         """Return whether anything was dropped."""
-        return bool(self.turns or self.tokens or self.attachments)
+        return self != DroppedInput()

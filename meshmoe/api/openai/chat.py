@@ -99,9 +99,17 @@ async def chat_completions(request: Request) -> ASGIApp:
 
 
 async def ask(
-    service: ServedModel, encoder: PromptEncoder, body: ChatBody, *, truncate: bool = False, context: Sequence[int] = ()
+    service: ServedModel,
+    encoder: PromptEncoder,
+    body: ChatBody,
+    *,
+    truncate: bool = False,
+    context: Sequence[int] = (),
+    skipped_tools: int = 0,
 ) -> tuple[list[GenerationRequest], list[MessageReader]]:
     """Build the engine request and the output parser for each choice of a chat. `encode_chat` explains the options.
+
+    ``skipped_tools`` is the number of the client's tools that ``body`` lacks, which the response reports.
 
     Raises:
         RequestError: The request cannot be served as it is. The error names the field.
@@ -147,7 +155,7 @@ async def ask(
             ),
             progress=bool(body.return_progress),
             cache_salt=body.cache_salt or "",
-            dropped=prompt.dropped,
+            dropped=replace(prompt.dropped, tools=skipped_tools),
         )
         for copy in range(body.n or 1)
     ]

@@ -17,6 +17,7 @@ from meshmoe.api.openai.chat import ask
 from meshmoe.api.openai.response_dialect import ResponsesDialect
 from meshmoe.api.openai.response_input import Item, ResponsesBody, as_chat, conversation, with_found_tools
 from meshmoe.api.openai.response_store import ResponseStore
+from meshmoe.api.openai.response_tools import functions_of
 from meshmoe.api.prompt.chat_encoder import count_chat
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.request_body import read_request
@@ -32,7 +33,9 @@ async def responses(request: Request) -> ASGIApp:
     body, items, service = await _asked(request)
     chat = as_chat(body, items)
     encoder = encoder_of(request, service)
-    generations, (reader,) = await ask(service, encoder, chat, truncate=body.truncation == "auto")
+    skipped_tools = sum(not functions_of([tool]) for tool in body.tools or ())
+    truncate = body.truncation == "auto"
+    generations, (reader,) = await ask(service, encoder, chat, truncate=truncate, skipped_tools=skipped_tools)
     response_id = state_of(request).response_id
     sampling = encoder.settings(chat).sampling  # the response reports what was used
     body = replace(with_found_tools(body, items), temperature=sampling.get("temperature"), top_p=sampling.get("top_p"))

@@ -116,7 +116,7 @@ class InputEncoder:
         """Validate token ids that a client sent.
 
         They must include the model's special tokens. That catches the ids of another tokenizer, which LangChain sends
-        by default, and which would give meaningless vectors.
+        by default, and which would give meaningless vectors. A model without special tokens therefore takes only text.
 
         Raises:
             RequestError: They are not this model's, or there are too many and they may not be truncated.
@@ -125,6 +125,8 @@ class InputEncoder:
         problem = ""
         if any(not 0 <= token < self._vocabulary for token in (min(ids, default=0), max(ids, default=0))):
             problem = f"token ids must be below {self._vocabulary}, this model's vocabulary size"
+        elif not self._before and not self._after:
+            problem = "this model has no special tokens, so its token ids cannot be told from another tokenizer's"
         elif end < len(self._before) or [*ids[: len(self._before)], *ids[end:]] != self._before + self._after:
             problem = (
                 f"token ids must begin with {self._before} and end with {self._after}, like this model's tokenizer's"

@@ -246,7 +246,7 @@ def test_a_truncated_chat_reports_its_dropped_turns(chatty, path, more):
     chatty.service.context_tokens = 256
     chat = [{"role": ("user", "assistant")[n % 2], "content": f"Message {n:03}."} for n in range(41)]
     dropped = ask(chatty, path, *chat, **more).json()["meshmoe"]["dropped"]
-    assert dropped == {"turns": 21 - chatty.service.prompt().count("user\n"), "tokens": 0, "attachments": 0}
+    assert dropped == {"turns": 21 - chatty.service.prompt().count("user\n"), "tokens": 0, "attachments": 0, "tools": 0}
     assert dropped["turns"] > 0
 
 

@@ -197,6 +197,7 @@ def test_a_tool_of_unknown_type_is_refused_beside_a_function(chatty, path):
 def test_the_vendors_own_tools_are_skipped(chatty, path, known, kinds):
     tools = [known, *({"type": kind} for kind in kinds.split())]
     assert read(chatty, path, USER, tools=tools) == read(chatty, path, USER, tools=[known])
+    assert ask(chatty, path, USER, tools=tools).json()["meshmoe"]["dropped"]["tools"] == len(tools) - 1
 
 
 @pytest.mark.parametrize("role", ["system", "user", "assistant"])

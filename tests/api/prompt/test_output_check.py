@@ -145,3 +145,11 @@ def test_a_schema_cannot_make_the_check_take_exponential_time():
     assert fits("60200", schema)
     with pytest.raises(RequestError, match="too complex"):
         OutputCheck(schema).finish("stop", '"00000"')
+
+
+def test_the_regular_expression_of_a_custom_tool_holds(chatty):
+    grammar = {"type": "grammar", "syntax": "regex", "definition": "^[0-9]{5}$"}
+    body = {"input": "a", "tools": [{"type": "custom", "name": "send", "format": grammar}]}
+    chatty.service.answers = [CALL.replace("zip", "input").replace("ZIP", text) for text in ("60200", "Brno")]
+    assert [post(chatty, "/v1/responses", **body).status_code for _ in range(2)] == [200, 400]
+    assert "[0-9]{5}" in chatty.service.requests[-1].sampling.json_schema
