@@ -31,7 +31,7 @@ from meshmoe.api.errors import ClientGoneError, JsonResponse, error_body
 from meshmoe.api.request_state import state_of
 from meshmoe.api.response_types import GenerationReport
 from meshmoe.chat.dropped import DroppedInput
-from meshmoe.core.errors import NotReadyError, cause
+from meshmoe.core.errors import NotReadyError, RequestError, cause
 from meshmoe.core.system import system
 from meshmoe.engine.generation import (
     FinishEvent,
@@ -55,6 +55,9 @@ _GENERATIONS_AT_ONCE_MAX = 8
 
 _EVENTS_WAITING_MAX = 64
 """How many events are buffered for a slow client. Beyond that its request pauses, and no other request does."""
+
+_HELD_TOKENS_MAX = 1 << 20
+"""The most tokens, counting the alternatives of ``logprobs``, that a response may hold. Each takes 200 bytes."""
 
 T = TypeVar("T")
 
@@ -131,6 +134,10 @@ async def respond(
     salt_of = caller_of(request).cache_salt
     generations = [replace(one, cache_salt=salt_of(one.cache_salt), **terms) for one in generations]
     dialect.dropped = generations[0].dropped
+    held_tokens = sum(
+        len(one.prompt_ids) * (1 + (one.sampling.logprobs or 0)) for one in generations if one.scores_prompt
+    )
+    _require_small(held_tokens, "send fewer prompts or choices, or lower logprobs")
     if stream:
         if (journal := state_of(request).journal) is not None:  # see `meshmoe.api.http.journal`
             generations, dialect = await journal.attach(model_of(request), generations, dialect)
@@ -144,9 +151,17 @@ async def respond(
                     finishes[choice] = event
                 elif isinstance(event, TokenEvent):
                     tokens[choice].append(event)
+                    held_tokens += 1 + len(event.top_logprobs)
+                    _require_small(held_tokens, "stream it, or lower n, max_tokens or logprobs")
     except Exception as error:
         raise cause(error) from None
     return JsonResponse(dialect.whole(tokens, [finishes[choice] for choice in range(len(tokens))]))
+
+
+def _require_small(held_tokens: int, advice: str) -> None:
+    if held_tokens > _HELD_TOKENS_MAX:
+        why = f"the response would have over {_HELD_TOKENS_MAX:,} tokens, with their alternatives"
+        raise RequestError(f"{why}: {advice}", param="logprobs", code="invalid_value")
 
 
 class _AnswerStream:

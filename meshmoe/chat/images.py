@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import zlib
 from collections.abc import Mapping
 from hashlib import sha256
@@ -29,6 +30,8 @@ class PreparedImage:
         identity: SHA-256 of ``digest`` and the preprocessed pixels. Nodes that find the same one compute the same rows.
         work: The multiply-adds of the encoder's layers.
         row_floats: The width of ``rows``. These three are empty or 0 if transformers encodes the image.
+        rows_digest: Identifies the image together with its ``rows``, whose last bits can differ between machines in
+            torch. It names the image's KV blocks, so it outlives the rows. It is empty until they are first computed.
     """
 
     def __init__(
@@ -44,21 +47,24 @@ class PreparedImage:
         self.identity = b""
         self.work = 0
         self.row_floats = 0
-        self._rows_digest = b""
+        self.rows_digest = b""
 
     def complete(self, rows: Tensor) -> None:
         """Keep the encoder's output, and free what it was computed from."""
+        if not self.rows_digest:
+            checksum = zlib.crc32(rows.contiguous().view(torch.uint8).numpy().data)
+            self.rows_digest = sha256(self.digest + checksum.to_bytes(4, "little")).digest()
         self.rows = rows
         self.inputs = {}
         self.file = b""
 
-    @property
-    def rows_digest(self) -> bytes:
-        """Identifies the image together with its ``rows``, whose last bits can differ between machines in torch."""
-        if not self._rows_digest and self.rows is not None:
-            checksum = zlib.crc32(self.rows.contiguous().view(torch.uint8).numpy().data)
-            self._rows_digest = sha256(self.digest + checksum.to_bytes(4, "little")).digest()
-        return self._rows_digest or self.digest
+    def emptied(self, file: bytes = b"") -> PreparedImage:
+        """Return a copy without its tensors, which can be encoded only if it is given its ``file`` again."""
+        empty = copy.copy(self)
+        empty.rows = None
+        empty.inputs = {}
+        empty.file = file
+        return empty
 
     @property
     def size_bytes(self) -> int:

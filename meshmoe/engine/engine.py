@@ -46,7 +46,7 @@ from meshmoe.engine.context_needs import loaded_context_needs
 from meshmoe.engine.draft_loading import attach_drafters, move_mtp_to_gpu
 from meshmoe.engine.encoder_gpus import lending_vram
 from meshmoe.engine.fair_queue import FairQueue
-from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
+from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk, KvFiles
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
@@ -57,7 +57,7 @@ from meshmoe.engine.sampling.grammar import Grammars
 from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.follower import Follower
 from meshmoe.engine.scheduler.layer_server import LayerServer
-from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.request import ImagesNeededError, Request
 from meshmoe.engine.scheduler.route_queues import RouteRecord
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import AUTO, DraftMode
@@ -70,6 +70,8 @@ from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import Matrix
 from meshmoe.transport.base import open_service_nursery
+
+ImageEncoder = Callable[[Sequence[PromptImage]], Awaitable[None]]
 
 STATES_MIN = 4
 """The default KV cache always has capacity for this many recurrent states."""
@@ -193,11 +195,15 @@ class Engine:
         self._samples: deque[tuple[float, int, float]] = deque([(perf_counter(), 0, compute.job_loop.idle_s)])
 
     @asynccontextmanager
-    async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
+    async def generate(
+        self, request: GenerationRequest, encode_images: ImageEncoder | None = None
+    ) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
         """Generate a completion as a stream of events. ``max_tokens`` is clipped to the remaining context.
 
         Use it as ``async with engine.generate(request) as events: async for event in events: ...``. Leaving the block
         early, or being cancelled in it, stops the request and its calls to peers before the block exits.
+
+        An image needs no rows as long as the KV cache has it. If it turns out not to, ``encode_images`` is called.
 
         Yields:
             An iterator of events that ends with a `FinishEvent`. If generation fails, the iterator raises the error,
@@ -224,7 +230,7 @@ class Engine:
             failure: Exception | None = None
             async with trio.open_nursery() as nursery:
                 self._running.append(running)
-                nursery.start_soon(self._drive, running)
+                nursery.start_soon(self._drive, running, encode_images)
                 try:
                     yield events
                 except Exception as error:
@@ -470,9 +476,19 @@ class Engine:
             busy=min(1.0, max(0.0, 1.0 - (idle_s - idle_then) / took_s)),
         )
 
-    async def _drive(self, request: Request) -> None:
+    async def _serve(self, request: Request, encode_images: ImageEncoder | None) -> None:
+        while True:
+            try:
+                return await self._scheduler.serve(request)
+            except ImagesNeededError as needed:
+                if encode_images is None:
+                    raise
+                await encode_images(needed.images)
+                request.reopen()
+
+    async def _drive(self, request: Request, encode_images: ImageEncoder | None) -> None:
         try:
-            await self._scheduler.serve(request)
+            await self._serve(request, encode_images)
         except Exception as error:
             request.events.end(error)
         else:

@@ -73,7 +73,8 @@ class PromptImage(msgspec.Struct, frozen=True, kw_only=True):
     """An image in a prompt.
 
     Attributes:
-        look: The prepared image. The engine uses its ``rows`` in place of token embeddings.
+        look: The prepared image. The engine uses its ``rows`` in place of token embeddings, unless the KV cache
+            has them.
         places: The indices of those rows in the prompt, ascending.
         whole: Whether the rows attend to each other bidirectionally in sliding-window layers (Gemma 4). If so, the
             indices are consecutive.

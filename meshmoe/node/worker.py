@@ -200,7 +200,7 @@ class Worker:
         is_in_ram = not self.maps_experts or form_of(0, self.custody.reloader.conditions) is not Form.MAPPED
         expert_bytes = self.pool.used_bytes if is_in_ram else min(self.pool.used_bytes, system.mapped_bytes())
         held_bytes = expert_bytes + engine_ram_bytes(self.model, self.engine.backend, self.trunk_bytes)
-        return held_bytes + self.serving.vision.weight_bytes
+        return held_bytes + self.serving.vision.size_bytes
 
     @property
     def booked_bytes(self) -> int:

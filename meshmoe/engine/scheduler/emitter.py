@@ -192,7 +192,7 @@ def ids_with_image_digests(asked: GenerationRequest) -> list[int]:
     """
     ids = list(asked.prompt_ids)
     for one in asked.images:
-        names = [-2 - (number >> 2) for number in struct.unpack("<4Q", one.look.rows_digest)]
+        names = [-2 - (number >> 2) for number in struct.unpack("<4Q", one.look.rows_digest or one.look.digest)]
         for at, place in enumerate(one.places):
             ids[place] = names[at % len(names)]
     return ids

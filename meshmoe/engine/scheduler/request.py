@@ -14,7 +14,13 @@ from torch import Tensor
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats, PromptProgressEvent
+from meshmoe.engine.generation import (
+    GenerationEvent,
+    GenerationRequest,
+    GenerationStats,
+    PromptImage,
+    PromptProgressEvent,
+)
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, Row
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, TRANSIENT_MARK, Prefix
 from meshmoe.engine.kvcache.remote import RoutedPrefix, layers_by_node
@@ -32,6 +38,14 @@ from meshmoe.engine.scheduler.run_ahead import Pace
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
 from meshmoe.engine.speculative import DraftLengths
 from meshmoe.transport.messages import LayerRange
+
+
+class ImagesNeededError(Exception):
+    """A request cannot go on until some ``images`` are encoded, because the KV cache lacks them after all."""
+
+    def __init__(self, images: Sequence[PromptImage]) -> None:
+        super().__init__("an image of the prompt has not been encoded")
+        self.images = images
 
 
 class Request:
@@ -106,17 +120,7 @@ class Request:
         self.is_urgent = False
         self._switch = model.cache.switch_tokens
         self._mode = (asked.sampling.drafts if backend.is_batch_invariant else None) or backend.drafts
-        self.drafter = Drafter(backend, self._mode, self.emitter.sampler, has_images=bool(asked.images))
-        self.mtp = self.drafter.mtp
-        self._image_rows = {
-            place: row
-            for one in asked.images
-            if one.look.rows is not None
-            for place, row in zip(one.places, one.look.rows, strict=True)
-        }
-        """Image embeddings, by their index in the prompt."""
-        width = max((row.shape[0] for row in self._image_rows.values()), default=0)
-        self._image_layers = max(0, width // backend.sizes.hidden - 1)
+        self._open_inputs()
         self.whole_images = [range(one.places[0], one.places[-1] + 1) for one in asked.images if one.whole]
         self._digests: list[bytes] = []
         self._alone = False
@@ -126,6 +130,27 @@ class Request:
         """Whether the current sequence has been in a step."""
         self._followed: set[LayerRange] = set()
         """All followers that may know the current sequence."""
+
+    def _open_inputs(self) -> None:
+        self.drafter = Drafter(self._backend, self._mode, self.emitter.sampler, has_images=bool(self._asked.images))
+        self.mtp = self.drafter.mtp
+        self._image_rows = {
+            place: row
+            for one in self._asked.images
+            if one.look.rows is not None
+            for place, row in zip(one.places, one.look.rows, strict=True)
+        }
+        """Image embeddings, by their index in the prompt."""
+        width = max((row.shape[0] for row in self._image_rows.values()), default=0)
+        self._image_layers = max(0, width // self._backend.sizes.hidden - 1)
+
+    def reopen(self) -> None:
+        """Prepare it to be served again after an `ImagesNeededError`. Call it on the trio thread."""
+        self.done = trio.Event()
+        self.flight = StepsInFlight()
+        self.transfer = TransferState()
+        self.route = RouteChoice()
+        self._open_inputs()
 
     # -- scheduling --------------------------------------------------------------------------------------------------
 
@@ -219,7 +244,7 @@ class Request:
     @property
     def has_images(self) -> bool:
         """Whether its prompt has image rows, or the rotary positions that go with them."""
-        return bool(self._image_rows) or self._asked.positions is not None
+        return bool(self._asked.images) or self._asked.positions is not None
 
     @property
     def needs(self) -> Needs:
@@ -331,9 +356,16 @@ class Request:
     # -- the input of a step -----------------------------------------------------------------------------------------
 
     def prefill_rows(self, count: int) -> list[Row]:
-        """Return the rows for the next ``count`` prompt tokens. Those that ask for logits are the last ones."""
+        """Return the rows for the next ``count`` prompt tokens. Those that ask for logits are the last ones.
+
+        Raises:
+            ImagesNeededError: The rest of the prompt has images without rows.
+        """
         ids = self.emitter.ids
         begin = self.sequence.reading
+        ahead_images = (one for one in self._asked.images if one.places[-1] >= begin)
+        if missing := [one for one in ahead_images if one.places[-1] not in self._image_rows]:
+            raise ImagesNeededError(missing)
         self._sent = True
         self.stats.recomputed_tokens += max(0, min(count, self.computed - begin))
         end = begin + count

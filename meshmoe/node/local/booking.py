@@ -40,10 +40,10 @@ class Extras:
                     self._unbooked_grammar_bytes = 0
 
     async def run(self) -> None:
-        """Follow the vision encoder, which loads for an image and unloads when it is idle, until cancelled."""
+        """Follow the vision encoder and its cached images, which are freed when they are idle, until cancelled."""
         while not self._vision.unsupported_reason:
             await trio.sleep(1.0)
             async with self._booking:
-                if change_bytes := self._vision.weight_bytes - self._vision_bytes:
+                if change_bytes := self._vision.size_bytes - self._vision_bytes:
                     self._vision_bytes += change_bytes
                     self._reserve.settle(self._reserve.booked_bytes + change_bytes)

@@ -21,7 +21,14 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.draft_loading import draft_warning
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
+from meshmoe.engine.generation import (
+    FinishEvent,
+    GenerationEvent,
+    GenerationRequest,
+    GenerationStats,
+    PromptImage,
+    TokenEvent,
+)
 from meshmoe.mesh.gossip.messages import unpack_bitmap
 from meshmoe.mesh.placement.cost.inputs import PROMPT_ROWS, RESPONSE_TOKENS
 from meshmoe.network.peers import Peers
@@ -181,13 +188,20 @@ class Serving:
         """Run a generation; see `Engine.generate`."""
         arrived_s = perf_counter()
         outcome = "cancelled"
+        images_s = 0.0
+
+        async def encode(images: Sequence[PromptImage]) -> None:
+            nonlocal images_s
+            began_s = perf_counter()
+            await self.vision.read(images, is_transient=request.is_transient)
+            images_s += perf_counter() - began_s if images else 0.0
+
         if not self._open:
             self._idle = trio.Event()
         self._open += 1
         try:
-            await self.vision.read(request.images, is_transient=request.is_transient)
-            images_s = perf_counter() - arrived_s if request.images else 0.0
-            async with self._engine.generate(request) as events:
+            await encode(await self.vision.unknown(request.images))
+            async with self._engine.generate(request, encode) as events:
 
                 async def watched() -> AsyncIterator[GenerationEvent]:
                     nonlocal outcome

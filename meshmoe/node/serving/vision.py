@@ -1,4 +1,8 @@
-"""A node's image input: keeps the vision encoder in memory while images arrive, and caches the encoded ones."""
+"""A node's image input: keeps the vision encoder in memory while images arrive, and caches the encoded ones.
+
+The rows of an image take up to 100 MiB, so few are cached. Their digest is kept much longer, because it is all that a
+request needs as long as the KV cache has the image.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ from meshmoe.core.errors import (
 )
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import NodeId
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.encoders.vision.encoder import VisionEncoder, unsupported_reason
 from meshmoe.encoders.vision.mmproj import Mmproj, encoder_directory, find_mmproj
@@ -58,8 +63,13 @@ logger = logging.getLogger(__name__)
 _REMEMBERED_BYTES = 256 << 20
 """The size of the image cache, in memory and on disk. The latest image is kept whatever its size."""
 
+_KNOWN_MAX = 512
+"""How many images are remembered in memory without their rows."""
+
+_DIGEST_FILE_BYTES_MAX = 100
+
 _IDLE_S = 60.0
-"""The encoder's weights are freed after this long without an image to encode.
+"""The encoder's weights and the cached rows are freed after this long without an image to encode.
 
 Unlike unused layers, they go even if the node is idle: they are packed or converted, so the operating system cannot
 drop them and read them from a file again.
@@ -131,6 +141,8 @@ class VisionService:
         self._looks: OrderedDict[bytes, PreparedImage] = OrderedDict()
         """The cached images, least recently used first."""
         self._latest: PreparedImage | None = None
+        self._has_freed = False
+        """Whether an image has freed memory, which the allocator keeps from the system unless it is asked."""
         self._looking = trio.CapacityLimiter(1)
         self._reading = trio.CapacityLimiter(1)
 
@@ -138,6 +150,11 @@ class VisionService:
     def weight_bytes(self) -> int:
         """The RAM that the encoder's weights take now."""
         return 0 if self._encoder is None else self._encoder.weight_bytes
+
+    @property
+    def size_bytes(self) -> int:
+        """The RAM that the encoder's weights and the cached images take now."""
+        return self.weight_bytes + sum(look.size_bytes for look in self._looks.values())
 
     @property
     def backend(self) -> str:
@@ -160,16 +177,22 @@ class VisionService:
         return "stored" if self._encoder is not None or self._was_stored else "absent"
 
     async def run(self) -> None:
-        """Free the encoder's weights whenever they are unused, until cancelled."""
+        """Free the memory of the encoder and of images whenever it is unused, until cancelled."""
         while not self.unsupported_reason:
             await trio.sleep(_CHECK_S)
             async with self._looking:
                 # The thread of a cancelled request keeps its token until it has stopped.
                 if self._queued or self._reading.borrowed_tokens:
                     continue
-                if self._encoder is not None and self.weight_bytes and trio.current_time() >= self._used_s + _IDLE_S:
-                    logger.info("unloading the vision encoder (%s) until it is needed", format_size(self.weight_bytes))
-                    await trio.to_thread.run_sync(self._encoder.release)
+                if trio.current_time() >= self._used_s + _IDLE_S:
+                    self._shrink_cache(0)
+                    if self._encoder is not None and self.weight_bytes:
+                        size = format_size(self.weight_bytes)
+                        logger.info("unloading the vision encoder (%s) until it is needed", size)
+                        await trio.to_thread.run_sync(self._encoder.release)
+                if self._has_freed:
+                    self._has_freed = False
+                    await trio.to_thread.run_sync(system.release_free_memory)
 
     async def mark(self) -> str:
         """Return the text that the chat template emits for an image."""
@@ -184,6 +207,8 @@ class VisionService:
         vision_encoder = await self._open()
         digest = await trio.to_thread.run_sync(lambda: sha256(data).digest())
         found = self._looks.pop(digest, None)
+        if found is not None and found.rows is None and not found.file:
+            found = found.emptied(data)
         if found is None:
             found = await trio.to_thread.run_sync(
                 vision_encoder.look, data, limiter=self._looking, abandon_on_cancel=True
@@ -192,11 +217,24 @@ class VisionService:
             if self._latest is not None:
                 self._latest.inputs = {}
             self._latest = found
+            self._has_freed = True
         self._looks[digest] = found
-        held_bytes = sum(look.size_bytes for look in self._looks.values())
-        while held_bytes > _REMEMBERED_BYTES and len(self._looks) > 1:
-            held_bytes -= self._looks.popitem(last=False)[1].size_bytes
+        self._shrink_cache(max(_REMEMBERED_BYTES, found.size_bytes))
         return found
+
+    def _shrink_cache(self, size_bytes: int) -> None:
+        """Forget the tensors and files of the least recently used images, until the rest take at most so much."""
+        while len(self._looks) > _KNOWN_MAX:
+            self._looks.popitem(last=False)
+        held = [(key, look) for key, look in self._looks.items() if look.file or look.rows is not None]
+        held_bytes = sum(look.size_bytes for _, look in held)
+        for key, look in held:
+            if held_bytes > size_bytes:
+                held_bytes -= look.size_bytes
+                self._looks[key] = look.emptied()  # a copy, because a request may still use it
+                self._has_freed = True
+                if look is self._latest:
+                    self._latest = None
 
     def place(self, request: GenerationRequest, looks: Sequence[PreparedImage]) -> GenerationRequest:
         """Attach images to a request. They take the last image tokens of its prompt.
@@ -218,6 +256,13 @@ class VisionService:
         turned = None if positions is None else positions.to(torch.int32).numpy()
         return replace(request, images=images, positions=turned)
 
+    async def unknown(self, images: Sequence[PromptImage]) -> list[PromptImage]:
+        """Return those of the images that this node has never encoded. The KV cache may have the others."""
+        for look in (image.look for image in images):
+            if not look.rows_digest and self._kept is not None:
+                await trio.to_thread.run_sync(_restore_digest, self._kept, look)
+        return [image for image in images if not image.look.rows_digest]
+
     async def read(self, images: Sequence[PromptImage], *, is_transient: bool = False) -> None:
         """Encode the images that are not encoded yet. Cancellation stops the encoder at its next layer.
 
@@ -236,7 +281,16 @@ class VisionService:
                 await self._send(look, self.encode_elsewhere)
             rows = await self.encode_here(look)
             if is_new and self._kept is not None and not is_transient:
-                await trio.to_thread.run_sync(_save_rows, _rows_file(self._kept, look), rows)
+                await trio.to_thread.run_sync(_save_rows, self._kept, look, rows)
+            self._remember(look)
+
+    def _remember(self, encoded: PreparedImage) -> None:
+        """Account for an image's new rows. The cache may have only a copy of it from before."""
+        for look in self._looks.values():
+            if look.digest == encoded.digest:
+                look.rows_digest = look.rows_digest or encoded.rows_digest
+        self._used_s = trio.current_time()
+        self._shrink_cache(max(_REMEMBERED_BYTES, encoded.size_bytes))
 
     async def encode_here(self, look: PreparedImage) -> torch.Tensor:
         """Return an image's rows, and encode it on this node unless that has been done. Raises as `read`."""
@@ -330,9 +384,17 @@ class VisionService:
         return await trio.to_thread.run_sync(self._load, place, TensorFiles(place), digest)
 
 
-def _rows_file(kept: KvDisk, look: PreparedImage) -> Path:
-    name = sha256(kept.model.encode() + look.digest).hexdigest()
+def _rows_file(kept: KvDisk, look: PreparedImage, part: bytes = b"") -> Path:
+    name = sha256(kept.model.encode() + look.digest + part).hexdigest()
     return kept.directory.parent / IMAGE_FILES / f"{kept.model_digest}-{name}.rows"
+
+
+def _restore_digest(kept: KvDisk, look: PreparedImage) -> None:
+    """Give an image its ``rows_digest`` if the disk cache has that. Blocks."""
+    file = _rows_file(kept, look, b"digest")
+    with suppress(OSError):
+        look.rows_digest = look.rows_digest or bytes(checked(file.read_bytes()) or b"")
+        file.touch()
 
 
 def _restore_rows(kept: KvDisk, look: PreparedImage) -> None:
@@ -346,12 +408,15 @@ def _restore_rows(kept: KvDisk, look: PreparedImage) -> None:
             file.touch()
 
 
-def _save_rows(file: Path, rows: torch.Tensor) -> None:
-    """Add an image's rows to the disk cache, and delete the oldest ones beyond its size. Blocks."""
+def _save_rows(kept: KvDisk, look: PreparedImage, rows: torch.Tensor) -> None:
+    """Add an image's rows and their digest to the disk cache, and delete the oldest rows beyond its size. Blocks."""
+    file = _rows_file(kept, look)
     with suppress(OSError, MeshmoeError):  # if the disk is full, the image is encoded again next time
         file.parent.mkdir(mode=0o700, exist_ok=True)
         write_whole(file, with_checksum(save({"rows": rows})), 0o600)
-        files = sorted(file.parent.iterdir(), key=lambda one: one.stat().st_mtime)
+        write_whole(_rows_file(kept, look, b"digest"), with_checksum(look.rows_digest), 0o600)
+        of_rows = (one for one in file.parent.iterdir() if one.stat().st_size > _DIGEST_FILE_BYTES_MAX)
+        files = sorted(of_rows, key=lambda one: one.stat().st_mtime)
         held_bytes = sum(one.stat().st_size for one in files)
         for old in files[:-1]:
             if held_bytes > _REMEMBERED_BYTES:

@@ -272,3 +272,14 @@ def test_the_models_own_sampling(served: Served, said: dict[str, float], sampled
     for request in served.service.requests:
         params = request.sampling
         assert (params.temperature, params.top_k, params.top_p, params.repetition_penalty) == sampled
+
+
+def test_a_response_that_would_take_gigabytes_is_refused(served, service, monkeypatch):
+    body = {"prompt": [5] * 500, "echo": True, "logprobs": 20, "n": 128, "max_tokens": 1}
+    with served.client() as client:
+        answer = client.post("/v1/completions", json=body)
+        assert (answer.status_code, "lower logprobs" in answer.text, service.requests) == (400, True, [])
+        monkeypatch.setattr("meshmoe.api.streaming._HELD_TOKENS_MAX", 50)
+        body = {"prompt": "a", "logprobs": 2, "max_tokens": 20}
+        assert "stream it" in client.post("/v1/completions", json=body).text
+        assert "[DONE]" in client.post("/v1/completions", json=body | {"stream": True}).text

@@ -82,6 +82,17 @@ def test_the_rest_of_a_pattern_is_enforced(real):
     assert all(re.fullmatch("[0-9]{5}", code) for code in codes)
 
 
+def test_a_pattern_with_lookaheads_combines_with_a_format_and_a_length(real):
+    pattern = r"^(?!\.)(?!.*\.\.)([A-Za-z0-9_'+\-\.]*)[A-Za-z0-9_+-]@([A-Za-z0-9][A-Za-z0-9\-]*\.)+[A-Za-z]{2,}$"
+    schema = {"type": "string", "format": "email", "pattern": pattern, "maxLength": 12}
+    form = {"type": "json_schema", "json_schema": {"schema": schema}}
+    answer = post(real, "/v1/chat/completions", messages=MESSAGES, response_format=form, temperature=0)
+    assert answer.status_code == 200, answer.text
+    address = json.loads(answer.json()["choices"][0]["message"]["content"])
+    assert re.search(pattern, address)
+    assert len(address) <= 12
+
+
 def test_a_schema_that_is_too_complex_is_the_clients_fault(real):
     schema = {"type": "object", "properties": {f"field_{at}": {"type": "string"} for at in range(600)}}
     form = {"type": "json_schema", "json_schema": {"schema": schema}}

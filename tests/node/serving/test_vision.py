@@ -28,9 +28,11 @@ from safetensors.torch import load_file, save_file
 
 from meshmoe.chat.images import PreparedImage
 from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError, RequestError, WireError
+from meshmoe.core.system import system
 from meshmoe.encoders.vision.encoder import VisionEncoder, unsupported_reason
 from meshmoe.encoders.vision.images import fitting_size
-from meshmoe.engine.generation import GenerationRequest, PromptImage
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.generation import GenerationRequest, PromptImage, SamplingParams, TokenEvent
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
@@ -38,9 +40,11 @@ from meshmoe.model.store.encoder_unit import ENCODER_KEY
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
+from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
 from meshmoe.sharing.weights.source import fetch_model, open_checkpoint
 from tests.encoders.vision.mmproj_support import SMOLVLM
+from tests.engine.support import pool_of
 from tests.variants import slow_except
 from tests.vision_models import noise, seeing
 
@@ -401,7 +405,7 @@ def test_what_was_read_outlives_the_node(whole: Checkpoint, tmp_path: Path, monk
     with monkeypatch.context() as patch:
         patch.setattr(VisionEncoder, "read", lambda *_: pytest.fail("it has been read"))
         assert torch.equal(trio.run(read), before)
-    (file,) = (tmp_path / "pictures").iterdir()
+    file = max((tmp_path / "pictures").iterdir(), key=lambda one: one.stat().st_size)
     file.write_bytes(file.read_bytes()[:-9])
     assert torch.equal(trio.run(read), before)
 
@@ -419,3 +423,55 @@ def test_smolvlm_gets_as_many_tiles_as_the_limit_allows(tmp_path):
     assert len(digests) == 2
     with pytest.raises(RequestError, match="raise --image-max-tokens"):
         VisionEncoder(tmp_path, files, "cpu", tokens_max=3).look(_image(1, 64, 64))
+
+
+@pytest.mark.parametrize("family", slow_except(["idefics3", "qwen3_vl"], "qwen3_vl"))
+def test_an_image_is_encoded_again_only_if_the_kv_cache_lacks_it(family, tmp_path, monkeypatch):
+    seeing(tmp_path / "model", family)
+    source = Checkpoint.open(tmp_path / "model")
+    model = load_model(source, torch.float32)
+    kept = KvDisk(tmp_path / "read", "this model", 1 << 20)
+    monkeypatch.setattr("meshmoe.node.serving.vision._REMEMBERED_BYTES", 0)
+    encoded = []
+    read = VisionEncoder.read
+    monkeypatch.setattr(VisionEncoder, "read", lambda *arguments: encoded.append(1) or read(*arguments))
+
+    async def answer(serving, salt=""):
+        """Return the tokens and their log probabilities, and how many images were encoded for them."""
+        encoded.clear()
+        looks = [await serving.vision.look(_image(seed)) for seed in range(5)]
+        token = serving.vision._encoder.token
+        ids = (*(one for look in looks for one in (5, *[token] * look.row_count)), *range(6, 46))
+        request = GenerationRequest(prompt_ids=ids, sampling=SamplingParams(max_tokens=3, logprobs=0), cache_salt=salt)
+        async with serving.generate(serving.vision.place(request, looks)) as events:
+            tokens = [(one.token_id, one.logprob) async for one in events if isinstance(one, TokenEvent)]
+        return tokens, len(encoded)
+
+    async def main():
+        async with open_engine(model, pool_of(source, model, model.experts)) as engine:
+            serving = Serving(engine, VisionService(source, model, _unasked))
+            first, count = await answer(serving)
+            assert (len(first), count) == (3, 5)
+            assert await answer(serving) == (first, 0)
+            tokens, count = await answer(serving, "another")
+            assert (tokens, count >= 4) == (first, True)
+            assert await answer(Serving(engine, VisionService(source, model, _unasked, kept))) == (first, 5)
+            assert await answer(Serving(engine, VisionService(source, model, _unasked, kept))) == (first, 0)
+
+    trio.run(main)
+
+
+def test_an_idle_node_gives_back_the_memory_of_its_images(whole, monkeypatch):
+    vision = VisionService(whole, load_model(whole, torch.float32), _unasked)
+    releases = []
+    monkeypatch.setattr(system, "release_free_memory", lambda: releases.append(1))
+
+    async def main():
+        look = await _read(vision)
+        await _idle_for(11, vision)
+        assert (vision.size_bytes - vision.weight_bytes, len(releases)) == (look.size_bytes, 1)
+        await _idle_for(60, vision)
+        assert vision.size_bytes == len(look.text)
+        assert torch.equal((await _read(vision)).rows, look.rows)
+
+    trio.run(main, clock=trio.testing.MockClock())
