@@ -126,8 +126,8 @@ async def chat(request: Request) -> ASGIApp:
     body = await read_request(request, OllamaChatBody)
     if not body.messages:
         return await _load_or_unload(request, body)
-    has_system = any(message.role.lower() == "system" for message in body.messages)
-    system = [ChatMessage("system", body.system)] if body.system and not has_system else []
+    is_repeated = any((message.role.lower(), message.content) == ("system", body.system) for message in body.messages)
+    system = [ChatMessage("system", body.system)] if body.system and not is_repeated else []
     return await _answer(request, body, system + _plain(body.messages), body.tools or ())
 
 

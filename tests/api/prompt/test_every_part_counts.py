@@ -10,7 +10,6 @@ import re
 from contextlib import ExitStack
 from pathlib import Path
 
-import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -29,6 +28,7 @@ REFERENCE = (Path(__file__).parents[3] / "docs/reference.md").read_text(encoding
 IGNORED = set(re.findall(r"`(\w+)`", REFERENCE.partition("## Ignored request fields")[2].partition("##")[0]))
 OF_THE_RESPONSE = {"stream", "stream_options", "return_progress", "store", "keep_alive", "echo"}
 OF_LONG_PROMPTS = {"truncate", "truncation"}
+OF_OTHER_TOKENIZERS = {"add_special_tokens"}
 
 CONTENT = (
     "{% if message.content is string %}{{ message.content }}{% else %}"
@@ -188,7 +188,6 @@ VALUES = {
     "seed": 7,
     "ignore_eos": True,
     "skip_special_tokens": False,
-    "add_special_tokens": False,
     "cache_salt": "z",
     "meshmoe": {"drafts": "off"},
     "logprobs": True,
@@ -213,14 +212,22 @@ VALUES = {
     "template": "{{ .Prompt }}",
     "compaction": {},
     "thread": {},
+    "disable_thinking": True,
     "resumption": {"token": "z"},
 }
 """A value for every field that differs from its default."""
 
+ONLY_WITH = {
+    "parallel_tool_calls": {"tool_choice": "required"},
+    "top_logprobs": {"logprobs": True},
+    "disable_thinking": {"thinking": True},
+}
+"""The fields that limit what another one asks for."""
+
 
 def switches(is_on):
     values = {"reasoning_effort": "high" if is_on else "none", "reasoning": {"enabled": is_on}}
-    values |= {"disable_thinking": not is_on, "extra_body": {"thinking": is_on}}
+    values |= {"extra_body": {"thinking": is_on}}
     return values | dict.fromkeys(("think", "thinking", "enable_thinking"), is_on)
 
 
@@ -284,18 +291,16 @@ def test_every_field_counts_unless_the_docs_list_it_as_ignored(serve, path):
     outcome = serve(Vision())
     body = {name: value for name, value in RICH[path].items() if name not in ("options", "format")}
     body["max_tokens"] = 2
-    if "parallel_tool_calls" in BODIES[path].__struct_fields__:
-        body["tool_choice"] = "required"  # Otherwise only the parser of the output knows of that limit.
-    first = outcome(path, body)
-    assert isinstance(first, list)
-    values = VALUES | switches(path == "/v1/messages") | ({"tool_choice": "none"} if "tool_choice" in body else {})
-    fields = (
-        {field.name for field in msgspec.structs.fields(BODIES[path])} - IGNORED - OF_THE_RESPONSE - OF_LONG_PROMPTS
-    )
+    assert isinstance(outcome(path, body), list)
+    values = VALUES | switches(path == "/v1/messages")
+    fields = set(BODIES[path].__struct_fields__) - IGNORED - OF_THE_RESPONSE - OF_LONG_PROMPTS - OF_OTHER_TOKENIZERS
     assert fields - values.keys() - body.keys() == set()
-    assert [
-        name for name in sorted(values) if name in fields and outcome(path, body | {name: values[name]}) == first
-    ] == []
+
+    def counts(name):
+        other = body | {key: value for key, value in ONLY_WITH.get(name, {}).items() if key in fields}
+        return outcome(path, other) != outcome(path, other | {name: values[name]})
+
+    assert [name for name in sorted(fields & values.keys()) if not counts(name)] == []
 
 
 REQUESTS = [(path, body) for path, rich in RICH.items() for body in (rich, *(one for _, one in changes(rich)))]
