@@ -8,7 +8,7 @@ import trio
 from meshmoe.core.files import NO_SETTINGS_VARIABLE
 from meshmoe.lab.local_mesh import open_local_mesh
 
-pytestmark = [pytest.mark.mesh, pytest.mark.slow]
+pytestmark = pytest.mark.soak
 
 ASKED = {"model": "default", "prompt": "The mesh is", "max_tokens": 24, "temperature": 0, "ignore_eos": True}
 
