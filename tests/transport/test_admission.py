@@ -12,6 +12,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.transport.base import UnreachableError
 from meshmoe.transport.keyring import GuestRateLimiter, Keyring, new_key_pair
+from meshmoe.transport.zmq.options import ZmqKnobs
 from meshmoe.transport.zmq.transport import Identity, identity_bytes, open_zmq_transport
 from tests.transport.support import A, B, C, contents, trio_test, until
 
@@ -107,7 +108,7 @@ async def test_nobody_takes_the_place_of_a_connection_whose_name_it_knows():
     """
     ring = keyring(B, A, B, C)
     async with (
-        open_zmq_transport(A, 1, keyring=keyring(A, A, B)) as a,
+        open_zmq_transport(A, 1, keyring=keyring(A, A, B), knobs=ZmqKnobs(data_timeout_ms=1500)) as a,
         open_zmq_transport(B, 1, keyring=ring) as b,
     ):
         a.connect(B, b.endpoints)

@@ -52,8 +52,9 @@ class ZmqKnobs:
             own thread answers, so a node answers even while its Python threads are busy.
         heartbeat_timeout_ms: A peer that is silent this long after a ping is disconnected (ZMQ_HEARTBEAT_TIMEOUT).
             This allows for three lost pings in a row, and detects a frozen machine after interval + timeout = 2.0 s.
-            It applies only to the control lane, with which the transport ends the other two. Their pings wait behind
-            megabytes of data, and only keep tunnels open.
+            It applies only to the control lane, with which the transport ends the other two.
+        data_timeout_ms: The same for the data and bulk lanes, whose pings wait behind megabytes on a slow link. It
+            only ends a connection that the receiver has stopped reading for good, as after ZMQ_ROUTER_HANDOVER.
         heartbeat_ttl_ms: The timeout that the receiving side is asked to apply (ZMQ_HEARTBEAT_TTL), so that it notices
             a failure as early as the sender. It is interval + timeout; libzmq rounds it to 100 ms. The receiver must
             not send pings itself: if unread messages are waiting when a connection breaks, the next ping aborts the
@@ -82,6 +83,7 @@ class ZmqKnobs:
 
     heartbeat_interval_ms: int = 500
     heartbeat_timeout_ms: int = 1500
+    data_timeout_ms: int = 300_000
     heartbeat_ttl_ms: int = 2000
     handshake_ms_max: int = 2000
     connect_ms_max: int = 3000
@@ -124,7 +126,7 @@ class ZmqKnobs:
         raw.set(zmq.SNDHWM, _SEND_HWM[lane])
         raw.set(zmq.HEARTBEAT_IVL, self.heartbeat_interval_ms)
         is_control = lane is Lane.CONTROL
-        raw.set(zmq.HEARTBEAT_TIMEOUT, self.heartbeat_timeout_ms if is_control else 0)
+        raw.set(zmq.HEARTBEAT_TIMEOUT, self.heartbeat_timeout_ms if is_control else self.data_timeout_ms)
         raw.set(zmq.HEARTBEAT_TTL, self.heartbeat_ttl_ms if is_control else 0)
         # A ping queues behind any message that a frozen peer does not read, so in that case the kernel has to give up.
         if system.can_limit_retransmission():
