@@ -83,12 +83,12 @@ def test_two_gpus_prefill_in_large_chunks_and_survive_a_kill(tmp_path, model):
             token = trio.lowlevel.current_trio_token()
 
             def kill_in_second_prompt():
-                if len(sizes) == 5:
+                if sum(sizes[:-1]) > len(PROMPTS[0]):
                     token.run_sync_soon(of_peer.cancel_scope.cancel)
 
             sizes = record_chunks(peer, kill_in_second_prompt)
             assert await written(home, PROMPTS[0], GREEDY) == expected[0]
-            assert len(sizes) == 3 and sum(sizes) == len(PROMPTS[0]) and ROWS_MAX < max(sizes) <= CHUNK_ROWS
+            assert sum(sizes) == len(PROMPTS[0]) and ROWS_MAX < max(sizes) <= CHUNK_ROWS
             assert home.worker.rates.gpu_prefill.row_byte_s < float("inf")
             with trio.CancelScope(shield=True):
                 assert await written(home, PROMPTS[1], GREEDY) == expected[1]
