@@ -33,7 +33,7 @@ _SILENT_S_MAX = 20.0
 def restart(socket_path: Path) -> None:
     """Restart this machine's node, to apply new settings or an upgrade.
 
-    Its running requests get 30 s to finish. It keeps its flags, and no weights move.
+    Its running requests get 30 s to finish. It keeps its flags, and hands no weights over.
     """
     client = NodeClient(socket_path)
     settings, _ = settings_of(socket_path)  # A node with invalid settings would not come back.
