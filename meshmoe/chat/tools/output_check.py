@@ -78,7 +78,8 @@ class OutputCheck:
             value = json.loads("".join(self._answer) + text)
         except (ValueError, RecursionError):
             if self._has_stops:
-                raise wrong("stop", "it ended the answer before the JSON was complete: leave it out") from None
+                problem = "it ended the answer before the JSON was complete"
+                raise wrong("stop", f"{problem}: remove it from the request, or from the model's Modelfile") from None
             return
         _require_fit(value, self._schema, "response_format", "the answer", is_strict=True)
 

@@ -71,7 +71,9 @@ def test_a_value_that_breaks_a_lookahead_fails_the_request(chatty, path, body, o
 def test_a_stop_string_cannot_leave_half_a_document(chatty):
     chatty.service.answers = [PLAIN]
     body = {"messages": MESSAGES, "response_format": {"type": "json_object"}}
-    assert post(chatty, "/v1/chat/completions", **body, stop=["ZIP"]).json()["error"]["param"] == "stop"
+    error = post(chatty, "/v1/chat/completions", **body, stop=["ZIP"]).json()["error"]
+    assert error["param"] == "stop"
+    assert error["message"].endswith("remove it from the request, or from the model's Modelfile")
     assert post(chatty, "/v1/chat/completions", **body, stop=["other"]).status_code == 200
     assert post(chatty, "/v1/chat/completions", **body, stop=["other"], max_tokens=3).status_code == 200
 
