@@ -15,7 +15,7 @@ _ROOT = Path(__file__).parents[2]
 
 
 def _seed():
-    """Return a number from the commit's sources, so that each change meets new cases and a failure can be replayed."""
+    """Return a number from the commit's sources, so that each release meets new cases and a failure can be replayed."""
     found = subprocess.run(["git", "rev-parse", "HEAD:meshmoe"], cwd=_ROOT, capture_output=True, text=True)
     return date.today().toordinal() if found.returncode else int(found.stdout[:7], 16)
 
@@ -25,10 +25,12 @@ def _parse_options():
     names = [stage.name for stage in all_stages(0, is_release=True)]
     parser.add_argument("names", nargs="*", metavar="STAGE", help=", ".join(names))
     parser.add_argument("--release", action="store_true", help="run every stage at its full size")
-    parser.add_argument("--seed", type=int, default=_seed(), help="by default from the commit")
+    parser.add_argument("--seed", type=int, help="by default 1, and from the commit for a release")
     options = parser.parse_args()
     if unknown := [name for name in options.names if name not in names]:
         parser.error(f"there is no stage {unknown[0]}; choose from {', '.join(names)}")
+    if options.seed is None:
+        options.seed = _seed() if options.release else 1
     return options
 
 
