@@ -67,6 +67,12 @@ class FunctionTool(msgspec.Struct, frozen=True):
             raise wrong("tools", f"the parameters of {self.name} are not a JSON schema: {error}") from None
 
 
+class GrammarFunction(FunctionTool, frozen=True):
+    """The function of a custom tool whose argument ``input`` must follow the grammar ``lark``."""
+
+    lark: str = ""
+
+
 class Tool(msgspec.Struct, frozen=True, tag_field="type", tag="function"):
     """A function tool in OpenAI's format."""
 
@@ -82,7 +88,7 @@ class RemovedTool(Tool, frozen=True):
 
 
 class CustomFunction(msgspec.Struct, frozen=True):
-    """A tool whose input is text. A regular expression for it is enforced, and a Lark grammar shown to the model."""
+    """A tool whose input is text. A regular expression for it is enforced, and a Lark grammar checked afterwards."""
 
     name: ToolName
     description: str | None = None
@@ -106,7 +112,10 @@ class CustomTool(msgspec.Struct, frozen=True, tag_field="type", tag="custom"):
             if grammar.get("syntax") == "regex":
                 text["pattern"] = f"^(?:{grammar['definition']})$"
         parameters = {"type": "object", "properties": {"input": text}, "required": ["input"]}
-        return FunctionTool(self.custom.name, "\n\n".join(filter(None, told)), parameters, "pattern" in text or None)
+        description = "\n\n".join(filter(None, told))
+        if isinstance(grammar, dict) and grammar.get("syntax") == "lark":
+            return GrammarFunction(self.custom.name, description, parameters, lark=str(grammar.get("definition", "")))
+        return FunctionTool(self.custom.name, description, parameters, "pattern" in text or None)
 
 
 class FunctionName(msgspec.Struct, frozen=True):

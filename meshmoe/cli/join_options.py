@@ -282,7 +282,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             help="q8_0 quantizes the KV cache to 8 bits, so that twice as many tokens fit. All nodes must use the same "
             "type.",
         ),
-        click.option(
+        option(
             "--kv-cache-disk",
             default="4GiB",
             metavar="SIZE",

@@ -43,6 +43,7 @@ from meshmoe.api.streaming import respond
 from meshmoe.chat.chat_body import (
     ChatBody,
     CustomTool,
+    GrammarFunction,
     NamedToolChoice,
     allowed,
     is_call_required,
@@ -165,10 +166,11 @@ async def ask(
     marks = structural_tokens(tokenizer, form, generations[0].sampling.stop) if hide else ()
     if marks:
         generations = [replace(each, sampling=replace(each.sampling, special_tokens=marks)) for each in generations]
+    grammars = {tool.name: tool.lark for tool in callable_tools if isinstance(tool, GrammarFunction)}
     checked = [
-        CheckedTool(tool.name, tool.parameters or {}, bool(tool.strict))
+        CheckedTool(tool.name, tool.parameters or {}, bool(tool.strict), grammars.get(tool.name))
         for tool in callable_tools
-        if tool.strict or is_call_required(body)
+        if tool.strict or is_call_required(body) or tool.name in grammars
     ]
     readers = [
         MessageReader(

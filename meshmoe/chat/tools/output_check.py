@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jsonschema_rs
+from llguidance import LLMatcher, LLTokenizer
 
 from meshmoe.chat.errors import wrong
 from meshmoe.chat.tools.alternatives import KEYWORDS, UNENFORCEABLE
@@ -28,11 +29,15 @@ _REASON_CHARS_MAX = 300
 
 
 class CheckedTool(NamedTuple):
-    """A tool whose calls must fit its schema. Unless it is strict, formats and a malformed schema are not checked."""
+    """A tool whose calls must fit its schema, or whose argument ``input`` must follow the grammar ``lark``.
+
+    Unless it is strict, formats and a malformed schema are not checked.
+    """
 
     name: str
     parameters: dict[str, Any]
     is_strict: bool
+    lark: str | None = None
 
 
 class OutputCheck:
@@ -42,6 +47,9 @@ class OutputCheck:
         schema: The schema of an answer that is not a call, as the client sent it; None for any text.
         tools: The tools whose calls are checked.
         has_stops: Whether a stop string or token can end the answer before its grammar does.
+
+    Raises:
+        RequestError: A tool's grammar is invalid.
     """
 
     def __init__(
@@ -49,6 +57,7 @@ class OutputCheck:
     ) -> None:
         self._schema = schema
         self._tools = {tool.name: tool for tool in tools}
+        self._matchers = {tool.name: _matcher(tool.name, tool.lark) for tool in tools if tool.lark is not None}
         self._has_stops = has_stops
         self._answer = list[str]()
         self._has_calls = False
@@ -62,9 +71,14 @@ class OutputCheck:
         """Check a call, unless it was cut off. Raises `RequestError` if it does not fit its schema."""
         self._has_calls = True
         tool = self._tools.get(name)
-        if tool is not None and is_valid(arguments):
-            what = f"the call of {name}"
-            _require_fit(json.loads(arguments), tool.parameters, "tools", what, is_strict=tool.is_strict)
+        if tool is None or not is_valid(arguments):
+            return
+        what = f"the call of {name}"
+        value = json.loads(arguments)
+        _require_fit(value, tool.parameters, "tools", what, is_strict=tool.is_strict)
+        if name in self._matchers and not _follows(value, self._matchers[name].deep_copy()):
+            advice = "that cannot be enforced during generation, so try again"
+            raise wrong("tools", f"{what} does not follow its grammar; {advice}", "schema_violation")
 
     def finish(self, reason: str, text: str = "") -> None:
         """Check the answer, which ends with ``text``, unless its finish ``reason`` says that it was cut off.
@@ -82,6 +96,22 @@ class OutputCheck:
                 raise wrong("stop", f"{problem}: remove it from the request, or from the model's Modelfile") from None
             return
         _require_fit(value, self._schema, "response_format", "the answer", is_strict=True)
+
+
+def _matcher(name: str, lark: str) -> LLMatcher:
+    """Compile a tool's grammar for UTF-8 bytes. Raises `RequestError` if it is invalid."""
+    matcher = LLMatcher(LLTokenizer("byte"), LLMatcher.grammar_from_lark(lark), log_level=0)
+    if matcher.is_error():
+        reason = matcher.get_error().partition("\n")[0][:_REASON_CHARS_MAX]
+        raise wrong("tools", f"the grammar of {name} is not valid Lark: {reason}")
+    return matcher
+
+
+def _follows(arguments: Any, matcher: LLMatcher) -> bool:
+    text = arguments.get("input") if isinstance(arguments, dict) else None
+    if not isinstance(text, str):
+        return False
+    return matcher.consume_tokens(list(text.encode(errors="replace"))) and matcher.is_accepting()
 
 
 def _require_fit(value: Any, schema: dict[str, Any], field: str, what: str, *, is_strict: bool) -> None:

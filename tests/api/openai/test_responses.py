@@ -89,7 +89,7 @@ def test_what_runs_at_openai_is_left_out(client: openai.OpenAI, chatty: Served) 
             {
                 "type": "custom",
                 "name": "patch",
-                "format": {"type": "grammar", "syntax": "lark", "definition": "start: X"},
+                "format": {"type": "grammar", "syntax": "lark", "definition": 'start: "*** Begin"'},
             },
             {"input": "*** Begin"},
             {"type": "custom_tool_call", "input": "*** Begin"},
@@ -124,7 +124,7 @@ def test_tools_that_the_client_runs(
     told = call.to_dict(exclude_none=True)
     assert called.items() <= told.items()
     assert told["call_id"]
-    assert "start: X" in chatty.service.prompt() or tool["type"] != "custom"
+    assert "start: " in chatty.service.prompt() or tool["type"] != "custom"
     chatty.service.answers = ["Done."]
     result = {"type": f"{told['type']}_output", "call_id": told["call_id"], "output": "fine"}
     client.responses.create(model="chatty", input=[{"role": "user", "content": "Do it."}, told, result])

@@ -166,3 +166,24 @@ def test_the_regular_expression_of_a_custom_tool_holds(chatty):
     chatty.service.answers = [CALL.replace("zip", "input").replace("ZIP", text) for text in ("60200", "Brno")]
     assert [post(chatty, "/v1/responses", **body).status_code for _ in range(2)] == [200, 400]
     assert "[0-9]{5}" in chatty.service.requests[-1].sampling.json_schema
+
+
+@pytest.mark.parametrize(
+    ("definition", "text", "problem"),
+    [
+        ('start: "+" /[0-9é]+/', "+1é", None),
+        ('start: "+" /[0-9é]+/', "+", "does not follow its grammar"),
+        ('start: "+" /[0-9é]+/', "+1x", "does not follow its grammar"),
+        ("start: MISSING", "+1", "is not valid Lark"),
+    ],
+)
+@pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/responses"])
+def test_a_custom_tools_input_follows_its_lark_grammar_or_the_request_fails(chatty, path, definition, text, problem):
+    tool = {"name": "add", "format": {"type": "grammar", "syntax": "lark", "definition": definition}}
+    chatty.service.answers = [f"<tool_call>{json.dumps({'name': 'add', 'arguments': {'input': text}})}</tool_call>"]
+    if path == "/v1/responses":
+        response = post(chatty, path, input="Add.", tools=[{"type": "custom", **tool}])
+    else:
+        response = post(chatty, path, messages=MESSAGES, tools=[{"type": "custom", "custom": tool}])
+    assert response.status_code == (400 if problem else 200)
+    assert (problem or text) in response.text
