@@ -5,6 +5,8 @@ import re
 
 import pytest
 
+from tests.browser.support import store_chat
+
 SHOWN = """async (texts) => {
   const { Markdown } = await import("/page/markdown.js");
   return texts.map((text) => {
@@ -93,6 +95,18 @@ def test_arithmetic_names_html_and_tex_keep_every_character(show):
     assert column["text"].split() == ["100", "-", "20", "+", "3", "=", "83"]
     assert numbered["numbers"] == [3, 7, 7]
     assert re.sub(r"\s", "", percent["text"]) == "5%+3"
+
+
+@pytest.mark.slow
+def test_no_digit_of_a_lists_number_is_cut_off(url, opened):
+    page = opened(url)
+    store_chat(page, [{"text": "How many?", "answer": "9. a\n100. b\n2024. c\n\nIn all:\n\n123456789."}])
+    page.set_viewport_size({"width": 360, "height": 700})
+    left_edges = page.locator(".answer li").evaluate_all(
+        """(items) => items.map((item) =>
+          item.getBoundingClientRect().left - parseFloat(getComputedStyle(item, "::marker").width))"""
+    )
+    assert [edge >= 0 for edge in left_edges] == [True] * 4, left_edges
 
 
 @pytest.mark.slow

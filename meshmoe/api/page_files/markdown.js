@@ -82,7 +82,7 @@ function block(token, depth = 0) {
     case "blockquote": return element("blockquote", { children: blocks(token.tokens, depth) });
     case "hr": return element("hr");
     case "html": case "verbatim": case "def": return element("p", { text: token.raw.replace(/^\n+/, "").trimEnd() });
-    case "list": return element(token.ordered ? "ol" : "ul", { children: token.items.map((item) => listItem(item, depth)) });
+    case "list": return list(token, depth);
     case "table": return element("div", {
       className: "scroll",
       attributes: { tabindex: "0", role: "region", "aria-label": "Table" },
@@ -101,6 +101,14 @@ function blocks(tokens, depth) {
     // Items of a tight list are not wrapped in paragraphs.
     return token.type === "text" ? inline(token.tokens ?? [token]) : [block(token, depth + 1)];
   });
+}
+
+/** A list is indented for its longest number, whose first digits would otherwise be cut off. */
+function list({ ordered, items }, depth) {
+  const children = items.map((item) => listItem(item, depth));
+  const made = element(ordered ? "ol" : "ul", { children });
+  made.style.setProperty("--digits", children.reduce((most, { value }) => Math.max(most, String(value).length), 1));
+  return made;
 }
 
 /** An item keeps the number that the model has written, where a browser would count on. A plus sign stays one too. */
