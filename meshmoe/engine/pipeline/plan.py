@@ -36,6 +36,9 @@ _GROWTH = (None, 1.25, 1.6, 2.5)
 _UNEVEN_GAIN = 0.02
 """Chunks grow or shrink only if that saves this share of the time. Equal stages never measure quite alike."""
 
+_ROW_S_MIN = 1e-9
+"""Stands in for the time of a row on a node without a prediction, such as one that computes no MoE layer."""
+
 _FIXED_SHARE = 0.15
 """Beside responses, chunks are no larger than this needs. A lower value prefills faster, and pauses responses more."""
 
@@ -155,11 +158,12 @@ def _ends_s(costs: PipelineCosts, rows: Floats, position: int) -> Floats:
 def efficient_rows(costs: PipelineCosts) -> float:
     """Return the size of a chunk for which the fixed part is `_FIXED_SHARE` of the slowest stage's time."""
     slowest = max(costs.prefill, key=lambda stage: stage.time_s(ROWS_MAX))
-    return (1 / _FIXED_SHARE - 1) * slowest.fixed_s / slowest.row_s
+    return (1 / _FIXED_SHARE - 1) * slowest.fixed_s / max(slowest.row_s, _ROW_S_MIN)
 
 
 def rows_within(costs: PipelineCosts, layer_s: float, position: int) -> float:
     """Return the size of a chunk at a position for which no node takes longer than ``layer_s`` per layer."""
     nodes = (stage for stage in costs.prefill if stage.layers)
-    work = min(((stage.layers * layer_s - stage.fixed_s) / stage.row_s for stage in nodes), default=math.inf)
+    fitting = ((stage.layers * layer_s - stage.fixed_s) / max(stage.row_s, _ROW_S_MIN) for stage in nodes)
+    work = min(fitting, default=math.inf)
     return work / chunk_work(costs, position, 1)

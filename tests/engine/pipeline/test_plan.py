@@ -8,7 +8,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
-from meshmoe.engine.pipeline.plan import chunk_plan, decode_plan
+from meshmoe.engine.pipeline.plan import chunk_plan, decode_plan, efficient_rows, rows_within
 from meshmoe.engine.pipeline.times import MeasuredStages
 from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
 
@@ -130,3 +130,16 @@ def test_a_peer_that_measures_slower_than_predicted_gets_no_further_layer():
     peer, home = cuts[6].costs.decode
     measured = cuts[6].costs._replace(decode=(peer.scaled(1.8), home))
     assert choose_cut(cuts, 6, measured, [Work(0, 4, 256)] * 4) == 6
+
+
+@given(st.lists(st.sampled_from([(0.0, 0.0), (0.01, 0.0), (0.0, 0.004), STAGE]), min_size=1, max_size=3))
+@example([(0.0, 0.0), STAGE])
+def test_a_node_without_a_predicted_time_breaks_no_plan(times_s):
+    costs = costs_of(*times_s)
+    assert math.isfinite(efficient_rows(costs))
+    assert 0 < rows_within(costs, 0.1, 0) < math.inf
+    assert decode_plan(costs, 4).size >= 1
+    assert sum(chunk_plan(costs, 1000, 256)) == 1000
+    present = ("present",)
+    cuts = {present: Cut(costs, 0.0), ("other",): Cut(costs_of(STAGE), 0.0)}
+    assert choose_cut(cuts, present, costs_of(*[STAGE] * len(times_s)), [Work(100, 100, 0)]) in cuts
