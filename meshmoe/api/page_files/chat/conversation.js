@@ -151,8 +151,18 @@ export class Conversation {
     this.nodeProblem = problem && sentence(`The last answer is not saved yet, because ${problem}`);
   }
 
+  /** The promises of the attachments' contents by their ids. A content never changes, but is drawn many times. */
+  contents = new Map();
+
   /** Fetch an attachment's text and images. */
-  loadFile = (file) => this.request(`/files/${file.id}`);
+  loadFile = (file) => {
+    if (!this.contents.has(file.id)) {
+      const content = this.request(`/files/${file.id}`);
+      content.catch(() => this.contents.delete(file.id));
+      this.contents.set(file.id, content);
+    }
+    return this.contents.get(file.id);
+  };
 
   /** Add files to the draft, one after the other. `takesImages` resolves to whether the model reads images. */
   attach(files, takesImages) {
