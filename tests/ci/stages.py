@@ -38,8 +38,17 @@ SETUP = (Stage("packages", ".ci/packages", is_setup=True), Stage("install", "mak
 _TOOLS = ".ci/replica-tools"
 _COMPILE_SANITIZED = shlex.join([sys.executable, "-m", "tests.ci.sanitized"])
 
-_SLOW_IN_CI = ("tests/api", "tests/browser", "tests/docs", "tests/processes")
-"""The slow tests that CI runs: those of what users touch. The others take too long, and are for a release."""
+_SLOW_IN_CI = (
+    "tests/api",
+    "tests/browser",
+    "tests/docs",
+    "tests/engine/pipeline",
+    "tests/processes/test_gpu.py",
+    "tests/processes/test_groups.py",
+    "tests/processes/test_moving.py",
+    "tests/processes/test_switching.py",
+)
+"""The slow tests that CI runs: what users touch, and a few real meshes. All of them would not fit into 35 minutes."""
 
 
 def all_stages(seed, *, is_release):
