@@ -28,11 +28,10 @@ _ENCODINGS = {
     "euc_jp": "EUC-JP (Japanese)",
     "koi8_r": "KOI8-R (Cyrillic)",
     "utf_16_le": "UTF-16",
-    "utf_16_be": "UTF-16",
 }
 """The candidates, most usual first, with their names in a note. Those without a name need no guess."""
 
-_WIDE = ("utf_16", "utf_32", "utf_16_le", "utf_16_be")
+_WIDE = ("utf_16", "utf_32", "utf_16_le")
 """The encodings in which text has zero bytes."""
 
 _NOT_TEXT = "is not plain text, a PDF or a Word file: save it as one of these, or paste its text"

@@ -31,7 +31,6 @@ def test_unicode_is_never_misread_and_needs_no_note(text, encoding):
         ("gbk", "GB 18030", "姓名,城市\n张三,北京\n李四,上海\n"),
         ("utf-16-le", "UTF-16", "name\tcity\nMüller\tKöln\n"),
         ("utf-16-le", "UTF-16", "name\tcity\n"),
-        ("utf-16-be", "UTF-16", "name\tcity\nMüller\tKöln\n"),
     ],
 )
 def test_a_table_from_excel_is_read_and_its_encoding_is_named(encoding, name, text):
