@@ -67,6 +67,7 @@ from meshmoe.node.local.registry import ModelRegistry, new_table
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.mtp_sharing import share_mtp
 from meshmoe.node.reporting import add_needs, model_status, with_network, with_worker
+from meshmoe.node.restart_file import write_restart_state
 from meshmoe.node.run import Joining, Loading, Run, Running
 from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
 from meshmoe.node.serving.key_usage import UsageBook
@@ -100,6 +101,11 @@ other node accepts any."""
 
 _DRAIN_TIMEOUT_S = 30.0
 """How long the requests that a leaving node has accepted may go on."""
+
+_RESTART_DRAIN_S_MAX = 3600.0
+"""The same before a restart, which is never urgent, and so waits for a whole batch job."""
+
+_RESTART_POLL_S = 0.25
 
 _FAILED_RUN_S = 2.0
 """How long a run that has failed stays connected before the next one begins, so that gossip can spread the reason."""
@@ -529,6 +535,9 @@ class Node(MeshModel):
             if worker.kv is not None:
                 async for step in worker.kv.hand_over():
                     yield step
+            if restarts:
+                state = worker.restart_state(stage.model_source.manifest.model_digest)
+                await trio.to_thread.run_sync(write_restart_state, self.settings.state_dir, state)
         else:
             await self.models.drain(timeout_s=_DRAIN_TIMEOUT_S)
         if stage is not None:
@@ -538,12 +547,25 @@ class Node(MeshModel):
 
     @asynccontextmanager
     async def restart(self) -> AsyncIterator[AsyncIterator[LeaveProgress]]:
-        """Let running requests finish, and stop with a `StartAgainError`. Peers keep this node's place meanwhile."""
-        if self.phase == Phase.LEAVING:
+        """Answer the accepted requests, and stop with a `StartAgainError`. Peers keep this node's place meanwhile."""
+        if self.phase == Phase.LEAVING or self.models.is_closed:
+            raise leaving_error(self.settings.node)
+        self.models.is_closed = True
+        yield self._restart()
+
+    async def _restart(self) -> AsyncIterator[LeaveProgress]:
+        # The node stays a full member until then, because its peers do not plan while it restarts.
+        until_s = trio.current_time() + _RESTART_DRAIN_S_MAX
+        total = self.models.accepted_count
+        while self.models.accepted_count and trio.current_time() < until_s:
+            yield LeaveProgress(self.models.accepted_count, total, "requests answered")
+            await trio.sleep(_RESTART_POLL_S)
+        if self.phase == Phase.LEAVING or self.is_stopping:
             raise leaving_error(self.settings.node)
         if self.network is not None:
             await self.network.restarts.announce()
-        yield self._leave(restarts=True)
+        async for step in self._leave(restarts=True):
+            yield step
 
     def _must_wake_to_leave(self) -> bool:
         """Return whether the model sleeps, and peers may need weights that only this node has."""
@@ -590,10 +612,8 @@ class Node(MeshModel):
     @contextmanager
     def pinned(self) -> Iterator[PinnedModel]:
         """Hold the mesh's current model for one request, so that a switch cannot come between its steps."""
-        # A request that has begun before the node leaves may finish.
-        model = PinnedModel(
-            self, self.switcher.gate, self._problem if self.phase == Phase.LEAVING else self.own_problem
-        )
+        # A request that was accepted before the node began to leave may finish, even if it has only waited so far.
+        model = PinnedModel(self, self.switcher.gate, self.own_problem)
         try:
             yield model
         finally:
@@ -646,7 +666,7 @@ class Node(MeshModel):
         The status, ``/health`` and ``meshmoe doctor`` report this, and a request gets the same error.
         """
         shared = self.shared
-        if self.phase == Phase.LEAVING:
+        if self.phase == Phase.LEAVING or self.models.is_closed:
             return leaving_error(self.settings.node)
         if (failure := shared.table.machine.wake_failure) is not None:
             return failure

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from functools import cached_property
 
+import msgspec
 import numpy as np
 import trio
 
@@ -20,6 +21,15 @@ from meshmoe.sharing.remote.client import Client
 
 _WATCHED_LAYER_BYTES = 4 << 20
 """With smaller layers, a token's time goes to overheads that the machine's speed says little about."""
+
+
+class SavedSpeeds(msgspec.Struct, frozen=True):
+    """The attributes of `MeasuredRates` for the node's next process. They hold only with the same ``setup``."""
+
+    setup: str
+    times: ExpertTimes
+    memory_rows_per_s: int
+    gpu_prefill: GpuPrefill
 
 
 class MeasuredRates:
@@ -44,6 +54,26 @@ class MeasuredRates:
         self._placement = placement
         self._client = client
         self._is_gpu_warm = False
+        self._restored: SavedSpeeds | None = None
+
+    def saved(self) -> SavedSpeeds | None:
+        """Return the measurements, or None if there are none yet."""
+        if self.times is None:
+            return None
+        return SavedSpeeds(self.setup(), self.times, self.memory_rows_per_s, self.gpu_prefill)
+
+    def restore(self, saved: SavedSpeeds) -> None:
+        """Continue from the measurements of the previous process. Only improvements replace them."""
+        self._restored = saved
+        self.times = saved.times
+        self.memory_rows_per_s = saved.memory_rows_per_s
+        self.gpu_prefill = saved.gpu_prefill
+
+    def setup(self) -> str:
+        """Describe what the speeds depend on: the CPU and its threads, the GPU, and the form of the weights."""
+        backend = self._engine.backend
+        gpu_name = "" if backend.gpu is None else backend.gpu.name
+        return f"{self.cpu_kind}; {backend.threads.size}; {gpu_name}; {self._placement.model.total_bytes}"
 
     async def run(self) -> None:
         """Measure the speeds, repeatedly at first. With a large model, it goes on watching them until cancelled."""
@@ -65,6 +95,8 @@ class MeasuredRates:
             await self._adopt_times(times.least(self.times or times))
 
     async def _adopt_times(self, times: ExpertTimes) -> None:
+        if self._restored is not None and self._restored.setup == self.setup():  # The GPU may have failed.
+            times = times.least(self._restored.times)
         self.times = times
         if self._engine.backend.gpu is not None:
             row_s = await self._speeds.ram_row_byte_s(self._engine) * self._placement.model.mean_expert_bytes

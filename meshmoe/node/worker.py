@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -36,6 +37,7 @@ from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.rates import MeasuredRates
 from meshmoe.node.readiness import Readiness
+from meshmoe.node.restart_file import RestartState, take_restart_state
 from meshmoe.node.serving.image_sharing import ImageSharing
 from meshmoe.node.serving.requests import Coverage, Serving
 from meshmoe.node.serving.vision import fetch_encoder
@@ -151,6 +153,29 @@ class Worker:
             if self.disk is not None:
                 nursery.start_soon(self.disk.run, lambda: self.placement.is_moving, self._doubts_disk)
             await self.rates.run()
+
+    def restart_state(self, model_digest: str) -> RestartState:
+        """Return what the node's next process should continue from."""
+        now_s = time.monotonic()
+        return RestartState(
+            model_digest=model_digest,
+            saved_s=time.time(),
+            planner=self.placement.planner.snapshot(now_s),
+            resident=frozenset(self.pool.experts()),
+            demand=self.placement.keeper.saved(now_s),
+            lengths=list(self.serving.lengths),
+            speeds=self.rates.saved(),
+        )
+
+    def resume(self, state: RestartState) -> None:
+        """Continue from the counts and the measurements of the previous process. Call it before `run`."""
+        self.custody.held_before = state.resident
+        self.placement.keeper.restore(state.demand, time.monotonic() - state.age_s)
+        self.serving.lengths.extend(state.lengths)
+        if state.speeds is not None and state.speeds.setup == self.rates.setup():
+            self.rates.restore(state.speeds)
+        else:
+            self.placement.planner.doubt_snapshot(time.monotonic())
 
     @property
     def moves_kv(self) -> bool:
@@ -308,8 +333,10 @@ async def open_worker(
             fits = custody.budget.size_of(source.planned) <= custody.budget.memory_bytes
             share = source.planned if source.planned and (fits or maps) else source.share
             plans = PlanFile(settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, share)
+        earlier = await trio.to_thread.run_sync(take_restart_state, settings.state_dir, source.manifest.model_digest)
+        before = None if earlier is None else earlier.snapshot_for(node_run.node, custody.budget.memory_bytes)
         placement = PlacementDriver(
-            settings, network, known, node_run, engine.routing.take, custody.follow, plans, engine.is_computing
+            settings, network, known, node_run, engine.routing.take, custody.follow, plans, engine.is_computing, before
         )
         file_key = f"{source.manifest.model_digest} {settings.context_tokens} {settings.kv_cache_bytes}"
         context = ContextDriver(engine.backend, sizing.expected_tokens, placement, settings.state_dir, file_key)
@@ -353,6 +380,8 @@ async def open_worker(
             context=context,
             expert_scores=expert_scores,
         )
+        if earlier is not None:
+            worker.resume(earlier)
         if shares_layers:
             worker.images = ImageSharing(network, vision, worker.rates, source.source.layout, sends=passes_on)
         network.pacer.should_yield = worker.should_delay

@@ -1,4 +1,4 @@
-"""Peers keep the place of a member that restarts, but not for ever."""
+"""A restart moves no expert and fails no request. Peers keep the node's place, but not for ever."""
 
 from contextlib import suppress
 
@@ -6,9 +6,17 @@ import pytest
 import trio
 
 from meshmoe.core.errors import StartAgainError
+from meshmoe.engine.generation import SamplingParams
 from meshmoe.network import restarts
-from tests.node.local.support import in_trio
-from tests.node.support import open_test_mesh
+from tests.api.support import api_of
+from tests.node.local.support import complete, in_trio, tokens_of
+from tests.node.support import open_test_mesh, written
+
+PROMPT = tuple(range(3, 40))
+GREEDY = SamplingParams(max_tokens=8, ignore_eos=True)
+
+AWAY_S = 2.5
+"""Longer than custody waits before it replaces the experts of a node that has crashed."""
 
 
 async def until(condition):
@@ -42,6 +50,79 @@ async def stop_for_restart(mesh, nursery, node):
         async for _ in steps:
             pass
     await until(lambda: all(task.name != node.settings.node for task in nursery.child_tasks))
+
+
+async def until_quiet(mesh):
+    await until(lambda: not any(node.network.restarts.is_waiting for node in mesh.nodes))
+    await mesh.settle()
+    await until(lambda: all(node.worker.placement.planner.quiet for node in mesh.nodes))
+    await mesh.settle()
+
+
+@pytest.mark.slow
+@in_trio
+async def test_no_expert_moves_and_no_request_fails(tiny, tmp_path, monkeypatch):
+    async with open_test_mesh(tmp_path) as mesh:
+        nursery = restartable(mesh, monkeypatch)
+        for name in "abc":
+            await mesh.add(name, tiny() if name == "a" else None, 0.75, wait=False)
+        await until_quiet(mesh)
+        for node in mesh.nodes:
+            expected = await written(node, PROMPT, GREEDY)
+        await until(lambda: all(node.worker.placement.keeper.rates(0.0).any() for node in mesh.nodes))
+        await until_quiet(mesh)
+        before = placement_of(mesh)
+        plans = {node.settings.node: node.worker.placement.planner.held for node in mesh.nodes}
+        stored = set(tmp_path.glob("*/models/*/experts/*"))
+
+        async def ask(node):
+            assert await written(node, PROMPT, GREEDY) == expected
+
+        for old in list(mesh.nodes):
+            name = old.settings.node
+            await stop_for_restart(mesh, nursery, old)
+            async with trio.open_nursery() as asking:
+                for node in mesh.nodes:
+                    asking.start_soon(ask, node)
+                await trio.sleep(AWAY_S)
+                new = await mesh.add(name, tiny() if name == "a" else None, 0.75, peers=())
+            assert new.worker.placement.keeper.rates(0.0).any()
+            assert new.worker.serving.lengths == old.worker.serving.lengths
+            assert not list(tmp_path.glob("*/restart.*"))
+            await until(lambda: not any(node.network.restarts.is_waiting for node in mesh.nodes))
+        await until_quiet(mesh)
+        for node in mesh.nodes:
+            assert (node.worker.placement.planner.held == plans[node.settings.node]).all()
+            assert placement_of(mesh)[node.settings.node] >= before[node.settings.node]
+        assert stored
+        assert set(tmp_path.glob("*/models/*/experts/*")) <= stored
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_restarting_node_answers_its_queued_requests(tiny, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.node.node._DRAIN_TIMEOUT_S", 0.0)
+    async with open_test_mesh(tmp_path) as mesh:
+        nursery = restartable(mesh, monkeypatch)
+        node = await mesh.add("a", tiny(), 1.0)
+        answers = []
+        may_generate = trio.Event()
+
+        async def ask(client):
+            answers.append(tokens_of(await complete(client, "default")))
+
+        async with api_of(node) as (_, client):
+            expected = tokens_of(await complete(client, "default"))
+            monkeypatch.setattr(node.worker.serving.vision, "read", lambda *_, **__: may_generate.wait())
+            async with trio.open_nursery() as asking:
+                for _ in range(80):  # 48 of them get a place, and the others wait in the API's queue.
+                    asking.start_soon(ask, client)
+                await until(lambda: node.models.accepted_count == 80)
+                asking.start_soon(stop_for_restart, mesh, nursery, node)
+                await until(lambda: node.refusal() is not None)
+                assert (await complete(client, "default")).status_code == 503
+                may_generate.set()
+        assert answers == [expected] * 80
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -33,14 +34,14 @@ _SILENT_S_MAX = 20.0
 def restart(socket_path: Path) -> None:
     """Restart this machine's node, to apply new settings or an upgrade.
 
-    Its running requests get 30 s to finish. It keeps its flags, and hands no weights over.
+    It first answers its running and queued requests. It keeps its flags, and moves no weights.
     """
     client = NodeClient(socket_path)
     settings, _ = settings_of(socket_path)  # A node with invalid settings would not come back.
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     asked_s = time.monotonic()
-    with console.status("waiting for running requests"):
-        _ask_to_restart(client)
+    with console.status("waiting for running requests") as spinner:
+        _ask_to_restart(client, spinner.update)
     status = _wait_until_back(client, asked_s, console)
     if status is None:
         log_path = settings.state_dir / LOG_FILE
@@ -51,11 +52,14 @@ def restart(socket_path: Path) -> None:
         click.echo(f"the mesh's model is not served yet: {status.serving.reason}", err=True)
 
 
-def _ask_to_restart(client: NodeClient) -> None:
+def _ask_to_restart(client: NodeClient, show: Callable[[str], None]) -> None:
     try:
         with client.post("/mesh/restart") as lines:
             for line in lines:
-                raise_if_error(msgspec.json.decode(line))
+                step = msgspec.json.decode(line)
+                raise_if_error(step)
+                if step.get("remaining"):
+                    show(f"{step['total'] - step['remaining']} of {step['total']} {step['text']}")
     except RequestError as error:
         if error.code != "unknown_url":
             raise

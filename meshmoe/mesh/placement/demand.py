@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
@@ -86,13 +87,18 @@ def held_out_share(blocks: Sequence[Floats]) -> float:
     if len(blocks) < _FIRST_BLOCKS:
         return 1.0
     counts = np.reshape(blocks, (len(blocks), -1))
-    folds = [part.sum(axis=0) for part in np.array_split(counts, min(_FOLDS, len(blocks)))]
+    folds = _folds(list(counts))
     total = counts.sum(axis=0)
     rare = max(1, round(_RARE_SHARE * total.size))
     fitted = np.sort(total)[:rare].sum()
     held_out = sum(fold[np.argsort(total - fold, kind="stable")[:rare]].sum() for fold in folds)
     even = rare * total.mean()
     return float(np.clip((held_out - fitted) / (even - fitted), 0.0, 1.0)) if even > fitted else 1.0
+
+
+def _folds(blocks: Sequence[Floats]) -> list[Floats]:
+    """Return the summed counts of a few consecutive parts of a history."""
+    return [part.sum(axis=0) for part in np.array_split(np.stack(blocks), min(_FOLDS, len(blocks)))]
 
 
 def smoothed(rates: Floats, unseen: float) -> Floats:
@@ -110,6 +116,30 @@ class _Block:
     decode_counts: Floats
     rows: int = 0
     decode_rows: int = 0
+
+
+class DemandCounts(msgspec.Struct, frozen=True):
+    """The counts of a `DemandKeeper`, for the node's next process. Arrays are ``[layers, experts]`` float64.
+
+    Attributes:
+        counts, decode_counts: The decayed calls of all tokens, and of the generated ones.
+        folds: The calls in consecutive parts of the history, for `held_out_share`.
+        history_s: How long ago the counts begin.
+        rows: The number of prefill rows and of decode rows.
+        history_blocks, version_blocks: The blocks in the history, and those that ``version`` stands for.
+        peak_calls: The highest sum of ``counts`` in that history.
+        version: See `OwnUse.version`.
+    """
+
+    counts: bytes
+    decode_counts: bytes
+    folds: list[bytes]
+    history_s: float
+    rows: tuple[float, float]
+    history_blocks: int
+    version_blocks: int
+    peak_calls: float
+    version: int
 
 
 class DemandKeeper:
@@ -214,6 +244,40 @@ class DemandKeeper:
             self._layers_to_publish = max(0, min(self._layers_to_publish, int(off.sum())) - len(some))
             self.version += not self._layers_to_publish
         return tuple(Demand(layer, rates[layer].astype(np.uint8).tobytes().rstrip(b"\0")) for layer in some)
+
+    def saved(self, now: float) -> DemandCounts:
+        """Return the counts. They leave out the routing of single tokens, which would reveal the requests' text."""
+        self._fade(now)
+        folds = _folds([block.counts for block in self._blocks]) if self._blocks else []
+        return DemandCounts(
+            counts=self._counts.tobytes(),
+            decode_counts=self._decode_counts.tobytes(),
+            folds=[fold.tobytes() for fold in folds],
+            history_s=now - self._first_s,
+            rows=(self._rows[0], self._rows[1]),
+            history_blocks=self._history_blocks,
+            version_blocks=self._version_blocks,
+            peak_calls=self._peak_calls,
+            version=self.version + bool(self._layers_to_publish),
+        )
+
+    def restore(self, saved: DemandCounts, saved_s: float) -> None:
+        """Continue from what `saved` has returned for the same model, at ``saved_s`` on this process's clock."""
+
+        def decoded(counts: bytes) -> Floats:
+            return np.frombuffer(counts, np.float64).reshape(self._shape).copy()
+
+        self._counts = decoded(saved.counts)
+        self._decode_counts = decoded(saved.decode_counts)
+        self._blocks.extend(_Block(saved_s, decoded(fold), np.zeros(self._shape)) for fold in saved.folds)
+        self._held_out = None
+        self._first_s = saved_s - saved.history_s
+        self._counted_s = saved_s
+        self._rows = list(saved.rows)
+        self._history_blocks = saved.history_blocks
+        self._version_blocks = saved.version_blocks
+        self._peak_calls = saved.peak_calls
+        self.version = saved.version
 
     def _fade(self, now: float) -> None:
         if now > self._counted_s:

@@ -11,7 +11,7 @@
 
 A node plans when the members or their plans have changed, when its workload has changed or its counts have doubled,
 when the predicted time of the present plan has drifted by the margin, and every few minutes while there are requests.
-While weights move, a plan that works is left alone.
+While weights move, and after a requested restart (`restart_hold`), a plan that works is left alone.
 
 Plans are gossiped, so each planning pass starts from the previous result. Views differ, but a proposer must see a gain
 of the margin, and each affected node must also see a gain, so the mesh converges.
@@ -24,6 +24,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
+import msgspec
 import networkx as nx
 import numpy as np
 
@@ -44,6 +45,7 @@ from meshmoe.mesh.placement.messages import (
     pack_held,
     unpack_held,
 )
+from meshmoe.mesh.placement.restart_hold import NodeSnapshot, PlannerSnapshot, RestartHold
 from meshmoe.mesh.placement.search.plan import best_plan, cost_s, first_choice, shrunk, works
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView
@@ -64,6 +66,11 @@ class MessageReceived:
 @dataclass(frozen=True)
 class Wake:
     """An event: the deadline from `Planner.next_deadline` has passed."""
+
+
+@dataclass(frozen=True)
+class PeerRestarting:
+    """An event: a peer is restarting. Pass it about once a second, in place of views, until that peer is back."""
 
 
 @dataclass(frozen=True)
@@ -107,7 +114,7 @@ class Follow:
     holders: Mapping[ExpertId, tuple[NodeId, ...]]
 
 
-PlannerEvent = PlannerView | MessageReceived | Wake
+PlannerEvent = PlannerView | MessageReceived | Wake | PeerRestarting
 PlannerEffect = Send | PublishPlan | Changed | Follow
 
 
@@ -160,7 +167,13 @@ class Planner:
     """One node's side of the agreement on a plan. It consumes events and returns effects."""
 
     def __init__(
-        self, node: NodeId, model: ModelBytes, rng: np.random.Generator, now: float, last: Mask | None = None
+        self,
+        node: NodeId,
+        model: ModelBytes,
+        rng: np.random.Generator,
+        now: float,
+        last: Mask | None = None,
+        before: PlannerSnapshot | None = None,
     ) -> None:
         """Start without a plan.
 
@@ -170,6 +183,7 @@ class Planner:
             rng: Chooses the search's starts and the proposals' ids.
             now: Monotonic seconds.
             last: The node's experts by the last plan of its previous run, if it has about as much memory as then.
+            before: The `snapshot` of that run, if it has ended with a requested restart.
         """
         # The experts of the last plan are on disk already: test_a_mesh_comes_back_from_a_power_cut_as_it_was.
         self._last = last
@@ -179,6 +193,12 @@ class Planner:
         self._began_s = now
         self._view: PlannerView | None = None
         self._disturbances = Disturbances()
+        self._hold = RestartHold()
+        if before is not None:
+            self._hold.begin(before, now)
+        self._nodes: dict[NodeId, NodeSnapshot] = {}
+        self._wired: list[list[NodeId]] = []
+        """Both are from the latest view in which this node serves."""
         self._cause: tuple[object, ...] = ()
         self._planned_s = -np.inf
         self._planned_cost_s: float | None = None
@@ -210,6 +230,15 @@ class Planner:
             held = self._rows[node][1]
         return "" if held is None else layers_held(held, self._model.exists)
 
+    def snapshot(self, now: float) -> PlannerSnapshot:
+        """Return what a restart must bring back. Restarts that follow each other closely count as one."""
+        return self._hold.before(now) or self._present()
+
+    def doubt_snapshot(self, now: float) -> None:
+        """Plan once the restart's disturbance is over, because this node's speed may have changed with its settings."""
+        if (before := self._hold.before(now)) is not None:
+            self._hold.begin(msgspec.structs.replace(before, use_version=None), now)
+
     def next_deadline(self) -> float:
         """When to `Wake` next."""
         ends = [each.until_s for each in (self._proposal, self._promise) if each is not None]
@@ -224,6 +253,10 @@ class Planner:
                 self._see(self._disturbances.hide(event, now), now)
             case MessageReceived():
                 self._hear(event.peer, event.message, now, out)
+            case PeerRestarting():
+                self._hold.begin(self.snapshot(now), now)
+                self._cause = ()  # The next view schedules a pass, which finds out whether anything has changed.
+                self._replan_s = np.inf
         if self._promise is not None and now >= self._promise.until_s:
             self._promise = None
         if self._proposal is not None and now >= self._proposal.until_s:
@@ -257,7 +290,12 @@ class Planner:
         described = nx.get_node_attributes(view.graph, MACHINE_KEY)
         machines = {name: (one.memory_bytes, one.spans) for name, one in described.items()}
         plans = {name: plan for name, (plan, _) in self._rows.items()}
-        wired = {frozenset(pair) for pair in nx.get_edge_attributes(view.graph, "exchange")}
+        wired = sorted(map(sorted, nx.get_edge_attributes(view.graph, "exchange")))
+        if self._node in machines:
+            held = {name: plan.held for name, plan in plans.items()}
+            self._nodes = {name: NodeSnapshot(*machine, held.get(name)) for name, machine in machines.items()}
+            self._wired = wired
+        self._hold.observe(now, is_moving=view.moving)
         awaits = view.starting and self._last is not None
         timing = view.timing and not self.version
         cause = machines, plans, self.version, view.whole, awaits, timing, view.unmeasured, wired
@@ -272,6 +310,12 @@ class Planner:
             self._planned_cost_s = None
             self.quiet = False
             self._follow_s = min(self._follow_s, now + _FOLLOW_S)
+
+    def _present(self) -> PlannerSnapshot:
+        nodes = dict(self._nodes)
+        if self.version:
+            nodes[self._node] = msgspec.structs.replace(nodes[self._node], held=pack_held(self.held))
+        return PlannerSnapshot(nodes, self._wired, self.use_version if self.quiet else None)
 
     def _is_outdated(self, view: PlannerView, now: float) -> bool:
         """Return whether a pass is needed although the members and their plans are the same."""
@@ -346,6 +390,12 @@ class Planner:
 
     def _replan(self, view: PlannerView, now: float, out: list[PlannerEffect]) -> None:
         mesh, current = self._part(view.mesh(self._model))
+        before = self._hold.before(now)
+        # Another search would move weights for a restart: test_restarts_in_turn_change_no_plan.
+        if before is not None and before.has_same_nodes(self._present()) and works(mesh, current):
+            if (before.wired, before.use_version) == (self._wired, view.use.version):
+                self._rest(view, mesh, current, now)
+            return
         me = mesh.nodes.index(self._node)
         is_over = mesh.held_bytes(current)[me] > mesh.capacity_bytes[me]
         is_unsure = _awaits_speeds(view, mesh, current)
@@ -367,6 +417,7 @@ class Planner:
         # test_a_plan_that_works_is_left_alone_while_weights_move_or_a_speed_is_unknown.
         if (view.moving or is_unsure) and works(mesh, current):
             return
+        self._hold.end()
         proposed, gain = best_plan(mesh, current, self._rng)
         # A smaller gain may be an error of measurement: test_a_gain_that_may_be_noise_moves_no_weights.
         if gain < SETTINGS.margin:

@@ -22,7 +22,9 @@ class _PlacementConfig:
         spare_slower_max: A spare route gets no requests if it decodes this many times as slowly as the usual one. A
             response's length is unknown, so a higher value risks that a long one ends a burst late.
         disturbance_s: How long speeds must have changed before weights move for it. A lower value moves them for a
-            short burst of other work.
+            short burst of other work, or for what a restart does to the measurements.
+        memory_change: A restarted node whose capacity has changed by more than this share plans anew. The default
+            capacity varies a little.
         route_change_s: What it takes a request to change its route, besides moving its KV cache. A higher value keeps
             longer prompts on the route of their decode steps.
         settle_s: The longest that estimates hold still after weights have moved, so that caches are warm again.
@@ -68,6 +70,7 @@ class _PlacementConfig:
     group_retry_moves: float = 50.0
     spare_slower_max: float = 4.0
     disturbance_s: float = 60.0
+    memory_change: float = 0.1
 
     def is_faster(self, proposed_s: float, current_s: float) -> bool:
         """Return whether a change from one time to another saves the margin."""
@@ -76,6 +79,10 @@ class _PlacementConfig:
     def is_no_slower(self, proposed_s: float, current_s: float) -> bool:
         """Return whether a change costs so little that undoing it would not save the margin."""
         return proposed_s <= (1 + self.margin / 2) * current_s
+
+    def is_same_memory(self, before_bytes: int, now_bytes: int) -> bool:
+        """Return whether a restarted node has about the capacity that its plan was made for."""
+        return abs(before_bytes - now_bytes) <= self.memory_change * now_bytes
 
 
 SETTINGS = _PlacementConfig()

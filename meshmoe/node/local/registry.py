@@ -114,6 +114,7 @@ class ModelRegistry:
         references: What the names have meant so far.
         forwarding: Exchanges requests with peers; None until `connect` is called.
         handler: Answers the requests that peers forward. The API sets it.
+        is_closed: Whether it accepts no further requests, because the node is about to restart.
     """
 
     def __init__(
@@ -127,6 +128,7 @@ class ModelRegistry:
         self.host = host
         self._switcher = switcher
         self._accepted = 0
+        self.is_closed = False
         self._shared = shared
         self._usage = Usage()
         self._lists_bundled = False
@@ -639,13 +641,18 @@ class ModelRegistry:
         Raises:
             NotReadyError: The node is leaving.
         """
-        if self.host is not None and self.host.phase == "leaving":
+        if self.host is not None and (self.is_closed or self.host.phase == "leaving"):
             raise leaving_error(self.host.settings.node)
         self._accepted += 1
         try:
             yield
         finally:
             self._accepted -= 1
+
+    @property
+    def accepted_count(self) -> int:
+        """The number of `accepted` requests that run or wait."""
+        return self._accepted
 
     @asynccontextmanager
     async def use(

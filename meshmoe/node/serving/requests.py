@@ -179,6 +179,8 @@ class Serving:
         self.completion_tokens = 0
         self.meters = Meters()
         self._recent: deque[GenerationStats] = deque(maxlen=_REQUESTS_RECENT)
+        self.lengths: deque[tuple[int, int]] = deque(maxlen=_REQUESTS_RECENT)
+        """The tokens of the recent prompts, without cached prefixes, and of their responses."""
         self._open = 0
         self._idle = trio.Event()
         self._idle.set()
@@ -212,6 +214,8 @@ class Serving:
                             outcome = "finished"
                             event.stats.images_s = images_s
                             self._recent.append(event.stats)
+                            uncached_tokens = event.stats.prompt_tokens - event.stats.shared_tokens
+                            self.lengths.append((uncached_tokens, event.stats.completion_tokens))
                             self.completion_tokens += event.stats.completion_tokens
                             self.meters.add(event.stats)
                         elif isinstance(event, TokenEvent):
@@ -282,10 +286,10 @@ class Serving:
 
         A typical request counts too, so that one short request changes no plan. The rounding hides the real lengths.
         """
-        if not self._recent:
+        if not self.lengths:
             return 0, 0
-        prompts = [PROMPT_ROWS * RESPONSE_TOKENS, *(one.prompt_tokens - one.shared_tokens for one in self._recent)]
-        responses = [RESPONSE_TOKENS, *(one.completion_tokens for one in self._recent)]
+        prompts = [PROMPT_ROWS * RESPONSE_TOKENS, *(tokens for tokens, _ in self.lengths)]
+        responses = [RESPONSE_TOKENS, *(tokens for _, tokens in self.lengths)]
         return _rounded(fmean(prompts)), _rounded(fmean(responses))
 
     def _draft_sources(self) -> list[DraftSourceStatus]:

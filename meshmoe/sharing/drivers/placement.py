@@ -22,18 +22,20 @@ from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.request_time import Contributions
 from meshmoe.mesh.placement.demand import DemandKeeper, Routed
-from meshmoe.mesh.placement.messages import PLAN_MESSAGES
+from meshmoe.mesh.placement.messages import PLAN_MESSAGES, unpack_held
 from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.mesh.placement.planner import (
     Changed,
     Follow,
     MessageReceived,
+    PeerRestarting,
     Planner,
     PlannerEvent,
     PlanReport,
     PublishPlan,
     Wake,
 )
+from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.placement.view import PlannerView, relative_use
 from meshmoe.network.network import Network
 from meshmoe.network.peers import RATE_UNKNOWN_BYTES_PER_S
@@ -89,11 +91,13 @@ class PlacementDriver:
         follow: Callable[[Follow], None],
         file: PlanFile | None = None,
         is_computing: Callable[[], bool] = lambda: False,
+        before: PlannerSnapshot | None = None,
     ) -> None:
         """Start without a plan, or resume the one in ``file``. ``follow`` moves weights according to the plans.
 
         ``take_routed`` returns the experts that this node's requests have used since it was last called.
-        Routine passes are postponed while ``is_computing`` returns True.
+        Routine passes are postponed while ``is_computing`` returns True. After a requested restart, the node resumes
+        its plan from the snapshot ``before`` it.
         """
         self._messenger = network.messenger
         self._gossip = network.gossip
@@ -107,7 +111,11 @@ class PlacementDriver:
         self.model = model
         self._file = file
         rng = np.random.default_rng([node_run.generation, *node_run.node.encode()])
-        self.planner = Planner(node_run.node, model, rng, now_s, None if file is None else file.read(model))
+        if before is not None and (held := before.nodes[node_run.node].held) is not None:
+            last: Mask | None = unpack_held(held, model)
+        else:
+            last = None if file is None else file.read(model)
+        self.planner = Planner(node_run.node, model, rng, now_s, last, before)
         self.keeper = DemandKeeper(layers, experts, settings.demand_half_life_s, now_s)
         self.changes: deque[ExchangeStatus] = deque(maxlen=_CHANGES_KEPT)
         self.longest_pass_s = 0.0
@@ -201,8 +209,9 @@ class PlacementDriver:
             # Gossip first: a proposal is for what nodes hold by now.
             events: list[PlannerEvent] = []
             is_postponed = self._budget.postpones(self.mesh_state()) and not self._inbox
-            is_postponed |= self._restarts.is_waiting and planner.version > 0
-            if not is_postponed and self.observer.take_plan_news(self.keeper.version):
+            if self._restarts.is_waiting and planner.version > 0:
+                events.append(PeerRestarting())
+            elif not is_postponed and self.observer.take_plan_news(self.keeper.version):
                 events.append(self.planner_view())
             if self._inbox:
                 events.append(self._inbox.popleft())

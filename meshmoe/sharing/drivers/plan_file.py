@@ -16,15 +16,13 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
 from meshmoe.mesh.placement.messages import unpack_held
+from meshmoe.mesh.placement.settings import SETTINGS
 
 _PLANS = "plans"
 """Has a file for each shared model, named by its digest."""
 
 _ONLY_PLAN = "plan.msgpack"
 """Where earlier releases have stored the plan of their one model."""
-
-_MEMORY_CHANGE_MAX = 0.1
-"""A node whose capacity has changed by more than this share plans anew. The default capacity varies a little."""
 
 
 class _Stored(msgspec.Struct, frozen=True):
@@ -61,7 +59,7 @@ class PlanFile:
         try:
             path = self._path if self._path.exists() else self._earlier_path
             stored = _STORED.decode(checked(path.read_bytes()) or b"")
-            is_alike = abs(stored.memory_bytes - self._memory_bytes) <= _MEMORY_CHANGE_MAX * self._memory_bytes
+            is_alike = SETTINGS.is_same_memory(stored.memory_bytes, self._memory_bytes)
             return unpack_held(stored.held, model) if is_alike and stored.model_digest == self._model_digest else None
         except (OSError, ValueError, msgspec.MsgspecError):
             return None

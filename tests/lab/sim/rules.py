@@ -39,6 +39,9 @@ RULES = {
     "no-shrinking-while-unmeasured": Rule(
         "mesh/placement/planner.py", "is_over and not (is_unsure and works(mesh, current))", "is_over", "keeps_paging"
     ),
+    "no-plan-for-a-restart": Rule(
+        "mesh/placement/planner.py", "before.has_same_nodes(self._present())", "False", "restarts_in_turn"
+    ),
     "resume-last-plan": Rule("mesh/placement/planner.py", "self._last = last", "self._last = None", "power_cut"),
     "resume-after-late-peers": Rule(
         "mesh/placement/planner.py",

@@ -36,6 +36,15 @@ def test_tokens_without_experts_of_the_mesh_ask_for_nothing():
     assert kept.rates(2.0)[1].sum() == 0 and kept.rates(2.0)[0].sum() > 0
 
 
+def test_the_counts_survive_a_restart():
+    old = keeper()
+    versions_of(old, [0] * 100)
+    new = DemandKeeper(4, 32, 60.0, 5.0)  # Its clock is 105 s behind, and it begins 10 s later.
+    new.restore(old.saved(100.0), -5.0)
+    assert new.rates(5.0) == pytest.approx(old.rates(110.0))
+    assert vars(new.use(5.0)) == pytest.approx(vars(old.use(110.0)) | {"calls": None})
+
+
 def versions_of(kept, domains):
     """Generate ten tokens per second from each domain in turn, and return the version after each second."""
     versions = []

@@ -101,6 +101,8 @@ class CustodyDriver(CustodyInputs):
         availability: Finds out whether the mesh has every expert, and who has those that it lacks.
         leaving: The progress of a hand-over.
         settled: Number of times that the weights began to follow a new set of plans.
+        held_before: The experts that were resident before a requested restart. They are wanted first, because second
+            copies can leave too little memory for a whole plan, and others would then be fetched in their place.
     """
 
     def __init__(
@@ -134,6 +136,7 @@ class CustodyDriver(CustodyInputs):
         self.history = CustodyHistory(network.peers)
         self.leaving = HandOverWatch()
         self.settled = 0
+        self.held_before: frozenset[ExpertId] = frozenset()
         self._inbox: deque[CustodyEvent] = deque()
         self._woken = trio.Event()
         self._follows = trio.Event()
@@ -169,9 +172,10 @@ class CustodyDriver(CustodyInputs):
         if planned != self._planned:
             self.settled = self.settled + 1
             self._planned = planned
-            self.take_plans(planned.wants, planned.holders)
+            wants = tuple(sorted(planned.wants, key=lambda expert: expert not in self.held_before))
+            self.take_plans(wants, planned.holders)
             self._pool.capacity_bytes = self.budget.pool_bytes
-            self.reloader.plan(planned.wants)
+            self.reloader.plan(wants)
             self._follows.set()
 
     def need(self, experts: Iterable[ExpertId]) -> None:
