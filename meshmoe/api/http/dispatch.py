@@ -117,7 +117,8 @@ class _ModelRoute:
             answer_here = partial(self._answer_here, request, fields)
             with suppress(ModelsChangedError):  # It has only waited so far.
                 if selection.peers:
-                    await Failover(request, send, selection, answer_here, is_vector=self._is_queued).run()
+                    body = await request.body()
+                    await Failover(request, body, send, selection, answer_here, is_vector=self._is_queued).run()
                 else:
                     await answer_here(selection, send)
                 break

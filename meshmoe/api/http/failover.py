@@ -17,9 +17,12 @@ from starlette.types import Send
 from meshmoe.api.callers import caller_of
 from meshmoe.api.errors import ClientGoneError
 from meshmoe.api.http.journal import is_retryable
+from meshmoe.api.http.middleware import BODY_BYTES_MAX
 from meshmoe.api.http.relay import ResponseBridge
 from meshmoe.api.http.workload import Workload, workload_of
 from meshmoe.api.models import registry_of
+from meshmoe.api.openai.forwarded_response import RESPONSES_PATHS, ForwardedResponse
+from meshmoe.api.openai.responses import store_of
 from meshmoe.api.prompt.request_body import defaults_of
 from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import client_of, watching, while_wanted
@@ -96,19 +99,26 @@ class Failover:
     def __init__(
         self,
         request: Request,
+        body: bytes,
         send: Send,
         selection: Selection,
         answer_here: _AnswerHere,
         *,
         is_vector: bool,
     ) -> None:
+        """Prepare to answer a request with this body. Raises `RequestError` like `ForwardedResponse`."""
         self._request = request
+        self._body = body
         self._send = send
         self._selection = selection
         self._answer_here = answer_here
         self._is_vector = is_vector
         self._registry = registry_of(request)
         self._forwarding = self._registry.forwarding
+        if request.url.path in RESPONSES_PATHS:
+            response = ForwardedResponse(request.url.path, body, store_of(request), send)
+            self._body = response.body
+            send = response.send
         self._bridge = ResponseBridge(request, send, selection.name)
         self._work: Workload | None = None
         self._failures: dict[Attempt, Failure] = {}
@@ -142,8 +152,8 @@ class Failover:
         """Return whether the response is complete. All nodes get another try whenever the stream has advanced."""
         assert self._registry.host is not None
         follows_urls = bool(self._registry.host.settings.images_from)
-        body = await self._request.body()
-        self._work = workload_of(self._request.url.path, body, is_vector=self._is_vector, follows_urls=follows_urls)
+        path = self._request.url.path
+        self._work = workload_of(path, self._body, is_vector=self._is_vector, follows_urls=follows_urls)
         while self._bridge.can_go_on:
             advances = self._bridge.advances
             while self._bridge.can_go_on and (ranked := self._ranked()):
@@ -215,6 +225,9 @@ class Failover:
         return True
 
     async def _try_peer(self, attempt: Attempt) -> bool:
+        if len(self._body) > BODY_BYTES_MAX:
+            what = f"with its stored turns, the conversation is larger than {BODY_BYTES_MAX >> 20} MiB: begin a new one"
+            raise RequestError(what, code="body_too_large", http_status=413)
         self._failure = None
         references = self._registry.references
         known = references.get(self._selection.name)
@@ -237,7 +250,7 @@ class Failover:
         """Send the request to a peer, and its response to ``send``. Raises `PeerError`."""
         assert self._registry.forwarding is not None and self._registry.host is not None
         own = defaults_of(self._request)
-        body = await self._request.body() + self._bridge.journal
+        body = self._body + self._bridge.journal
         head = RequestHead(
             path=self._request.url.path,
             model=self._selection.name,

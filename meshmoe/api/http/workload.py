@@ -40,8 +40,6 @@ class _Fields(msgspec.Struct):
     input: Raw = Raw()
     prompt: Raw = Raw()
     documents: Raw = Raw()
-    store: Any = None
-    previous_response_id: Any = None
     max_tokens: Any = None
     max_completion_tokens: Any = None
     max_output_tokens: Any = None
@@ -75,8 +73,7 @@ def workload_of(path: str, body: bytes, *, is_vector: bool, follows_urls: bool) 
     if is_vector:
         return Workload(Prompt.of([memoryview(content)], 0), 0)
     may_have_images = b"image" in body
-    is_stored = path == "/v1/responses" and (fields.store is not False or fields.previous_response_id is not None)
-    if path not in _GENERATING_PATHS or is_stored or (follows_urls and may_have_images):
+    if path not in _GENERATING_PATHS or (follows_urls and may_have_images):
         return None
     preamble = [fields.cache_salt, fields.system, fields.instructions, fields.tools]
     parts = _blocks(b"".join(map(memoryview, [*preamble, content])))

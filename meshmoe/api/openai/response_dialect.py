@@ -53,6 +53,7 @@ class ResponsesDialect(Dialect):
     """Formats one response to the conversation ``asked``, and stores it unless the request sets ``store`` to false.
 
     ``response_id`` is the id that the client may have received already. If it is empty, a new one is chosen.
+    ``store`` is None if a peer has forwarded the request, and stores the response itself.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class ResponsesDialect(Dialect):
         body: ResponsesBody,
         asked: list[Item],
         reader: MessageReader,
-        store: ResponseStore,
+        store: ResponseStore | None,
         response_id: str = "",
     ) -> None:
         self._model = model
@@ -114,7 +115,7 @@ class ResponsesDialect(Dialect):
         events = [line for part in self._reader.finish(event.text, event.reason) for line in self._grow(part)]
         complete = event.reason == "stop"
         events += self._close("completed" if complete else "incomplete")
-        if self._body.store is not False:
+        if self._store is not None and self._body.store is not False:
             self._store.keep(self._response(event), self._asked)
         return [*events, self._about("completed" if complete else "incomplete", event)]
 

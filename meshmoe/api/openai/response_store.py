@@ -1,7 +1,7 @@
 """Stored responses of ``/v1/responses``, so that a request can refer to earlier turns instead of resending them.
 
 The store is in memory and evicts the least recently used entries. An entry exists only for the key that has
-created it, and all keys share the limit.
+created it, on the node that was asked (`meshmoe.api.openai.forwarded_response`). All keys share the limit.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ class _Recent:
         self._bytes = 0
 
     def put(self, key: str, content: Any) -> None:
+        self.drop(key)
         encoded = msgspec.json.encode(content)
         self._kept[key] = encoded
         self._bytes += len(encoded)

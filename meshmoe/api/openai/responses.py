@@ -39,7 +39,8 @@ async def responses(request: Request) -> ASGIApp:
     response_id = state_of(request).response_id
     sampling = encoder.settings(chat).sampling  # the response reports what was used
     body = replace(with_found_tools(body, items), temperature=sampling.get("temperature"), top_p=sampling.get("top_p"))
-    dialect = ResponsesDialect(service.model_name, body, items, reader, _store_of(request), response_id)
+    store = store_of(request) if state_of(request).forwarded is None else None
+    dialect = ResponsesDialect(service.model_name, body, items, reader, store, response_id)
     return await respond(request, generations, dialect, stream=bool(body.stream))
 
 
@@ -51,7 +52,8 @@ async def input_tokens(request: Request) -> JsonResponse:
     return JsonResponse({"object": "response.input_tokens", "input_tokens": count})
 
 
-def _store_of(request: Request) -> ResponseStore:
+def store_of(request: Request) -> ResponseStore:
+    """Return the responses that this node has stored for a request's caller."""
     store: ResponseStore = request.app.state.responses
     return store.of(caller_of(request).id)
 
@@ -60,13 +62,14 @@ async def _asked(request: Request) -> tuple[ResponsesBody, list[Item], ServedMod
     body = await read_request(request, ResponsesBody)
     service = await use_model(request)
     service.require_ready()
-    items = conversation(body, _store_of(request))
-    return body, items, service
+    if state_of(request).forwarded is not None and isinstance(body.input, list):  # It is the whole conversation.
+        return body, body.input, service
+    return body, conversation(body, store_of(request)), service
 
 
 async def stored_response(request: Request) -> Response:
     """Answer ``GET`` and ``DELETE`` of ``/v1/responses/{id}``."""
-    store = _store_of(request)
+    store = store_of(request)
     name = request.path_params["id"]
     if request.method == "DELETE":
         store.drop(name)
@@ -76,7 +79,7 @@ async def stored_response(request: Request) -> Response:
 
 async def input_items(request: Request) -> JsonResponse:
     """Answer ``GET /v1/responses/{id}/input_items`` with all items, newest first by default."""
-    store = _store_of(request)
+    store = store_of(request)
     name = request.path_params["id"]
     answered = len(msgspec.json.decode(store.response(name))["output"])
     asked = msgspec.json.decode(store.conversation(name))

@@ -123,7 +123,7 @@ def rank(
         reference: What the name means at the asked node. None if nobody has answered for it yet.
         failures: The attempts so far.
         tokens_max: An upper limit of the tokens of its prompt and response, which may be infinite. None if it is bound
-            to the reference's node, for example because the response is stored there.
+            to the reference's node, for example because only that node loads its images.
         choose: Weighs the load.
         begun_on: The copy that has generated the first part of its stream.
     """

@@ -21,8 +21,6 @@ def workload(path, follows_urls=True, **body):
         ("/api/generate", {"prompt": "", "keep_alive": 0}),
         ("/api/chat", {"messages": []}),
         ("/v1/messages/count_tokens", {"messages": HI}),
-        ("/v1/responses", {"input": "Hi"}),
-        ("/v1/responses", {"input": "Hi", "store": False, "previous_response_id": "resp_1"}),
         ("/v1/chat/completions", {"messages": IMAGE}),
     ],
 )
