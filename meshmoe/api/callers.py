@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from meshmoe.core.errors import RequestError
 
 if TYPE_CHECKING:  # `meshmoe join --help` imports this module, and should not wait for starlette
+    import trio
     from starlette.requests import Request
 
 CALLER_KEY = "meshmoe.caller"
@@ -41,11 +42,13 @@ class Caller(NamedTuple):
         id: Identifies its key on every node and across restarts. It has only lowercase letters, digits and hyphens.
         name: The key's name, for the status, logs and metrics. A revoked key's name can be given to a new key.
         permission: What it may do.
+        revocation: Set when its key is revoked; None if it has no key that can be.
     """
 
     id: str
     name: str
     permission: Permission
+    revocation: trio.Event | None = None
 
     @property
     def is_anonymous(self) -> bool:

@@ -41,6 +41,7 @@ from meshmoe.engine.generation import (
     Sender,
     TokenEvent,
 )
+from meshmoe.network.key_directory import revoked_error
 from meshmoe.node.served_model import ServedModel
 
 HEADERS_S_MAX = 10.0
@@ -395,10 +396,11 @@ def report(choices: Sequence[GenerationStats], dropped: DroppedInput | None = No
 
 @asynccontextmanager
 async def watching(request: Request) -> AsyncIterator[None]:
-    """Cancel the enclosed block when the client disconnects or the node stops.
+    """Cancel the enclosed block when the client disconnects, its key is revoked, or the node stops.
 
     Raises:
         ClientGoneError: The client disconnected.
+        RequestError: Its key has been revoked.
         NotReadyError: The node is stopping.
     """
     reasons: list[Callable[[], Exception]] = []
@@ -412,6 +414,8 @@ async def watching(request: Request) -> AsyncIterator[None]:
 
         nursery.start_soon(watch, request.scope["state"]["connection"].gone, ClientGoneError)
         nursery.start_soon(watch, request.app.state.stopping, lambda: NotReadyError("this node is stopping"))
+        if (revocation := caller_of(request).revocation) is not None:
+            nursery.start_soon(watch, revocation, revoked_error)
         yield
         complete = True
         nursery.cancel_scope.cancel()

@@ -43,6 +43,11 @@ _DIGEST_INTERVAL_S = 3.0
 """Interval at which the member list is compared with that of one random member. A lost update reaches everyone within
 this time multiplied by the logarithm of the number of members."""
 
+_CONFIRM_INTERVAL_S = 0.5
+_CONFIRMATIONS = 3
+"""After a change of the API keys, the list is compared with that of every member so many times, at this interval. A
+revocation that a full queue or a reconnection has lost therefore still arrives within two seconds."""
+
 _NEWS_INTERVAL_S = 0.3
 """Minimum interval between two sends of the whole member list to one member, however often it asks."""
 
@@ -82,6 +87,7 @@ class AdmissionDriver:
         self._rng = rng
         self._seen_changes = -1
         self._to_write = trio.Event()
+        self._to_confirm = trio.Event()
         self._writing = trio.Lock()
         self._told_at_s: dict[NodeId, float] = {}
         self._addresses = addresses
@@ -101,6 +107,7 @@ class AdmissionDriver:
         """Compare member lists with others and keep this one on disk, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_on_disk)
+            nursery.start_soon(self._confirm_keys)
             while True:
                 await next_beat(_DIGEST_INTERVAL_S)
                 if self.security.member_list is None:
@@ -262,11 +269,24 @@ class AdmissionDriver:
     async def _keys_changed(self) -> None:
         self.member_list.changes += 1
         self._changed()
+        self._to_confirm.set()
         self.security.on_keys()
         failures = self.security.write_failures
         await self._save()
         if self.security.write_failures > failures:
             raise MeshmoeError("this node has the change only in memory, because it cannot write: see its log")
+
+    async def _confirm_keys(self) -> None:
+        while True:
+            await self._to_confirm.wait()
+            self._to_confirm = trio.Event()
+            for _ in range(_CONFIRMATIONS):
+                await trio.sleep(_CONFIRM_INTERVAL_S)
+                if self.security.member_list is None:  # This node has been expelled.
+                    break
+                digest = MemberListDigest(digest=self.member_list.digest())
+                for peer in self._others():
+                    self._messenger.try_post(peer, Lane.CONTROL, digest)
 
     # -- expelling ----------------------------------------------------------------------------------------------------
 

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import math
 
 import trio
 
 from meshmoe.core.errors import NotReadyError, RequestError
+from meshmoe.core.system import system
 from meshmoe.mesh.admission.api_keys import KeyRecord, KeyTable
 from meshmoe.state.security import Security
+from meshmoe.transport.base import next_beat
 
 _CURRENT_S_MAX = 30.0
 """How long a request with a key waits for a starting node to compare its keys with those of its mesh."""
+
+_BEAT_S = 1.0
+_SUSPENDED_S = 5.0
+"""A longer gap between two beats means that the machine was suspended, and may have missed a revocation."""
+
+_RESUMED_S_MAX = 10.0
+"""How long such a machine waits for a member's keys, before it trusts its own. It may have woken far from its mesh."""
 
 
 class KeyDirectory:
@@ -21,7 +29,11 @@ class KeyDirectory:
     def __init__(self) -> None:
         self._security: Security | None = None
         self._is_current = trio.Event()
-        self._watchers: dict[object, tuple[str, Callable[[], None]]] = {}
+        self._has_compared = trio.Event()
+        self._resumed_s = -math.inf
+        """When the machine last woke from a suspend, on trio's clock. ``_has_compared`` counts from then."""
+        self._beat_s = math.inf
+        self._revocations: dict[str, trio.Event] = {}
 
     def follow(self, security: Security | None) -> None:
         """Take the keys from a node's member list. ``security`` is None in an insecure mesh, which has no keys."""
@@ -31,16 +43,23 @@ class KeyDirectory:
         else:
             security.on_keys = self.note_current
 
+    async def run(self) -> None:
+        """Watch for suspends, until cancelled."""
+        while True:
+            self._beat()
+            await next_beat(_BEAT_S)
+
     def note_current(self) -> None:
         """Record that the keys are up to date, or that no member can be asked. Ends the requests of revoked ones."""
+        self._beat()
         self._is_current.set()
+        self._has_compared.set()
         table = self._table()
-        for key_id, on_revocation in list(self._watchers.values()):
-            if not table.is_valid(key_id):
-                on_revocation()
+        for key_id in [key_id for key_id in self._revocations if not table.is_valid(key_id)]:
+            self._revocations.pop(key_id).set()
 
-    async def find(self, key: str) -> KeyRecord:
-        """Return the record of a valid key.
+    async def find(self, key: str) -> tuple[KeyRecord, trio.Event]:
+        """Return the record of a valid key, and an event that is set when it is revoked.
 
         Raises:
             RequestError: The key is unknown, or has been revoked.
@@ -51,28 +70,34 @@ class KeyDirectory:
                 await self._is_current.wait()
         if not self._is_current.is_set():
             raise NotReadyError("this node cannot check API keys before it has reached its mesh: try again later")
+        self._beat()
+        if not self._has_compared.is_set():
+            with trio.move_on_at(self._resumed_s + _RESUMED_S_MAX):
+                await self._has_compared.wait()
         record = self._table().find(key)
         if record is None:
             raise _refusal("the API key is wrong, or is for another mesh")
         if record.is_revoked:
-            raise _refusal("the API key has been revoked")
-        return record
+            raise revoked_error()
+        return record, self._revocations.setdefault(record.id, trio.Event())
 
-    @contextmanager
-    def using(self, key_id: str, on_revocation: Callable[[], None]) -> Iterator[None]:
-        """Call a function if a key is revoked during the block. Raises `RequestError` if it has been already."""
-        if not self._table().is_valid(key_id):
-            raise _refusal("the API key has been revoked")
-        watcher = object()
-        self._watchers[watcher] = key_id, on_revocation
-        try:
-            yield
-        finally:
-            del self._watchers[watcher]
+    def _beat(self) -> None:
+        now_s = system.uptime_s()  # It includes the time of a suspend.
+        has_peers = self._security is not None and len(self._security.members) > 1
+        if now_s > self._beat_s + _SUSPENDED_S and has_peers:
+            self._resumed_s = trio.current_time()
+            if self._has_compared.is_set():
+                self._has_compared = trio.Event()
+        self._beat_s = now_s
 
     def _table(self) -> KeyTable:
         member_list = None if self._security is None else self._security.member_list
         return KeyTable() if member_list is None else member_list.keys
+
+
+def revoked_error() -> RequestError:
+    """Return the error for a request whose key was revoked before it arrived, or while it ran."""
+    return _refusal("the API key has been revoked")
 
 
 def _refusal(what: str) -> RequestError:

@@ -223,6 +223,7 @@ class Node(MeshModel):
             self.shared.enter("asleep")
         async with trio.open_nursery() as nursery:
             await nursery.start(self.models.run)
+            nursery.start_soon(self.keys.run)
             nursery.start_soon(self.switcher.run)
             nursery.start_soon(self.shared.run)
             nursery.start_soon(self._history.run, lambda: [self.meters(), *self.models.table.meters.values()])

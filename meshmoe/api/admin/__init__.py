@@ -41,6 +41,7 @@ run code or load anything.
 - ``patch`` comes every second and holds the fields that changed. Objects are patched recursively, lists are replaced
   whole, and null is an ordinary value.
 - ``sample`` comes every five seconds and holds the latest sample of the history.
+- ``error`` ends the stream if its key is revoked.
 
 ``GET /mesh/history`` returns the samples of the last hour. Each has ``at_s`` and ``tokens_per_s``, and the
 ``hit_ratio`` (the share of expert calls computed on this node; in a group, its share of the work) and

@@ -371,17 +371,23 @@ async def mesh_trace(request: Request) -> Response:
 async def mesh_events(request: Request) -> ASGIApp:
     """Answer ``GET /mesh/events`` with server-sent events: the full status first, then the changes every second.
 
-    The stream ends when the client disconnects or the node stops.
+    The stream ends when the client disconnects or the node stops, and with an ``error`` event if its key is revoked.
     """
 
     async def tell(scope: Scope, receive: Receive, send: Send) -> None:
         pieces = StreamedResponse(send, Dialect.media_type)
         feed: StatusFeed = request.app.state.feed
-        with feed.watching(private=_sees_token(request)) as watcher, suppress(NotReadyError):
-            async with watching(request):
-                while True:
-                    await pieces.send(await watcher.next())
-        await pieces.send(b"", more=False)
+        last = b""
+        try:
+            with feed.watching(private=_sees_token(request)) as watcher, suppress(NotReadyError):
+                async with watching(request):
+                    while True:
+                        await pieces.send(await watcher.next())
+        except RequestError as error:
+            if not pieces.started:
+                raise
+            last = encode_event(error_answer(error), "error")
+        await pieces.send(last, more=False)
 
     return tell
 

@@ -23,7 +23,6 @@ import logging
 import os
 import re
 from collections.abc import Collection
-from contextlib import ExitStack
 
 import trio
 from starlette.datastructures import Headers
@@ -37,7 +36,7 @@ from meshmoe.api.http.owner import OwnerAccess, keys_in
 from meshmoe.api.http.permissions import permission_for
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.mesh.admission.api_keys import KEY_PREFIX
-from meshmoe.network.key_directory import KeyDirectory
+from meshmoe.network.key_directory import KeyDirectory, revoked_error
 
 BODY_BYTES_MAX = 64 << 20
 """Large, because a client resends all images of a conversation with each message."""
@@ -47,6 +46,9 @@ _OPEN_BODY_BYTES_MAX = 1024
 
 BODY_READ_S_MAX = 30.0
 DISCARD_S_MAX = 5.0
+
+_REVOKED_GRACE_S = 1.0
+"""How long the response to a revoked key gets to end with an error, before its connection is cut."""
 
 _CONTAINER_HOSTS = ("host.docker.internal", "host.containers.internal", "host.lima.internal")
 """The names under which containers reach their host. Nobody can register a name in ``.internal``, so no web page can
@@ -103,10 +105,9 @@ class Gate:
             return
         scope["path"] = _plain_path(scope["path"])
         try:
-            with ExitStack() as stack:
-                await self._serve(scope, receive, send, stack)
-        except ClientGoneError:
-            pass
+            async with trio.open_nursery() as nursery:
+                await self._serve(scope, receive, send, nursery)
+                nursery.cancel_scope.cancel()
         except Exception as group:
             error = cause(group)
             # Expected errors have already been sent to the client.
@@ -121,15 +122,17 @@ class Gate:
                     exc_info=error if os.environ.get("MESHMOE_DEBUG") else None,
                 )
 
-    async def _serve(self, scope: Scope, receive: Receive, send: Send, stack: ExitStack) -> None:
+    async def _serve(self, scope: Scope, receive: Receive, send: Send, nursery: trio.Nursery) -> None:
         try:
             _check_version(scope)
             needed = permission_for(scope["path"])
             caller = scope[CALLER_KEY] = await self._identify(scope, needed)
-            if caller.has_named_key and self._keys is not None:
-                stack.enter_context(self._keys.using(caller.id, scope["state"]["connection"].abort))
+            if caller.revocation is not None:
+                nursery.start_soon(_cut_off_after, caller.revocation, scope)
             caller.require(needed, f"{scope['method']} {scope['path']}")
             body = await _read_body(scope, receive, BODY_BYTES_MAX if needed else _OPEN_BODY_BYTES_MAX)
+            if caller.revocation is not None and caller.revocation.is_set():
+                raise revoked_error()
         except MeshmoeError as error:
             await _refuse(error, scope, receive, send)
             return
@@ -172,8 +175,8 @@ class Gate:
         key = next((key for key in keys_in(headers) if key.startswith(KEY_PREFIX)), None)
         if key is None or self._keys is None:
             return None
-        record = await self._keys.find(key)
-        return Caller(record.id, record.name, Permission.ADMINISTER if record.is_admin else Permission.READ)
+        record, revocation = await self._keys.find(key)
+        return Caller(record.id, record.name, Permission.ADMINISTER if record.is_admin else Permission.READ, revocation)
 
     def _permission_without_key(self, scope: Scope, headers: Headers, needed: Permission) -> Permission:
         """Return what the address of a client permits. Raises like `_identify`."""
@@ -194,6 +197,12 @@ class Gate:
             raise RequestError(what, code="forbidden_address", http_status=403)
         _check_browser_headers(headers, self._origins, opens_page=scope["path"] == "/", from_network=is_in_network)
         return permission
+
+
+async def _cut_off_after(revocation: trio.Event, scope: Scope) -> None:
+    await revocation.wait()
+    await trio.sleep(_REVOKED_GRACE_S)
+    scope["state"]["connection"].abort()
 
 
 def _plain_path(path: str) -> str:

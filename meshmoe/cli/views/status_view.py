@@ -35,6 +35,7 @@ from meshmoe.cli.views.status_summary import (
     summary_lines,
     table,
 )
+from meshmoe.core.errors import raise_if_error
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_rate, format_size
 from meshmoe.status.groups import GroupsStatus
@@ -408,6 +409,7 @@ def watched(client: NodeClient) -> Iterator[NodeStatus]:
         elif name == "patch":
             apply_patch(shown, data)
         else:
+            raise_if_error(data)
             continue  # a history sample for the web page, or an event of a later version
         yield msgspec.convert(shown, NodeStatus)
 

@@ -2,7 +2,6 @@
 
 import re
 
-import httpx2
 import pytest
 import trio
 from starlette.responses import Response
@@ -80,6 +79,7 @@ async def test_every_route_with_every_key(tmp_path, monkeypatch, api_key):
 @in_trio
 async def test_a_key_holds_on_all_nodes_and_so_does_its_revocation(tmp_path, monkeypatch):
     monkeypatch.setattr("meshmoe.network.admission_driver._DIGEST_INTERVAL_S", 3600)  # nothing may wait for that
+    monkeypatch.setattr("meshmoe.api.http.middleware._REVOKED_GRACE_S", 3600.0)
     async with open_test_mesh(tmp_path) as mesh:
         a, b, c = [await mesh.add(name, None, 1.0, no_model=True) for name in "abc"]
         async with api_of(a, api_key=API_KEY) as (a_local, a_tcp), api_of(b) as (b_local, b_tcp):
@@ -94,8 +94,8 @@ async def test_a_key_holds_on_all_nodes_and_so_does_its_revocation(tmp_path, mon
             await trio.to_thread.run_sync(c.security.write)
             async with b_tcp.stream("GET", "/mesh/events", headers=bearer(key)) as events:
                 assert (await a_local.delete("/mesh/keys/anna")).status_code == 200
-                with pytest.raises(httpx2.TransportError):
-                    await events.aread()
+                last = (await events.aread()).split(b"\n\n")[-2]
+                assert last.startswith(b'event: error\ndata: {"error":{"message":"the API key has been revoked')
             assert [await status_of(client, key) for client in (a_tcp, b_tcp)] == [401, 401]
             assert [one["revoked"] for one in (await b_local.get("/mesh/keys")).json()["keys"]] == [True]
             async with api_of(mesh.start("c", None, 1.0, no_model=True, peers=())) as (_, c_tcp):
