@@ -4,9 +4,10 @@
 #include "quant/expand.h"
 #include "quant/weights.h"
 
-/* Multiply R rows by one panel of quantized weights. Weights are unpacked in registers, and inputs are 8-bit. */
+/* Multiply R rows by one panel of quantized weights. Weights are unpacked in registers, and inputs are 8-bit. With each
+ * block, `step` further bytes are prefetched from `next`. */
 INLINE_FN void matmul_quantized(const int kind, const int R, const Matrix *m, const uint8_t *w, const Q8Block *const *x,
-                                float *const *y) {
+                                float *const *y, const uint8_t *next, int step) {
     const int form = form_of(kind);
     const int most = most_of(form);
     const int zero = zero_point(kind);
@@ -25,12 +26,13 @@ INLINE_FN void matmul_quantized(const int kind, const int R, const Matrix *m, co
         const uint8_t *head = w;
         w += head_bytes(kind);
         for (int end = b + each < blocks ? b + each : blocks; b < end; b++, w += block_bytes(kind)) {
-            if (R <= 2) { /* memory-bound with few rows, so prefetch, even across pages */
-                UNROLL
-                for (int i = 0; i < block_bytes(kind); i += 64) {
-                    __builtin_prefetch(w + AHEAD + i);
+            UNROLL
+            for (int i = 0; i < block_bytes(kind); i += 64) {
+                if (i < step) {
+                    __builtin_prefetch(next + i);
                 }
             }
+            next += step;
             UNROLL
             for (int p = 0; p < PARTS; p++) {
                 Bytes code[8];
@@ -227,6 +229,17 @@ typedef struct {
     int32_t panels;
 } Product;
 
+/* The rows pass over a panel a few at a time. The CPU prefetches too little by itself, and nothing across pages. One or
+ * two rows wait for memory, and prefetch their own panel. With more, each pass prefetches its share of the next panel,
+ * so that reading and computing overlap throughout. These return where the pass from row `first` on begins to prefetch,
+ * and its bytes per block. */
+INLINE_FN const uint8_t *prefetch_from(const Product *p, const uint8_t *w, int first) {
+    return p->rows <= 2 ? w + AHEAD : w + p->m->panel_bytes + (int)p->m->panel_bytes / p->rows * first;
+}
+INLINE_FN int prefetch_step(const Product *p, const int R) {
+    return (int)p->m->panel_bytes * R / (p->rows * ((p->m->inputs + BLOCK - 1) / BLOCK));
+}
+
 #define ROWS_OF(R)                                                                                                     \
     for (; r + R <= p->rows; r += R) {                                                                                 \
         float *y[R];                                                                                                   \
@@ -238,7 +251,7 @@ typedef struct {
     const Q8Block *x[R];                                                                                               \
     for (int i = 0; i < R; i++)                                                                                        \
         x[i] = p->q8 + (p->from ? p->from[r + i] : r + i) * p->stride;                                                 \
-    matmul_quantized(KIND, R, m, w, x, y);                                                                             \
+    matmul_quantized(KIND, R, m, w, x, y, prefetch_from(p, w, r), prefetch_step(p, R));                                \
     }
 #define SOME_FLOATS(KIND, R, T)                                                                                        \
     ROWS_OF(R)                                                                                                         \
