@@ -62,14 +62,17 @@ def choose_cut(cuts: Mapping[Route, Cut], present: Route, measured: PipelineCost
         work: The requests of the usual route.
     """
     predicted = cuts[present].costs
-    size = max(1, decode_plan(measured, sum(one.response_tokens > 0 for one in work)).size)
+    responses = sum(one.response_tokens > 0 for one in work)
+    size = max(1, decode_plan(measured, responses).size)
+    # The first request of a burst is alone for a moment, and must not take the others to a cut that noise has favored.
+    measured_decode = measured.decode if responses > 1 else predicted.decode
     cached_tokens = sum(one.cached_tokens for one in work)
     gain_share = min(_GAIN_SHARE_MAX, _GAIN_SHARE * (1 + sum(one.cached_tokens > 0 for one in work)))
     recomputed_s = sum(one.cached_tokens % BLOCK_TOKENS for one in work) * _prefill_row_s(measured)
 
     def time_s(route: Route) -> float:
         costs, copy_s = cuts[route]
-        decode = _corrected(costs.decode, predicted.decode, measured.decode, size)
+        decode = _corrected(costs.decode, predicted.decode, measured_decode, size)
         prefill = _corrected(costs.prefill, predicted.prefill, measured.prefill, ROWS_MAX)
         work_s = _work_s(costs._replace(decode=decode, prefill=prefill), work)
         if route == present:

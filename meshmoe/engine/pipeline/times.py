@@ -79,15 +79,21 @@ class MeasuredStages:
 
 
 class PipelineTimes:
-    """The measured times of one route."""
+    """The measured times of one route.
+
+    Attributes:
+        decode_steps: The number of decode steps that have been measured.
+    """
 
     def __init__(self) -> None:
         self._decode = MeasuredStages()
         self._prefill = MeasuredStages()
+        self.decode_steps = 0
 
     def decoded(self, rows: int, times_s: Mapping[str, float]) -> None:
         """Record what every node of the route has taken for a decode step."""
         self._decode.add(rows, times_s)
+        self.decode_steps += 1
 
     def prefilled(self, rows: int, work: float, times_s: Mapping[str, float]) -> None:
         """Record the same for a prefill step, given its `meshmoe.engine.pipeline.plan.chunk_work`.

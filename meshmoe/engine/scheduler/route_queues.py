@@ -31,6 +31,9 @@ from meshmoe.mesh.placement.cost.stages import PipelineCosts
 
 _RECORDS_KEPT = 5
 
+_CUT_STEPS = 6
+"""The cut is reviewed after so many decode steps. A change costs least at the start of a KV block."""
+
 _NOTHING = Avoided()
 _IDLE = Loads()
 
@@ -92,6 +95,8 @@ class RouteQueues:
         self._pipeline_times: dict[Route, PipelineTimes] = {}
         self._cut: Route | None = None
         """The cut that replaces the usual route. It stays after its requests have ended, as their prefixes do."""
+        self._cut_steps = 0
+        """`PipelineTimes.decode_steps` when the cut was last reviewed."""
         self._balancer = Balancer[Route](BLOCK_TOKENS)
         self._table = backend.routes
         self._avoided = Avoided()
@@ -191,7 +196,7 @@ class RouteQueues:
         for request in self._due_tokens:
             self._place(request)
         due = [one for one, tokens in self._due_tokens.items() if len(one.emitter.ids) >= tokens]
-        if due or self._is_due:
+        if due or self._is_due or self._has_new_times():
             self._review_cut()
         if self._is_due:
             self._is_due = False
@@ -252,12 +257,20 @@ class RouteQueues:
             self._cut = None
         self._balancer.keep_only({**table.offers, **table.ungrouped})
 
+    def _has_new_times(self) -> bool:
+        """Return whether concurrent responses have shown enough of the stages' times for another look at the cut."""
+        if not self._table.cuts or len(self._requests) < 2:
+            return False
+        times = self.pipeline_times(self._table.usual if self._cut is None else self._cut)
+        return not 0 <= times.decode_steps - self._cut_steps < _CUT_STEPS
+
     def _review_cut(self) -> None:
         """Decide which cut of the usual route its requests take."""
         table = self._table
         if not table.cuts or table.usual not in table.costs:
             return
         present = table.usual if self._cut is None else self._cut
+        self._cut_steps = self.pipeline_times(present).decode_steps
         cuts = {route: Cut(table.costs[route], copy_s) for route, copy_s in {table.usual: 0.0, **table.cuts}.items()}
         requests = [one for one in self._due_tokens if one.route.reason in (Reason.USUAL, Reason.CUT)]
         if any(one.running and one.pipelines != one.route.now.pipelines for one in requests):

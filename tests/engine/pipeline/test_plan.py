@@ -132,6 +132,15 @@ def test_a_peer_that_measures_slower_than_predicted_gets_no_further_layer():
     assert choose_cut(cuts, 6, measured, [Work(0, 4, 256)] * 4) == 6
 
 
+@given(st.floats(0.3, 3), st.sampled_from([6, 7]))
+@example(1.8, 7)
+def test_noise_in_the_measured_times_changes_no_cut_for_a_single_response(factor, present):
+    cuts = {6: cut_at(6, 0.0), 7: cut_at(7)}
+    peer, home = cuts[present].costs.decode
+    measured = cuts[present].costs._replace(decode=(peer.scaled(factor), home))
+    assert choose_cut(cuts, present, measured, [Work(0, 4, 256)]) == present
+
+
 @given(st.lists(st.sampled_from([(0.0, 0.0), (0.01, 0.0), (0.0, 0.004), STAGE]), min_size=1, max_size=3))
 @example([(0.0, 0.0), STAGE])
 def test_a_node_without_a_predicted_time_breaks_no_plan(times_s):
