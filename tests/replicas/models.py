@@ -3,7 +3,7 @@
 Metadata, widths, tensor types, file names and shards are rebuilt from the logs that llama.cpp prints when it loads the
 published files. A replica has either the published size, or a few layers with a few experts each.
 
-Write one at full size with ``python -m tests.replicas.models NAME DIRECTORY``.
+Write one with ``python -m tests.replicas.models NAME DIRECTORY [LAYERS]``. It has all layers unless a number is given.
 
 No package has the vocabulary of MiniMax or Inkling 2, so those replicas pad gpt-oss's. Qwen3.6 and 3.8 have Qwen3.5's
 template, MiniMax-M2.5 has M2's, Gemma has the 31B model's, and Inkling-2-Mini has Inkling-2-Small's.
@@ -572,4 +572,5 @@ UNSLOTHS_INKLINGS = {
 
 if __name__ == "__main__":
     chosen = (REPLICAS | UNSLOTHS_INKLINGS)[sys.argv[1]]
-    chosen.write(Path(sys.argv[2]), chosen.published)
+    layers = int(sys.argv[3]) if sys.argv[3:] else chosen.published.layers
+    chosen.write(Path(sys.argv[2]), chosen.published._replace(layers=layers))
