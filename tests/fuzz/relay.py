@@ -110,11 +110,11 @@ def relay_replies(data):
     # A bytes object has spare room at its end, where the sanitizer would not notice a read.
     content = (ctypes.c_char * len(data[1:])).from_buffer(np.frombuffer(data[1:], np.uint8).copy())
     seconds = node.asker.take_experts(node.workspace(2), 0, [0, 1], content)
-    pairs = node.asker.take_layers(node.workspace(2), _FIRST_LAYERS, content)
+    step = node.asker.take_layers(node.workspace(2), _FIRST_LAYERS, content)
     sizes = node.bench.engine.sizes
     assert seconds is None or seconds >= 0
-    assert pairs is None or 0 <= sum(pairs) <= 2 * 3 * sizes.top_k
-    return seconds is not None or pairs is not None
+    assert step is None or 0 <= sum(step.pairs) <= 2 * 3 * sizes.top_k
+    return seconds is not None or step is not None
 
 
 def call_seeds():
@@ -142,5 +142,5 @@ def reply_seeds():
         sizes = _node(family).bench.engine.sizes
         row = bytes(sizes.hidden * sizes.dtype.itemsize)
         chosen = np.ones((sum(moe >= 0 for moe in sizes.moe[:3]), 2, sizes.top_k), np.int16).tobytes()
-        seeds += [bytes([number]) + content for content in (bytes(8) + 4 * row, 2 * row + chosen)]
+        seeds += [bytes([number]) + content for content in (bytes(8) + 4 * row, 2 * row + chosen + bytes(8))]
     return seeds

@@ -90,7 +90,7 @@ class Batch(ABC):
     Attributes:
         peers: Makes the batch's calls to peers, and records how long the last pass waited for them.
         computed_s: Seconds that the last pass spent computing layers on this node.
-        stages_s: The same for each peer of its pipelines. None if one has not reported it, as for a relayed step.
+        stages_s: The same for each peer of its pipelines. None if one has not reported it.
         alone: Whether its passes bypass this node's group.
         wants_all_hidden: Whether `outcome` must have all rows, even if a peer computes the last layer.
     """
@@ -395,8 +395,8 @@ class Batch(ABC):
         moe = self._moe(begin, end)
         direct = self._backend.direct
         self._away.update(range(moe.start, moe.stop))
-        if direct is not None and direct.layers(self.peers, pipeline, asked):
-            self.stages_s = None
+        if direct is not None and (computed_s := direct.layers(self.peers, pipeline, asked)) is not None:
+            self._note_stages(pipeline, computed_s)
             return None
         hidden = self._input_embeddings() if begin == 0 else self._hidden()
         if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
@@ -407,12 +407,15 @@ class Batch(ABC):
         done: RangeOutput = self.peers.wait(call)
         self._put(done.hidden, list(asked.wanted))
         self._chosen()[moe] = done.chosen
-        if self.stages_s is None or not done.computed_s:
-            self.stages_s = None
-        else:
-            for layers, own_s in zip(pipeline, done.computed_s, strict=True):
-                self.stages_s[layers.node] = self.stages_s.get(layers.node, 0.0) + own_s
+        self._note_stages(pipeline, done.computed_s)
         return done.logits
+
+    def _note_stages(self, pipeline: Pipeline, computed_s: Sequence[float]) -> None:
+        if self.stages_s is None or not computed_s:
+            self.stages_s = None
+            return
+        for layers, own_s in zip(pipeline, computed_s, strict=True):
+            self.stages_s[layers.node] = self.stages_s.get(layers.node, 0.0) + own_s
 
     def _moe(self, begin: int, end: int) -> slice:
         """Convert a range of layers to the corresponding range of MoE layer indices."""

@@ -22,15 +22,22 @@ class BatchAbandonedError(Exception):
 class DirectCaller(Protocol):
     """A fast path for the remote calls of a decode step, which reads and writes the batch's workspace directly.
 
-    Both methods run in the batch's job and return whether they handled the call. If not, the batch uses the general
-    path through `RemoteLayers` or `RemoteExperts`.
+    Both methods run in the batch's job. If they do not handle the call, the batch uses the general path through
+    `RemoteLayers` or `RemoteExperts`.
     """
 
-    def layers(self, batch: PeerCalls, pipeline: Pipeline, rows: PassRows) -> bool:
-        """Try to run a pipeline. Must be called for each of its steps. Raises the same errors as `PeerCalls.wait`."""
+    def layers(self, batch: PeerCalls, pipeline: Pipeline, rows: PassRows) -> Sequence[float] | None:
+        """Try to run a pipeline. Must be called for each of its steps. Raises the same errors as `PeerCalls.wait`.
+
+        Returns:
+            The nodes' times as in `RangeOutput.computed_s`, or None if the step was not handled.
+        """
 
     def experts(self, batch: PeerCalls, layer: int, meanwhile: Callable[[], None]) -> bool:
-        """Try to have a peer compute an MoE layer's missing experts. ``meanwhile`` computes the resident ones."""
+        """Try to have a peer compute an MoE layer's missing experts, and return whether that has happened.
+
+        ``meanwhile`` computes the resident ones.
+        """
 
 
 class CallingBackend(Protocol):

@@ -128,7 +128,7 @@ class DirectCalls:
 
     # -- layer ranges ------------------------------------------------------------------------------------------------
 
-    def layers(self, batch: PeerCalls, pipeline: Pipeline, rows: PassRows) -> bool:
+    def layers(self, batch: PeerCalls, pipeline: Pipeline, rows: PassRows) -> Sequence[float] | None:
         """See `DirectCaller.layers`."""
         chain = self._chains.get(pipeline)
         if chain is None:
@@ -136,13 +136,13 @@ class DirectCalls:
                 self._chains.clear()
             chain = self._chains[pipeline] = Chain(pipeline)
         if chain.takes(rows) and self._relay.reached.issuperset(chain.nodes):
-            if self._pass_on(batch, chain, rows):
-                return True
+            if (computed_s := self._pass_on(batch, chain, rows)) is not None:
+                return computed_s
             chain.failed()
         chain.by_python(rows)
-        return False
+        return None
 
-    def _pass_on(self, batch: PeerCalls, chain: Chain, rows: PassRows) -> bool:
+    def _pass_on(self, batch: PeerCalls, chain: Chain, rows: PassRows) -> Sequence[float] | None:
         relay = self._relay
         client = self._client
         sent_s = perf_counter()
@@ -155,16 +155,16 @@ class DirectCalls:
         if isinstance(answer, LateError):  # the step took at least this long, so allow the next one more time
             chain.times.answered(chain.nodes[0], budget_s)
         if isinstance(answer, PeerError) or answer.content is None:
-            return False
-        pairs = relay.take_layers(batch.workspace, chain.hops, answer.content)
-        if pairs is None:
-            return False
+            return None
+        step = relay.take_layers(batch.workspace, chain.hops, answer.content)
+        if step is None:
+            return None
         chain.answered(answer.arrived_s - sent_s)
-        for node, count in zip(chain.nodes, pairs, strict=True):
+        for node, count in zip(chain.nodes, step.pairs, strict=True):
             client.calls_by_peer[node] += count
         for kind in ("sent", "answered", "relayed"):
             client.pipeline_calls[kind] += 1
-        return True
+        return step.computed_s
 
     # -- single experts ----------------------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import math
 import struct
 from array import array
 from collections import OrderedDict, defaultdict
@@ -64,7 +65,7 @@ _ROWS = struct.Struct("<Qii")
 _ZMQ = "msg_init", "msg_recv", "msg_data", "msg_size", "msg_more", "msg_gets", "msg_close", "send"
 """The functions of libzmq that the relay uses, in the order of the C struct ``Zmq``."""
 
-VERSION = 1
+VERSION = 2
 """The version of the relay's messages. Raise it with any change of them."""
 
 
@@ -104,6 +105,18 @@ class RelayAnswer(NamedTuple):
     sender: NodeId
     content: bytes | None
     arrived_s: float
+
+
+class RelayedStep(NamedTuple):
+    """What each node of a pipeline has done for a step.
+
+    Attributes:
+        pairs: Its number of expert calls.
+        computed_s: Its time, as `meshmoe.engine.remote_interface.RangeOutput` has it.
+    """
+
+    pairs: list[int]
+    computed_s: Sequence[float]
 
 
 class Relay:
@@ -327,13 +340,16 @@ class Relay:
             self._brief.meshmoe_relay_ask_layers(self._address, workspace, hops, nodes, packed, len(sequences), call)
         )
 
-    def take_layers(self, workspace: int, hops: bytes, content: bytes) -> list[int] | None:
-        """Store a reply in the workspace. Returns each node's expert call count, or None for an invalid reply."""
+    def take_layers(self, workspace: int, hops: bytes, content: bytes) -> RelayedStep | None:
+        """Store a reply in the workspace. Returns None if it is invalid."""
         nodes = len(hops) // _HOP.size
         fits = self._brief.meshmoe_relay_take_layers(
             self._address, workspace, hops, nodes, content, len(content), self._numbers
         )
-        return self._numbers[:nodes] if fits else None
+        if not fits:
+            return None
+        times_s = struct.unpack_from(f"<{nodes}f", content, len(content) - 4 * nodes)
+        return RelayedStep(self._numbers[:nodes], times_s if all(0 < one < math.inf for one in times_s) else ())
 
     def lacking(self, workspace: int, layer: int) -> dict[int, int]:
         """Return the row count of each missing expert of an MoE layer, for a batch of at most `RELAY_ROWS_MAX` rows."""

@@ -46,7 +46,8 @@ int meshmoe_relay_take_layers(const Relay *r, Workspace *b, const RelayHop *hops
     const int width = width_of(m);
     const int64_t picks = (int64_t)b->count * m->top_k;
     const int64_t row_bytes = (int64_t)width * (int64_t)float_bytes(m->dtype);
-    if (size != b->count * row_bytes + 2 * picks * moe_between(m, hops->begin, hops[hop_count - 1].end) ||
+    const int64_t picks_bytes = 2 * picks * moe_between(m, hops->begin, hops[hop_count - 1].end);
+    if (size != b->count * row_bytes + picks_bytes + 4 * hop_count ||
         !all_finite(m->dtype, answer, (int64_t)b->count * width)) {
         return 0;
     }

@@ -29,6 +29,7 @@ typedef struct {
     const RelaySequence *sequences;
     const uint8_t *rows;
     const uint8_t *chosen;
+    int64_t times_bytes; /* of the earlier nodes' times, which end the message */
     PreparedSequence *known[RELAY_ROWS];
 } RelayStep;
 
@@ -79,7 +80,8 @@ static int read_step(const Relay *r, RelayMessage *message, RelayStep *s) {
     }
     const int64_t row_bytes = s->hops->begin ? (int64_t)width_of(r->model) * (int64_t)float_bytes(r->model->dtype) : 4;
     s->chosen = s->rows + h->rows * row_bytes;
-    return rows == h->rows && size == before + h->rows * (row_bytes + 2LL * h->moe_layers * r->model->top_k) &&
+    s->times_bytes = size - before - h->rows * (row_bytes + 2LL * h->moe_layers * r->model->top_k);
+    return rows == h->rows && s->times_bytes >= 0 && s->times_bytes < 4 * RELAY_NODES && !(s->times_bytes % 4) &&
            !s->hops->node[NAME_BYTES - 1];
 }
 /* Look up a step's sequences. Returns 0 unless Python has prepared all of them for exactly these positions. */
@@ -108,7 +110,7 @@ static int find_prepared(Relay *r, RelayStep *s) {
 }
 
 /* Forward one step's results to the next node, or back to its home node. Its rows start at row `first` of the batch. */
-static void send_on(Relay *r, const RelayStep *s, int first) {
+static void send_on(Relay *r, const RelayStep *s, int first, float took_s) {
     const Model *m = r->model;
     const Workspace *b = &r->b;
     const int width = width_of(m);
@@ -120,7 +122,7 @@ static void send_on(Relay *r, const RelayStep *s, int first) {
     const int64_t picks_before = 2LL * s->head.moe_layers * rows * m->top_k;
     const int64_t most = (int64_t)sizeof(RelayHead) + s->head.hops * (int64_t)sizeof(RelayHop) +
                          s->head.sequences * (int64_t)sizeof(RelaySequence) + rows * row_bytes + picks_before +
-                         2LL * own * rows * m->top_k;
+                         2LL * own * rows * m->top_k + s->times_bytes + 4;
     uint8_t *made = malloc((size_t)most);
     uint8_t *next = made;
     if (!made) {
@@ -152,6 +154,10 @@ static void send_on(Relay *r, const RelayStep *s, int first) {
             memcpy(next, &expert, 2);
         }
     }
+    memcpy(next, s->chosen + picks_before, (size_t)s->times_bytes);
+    next += s->times_bytes;
+    memcpy(next, &took_s, 4);
+    next += 4;
     if (!relay_send(r, last ? head.home : s->hops[1].node, made, next - made)) {
         refuse(r, &s->head);
     }
@@ -259,7 +265,8 @@ static int run_steps(Relay *r) {
     const int count = gather_steps(r, steps, &rows);
     const int64_t began = now_ns();
     const int done = count && compute_steps(r, steps, count, rows);
-    r->computed_ns += now_ns() - began;
+    const int64_t took = now_ns() - began;
+    r->computed_ns += took;
     if (done) {
         note_chosen(r, steps->hops);
     }
@@ -271,7 +278,7 @@ static int run_steps(Relay *r) {
             p->least = p->least < 0 ? p->least : s->sequences[t].length;
         }
         if (done) {
-            send_on(r, s, first);
+            send_on(r, s, first, count == 1 ? 1e-9f * (float)took : 0.f);
         } else {
             refuse(r, &s->head);
         }

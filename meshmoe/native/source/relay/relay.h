@@ -39,8 +39,9 @@ typedef struct { /* functions of the libzmq that pyzmq has loaded */
 } Zmq;
 
 /* The header of a step. It is followed by a RelayHop for each remaining node, a RelaySequence for each sequence, the rows'
- * hidden states (or int32 token ids, if the next layer is the first), and the experts selected so far as int16 [MoE
- * layers][rows][top k]. A reply is this header followed by the result. */
+ * hidden states (or int32 token ids, if the next layer is the first), the experts selected so far as int16 [MoE
+ * layers][rows][top k], and the float32 seconds that each earlier node has computed, or 0 if the step shared its pass. A
+ * reply is this header followed by the last three. */
 typedef struct {
     uint32_t magic;
     int32_t kind;

@@ -156,6 +156,13 @@ def test_answers_that_do_not_fit_are_not_taken(ends):
     assert ends.asker.take_experts(ends.workspace, 0, [2, 5], took + rows(3)) == 2e-6
     for content in (b"", took + rows(2), took + rows(4), took + rows(3, torch.inf), took + rows(3, torch.nan)):
         assert ends.asker.take_experts(ends.workspace, 0, [2, 5], content) is None
-    assert ends.asker.take_layers(ends.workspace, HOPS, rows(2) + chosen()) == [2 * sizes.top_k] * 2
+
+    def take(content, times_s=(0.5, 0.25)):
+        return ends.asker.take_layers(ends.workspace, HOPS, content + np.array(times_s, np.float32).tobytes())
+
+    assert take(rows(2) + chosen()) == ([2 * sizes.top_k] * 2, (0.5, 0.25))
+    for unusable in (0, -1, np.inf, np.nan):
+        assert take(rows(2) + chosen(), (0.5, unusable)).computed_s == ()
+    assert take(rows(2) + chosen(), [0.5]) is None
     for content in (b"", rows(2), rows(2, torch.nan) + chosen(), rows(2) + chosen(-2), rows(2) + chosen(999)):
-        assert ends.asker.take_layers(ends.workspace, HOPS, content) is None
+        assert take(content) is None
