@@ -123,7 +123,7 @@ def test_screenshots(mesh: LocalMesh, opened: Callable[..., Page]) -> None:
     page.locator("#state").click()
     expect(page.locator("#nodes")).to_contain_text("dead")
     page.emulate_media(color_scheme="dark")
-    page.set_viewport_size({"width": 1440, "height": 900})
+    page.set_viewport_size({"width": 1440, "height": 860})
     _image(page, "page-dark.png")
 
 
