@@ -1,7 +1,8 @@
 """Run a whole mesh on this machine: one real process per node of a topology file, on loopback with emulated links.
 
-The demo, the benchmarks and the mesh tests use it. The processes exit with their parent, even if it is killed, and
-leave only their logs behind. `adapt` sends requests to a mesh until its placement has adapted to the workload.
+The demo and the mesh tests use it. The benchmarks of servers run each `LocalNode` on an emulated machine instead.
+The processes exit with their parent, even if it is killed, and leave only their logs behind. `adapt` sends requests to
+a mesh until its placement has adapted to the workload.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import NO_SETTINGS_VARIABLE
 from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
-from meshmoe.lab.emulation.wires.wires import Wires
 from meshmoe.planning.topology import Topology
 
 START_TIMEOUT_S = 300.0
@@ -218,7 +218,6 @@ class LocalMesh:
         self.directory = directory
         self.start_timeout_s = start_timeout_s
         self.nodes: dict[NodeId, LocalNode] = {}
-        self._prefix: tuple[str, ...] = ()
 
     def add(self, name: str, *arguments: str, environment: Mapping[str, str] | None = None) -> LocalNode:
         """Add a node that will listen on free loopback ports, without starting it."""
@@ -227,17 +226,8 @@ class LocalMesh:
         self.nodes[NodeId(name)] = node
         return node
 
-    def follow(self, placement: Path) -> None:
-        """Give the nodes that `start_nodes` adds a fixed placement file. See `meshmoe.lab.emulation.fixed_plan`."""
-        self._prefix = (sys.executable, "-m", "meshmoe.lab.emulation.fixed_plan", str(placement))
-
     async def start_nodes(
-        self,
-        topology: Topology,
-        topology_name: str,
-        flags: Sequence[str] = (),
-        first_flags: Sequence[str] = (),
-        wires: Wires | None = None,
+        self, topology: Topology, topology_name: str, flags: Sequence[str] = (), first_flags: Sequence[str] = ()
     ) -> None:
         """Start every node of a topology over its emulated links, and wait until they serve.
 
@@ -246,17 +236,9 @@ class LocalMesh:
             topology_name: The topology file, which is passed to the nodes.
             flags: Extra ``meshmoe join`` flags for all nodes.
             first_flags: Extra flags for the first node, which creates the mesh.
-            wires: Namespaces with the topology's links. If given, nodes run in them and do not emulate the links.
         """
-        for name, node in topology.nodes.items():
-            arguments = ["--links", topology_name] if wires is None else ["--no-discovery"]
-            arguments += ["--profile", node.profile] if node.profile is not None else []
-            arguments += ["--capacity", node.capacity] if node.capacity is not None else []
-            arguments += ["--threads", str(node.threads)] if node.threads is not None else []
-            added = self.add(name, *arguments, *flags)
-            added.prefix = [*(wires.prefix(name) if wires is not None else ()), *self._prefix]
-            if wires is not None:
-                added.listen(f"{wires.host(name)}:0")
+        for name in topology.nodes:
+            self.add(name, "--links", topology_name, *flags_in(topology, name), *flags)
         first, *others = topology.nodes
         self.nodes[first].start(*first_flags)
         address = await self.join_token(first)
@@ -264,59 +246,53 @@ class LocalMesh:
             self.nodes[name].start("--peer", address)
         await self.wait_serving(*topology.nodes)
 
-    async def start_topology(
-        self,
-        topology: Topology,
-        topology_name: str,
-        flags: Sequence[str] = (),
-        first_flags: Sequence[str] = (),
-        settle_s: float | None = None,
-        wires: Wires | None = None,
-    ) -> bool:
-        """Call `start_nodes`, then wait for the placement to settle, for at most ``settle_s`` or the start timeout.
-
-        Returns:
-            Whether the placement has settled. Without ``settle_s``, an unsettled placement raises an error instead.
-        """
-        await self.start_nodes(topology, topology_name, flags, first_flags, wires)
-        try:
-            await self.wait_settled(*topology.nodes, timeout_s=settle_s)
-        except NodeFailedError:
-            if settle_s is None:
-                raise
-            return False
-        return True
-
     async def join_token(self, name: str) -> str:
         """Return the ``--peer`` value for joining through a node, waiting until the node can provide it."""
         return await self.nodes[NodeId(name)].join_token(self.start_timeout_s)
 
     async def wait_serving(self, *names: str, timeout_s: float | None = None) -> None:
-        """Wait until these nodes (all, if none is named) serve, see each other, and every expert has a holder."""
-        nodes = [self.nodes[NodeId(name)] for name in names] or list(self.nodes.values())
-        expected = {node.name for node in nodes}
-
-        def met(status: dict[str, Any]) -> bool:
-            alive = {peer["node"] for peer in status["peers"] if peer["state"] == "alive"}
-            return bool(status["serving"]["ready"]) and expected <= alive
-
-        async with trio.open_nursery() as nursery:
-            for node in nodes:
-                nursery.start_soon(node.wait_status, met, "serving", timeout_s or self.start_timeout_s)
+        """Call `wait_serving` for these nodes, or for all if none is named."""
+        await wait_serving(self._named(names), timeout_s or self.start_timeout_s)
 
     async def wait_settled(self, *names: str, timeout_s: float | None = None) -> None:
-        """Wait until all experts are in these nodes' custody, nothing moves, and all agree on who holds what."""
-        nodes = [self.nodes[NodeId(name)] for name in names] or list(self.nodes.values())
-        before = None
-        timeout_s = timeout_s or self.start_timeout_s
-        with trio.move_on_after(timeout_s):
-            while True:
-                now = _settled_digest([await node.status() for node in nodes])
-                if now is not None and now == before:
-                    return
-                before = now
-                await trio.sleep(0.5)
-        raise NodeFailedError(f"the mesh has not settled after {timeout_s:.0f} s")
+        """Call `wait_settled` for these nodes, or for all if none is named."""
+        await wait_settled(self._named(names), timeout_s or self.start_timeout_s)
+
+    def _named(self, names: Sequence[str]) -> list[LocalNode]:
+        return [self.nodes[NodeId(name)] for name in names] or list(self.nodes.values())
+
+
+def flags_in(topology: Topology, name: NodeId) -> list[str]:
+    """Return the ``meshmoe join`` flags that give a node the hardware which it has in a topology."""
+    node = topology.nodes[name]
+    values = {"--profile": node.profile, "--capacity": node.capacity, "--threads": node.threads}
+    return [word for flag, value in values.items() if value is not None for word in (flag, str(value))]
+
+
+async def wait_serving(nodes: Sequence[LocalNode], timeout_s: float) -> None:
+    """Wait until some nodes serve, see each other, and every expert has a holder. Raises `NodeFailedError`."""
+    expected = {node.name for node in nodes}
+
+    def met(status: dict[str, Any]) -> bool:
+        alive = {peer["node"] for peer in status["peers"] if peer["state"] == "alive"}
+        return bool(status["serving"]["ready"]) and expected <= alive
+
+    async with trio.open_nursery() as nursery:
+        for node in nodes:
+            nursery.start_soon(node.wait_status, met, "serving", timeout_s)
+
+
+async def wait_settled(nodes: Sequence[LocalNode], timeout_s: float) -> None:
+    """Wait until all experts are in some nodes' custody, nothing moves, and all agree. Raises `NodeFailedError`."""
+    before = None
+    with trio.move_on_after(timeout_s):
+        while True:
+            now = _settled_digest([await node.status() for node in nodes])
+            if now is not None and now == before:
+                return
+            before = now
+            await trio.sleep(0.5)
+    raise NodeFailedError(f"the mesh has not settled after {timeout_s:.0f} s")
 
 
 def _settled_digest(statuses: list[dict[str, Any]]) -> str | None:

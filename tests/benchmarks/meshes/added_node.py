@@ -51,7 +51,8 @@ async def start(stack, text, flags, joins):
     file.write_text(text)
     whole = parse_topology(text, file.name)
     *first, last = whole.nodes.items()
-    await mesh.start_topology(msgspec.structs.replace(whole, nodes=dict(first)), str(file), flags)
+    await mesh.start_nodes(msgspec.structs.replace(whole, nodes=dict(first)), str(file), flags)
+    await mesh.wait_settled()
     nodes = list(mesh.nodes.values())
     if joins:
         word = await mesh.join_token(nodes[0].name)

@@ -7,14 +7,14 @@ without drafts, and its prediction is read before each request.
 """
 
 import sys
-import tempfile
 from pathlib import Path
 
 import trio
 
+from meshmoe.lab.bench.meshes.contest import Wanted, open_contestants
+from meshmoe.lab.bench.output import show_progress
 from meshmoe.lab.bench.turns import short_prompt
 from meshmoe.lab.emulation.wires.wires import open_wires
-from meshmoe.lab.local_mesh import open_local_mesh
 from meshmoe.planning.topology import parse_topology
 from meshmoe.state.paths import read_data_file
 
@@ -24,20 +24,18 @@ LOOKS_S = 6.0
 
 
 async def measure(topology, name, model, wires):
-    flags = ("--drafts", "off", *(("--model", model) if model else ()))
-    with tempfile.TemporaryDirectory(prefix="meshmoe-", ignore_cleanup_errors=True) as directory:
-        async with open_local_mesh(Path(directory)) as mesh:
-            await mesh.start_topology(topology, name, flags, wires=wires)
-            print("| request | node | expected, ms | measured, ms | ratio |\n|---|---|---|---|---|")
-            for text in range(TEXTS):
-                await trio.sleep(LOOKS_S)
-                for place, node in mesh.nodes.items():
-                    expected_ms = (await node.status())["placement"]["expected_ms"]
-                    prompt = short_prompt(topology.nodes[place].domain or "prose", text)
-                    body = {"model": "default", "prompt": prompt, "max_tokens": TOKENS, "ignore_eos": True}
-                    took_ms = 1e3 / (await node.complete(body))["meshmoe"]["tokens_per_s"]
-                    ratio = expected_ms / took_ms
-                    print(f"| {text + 1} | {place} | {expected_ms:.1f} | {took_ms:.1f} | {ratio:.2f} |", flush=True)
+    wanted = Wanted(Path(model) if model else None, "--drafts off", on_every_disk=True)
+    async with open_contestants(wanted, topology, name, show_progress, wires) as (mesh,):
+        print("| request | node | expected, ms | measured, ms | ratio |\n|---|---|---|---|---|")
+        for text in range(TEXTS):
+            await trio.sleep(LOOKS_S)
+            for place, node in zip(topology.nodes, mesh.nodes, strict=True):
+                expected_ms = (await node.status())["placement"]["expected_ms"]
+                prompt = short_prompt(topology.nodes[place].domain or "prose", text)
+                body = {"model": "default", "prompt": prompt, "max_tokens": TOKENS, "ignore_eos": True}
+                took_ms = 1e3 / (await node.complete(body))["meshmoe"]["tokens_per_s"]
+                ratio = expected_ms / took_ms
+                print(f"| {text + 1} | {place} | {expected_ms:.1f} | {took_ms:.1f} | {ratio:.2f} |", flush=True)
 
 
 def main():

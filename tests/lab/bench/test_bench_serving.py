@@ -2,8 +2,8 @@
 
 import json
 import os
-from contextlib import asynccontextmanager
-from typing import ClassVar
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -12,7 +12,9 @@ from click.testing import CliRunner
 from meshmoe.cli.lab.bench.command import bench
 from meshmoe.lab.bench.meshes import contest
 from meshmoe.lab.bench.meshes.contest import Wanted, open_contestants
-from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalMesh, LocalNode, NodeFailedError
+from meshmoe.lab.bench.servers.machines import Machine
+from meshmoe.lab.bench.servers.mesh_server import MeshServer
+from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalNode, NodeFailedError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.planning.topology import parse_topology
 from tests.namespaces import skip_without_namespaces
@@ -59,61 +61,49 @@ def test_a_mesh_over_a_topology_files_links(tmp_path, links):
     assert ("measured" in done.stderr) == (links == "namespaces")
 
 
-@pytest.mark.parametrize("on_every_disk", [False, True])
-def test_who_has_the_files_and_how_long_they_may_be_read(tmp_path, monkeypatch, on_every_disk):
-    (tmp_path / "pair.toml").write_text(TOPOLOGY)
-    (tmp_path / "model.safetensors").touch()
-    os.truncate(tmp_path / "model.safetensors", 20_000_000_000)
-    topology = parse_topology(TOPOLOGY, "pair.toml")
-    seen, words = [], []
+@pytest.fixture
+def started(monkeypatch):
+    """The commands of the nodes, which are not run and whose experts never settle, and the time that they get."""
 
-    class Mesh:
-        nodes: ClassVar = {}
+    async def moving(nodes, timeout_s):
+        seen.settle_s = timeout_s
+        raise NodeFailedError("the mesh has not settled")
 
-        async def start_topology(self, topology, name, flags, first_flags, settle_s, wires):
-            seen.append((flags, first_flags, settle_s))
-            return not on_every_disk
+    seen = SimpleNamespace(commands=[], settle_s=None)
+    monkeypatch.setattr(trio, "run_process", AsyncMock(return_value=SimpleNamespace(returncode=0)))
+    monkeypatch.setattr(Machine, "run", lambda self, command, environment: seen.commands.append(" ".join(command)))
+    monkeypatch.setattr(LocalNode, "join_token", AsyncMock(return_value="TOKEN"))
+    monkeypatch.setattr(MeshServer, "wait_for", AsyncMock())
+    monkeypatch.setattr(contest, "wait_serving", AsyncMock())
+    monkeypatch.setattr(contest, "wait_settled", moving)
+    return seen
 
-    @asynccontextmanager
-    async def open_mesh(directory, start_timeout_s):
-        seen.append(start_timeout_s)
-        yield Mesh()
 
+def progress_of(wanted):
     async def main():
-        wanted = Wanted(tmp_path, "--device cuda", on_every_disk=on_every_disk, settle_s=9)
-        async with open_contestants(wanted, topology, "pair.toml", words.append):
+        async with open_contestants(wanted, parse_topology(TOPOLOGY, "pair.toml"), "pair.toml", words.append):
             pass
 
-    monkeypatch.setattr(contest, "open_local_mesh", open_mesh)
+    words = []
     trio.run(main)
-    files = ["--model", str(tmp_path)]
-    every, first = (files, []) if on_every_disk else ([], files)
-    assert seen == [START_TIMEOUT_S + 100, (["--device", "cuda", *every], first, 9)]
-    assert words[-1] == "meshmoe is serving" + (", but experts are still moving" if on_every_disk else "")
+    return words
 
 
-@pytest.mark.parametrize("settle_s", [None, 0.2])
-def test_experts_that_still_move_are_reported_or_fail(tmp_path, monkeypatch, settle_s):
-    async def serving(self, *names):
-        pass
+@pytest.mark.parametrize("on_every_disk", [False, True])
+def test_nodes_get_the_topologys_flags_and_then_the_users(tmp_path, started, on_every_disk):
+    words = progress_of(Wanted(tmp_path, "--threads 4", on_every_disk=on_every_disk, settle_s=9))
+    left, right = started.commands
+    flags = "--links pair.toml --capacity 60% --threads 1 --threads 4"
+    assert "--name left" in left and left.endswith(flags)
+    assert "--name right" in right and right.endswith(f"{flags} --peer TOKEN")
+    assert [f"--model {tmp_path}" in command for command in (left, right)] == [True, on_every_disk]
+    assert "--drafts" not in left
+    assert (started.settle_s, words[-1]) == (9, "meshmoe is serving, but experts are still moving")
 
-    async def moving(self, *names, timeout_s):
-        raise NodeFailedError(f"moves after {timeout_s} s")
 
-    async def word(self, name):
-        return "127.0.0.1:1"
-
-    monkeypatch.setattr(LocalMesh, "wait_serving", serving)
-    monkeypatch.setattr(LocalMesh, "wait_settled", moving)
-    monkeypatch.setattr(LocalMesh, "join_token", word)
-    monkeypatch.setattr(LocalNode, "start", lambda self, *extra: None)
-
-    async def main():
-        topology = parse_topology(TOPOLOGY, "pair.toml")
-        return await LocalMesh(tmp_path, 1.0).start_topology(topology, "pair.toml", settle_s=settle_s)
-
-    if settle_s is None:
-        with pytest.raises(NodeFailedError, match="moves after None s"):
-            trio.run(main)
-    else:
-        assert trio.run(main) is False
+def test_by_default_a_mesh_must_settle_in_a_time_that_grows_with_its_model(tmp_path, started):
+    (tmp_path / "model.safetensors").touch()
+    os.truncate(tmp_path / "model.safetensors", 20_000_000_000)
+    with pytest.raises(NodeFailedError, match="has not settled"):
+        progress_of(Wanted(tmp_path))
+    assert started.settle_s == START_TIMEOUT_S + 100

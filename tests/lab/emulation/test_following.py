@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from meshmoe.core.errors import ConfigError
+from meshmoe.lab.bench.meshes.contest import Wanted, open_contestants
 from meshmoe.lab.bench.meshes.serving import write_placements
-from meshmoe.lab.local_mesh import open_local_mesh
 from meshmoe.planning.topology import parse_topology
 
 FILE = Path(__file__).parents[2] / "processes" / "three-domains.toml"
@@ -21,14 +21,12 @@ def test_nodes_hold_what_a_policy_says_and_stay_with_it(tmp_path):
     given = np.load(files["DanceMoE"].path)
 
     async def main():
-        async with open_local_mesh(tmp_path) as mesh:
-            mesh.follow(files["DanceMoE"].path)
-            await mesh.start_topology(topology, str(FILE))
+        async with open_contestants(Wanted(None, placements=files), topology, str(FILE), print) as (_, following):
             await trio.sleep(6)  # others have found a better plan by then
-            for name, node in mesh.nodes.items():
+            for node in following.nodes:
                 layers = (await node.status())["coverage"]["holders_by_layer"]
                 held = [[0 in holders for holders in layer] for layer in layers]
-                assert np.array_equal(held, given[name]), name
+                assert np.array_equal(held, given[node.name]), node.name
 
     trio.run(main)
 

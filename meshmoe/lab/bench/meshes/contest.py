@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -17,9 +18,12 @@ import psutil
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.bench.load import LoadFigure, LoadResult, medians, summarise
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, ask, node_server, parse_server
+from meshmoe.lab.bench.servers.machines import Hardware, divide_cores
+from meshmoe.lab.bench.servers.mesh_server import MeshOptions, MeshServer
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.emulation.wires.wires import Wires
-from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalNode, open_local_mesh
+from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalNode, NodeFailedError, flags_in, wait_serving, wait_settled
+from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.planning.topology import Topology
 
 _READ_BYTES_PER_S = 200e6
@@ -100,7 +104,8 @@ class Wanted:
         compare: Sets of flags. Each set adds a mesh that also gets those flags.
         against: The addresses of servers that already run.
         on_every_disk: Whether every node has the checkpoint, rather than only the first.
-        settle_s: See `LocalMesh.start_topology`.
+        settle_s: How long to wait for the placement to settle. With None, an unsettled one is an error after
+            `start_timeout_s`.
         placements: Fixed placements by name, each of which adds a mesh.
     """
 
@@ -145,23 +150,49 @@ async def open_contestants(
             meshes.append((name, "" if has_pipelines else "--no-spans", path))
         for name, extra, placement in meshes:
             progress(f"starting {name}")
+            server = _mesh_server(wanted, topology, topology_name, wires, extra, placement)
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mm-", ignore_cleanup_errors=True))
-            mesh = await stack.enter_async_context(open_local_mesh(Path(directory), wanted.start_timeout_s))
-            if placement is not None:
-                mesh.follow(placement)
-            flags = [*shlex.split(wanted.join), *shlex.split(extra)]
-            own = ["--model", str(wanted.model)] if wanted.model is not None else []
-            every = own if wanted.on_every_disk else []
-            flags += every
-            settled = await mesh.start_topology(
-                topology, topology_name, flags, [] if every else own, wanted.settle_s, wires
-            )
+            await stack.enter_async_context(server.installed(Path(directory)))
+            await server.start()
+            nodes = server.nodes
+            await wait_serving(nodes, wanted.start_timeout_s)
+            settled = await _settles(nodes, wanted)
             progress(f"{name} is serving" + ("" if settled else ", but experts are still moving"))
-            nodes = tuple(mesh.nodes.values())
             servers = tuple(node_server(node.name, node.socket_path) for node in nodes)
             contestants.append(Contestant(name, servers, nodes))
         contestants += [Contestant(url, (parse_server(url),)) for url in wanted.against]
         yield contestants
+
+
+def _mesh_server(
+    wanted: Wanted, topology: Topology, topology_name: str, wires: Wires | None, extra: str, placement: Path | None
+) -> MeshServer:
+    """Describe a topology's mesh, with ``extra`` flags and perhaps a fixed ``placement``. Its nodes share all cores."""
+    names = list(topology.nodes)
+    hardware = Hardware(len(names), divide_cores(1, None) * len(names), names=names, wires=wires)
+    links = ["--links", topology_name] if wires is None else []
+    common = [*shlex.split(wanted.join), *shlex.split(extra)]
+    options = MeshOptions(
+        node_flags={at: [*links, *flags_in(topology, name), *common] for at, name in enumerate(names)},
+        owner=None if wanted.on_every_disk else 0,
+        prefix=[sys.executable, "-m", "meshmoe.lab.emulation.fixed_plan", str(placement)] if placement else [],
+        has_drafts_off=False,
+        has_own_caches=False,
+    )
+    server = MeshServer("meshmoe", wanted.model or bundled_model_dir(), hardware, options)
+    server.start_s_max = wanted.start_timeout_s
+    return server
+
+
+async def _settles(nodes: Sequence[LocalNode], wanted: Wanted) -> bool:
+    """Wait for the placement, and return whether it has settled. Without ``settle_s``, raises if it has not."""
+    try:
+        await wait_settled(nodes, wanted.settle_s or wanted.start_timeout_s)
+    except NodeFailedError:
+        if wanted.settle_s is None:
+            raise
+        return False
+    return True
 
 
 async def in_turns(

@@ -1,4 +1,4 @@
-"""The launcher of ``meshmoe bench http``: every program runs on a `Machine`, which is a share of this computer."""
+"""The launcher of all benchmarked servers: every program runs on a `Machine`, which is a share of this computer."""
 
 from __future__ import annotations
 
@@ -37,6 +37,8 @@ class Hardware:
         memory_bytes: Each machine's memory, including its page cache. None sets no limit.
         disk_bytes_per_s: The speed of the first machine's disk, once the server has loaded. None sets no limit.
         limits_cpu: Whether a machine's CPU time may be limited later.
+        names: The machines' names. By default they are n1, n2 and so on.
+        wires: Existing links between machines of these names, in place of ``link``. Several servers may share them.
     """
 
     nodes: int
@@ -45,6 +47,8 @@ class Hardware:
     memory_bytes: int | None = None
     disk_bytes_per_s: int | None = None
     limits_cpu: bool = False
+    names: Sequence[NodeId] = ()
+    wires: Wires | None = None
 
     def __str__(self) -> str:
         return "1 node" if self.nodes == 1 else f"{self.nodes} nodes on {self.link}"
@@ -142,12 +146,14 @@ def open_machines(hardware: Hardware, directory: Path) -> Iterator[list[Machine]
         ConfigError: This user or this system cannot emulate the link, or set the limits.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    names = [NodeId(f"n{at + 1}") for at in range(len(hardware.cores))]
+    names = hardware.names or [NodeId(f"n{at + 1}") for at in range(len(hardware.cores))]
     needed = {"memory": hardware.memory_bytes, "blkio": hardware.disk_bytes_per_s, "cpu": hardware.limits_cpu}
     controllers = [controller for controller, is_needed in needed.items() if is_needed]
     with ExitStack() as cleanup:
         homes = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=directory, ignore_cleanup_errors=True)))
-        wires = None if hardware.link == "loopback" else cleanup.enter_context(open_link(hardware.link, names))
+        wires = hardware.wires
+        if hardware.link != "loopback":
+            wires = cleanup.enter_context(open_link(hardware.link, names))
         machines = []
         for name, cores in zip(names, hardware.cores, strict=True):
             limits = cleanup.enter_context(closing(Limits(f"meshmoe-{homes.name}-{name}", controllers)))

@@ -1,4 +1,4 @@
-"""meshmoe as a server of ``meshmoe bench http``: one node on each machine."""
+"""meshmoe as a server of ``meshmoe bench http`` and ``bench mesh``: one node on each machine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, call, node_server
 from meshmoe.lab.bench.servers.machines import LOOPBACK, Hardware, Machine
-from meshmoe.lab.bench.servers.server import START_S_MAX, Server, free_port
+from meshmoe.lab.bench.servers.server import Server, free_port
 from meshmoe.lab.local_mesh import LocalNode, Running
 from meshmoe.state.paths import model_name
 
@@ -44,6 +44,10 @@ class MeshOptions:
         asked: The node that gets the requests.
         checkout: Another source tree of meshmoe.
         module: The program of a node.
+        prefix: Arguments to put in front of each node's command.
+        has_drafts_off: Whether speculative decoding is off unless the flags turn it on.
+        has_own_caches: Whether each machine has its own caches and downloads, empty at first. Otherwise all have the
+            user's.
     """
 
     flags: Sequence[Sequence[str]] = ()
@@ -53,6 +57,9 @@ class MeshOptions:
     asked: int = 0
     checkout: Path | None = None
     module: str = "meshmoe.cli.main"
+    prefix: Sequence[str] = ()
+    has_drafts_off: bool = True
+    has_own_caches: bool = True
 
 
 class MeshServer(Server):
@@ -77,6 +84,11 @@ class MeshServer(Server):
             raise ConfigError(
                 f"--checkout: {self._source} has no package meshmoe: give the top directory of a checkout"
             )
+
+    @property
+    def nodes(self) -> tuple[LocalNode, ...]:
+        """The nodes that have been started, in the order of their machines."""
+        return tuple(self._nodes[at] for at in sorted(self._nodes))
 
     @asynccontextmanager
     async def installed(self, directory: Path) -> AsyncIterator[None]:
@@ -106,13 +118,13 @@ class MeshServer(Server):
 
     async def add_node(self, at: int) -> None:
         """Start the node of a machine, without waiting for it."""
-        self._start_node(at, "--peer", await self._nodes[self._founder].join_token(START_S_MAX))
+        self._start_node(at, "--peer", await self._nodes[self._founder].join_token(self.start_s_max))
 
     async def wait_until_loaded(self) -> None:
         """See `Server`."""
         if self.options.is_shared:
             for node in self._nodes.values():
-                await node.wait_status(_is_loaded, "loaded", START_S_MAX)
+                await node.wait_status(_is_loaded, "loaded", self.start_s_max)
 
     async def is_loaded(self) -> bool:
         """Return whether `wait_until_loaded` would return at once. Raises `ServerError` if a node has ended."""
@@ -141,7 +153,8 @@ class MeshServer(Server):
     def _start_node(self, at: int, *peer: str) -> None:
         machine = self.machines[at]
         port = free_port()
-        flags = [*self._model_flags(at), "--drafts", "off", "--no-discovery"]
+        flags = [*self._model_flags(at), "--no-discovery"]
+        flags += ["--drafts", "off"] if self.options.has_drafts_off else []
         flags += ["--listen", f"{machine.host}:0", "--http", f"{LOOPBACK}:{port}"]
         environment = self._environment(machine)
         for words in (*self.options.flags, self.options.node_flags.get(at, ())):
@@ -150,7 +163,7 @@ class MeshServer(Server):
             flags += words[len(variables) :]
 
         def launch(_: Sequence[str], arguments: Sequence[str], whole: Mapping[str, str], *__: object) -> Running:
-            return machine.run([sys.executable, "-m", self.options.module, *arguments], whole)
+            return machine.run([*self.options.prefix, sys.executable, "-m", self.options.module, *arguments], whole)
 
         node = LocalNode(machine.name, machine.home, flags, environment)
         node.socket_path = self._sockets / f"{at}.sock"
@@ -171,10 +184,13 @@ class MeshServer(Server):
 
     def _environment(self, machine: Machine) -> dict[str, str]:
         paths = str(self._source), os.environ.get("PYTHONPATH", "")
-        return {
+        caches = {
             **{f"XDG_{kind}_HOME": str(machine.home / kind.lower()) for kind in ("STATE", "CACHE", "DATA")},
             "HF_HOME": str(machine.home / "hub"),
             "CUDA_CACHE_PATH": str(machine.home / "cuda"),  # NVRTC keeps what it has compiled in the driver's cache
+        }
+        return {
+            **(caches if self.options.has_own_caches else {}),
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),
             "PYTHONSAFEPATH": "1",  # the working directory may be another checkout
         }

@@ -1,4 +1,4 @@
-"""What the servers of ``meshmoe bench http`` have in common: machines, a start, a stop and an address."""
+"""What all benchmarked servers have in common: machines, a start, a stop and an address."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from meshmoe.core.system import system
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, call
 from meshmoe.lab.bench.servers.machines import LOOPBACK, Hardware, Machine, open_machines
 
-START_S_MAX = 900.0
-
+_START_S_MAX = 900.0
 _POLL_S = 0.05
 
 
@@ -29,6 +28,7 @@ class Server(ABC):
         hardware: Its machines' description.
         machines: Its machines, while it is `installed`.
         address: Where the requests go while it runs.
+        start_s_max: How long each step of its start may take.
         completion_path: The route that continues a prompt of token ids.
     """
 
@@ -40,6 +40,7 @@ class Server(ABC):
         self.hardware = hardware
         self.machines: list[Machine] = []
         self.address = ServerAddress(self.name)
+        self.start_s_max = _START_S_MAX
 
     @asynccontextmanager
     async def installed(self, directory: Path) -> AsyncIterator[None]:
@@ -74,7 +75,7 @@ class Server(ABC):
 
     async def wait_for(self, condition: Callable[[], Awaitable[bool]]) -> None:
         """Poll a condition that may fail to connect. Raises `ServerError` if a program ends, or it takes too long."""
-        with trio.move_on_after(START_S_MAX):
+        with trio.move_on_after(self.start_s_max):
             while True:
                 for machine in self.machines:
                     machine.require_running(self.name)
@@ -82,7 +83,7 @@ class Server(ABC):
                     if await condition():
                         return
                 await trio.sleep(_POLL_S)
-        raise ServerError(f"{self.name} is not ready after {START_S_MAX:.0f} s: see {self.machines[0].log}")
+        raise ServerError(f"{self.name} is not ready after {self.start_s_max:.0f} s: see {self.machines[0].log}")
 
     async def _wait_until_healthy(self, address: ServerAddress) -> None:
         async def is_healthy() -> bool:

@@ -28,7 +28,6 @@ from meshmoe.core.ids import NodeId
 from meshmoe.lab.emulation.wires.forwarding import UP, WireFigures, WiresPlan, library, read_figures
 from meshmoe.lab.emulation.wires.namespaces import (
     NODES_MAX,
-    exec_prefix,
     host,
     inside,
     remove_spaces,
@@ -74,10 +73,6 @@ class Wires:
     def namespace(self, node: NodeId) -> str:
         """The name of a node's namespace."""
         return space_name(self.owner, self.numbers[node])
-
-    def prefix(self, node: NodeId) -> list[str]:
-        """Return the prefix that runs a command in a node's namespace."""
-        return exec_prefix(self.namespace(node))
 
     def figures(self) -> WireFigures:
         """Return the forwarder's statistics so far.

@@ -14,7 +14,7 @@ import pytest
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.emulation.wires import forwarding, namespaces
 from meshmoe.lab.emulation.wires import wires as wires_module
-from meshmoe.lab.emulation.wires.namespaces import inside, require_namespaces
+from meshmoe.lab.emulation.wires.namespaces import exec_prefix, inside, require_namespaces
 from meshmoe.lab.emulation.wires.wires import WiresError, open_wires, round_trip_s, round_trips
 from meshmoe.planning.topology import parse_topology
 from tests.namespaces import skip_without_namespaces
@@ -86,7 +86,9 @@ def test_delay_rate_who_is_linked_and_that_all_is_gone_afterwards(able):
             stray.sendto(b"anybody?", (wires.host("left"), 9))
             with pytest.raises(TimeoutError):
                 stray.recv(99)
-        said = subprocess.run([*wires.prefix("left"), "ip", "addr"], capture_output=True, text=True, check=True).stdout
+        said = subprocess.run(
+            [*exec_prefix(wires.namespace("left")), "ip", "addr"], capture_output=True, text=True, check=True
+        ).stdout
         assert f"{wires.host('left')}/24" in said
         figures = wires.figures()
         assert figures.packets > 4_000_000 / 9_000
