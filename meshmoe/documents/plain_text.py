@@ -52,5 +52,18 @@ def read_text(data: bytes) -> Document:
     if "\0" in text:
         raise UnreadableFileError(_NOT_TEXT)
     if name := _ENCODINGS[encoding]:
-        return with_notes(text, [f"The encoding was guessed to be {name}. If letters are wrong, save it as UTF-8."])
+        return with_notes(text, [_note(name, data)])
     return Document(text)
+
+
+def _note(name: str, data: bytes) -> str:
+    """Name a guessed encoding, and the first byte that has ruled out UTF-8, which may be the file's only fault."""
+    try:
+        data.decode()
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        return (
+            f"The encoding was guessed to be {name}, because byte 0x{data[error.start]:02X} in line {line} is not "
+            "UTF-8. If letters are wrong, remove that byte, or save the file as UTF-8."
+        )
+    return f"The encoding was guessed to be {name}. If letters are wrong, save the file as UTF-8."

@@ -40,6 +40,11 @@ def test_a_table_from_excel_is_read_and_its_encoding_is_named(encoding, name, te
     assert document.text == f"{text}\n\n[{note}]"
 
 
+def test_the_note_leads_to_a_stray_byte_in_utf_8():
+    (note,) = read_text("Grüße aus Köln\nPreis: 5".encode() + b"\xa0" + "€\n".encode()).notes
+    assert "because byte 0xA0 in line 2 is not UTF-8. If letters are wrong, remove that byte" in note
+
+
 @pytest.mark.parametrize("data", [b"\x7fELF\2\1\1" + bytes(9), b"\xff\xd8\xff\xe0\0\x10JFIF\0\1\1\0\0\1\0\1\0\0"])
 def test_a_binary_file_is_refused(data):
     with pytest.raises(UnreadableFileError, match="is not plain text"):
