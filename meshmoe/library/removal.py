@@ -122,7 +122,7 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
             Nothing has been deleted then.
         CheckpointError: A file cannot be deleted.
     """
-    copies = _find(name, node_state)
+    copies = find_removable(name, node_state)
     try:
         with ExitStack() as locks:
             _require_removable(copies, locks, force=force)
@@ -182,7 +182,8 @@ def _lock_unused(directory: Path, locks: ExitStack) -> None:
             ) from None
 
 
-def _find(text: str, node_state: Path | None) -> list[Copy]:
+def find_removable(text: str, node_state: Path | None) -> list[Copy]:
+    """Return the copies that `remove_model` would delete for a name. Raises as `meshmoe.library.finding.removable`."""
     text = text.strip()
     path = None
     with suppress(OSError, ValueError):

@@ -11,7 +11,7 @@ from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import cache_dir, storage_dir
 from meshmoe.library.places import place_for, remember
-from meshmoe.library.removal import note_custody
+from meshmoe.library.removal import mark_in_use, note_custody, release_in_use
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import RECORD_FILE
@@ -212,3 +212,17 @@ def test_rm_deletes_a_packed_copy_from_before_storage_was_set(invoke, tmp_path):
     assert invoke("settings", "set", "storage", str(tmp_path / "drive")).exit_code == 0
     assert invoke("rm", "Org/One").exit_code == 0
     assert not packed.exists()
+
+
+def test_rm_checks_all_names_first_and_says_what_it_has_not_deleted(invoke):
+    one, two, three = map(downloaded, ("Org/One", "Org/Two", "Org/Three"))
+    refused = invoke("rm", "one", "nosuch", "two")
+    assert (refused.exit_code != 0, one.exists(), two.exists()) == (True, True, True)
+    assert "not deleted: one, nosuch, two\n" in refused.stderr
+    assert "no model named 'nosuch'" in refused.stderr
+    mark_in_use(two, refused)
+    stopped = invoke("rm", "one", "one", "two", "three")
+    release_in_use(refused)
+    assert (one.exists(), two.exists(), three.exists()) == (False, True, True)
+    assert "not deleted: two, three\n" in stopped.stderr
+    assert "is in use" in stopped.stderr

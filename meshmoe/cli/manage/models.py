@@ -22,7 +22,7 @@ from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNo
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.library.created import remove_created
+from meshmoe.library.created import find_created, remove_created
 from meshmoe.library.inventory import Folder, StoredModel, folders, replacement_for, stored_models
 from meshmoe.library.places import find_in_ollama, find_named, list_copies, own_models_dir
 from meshmoe.model.files.ollama import read_modelfile
@@ -179,25 +179,33 @@ def rm(names: tuple[str, ...], state: Path | None, force: bool, socket_path: Pat
     received from peers and the packed copies are deleted. Ollama's files, your own and those that you have changed are
     never deleted, and neither is a model that is in use or, without --force, one that a mesh needs.
     """
-    for name in names:
-        with suppress(MeshmoeError):  # no node runs, or deleting will say why the model is in use
-            _unload(NodeClient(socket_path), name)
-        delete_model(name, state, force=force)
-        with suppress(MeshmoeError):  # A listing makes the node search its disk, and so tell its peers at once.
-            NodeClient(socket_path).get("/v1/models")
+    left = list(dict.fromkeys(names))
+    try:
+        for name in left:
+            _require_known(name, state)
+        while left:
+            with suppress(MeshmoeError):  # no node runs, or deleting will say why the model is in use
+                _unload(NodeClient(socket_path), left[0])
+            delete_model(left[0], state, force=force)
+            del left[0]
+            with suppress(MeshmoeError):  # A listing makes the node search its disk, and so tell its peers at once.
+                NodeClient(socket_path).get("/v1/models")
+    except MeshmoeError:
+        if len(left) > 1:
+            click.echo(f"not deleted: {', '.join(left)}", err=True)
+        raise
 
 
-def delete_model(name: str, state: Path | None, *, force: bool) -> None:
-    """Delete a model that is not loaded, and say what has gone. Raises as `remove_model`."""
-    from meshmoe.library.removal import remove_model
+def _require_known(name: str, state: Path | None) -> None:
+    """Raise `RequestError` unless a name is that of exactly one model of which meshmoe may delete something."""
+    from meshmoe.library.removal import find_removable
 
-    if remove_created(own_models_dir(), name):
-        click.echo(f"deleted {name.strip()}, and kept the model whose weights it used")
+    if find_created(own_models_dir(), name) is not None:
         return
     try:
-        deleted = remove_model(name, state, force=force)
+        find_removable(name, state)
     except RequestError as error:
-        if _remove_packed(name):
+        if _only_packed(name):
             return
         if error.code == "model_not_found" and (found := find_named(name)) is not None and found.place == "lm studio":
             raise RequestError(
@@ -209,6 +217,23 @@ def delete_model(name: str, state: Path | None, *, force: bool) -> None:
                 "`meshmoe disk --clean` deletes meshmoe's packed copy"
             ) from None
         raise
+
+
+def delete_model(name: str, state: Path | None, *, force: bool) -> None:
+    """Delete a model that is not loaded, and say what has gone. Raises as `remove_model`."""
+    from meshmoe.library.removal import remove_model
+
+    if remove_created(own_models_dir(), name):
+        click.echo(f"deleted {name.strip()}, and kept the model whose weights it used")
+        return
+    try:
+        deleted = remove_model(name, state, force=force)
+    except RequestError:
+        if not (packed := _only_packed(name)):
+            raise
+        for folder in packed:
+            remove_packed(folder)
+        return
     for removed in deleted:
         kept = "; other files in it were kept" if any(Path(removed.path).glob("*")) else ""
         if removed.kept:
@@ -218,16 +243,12 @@ def delete_model(name: str, state: Path | None, *, force: bool) -> None:
         click.echo(f"deleted {format_size(removed.size_bytes)} ({removed.kind}) in {removed.path}{kept}")
 
 
-def _remove_packed(name: str) -> bool:
-    """Delete the unused packed copies of a model of which meshmoe has nothing else. Returns whether there were any."""
+def _only_packed(name: str) -> list[Folder]:
+    """List the packed copies of a model of which meshmoe has nothing else, unless they are in use."""
     from meshmoe.library.removal import is_locked
 
     named = [folder for folder in folders() if name in (folder.name, str(folder.directory))]
-    if not named or any(folder.kind != "packed" or is_locked(folder.directory) for folder in named):
-        return False
-    for folder in named:
-        remove_packed(folder)
-    return True
+    return named if all(folder.kind == "packed" and not is_locked(folder.directory) for folder in named) else []
 
 
 def remove_packed(folder: Folder) -> None:
