@@ -92,7 +92,7 @@ def _running(status: NodeStatus) -> list[PeerStatus]:
 
 
 def _assumed_offer(peer: PeerStatus, nodes_there: int) -> MemoryOffer:
-    """Stand in for the offer of a node that is older or still starting: all of its share of its machine."""
+    """Stand in for the offer of a node that is still starting: all of its share of its machine."""
     own_bytes = max(0, peer.gpu_memory_bytes - peer.gpu_unified_bytes)
     gpu_bytes = int(MEMORY_SHARE * own_bytes) // nodes_there if peer.gpu_memory_bytes else None
     return MemoryOffer(peer.ram_bytes // nodes_there, gpu_bytes=gpu_bytes)

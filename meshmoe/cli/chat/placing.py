@@ -11,7 +11,7 @@ import msgspec
 from meshmoe.cli.chat.output import warn
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.starting.terminal import can_ask
-from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
+from meshmoe.core.errors import ConfigError, NotReadyError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
 
@@ -40,7 +40,7 @@ def files_of(name: str) -> Path | None:
 
 
 def ask_place(socket_path: Path, model: str | Path) -> Place | None:
-    """Ask the node where a model would run. Returns None if it is too old for that, or does not know its mesh yet.
+    """Ask the node where a model would run. Returns None if it does not know its mesh yet.
 
     Raises:
         MeshmoeError: There is no node or no such model, or its files cannot be used.
@@ -50,10 +50,6 @@ def ask_place(socket_path: Path, model: str | Path) -> Place | None:
         with NodeClient(socket_path).post("/mesh/place", body) as lines:
             return msgspec.json.decode("".join(lines), type=Place)
     except NotReadyError:
-        return None
-    except RequestError as error:
-        if error.code != "unknown_url":
-            raise
         return None
 
 

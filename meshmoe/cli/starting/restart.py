@@ -16,7 +16,7 @@ from meshmoe.cli.progress import Step, showing, steps
 from meshmoe.cli.starting.background import is_up, settings_of
 from meshmoe.cli.starting.crashes import LOG_FILE
 from meshmoe.cli.starting.terminal import node_runs
-from meshmoe.core.errors import MeshmoeError, NoNodeError, RequestError, raise_if_error
+from meshmoe.core.errors import MeshmoeError, NoNodeError, raise_if_error
 from meshmoe.core.starting import last_error, starting_activity
 from meshmoe.status.schema import NodeStatus
 
@@ -53,19 +53,12 @@ def restart(socket_path: Path) -> None:
 
 
 def _ask_to_restart(client: NodeClient, show: Callable[[str], None]) -> None:
-    try:
-        with client.post("/mesh/restart") as lines:
-            for line in lines:
-                step = msgspec.json.decode(line)
-                raise_if_error(step)
-                if step.get("remaining"):
-                    show(f"{step['total'] - step['remaining']} of {step['total']} {step['text']}")
-    except RequestError as error:
-        if error.code != "unknown_url":
-            raise
-        raise MeshmoeError(
-            "the running node is too old to restart: run `meshmoe leave`, then `meshmoe start`"
-        ) from None
+    with client.post("/mesh/restart") as lines:
+        for line in lines:
+            step = msgspec.json.decode(line)
+            raise_if_error(step)
+            if step.get("remaining"):
+                show(f"{step['total'] - step['remaining']} of {step['total']} {step['text']}")
 
 
 def _wait_until_back(client: NodeClient, asked_s: float, console: Console) -> NodeStatus | None:
