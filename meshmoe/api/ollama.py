@@ -274,6 +274,8 @@ def _sampling(body: OllamaBody) -> dict[str, Any]:
             raise unsupported(name, "only 1 is supported here")
     if (num_predict := body.num_predict if options.num_predict is None else options.num_predict) is not None:
         fields["max_tokens"] = num_predict if num_predict > 0 else -1
+    if options.stop == []:  # Here, unlike on OpenAI's routes, it removes the Modelfile's stop strings.
+        fields["stop"] = [""]
     if options.repeat_penalty:
         fields["repetition_penalty"] = options.repeat_penalty
     if body.format:

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import difflib
 import json
 import time
 from typing import Any
@@ -21,7 +22,7 @@ from meshmoe.api.ollama_models import NamedModel
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.errors import unsupported, wrong
-from meshmoe.chat.formats.modelfile import can_translate, check_modelfile, modelfile_in, parameters_of
+from meshmoe.chat.formats.modelfile import PARAMETER_NAMES, can_translate, check_modelfile, modelfile_in, parameters_of
 from meshmoe.chat.formats.renderers import renderer_template
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.core.files import model_path
@@ -30,6 +31,8 @@ from meshmoe.library.matching import is_among
 from meshmoe.model.files.ollama import SMALL_BYTES_MAX
 from meshmoe.node.local.catalog import modelfile_of
 from meshmoe.node.local.registry import ModelRegistry, Selection
+
+_NAME_CHARS_MAX = 80
 
 _REFUSED = {
     "files": "only a model's name can follow FROM: list a file once with `meshmoe run PATH`, and then give its name",
@@ -90,6 +93,10 @@ def _check_changes(body: CreateBody, source: Modelfile) -> None:
         raise wrong("template", "it is not a Go template that meshmoe can translate: leave it out to keep the model's")
     if body.renderer and body.renderer != source.renderer and renderer_template(body.renderer) is None:
         raise unsupported("renderer", "leave it out to keep the model's chat format")
+    for name in sorted((body.parameters or {}).keys() - {*PARAMETER_NAMES, *parameters_of(source)}):
+        similar = difflib.get_close_matches(name[:_NAME_CHARS_MAX].lower(), PARAMETER_NAMES, 1)
+        advice = f"did you mean {similar[0]}?" if similar else "leave it out"
+        raise wrong("parameters", f"Ollama has no parameter {name[:_NAME_CHARS_MAX]!r}: {advice}")
     if (body.parameters or {}).get("typical_p") not in (None, 1):
         raise unsupported("parameters.typical_p", "only 1 is supported here")
     for index, message in enumerate(body.messages or ()):

@@ -79,7 +79,8 @@ def resolve_settings(
 ) -> Settings:
     """Return the settings of a request, in this module's order.
 
-    A request's stop strings replace those of the Modelfile, except the ones that end a turn of its chat format.
+    A request's stop strings replace those of the Modelfile, except the ones that end a turn of its chat format. An
+    empty list replaces none, because many clients always send one. A list of only empty strings removes them.
 
     Raises:
         CheckpointError: The model's Modelfile is invalid.
@@ -95,7 +96,7 @@ def resolve_settings(
         **{name: value for name, value in fields.items() if value is not None},
     }
     asked_stops = tuple(filter(None, [asked.stop] if isinstance(asked.stop, str) else asked.stop or ()))
-    stops = stops_of(modelfile, model.tokenizer, only_of_format=bool(asked_stops))
+    stops = stops_of(modelfile, model.tokenizer, only_of_format=bool(asked.stop))
     return Settings(
         sampling,
         stops=tuple(dict.fromkeys(asked_stops + stops)),

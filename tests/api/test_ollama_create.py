@@ -132,6 +132,7 @@ REFUSED = [
     ({"parameters": {"top_p": 2}}, 400, "top_p"),
     ({"parameters": {"stop": "one"}}, 400, "stop"),
     ({"parameters": {"typical_p": 0.5}}, 400, "typical_p"),
+    ({"parameters": {"temprature": 0.5}}, 400, "no parameter 'temprature': did you mean temperature?"),
     ({"messages": [{"role": "narrator"}]}, 400, "role"),
     ({"messages": [{"role": "user", "images": ["AA=="]}]}, 400, "images"),
     ({"system": "a" * (2 << 20)}, 413, "shorten it"),

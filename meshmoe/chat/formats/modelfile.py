@@ -68,6 +68,15 @@ class _Context(msgspec.Struct):
     num_ctx: int | None = None
 
 
+PARAMETER_NAMES = (
+    *(name for kind in (_Parameters, _Stops, _Context) for name in kind.__struct_encode_fields__),
+    *("typical_p", "num_keep", "num_batch", "num_gpu", "main_gpu", "num_thread", "use_mmap", "draft_num_predict"),
+    *("mirostat", "mirostat_eta", "mirostat_tau", "tfs_z", "penalize_newline"),
+    *("numa", "low_vram", "f16_kv", "logits_all", "vocab_only", "use_mlock"),
+)
+"""The parameters that Ollama has or once had. Only those of the first line have an effect here."""
+
+
 class _Message(msgspec.Struct):
     role: Literal["system", "user", "assistant", "tool"]
     content: str = ""

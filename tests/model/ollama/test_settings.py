@@ -10,9 +10,10 @@ The deliberate differences:
    frequency penalties with 0. meshmoe keeps them.
 2. Ollama formats the prompt of ``/v1/completions`` as a chat. meshmoe sends it as it is, as OpenAI does.
 3. Ollama 0.24 has a default repeat_penalty of 1.1. meshmoe has none, like later versions.
-4. A request's stop strings do not replace those that end a turn of the chat format, and an empty list replaces none.
+4. A request's stop strings do not replace those that end a turn of the chat format.
 5. ``show`` adds the defaults to the parameters, and omits those without an effect here, such as a chat model's num_ctx.
 6. Stop strings do not apply to reasoning, and a response whose input was cut says so in ``meshmoe.dropped``.
+7. ``/api/create`` refuses a parameter that Ollama does not have. Ollama's command does too, but its route stores it.
 """
 
 import random
@@ -47,7 +48,7 @@ OPTIONS = {
     "frequency_penalty": (0, 1.5),
     "num_predict": (9, 20),
     "seed": (1, 2, 3),
-    "stop": (["e"], ["t", "o"], ["never"]),
+    "stop": (["e"], ["t", "o"], ["never"], []),
 }
 IN_OPENAI = {name: name for name in ("temperature", "top_p", "presence_penalty", "frequency_penalty", "seed", "stop")}
 IN_OPENAI["num_predict"] = "max_tokens"

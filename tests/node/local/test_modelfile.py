@@ -47,6 +47,10 @@ async def test_a_response_ends_at_the_requests_stop_strings_or_else_at_the_model
             assert len(stopped[0]) < len(whole)
             replaced = await client.post(path, json={"model": "ending", "stop": ["never"], **GREEDY, **body})
             assert text_of(replaced.json()) == whole
+            if path.startswith("/api/"):
+                options = {**body.get("options", {}), "stop": []}
+                cleared = await client.post(path, json={"model": "ending", **GREEDY, **body, "options": options})
+                assert text_of(cleared.json()) == whole
 
 
 @pytest.mark.slow
