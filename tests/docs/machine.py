@@ -24,12 +24,14 @@ class Machine:
     """A user's directories and node. Its name and a loopback address are in its settings before the reader starts.
 
     Attributes:
+        home: The directory of all its files.
         port: The free port that stands in for the one that the pages use.
         environment: That of its commands.
     """
 
     def __init__(self, name: str, home: Path, environment: Mapping[str, str]) -> None:
         home.mkdir()
+        self.home = home
         settings = home / "settings.toml"
         first = free_port(5)  # Fixed ports let restarted nodes find each other without multicast.
         self.port = str(first)
@@ -39,6 +41,12 @@ class Machine:
         self.environment = inherited | places | {"XDG_RUNTIME_DIR": str(home), "MESHMOE_SETTINGS": str(settings)}
         self._log = home / "log"
         self._node: Running | None = None
+
+    @property
+    def pid(self) -> int:
+        """The id of its node's process."""
+        assert self._node is not None
+        return self._node.pid
 
     def type(self, command: str) -> str:
         """Run a command, and return its output. ``meshmoe join`` returns once its node serves, and keeps running."""
@@ -51,8 +59,7 @@ class Machine:
         else:
             done = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_S_MAX, check=False)
         assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
-        if words[:2] == ["meshmoe", "leave"]:
-            assert self._node is not None
+        if words[:2] == ["meshmoe", "leave"] and self._node is not None:
             assert self._node.wait(WAIT_S_MAX) == 0
         return done.stdout + done.stderr
 
@@ -82,7 +89,9 @@ class Machine:
             time.sleep(3.0)
 
     def cut_power(self) -> None:
-        """Kill the node, if it runs."""
+        """Kill the node, if it runs. One that a command has started in the background is asked to leave instead."""
         if self._node is not None:
             self._node.send_signal(signal.SIGKILL)
             self._node.wait()
+        elif list(self.home.rglob("*.sock")):
+            forked.run(["leave", "--force"], self.environment, WAIT_S_MAX)

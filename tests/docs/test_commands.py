@@ -5,7 +5,8 @@ on the default socket. Not run but checked are
 
 - lines of a command that lives until it is stopped (``meshmoe join``): its options are parsed as it does itself;
 - blocks after a comment ``<!-- not run: WHY -->``: ``meshmoe`` lines are parsed, ``make`` targets must exist;
-- blocks after a comment ``<!-- on MACHINE -->``, which `tests.docs.test_walkthroughs` runs in their order.
+- blocks after a comment ``<!-- on MACHINE -->``, which `tests.docs.test_walkthroughs` runs in their order;
+- blocks after a comment ``<!-- run by: TEST -->``, which that test in `tests.docs.test_examples` runs.
 
 A reason is required, so that the exceptions can be read in the source of the pages.
 """
@@ -17,55 +18,19 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
+import click
 import pytest
 
-from tests.docs.command_checks import ROOT, check
-from tests.docs.pages import PAGES, inline_code, manual
+from tests.docs.command_checks import check, leaf_of
+from tests.docs.pages import PAGES, Block, blocks, inline_code, manual
 from tests.docs.running import RunningNode
 
 LIVES_ON = re.compile(r"^meshmoe join\b")
-FENCE = re.compile(
-    r"(?:<!-- (?:not run: (?P<why>[^>]+)|on (?P<machine>\w+)) -->\n+)?"
-    r"^(?P<indent> *)```(?P<language>sh|python)\n(?P<body>.*?)^ *```$",
-    re.MULTILINE | re.DOTALL,
-)
 BLOCK_S_MAX = 300
 ONLY_LOOKS = re.compile(r"meshmoe (--version|status|list|ps|show|disk|key list|token list)( -(?!-watch)[\w-]+)*")
 """Matches the commands in the pages' text that end by themselves, change nothing, and need no argument."""
-
-
-@dataclass(frozen=True)
-class Block:
-    """A fenced block of a page."""
-
-    page: str
-    line: int
-    language: str
-    body: str
-    why_not: str | None
-
-    @property
-    def commands(self) -> list[str]:
-        """Its shell commands, continuation lines joined, comments and heredocs' bodies left out."""
-        joined = self.body.replace("\\\n", " ")
-        lines = [re.sub(r"\s+#.*$", "", line).strip() for line in joined.splitlines()]
-        return [line for line in lines if line and not line.startswith("#")]
-
-    def __str__(self) -> str:
-        return f"{self.page}:{self.line}"
-
-
-def blocks() -> Iterator[Block]:
-    for page in PAGES:
-        text = page.read_text(encoding="utf-8")
-        for match in FENCE.finditer(text):
-            body = "".join(line.removeprefix(match["indent"]) for line in match["body"].splitlines(keepends=True))
-            line = text.count("\n", 0, match.start("language")) + 1
-            why_not = "test_walkthroughs.py runs it" if match["machine"] else match["why"]
-            yield Block(str(page.relative_to(ROOT)), line, match["language"], body, why_not)
 
 
 BLOCKS = list(blocks())
@@ -153,6 +118,19 @@ def test_a_plan_takes_the_routing_that_the_node_has_traced(node: RunningNode, tm
     assert "tokens/s" in subprocess.check_output(
         ["sh", "-ec", script], cwd=tmp_path, env=node.environment(tmp_path), text=True
     )
+
+
+def test_every_command_of_the_manual_is_run():
+    """The commands that only its text names must be typed by a test of this directory."""
+    tests = "".join(file.read_text("utf-8") for file in Path(__file__).parent.glob("test_*.py"))
+    assert not [block.test for block in BLOCKS if block.test and f"def {block.test}(lines" not in tests]
+    named = {code for code in inline_code(manual()) if re.match("meshmoe (?!bench)[a-z]", code)}
+    run = [code for code in named if ONLY_LOOKS.fullmatch(code)]
+    run += [line for block in BLOCKS if block.test or block.why_not is None for line in block.commands]
+    run += re.findall(r'"(meshmoe [a-z][^"]*)"', tests)
+    reached = {leaf_of(line.split()[1:])[0] for line in run if line.startswith("meshmoe ")}
+    leaves = {code: leaf_of(code.split()[1:])[0] for code in named}
+    assert not [code for code, leaf in leaves.items() if leaf not in reached and not isinstance(leaf, click.Group)]
 
 
 def test_the_pages_have_commands() -> None:

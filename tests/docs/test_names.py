@@ -1,6 +1,7 @@
 """What the pages name in their text exists, and some test uses it: commands, flags, settings, routes and variables.
 
 `tests.docs.test_commands` runs the fenced blocks, and the commands in the text that only look at a node.
+`tests.docs.test_examples` runs the other commands, and starts a node with the flags.
 """
 
 import re
@@ -17,7 +18,7 @@ from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.main import _SECTIONS, cli
 from meshmoe.cli.settings.schema import checked_value, option_for, options_by_key
 from tests.docs.command_checks import ROOT, leaf_of
-from tests.docs.pages import PAGES, inline_code, manual
+from tests.docs.pages import PAGES, inline_code, is_placeholder, manual
 
 OTHER_PROGRAMS_FLAGS = {"--network", "--user", "--torch-backend", "--tensor-split"}
 """Those of Podman, uv and llama.cpp."""
@@ -34,10 +35,6 @@ def commands_under(command, words=()):
 def options_of(command):
     options = command.get_params(click.Context(command))
     return {flag: one for one in options for flag in (*one.opts, *one.secondary_opts) if flag.startswith("-")}
-
-
-def is_placeholder(word):
-    return bool(re.search(r"\b[A-Z]{2,}\b|^[A-Z]$|\.\.\.", word))
 
 
 @cache
