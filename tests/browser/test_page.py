@@ -281,7 +281,7 @@ def test_markdown_is_shown_and_html_is_text(opened: Opened, tmp_path: Path) -> N
         answer = page.locator(".answer")
         expect(page.locator(".message.mine")).to_contain_text("<img src=x onerror=alert(0)>")
         expect(answer.locator("h3")).to_have_text("Title")
-        expect(answer.locator("p").first).to_contain_text('Some text & a <b id="bad">tag</b>')
+        expect(answer.locator("p").first).to_contain_text('Some text &amp; a <b id="bad">tag</b>')
         expect(answer.locator("ol > li > ul > li")).to_have_text("two")
         expect(answer.locator("pre")).to_have_text('print("<script>alert(2)</script>")')
         expect(answer.locator("td.right")).to_have_text("2")

@@ -111,14 +111,13 @@ def test_a_table_on_a_phone_scrolls_and_breaks_no_word(opened, tmp_path):
 
 
 @pytest.mark.slow
-def test_reasoning_is_markdown_entities_are_decoded_and_brackets_stretch(opened, tmp_path):
+def test_reasoning_is_markdown_and_brackets_stretch(opened, tmp_path):
     matrix = r"$$\begin{pmatrix} 1 \\ 2 \\ 3 \\ 4 \end{pmatrix}$$"
-    with chat_of(f"<think>It is **cold**.</think>5&deg;C &rarr; &notaname;\n\n{matrix}", path=tmp_path) as served:
+    with chat_of(f"<think>It is **cold**.</think>So:\n\n{matrix}", path=tmp_path) as served:
         page = opened(url_of(served))
         send(page, "Hi")
         expect(page.locator(".after")).to_contain_text("tokens/s")
         expect(page.locator(".thought strong")).to_have_text("cold")
-        expect(page.locator(".answer p")).to_have_text("5°C → &notaname;")
         page.wait_for_function("() => document.fonts.status === 'loaded'")
         bracket, table = (page.locator(f".answer {name}").first.bounding_box()["height"] for name in ("mo", "mtable"))
         assert bracket > 0.8 * table

@@ -18,10 +18,13 @@ SHOWN = """async (texts) => {
     }
     markdown.end();
     const all = (selector) => [...markdown.container.querySelectorAll(selector)];
+    for (const item of all("li")) {
+      const marker = /"(.*)"/.exec(getComputedStyle(item).listStyleType)?.[1] ?? "";
+      (item.firstChild?.localName === "p" ? item.firstChild : item).prepend(marker);
+    }
     const shown = {
       text: markdown.container.innerText,
       marked: all("em, strong").map((one) => one.textContent),
-      numbers: all("ol > li").map((one) => one.value),
       active: all("script, img, iframe, div[class=x], [onclick], [onerror]").length,
     };
     markdown.container.remove();
@@ -52,6 +55,15 @@ VERBATIM = [
     ">= 5",
     "a\n=\nb",
     "[1]: Smith",
+    "resize(2u*n_items*size(kind) + 2u*MB);",
+    "Write a * here,\nand a * there.",
+    "007. Bond",
+    "3) a\n7) b\n7) c",
+    "Write &lt; for <, &amp;amp; for &amp;, and &#60; or &#x3c;",
+    "<ul>\n  <li>1</li>\n\n    <li>2</li>\n\n  * 3 *a*\n</ul>",
+    "if a:\n    b = 1\n\n    c = 2",
+    "> 50% pass",
+    "Ann <ann@example.org>",
 ]
 
 EMPHASIZED = {
@@ -62,13 +74,55 @@ EMPHASIZED = {
         ["Note:", "Note:", "__init__.py", "Done."],
     ),
     r"2 \* 3 costs \$6": ("2 * 3 costs $6", []),
+    "24[1](https://example.org)": ("24[1]", []),
     "这是**3**个, **bold**는": ("这是3个, bold는", ["3", "bold"]),
 }
+
+OPERANDS = [
+    "2",
+    "10",
+    "3.5",
+    "-1",
+    "007",
+    "x",
+    "n_max",
+    "__len__",
+    "_a",
+    "b_",
+    "v[0]",
+    "f(y)",
+    "5%",
+    "π",
+    "&lt;",
+    "&#38;",
+]
+
+FRAMES = {
+    "So {} holds.": "So {} holds.",
+    "- take {}, then": "take {}, then",
+    "01. take {}": "01. take {}",
+    "12) take {}": "12) take {}",
+    "## Step {} done": "Step {} done",
+    "> note {}": "note {}",
+    "`{}`": "{}",
+    "```\n{}\n```": "{}",
+    "<p>{}</p>": "<p>{}</p>",
+    "<div>\n  <p>\n\n    {}\n\n  - </p>\n</div>": "<div>\n  <p>\n\n    {}\n\n  - </p>\n</div>",
+    "for a in b:\n\t  yield {}": "for a in b:\n\t  yield {}",
+    "if a:\n\n    return {}": "    return {}",
+}
+"""What a model writes around a value, and what of that must be on the screen."""
+
+MARKS = [
+    *("\n", "\n", "\n\n", " ", "  ", "    ", "\t", "- ", "+ ", "* ", "> ", "# ", ". ", ") ", "*", "**", "_", "~~", "`"),
+    *("```", "|", "\n|-|-|\n", "[", "]", "(", ")", "[ ] ", "!", "\\", "<", "<p>", "</p>", "<!--", "-->", "\n---\n"),
+    *("0", "1", "007", "42", "a", "&", "&lt;", "&#49;", ";", "%", "/", "^", "\n[1]: https://example.org\n\n"),
+]
 
 
 def expression(chance, depth=0):
     if depth > 2 or chance.random() < 0.25:
-        return chance.choice(["2", "10", "3.5", "-1", "x", "n_max", "__len__", "_a", "b_", "v[0]", "f(y)", "5%", "π"])
+        return chance.choice(OPERANDS)
     space = chance.choice(["", "", " "])
     operator = chance.choice(["*", "*", "*", "**", "**", "+", "-", "/", "^", "<", ">", "==", "|", "&", "~"])
     joined = space.join([expression(chance, depth + 1), operator, expression(chance, depth + 1)])
@@ -77,9 +131,9 @@ def expression(chance, depth=0):
 
 def generated_answer(chance):
     """Return an answer, and the pieces of it that must be on the screen."""
-    values = [expression(chance) for _ in range(4)]
-    frames = ["So {} holds.", "- take {}, then", "## Step {} done", "> note {}", "`{}`", "```\n{}\n```", "<p>{}</p>"]
-    return "\n\n".join(chance.choice(frames).format(value) for value in values), values
+    parts = [(chance.choice(list(FRAMES)), expression(chance)) for _ in range(4)]
+    answer = "\n\n".join(frame.format(value) for frame, value in parts)
+    return answer, [FRAMES[frame].format(value) for frame, value in parts]
 
 
 @pytest.fixture
@@ -91,9 +145,8 @@ def show(url, opened):
 def test_arithmetic_names_html_and_tex_keep_every_character(show):
     assert [one["text"] for one in show(*VERBATIM)] == VERBATIM
     assert [(one["text"], one["marked"]) for one in show(*EMPHASIZED)] == list(EMPHASIZED.values())
-    column, numbered, percent = show("100\n- 20\n+ 3\n= 83", "3. a\n7. b\n7. c", "$5% + 3$")
+    column, percent = show("100\n- 20\n+ 3\n= 83", "$5% + 3$")
     assert column["text"].split() == ["100", "-", "20", "+", "3", "=", "83"]
-    assert numbered["numbers"] == [3, 7, 7]
     assert re.sub(r"\s", "", percent["text"]) == "5%+3"
 
 
@@ -116,3 +169,14 @@ def test_generated_answers_keep_their_values(show):
     for (text, values), shown in zip(answers, show(*(text for text, _ in answers)), strict=True):
         assert [value for value in values if value not in shown["text"]] == [], text
         assert not shown["active"]
+
+
+@pytest.mark.slow
+def test_no_mixture_of_marks_loses_or_adds_a_digit_or_an_operator(show):
+    def values(text):
+        return re.sub(r"[^\d&;+%/^<]", "", text)
+
+    chance = random.Random(0)
+    texts = ["".join(chance.choices(MARKS, k=14)) for _ in range(2000)]
+    pairs = zip(texts, show(*texts), strict=True)
+    assert [(text, shown["text"]) for text, shown in pairs if values(shown["text"]) != values(text)] == []

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import cache, partial
 from hashlib import sha256
-from html.entities import html5
 from importlib import resources
 from importlib.resources.abc import Traversable
 from typing import Any, NamedTuple
@@ -214,10 +213,6 @@ def _files() -> dict[str, _File]:
                 found[prefix + entry.name] = _File(content, media_type, sha256(content).hexdigest()[:16])
 
     read(resources.files("meshmoe.api").joinpath("page_files"), "")
-    # The page's security policy forbids the browser's own parser, which could decode these too.
-    entities = {name.removesuffix(";"): text for name, text in html5.items() if name.endswith(";")}
-    module = b"export default " + msgspec.json.encode(entities)
-    found["entities.js"] = _File(module, _TYPES["js"], sha256(module).hexdigest()[:16])
     return found
 
 

@@ -2,7 +2,6 @@
 // the output is never interpreted. Nothing is loaded from other hosts: images become links.
 
 import { DIALECT } from "./dialect.js";
-import ENTITIES from "./entities.js"; // the node makes it from the table of the HTML standard
 import { button, copyText, element } from "./format.js";
 import { LITERALS } from "./literals.js";
 import { MATH, formula } from "./math.js";
@@ -12,6 +11,7 @@ import { Marked } from "./vendor/marked.esm.js";
 
 const DEPTH_MAX = 30;
 const COLORED_CHARS_MAX = 30_000; // longer code would take too long, because it is colored again at each update while it grows
+const ESCAPED_BY_HIGHLIGHTER = { "&amp;": "&", "&lt;": "<", "&gt;": ">", "&quot;": "\"", "&#x27;": "'" };
 const marked = new Marked(cjkFriendly(), LITERALS, MATH, DIALECT); // later options are asked first
 
 /** Streamed Markdown in `container`. Only its end is parsed again, which preserves the scroll position and selection. */
@@ -36,9 +36,9 @@ export class Markdown {
     this.readParts = 0;
   }
 
-  /** Parse the whole text again if it has reference links or displayed formulas, whose ends may come much later. */
+  /** Parse the whole text again if it has reference links, displayed formulas or HTML, whose ends may come much later. */
   end() {
-    if (!/^ {0,3}\[[^\]]+\]:|\$\$|\\\[/m.test(this.text)) return;
+    if (!/^ {0,3}\[[^\]]+\]:|\$\$|\\\[|<\//m.test(this.text)) return;
     this.restart();
     this.draw();
   }
@@ -75,13 +75,14 @@ function partsOf(text) {
 /** Render one block-level token. Content nested too deeply to be readable stays plain text. */
 function block(token, depth = 0) {
   if (depth > DEPTH_MAX) return element("p", { text: token.raw });
+  if (token.codeBlockStyle === "indented") return verbatim(token); // models fence their code, so this continues the text above
   switch (token.type) {
     case "heading": return element(`h${Math.min(6, token.depth + 2)}`, { children: inline(token.tokens) }); // below the page's own
     case "code": return token.lang === "math" ? formula({ ...token, isDisplayed: true }) : code(token);
     case "displayedMath": return formula(token);
     case "blockquote": return element("blockquote", { children: blocks(token.tokens, depth) });
     case "hr": return element("hr");
-    case "html": case "verbatim": case "def": return element("p", { text: token.raw.replace(/^\n+/, "").trimEnd() });
+    case "html": case "verbatim": case "def": return verbatim(token);
     case "list": return list(token, depth);
     case "table": return element("div", {
       className: "scroll",
@@ -91,8 +92,12 @@ function block(token, depth = 0) {
         element("tbody", { children: token.rows.map((cells) => row("td", cells)) }),
       ] })],
     });
-    default: return element("p", { children: token.tokens ? inline(token.tokens) : [token.text ?? token.raw] });
+    default: return element("p", { children: token.tokens ? inline(token.tokens) : [token.raw] });
   }
+}
+
+function verbatim({ raw }) {
+  return element("p", { text: raw.replace(/^\n+/, "").trimEnd() });
 }
 
 function blocks(tokens, depth) {
@@ -105,17 +110,21 @@ function blocks(tokens, depth) {
 
 /** A list is indented for its longest number, whose first digits would otherwise be cut off. */
 function list({ ordered, items }, depth) {
-  const children = items.map((item) => listItem(item, depth));
-  const made = element(ordered ? "ol" : "ul", { children });
-  made.style.setProperty("--digits", children.reduce((most, { value }) => Math.max(most, String(value).length), 1));
+  const made = element(ordered ? "ol" : "ul", { children: items.map((item) => listItem(item, depth)) });
+  made.style.setProperty("--digits", items.reduce((most, item) => Math.max(most, markerOf(item).length - 1), 1));
   return made;
 }
 
-/** An item keeps the number that the model has written, where a browser would count on. A plus sign stays one too. */
+/** Return an item's number or plus sign as the model has written it, or an empty string for a bullet. */
+function markerOf({ raw }) {
+  return /^\s*(\d+[.)]|\+)?/.exec(raw)[1] ?? "";
+}
+
+/** An item keeps its marker, where a browser would count on, drop leading zeros, or show a bullet. */
 function listItem(item, depth) {
-  const [, number, plus] = /^\s*(?:(\d+)|(\+))?/.exec(item.raw);
-  const className = item.task ? "task" : plus && "plus";
-  return element("li", { className, attributes: number ? { value: number } : {}, children: blocks(item.tokens, depth) });
+  const made = element("li", { className: item.task && "task", children: blocks(item.tokens, depth) });
+  if (markerOf(item)) made.style.listStyleType = `"${markerOf(item)} "`;
+  return made;
 }
 
 /** Only in a cell is <br> a line break, because Markdown has no other way to write one there. */
@@ -132,29 +141,33 @@ function inline(tokens) {
       case "strong": case "em": case "del": return element(token.type, { children: inline(token.tokens) });
       case "codespan": return element("code", { text: token.text, attributes: { dir: "ltr" } });
       case "math": return formula(token);
-      case "br": return [token.raw.trim(), element("br")]; // a backslash continues a line of a shell
-      case "link": return link(token, inline(token.tokens));
+      case "br": return lineBreak(token);
+      case "link": return link(token, labelOf(token));
       case "image": return link(token, [token.text || token.href]);
       case "checkbox": return token.checked ? "☑ " : "☐ ";
       case "html": case "verbatim": return element("span", { text: token.raw, className: "unset" });
-      default: return token.tokens ? element("span", { children: inline(token.tokens) }) : characters(token.text ?? token.raw);
+      case "escape": return token.text;
+      default: return token.tokens ? element("span", { children: inline(token.tokens) }) : token.raw; // also &lt; stays
     }
   });
+}
+
+/** A backslash before a break continues a line of a shell, and the spaces after one indent code. */
+function lineBreak({ raw }) {
+  const [before, after] = raw.split("\n");
+  return [before.trim(), element("br"), after];
+}
+
+/** Brackets stay around an address and around a citation's number, which could otherwise pass for a further digit. */
+function labelOf({ raw, text, tokens }) {
+  if (raw.startsWith("<")) return [raw];
+  return /^\d+$/.test(text) ? [`[${text}]`] : inline(tokens);
 }
 
 /** Anything but a web or mail address stays as it was written: it may be code, as in handlers[i](event). */
 function link({ href: address, raw }, children) {
   if (!/^(https?:\/\/|mailto:)/i.test(address)) return raw;
   return element("a", { attributes: { href: address, target: "_blank", rel: "noopener noreferrer", title: address }, children });
-}
-
-/** Decode the HTML entities in a text, as Markdown requires. */
-function characters(text) {
-  return text.replace(/&(?:#(\d{1,7})|#x([0-9a-f]{1,6})|(\w+));/gi, (whole, decimal, hexadecimal, name) => {
-    if (name) return Object.hasOwn(ENTITIES, name) ? ENTITIES[name] : whole;
-    const code = decimal ? Number(decimal) : parseInt(hexadecimal, 16);
-    return code > 0 && code <= 0x10ffff ? String.fromCodePoint(code) : whole;
-  });
 }
 
 function code({ lang, text }) {
@@ -174,7 +187,7 @@ function colored(text, language) {
   for (const [piece, className] of value.matchAll(/<span class="([^"]*)">|<\/span>|[^<]+/g)) {
     if (className !== undefined) open.push(open.at(-1).appendChild(element("span", { className })));
     else if (piece === "</span>") open.pop();
-    else open.at(-1).append(characters(piece));
+    else open.at(-1).append(piece.replace(/&#?\w+;/g, (entity) => ESCAPED_BY_HIGHLIGHTER[entity]));
   }
   return open[0];
 }
