@@ -106,6 +106,10 @@ def choose(page, row, action):
     item.get_by_role("button", name=action, exact=True).click()
 
 
+def card(page, name):
+    return page.locator(".card", has=page.get_by_role("heading", name=name, exact=True))
+
+
 def attach(page, name, content):
     page.locator("#file").set_input_files({"name": name, "mimeType": "application/octet-stream", "buffer": content})
 

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from markdown_it import MarkdownIt
 from playwright.sync_api import expect
 
 from meshmoe.cli.chat.files import read_messages
@@ -55,6 +56,19 @@ def test_chats_outlast_their_tab_and_are_renamed_exported_and_deleted(opened, tm
         expect(page.locator(".message")).to_have_count(0)
         page.reload()
         expect(page.locator("#chats a")).to_have_text([HOSTILE])
+
+
+@pytest.mark.slow
+def test_an_exported_answer_that_ends_in_a_code_block_leaves_later_turns_as_text(opened, tmp_path):
+    with chat_of("```python\nx = 1", "Yes.", path=tmp_path) as served:
+        page = opened(url_of(served))
+        answered(page, "Write code.")
+        answered(page, "Is that all?")
+        with page.expect_download() as saved:
+            choose(page, 0, "Export Markdown")
+        tokens = MarkdownIt().parse(Path(saved.value.path()).read_text())
+    assert [token.content for token in tokens if token.type == "fence"] == ["x = 1\n"]
+    assert [token.content for token in tokens if token.type == "inline"][-3:] == ["Is that all?", "Assistant", "Yes."]
 
 
 @pytest.mark.slow

@@ -16,15 +16,11 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.status.schema import SharedModelStatus
-from tests.browser.support import assert_accessible, limit, send
+from tests.browser.support import assert_accessible, card, limit, send
 from tests.docs.machine import Machine
 from tests.library.hub.hub_support import open_hub
 
 SMALLEST = RECOMMENDED[0]
-
-
-def card(page, name):
-    return page.locator(".card", has=page.get_by_role("heading", name=name, exact=True))
 
 
 @pytest.mark.slow
