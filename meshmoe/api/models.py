@@ -122,7 +122,7 @@ async def _use(request: Request, kind: ModelKind) -> Any:
         return request.app.state.service
     if state.model is None:
         keep_alive_s = keep_alive_s_of(lease.keep_alive)
-        using = registry.use(selection, keep_alive_s, lease.attempt, is_forwarded=state.forwarded is not None)
+        using = registry.use(selection, keep_alive_s, lease.attempt)
         state.model = await while_wanted(request, partial(lease.stack.enter_async_context, using))
     return state.model
 

@@ -200,7 +200,7 @@ async def _live_announced(
         nursery.start_soon(_handle_signals, node, console, nursery)
         if settings.links_file is not None and system.hangup_signal is not None:
             nursery.start_soon(_reload_links_on_hangup, node, settings.links_file, system.hangup_signal)
-        nursery.start_soon(_announce_each_run, node, addresses.http, log, beacon, announced)
+        nursery.start_soon(_announce_each_model, node, addresses.http, log, beacon, announced)
         if console.is_terminal:
             nursery.start_soon(suggest)
         if not settings.allow_sleep:
@@ -246,15 +246,13 @@ def _freeze_gc() -> None:
     gc.freeze()
 
 
-async def _announce_each_run(
+async def _announce_each_model(
     node: Node, http: tuple[str, int] | None, log: Log, beacon: Beacon | None, announced: trio.Event
 ) -> None:
     """Show the node's progress and announce it, at its start and after each switch. Then set ``announced``."""
 
     async def announce() -> None:
-        if (
-            announced.is_set() and node.shared.is_dormant
-        ):  # The model has fallen asleep, which changes nothing for users.
+        if announced.is_set() and node.shared.is_dormant:  # Another model's turn changes nothing for users.
             return
         await _announce(node, http, log.console(), beacon)
         if not announced.is_set():
@@ -264,10 +262,10 @@ async def _announce_each_run(
         await show_loading(node, log.console())
 
     while True:
-        generation = node.generation
+        changes = node.model_changes
         async with trio.open_nursery() as nursery:
             nursery.start_soon(announce)
-            while node.generation == generation:
+            while node.model_changes == changes:
                 await next_beat(0.25)
             nursery.cancel_scope.cancel()
         log.bind(generation=node.generation)

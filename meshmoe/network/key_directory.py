@@ -1,4 +1,4 @@
-"""Tells a node's API which keys are valid, from the node's start and through all of its reconnections."""
+"""Tells a node's API which keys are valid, from the node's start, before it has a network."""
 
 from __future__ import annotations
 

@@ -1,8 +1,13 @@
-"""The parts of a node that connect it to its mesh and need no model: messaging, membership and gossip."""
+"""The parts of a node that connect it to its mesh and need no model: messaging, membership and gossip.
+
+They outlast every model. A shared model attaches its own handlers and entries while it is open, and `Network.detach`
+removes them.
+"""
 
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -14,10 +19,11 @@ from meshmoe.core.errors import JoinError, MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
+from meshmoe.mesh.gossip.messages import Value
 from meshmoe.mesh.gossip.reach import only_dials_out
-from meshmoe.mesh.gossip.store import View, reaches_of
+from meshmoe.mesh.gossip.store import NodeView, View, reaches_of
 from meshmoe.mesh.membership.config import PRESETS
-from meshmoe.mesh.membership.events import Doubted, MemberChange, MemberDead, MemberLeft, Moved, NameConflict
+from meshmoe.mesh.membership.events import Doubted, MemberChange, MemberDead, MemberLeft, Moved, NameConflict, Reunited
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.membership.messages import Member
 from meshmoe.mesh.placement.messages import PLAN_MESSAGES
@@ -51,8 +57,6 @@ from meshmoe.transport.messages import (
     PipelineFailed,
     PipelineProgress,
     PipelineReply,
-    UnitLacking,
-    UnitRequest,
 )
 from meshmoe.transport.messenger import Messenger
 from meshmoe.transport.tunnels import TunnelingTransport
@@ -61,10 +65,10 @@ from meshmoe.transport.zmq.transport import open_zmq_transport
 logger = logging.getLogger(__name__)
 
 _LATER_MESSAGES = (
-    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, *KV_MESSAGES, *GROUP_MESSAGES, *IMAGE_MESSAGES, UnitRequest, PipelineProgress),
+    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, *KV_MESSAGES, *GROUP_MESSAGES, *IMAGE_MESSAGES, PipelineProgress),
     *(ExpertCall, ExpertReply, ExpertMoved, CallFailed, CallCancel, PipelineCall, PipelineReply, PipelineFailed),
 )
-"""Messages that a node can answer only once it has a model."""
+"""Messages that a node can answer only while its shared model is open."""
 
 _ADDRESSES_EVERY_S = 2.0
 """Interval between checks of the addresses at which this node can be reached."""
@@ -76,8 +80,8 @@ async def open_listening(
 ) -> AsyncIterator[tuple[Transport, EmulatedTransport | None]]:
     """Listen for the duration of the block: on the configured port, else on the default port, else on free ones.
 
-    ``keyring`` is None in an insecure mesh, and ``seed`` is for emulated links. ``before`` is where the previous run of
-    this process listened. Tokens and peers have those ports, so they come first.
+    ``keyring`` is None in an insecure mesh, and ``seed`` is for emulated links. ``before`` is where this process has
+    listened so far. Tokens and peers have those ports, so they come first.
 
     Yields:
         The transport, and the same object again if links are emulated, otherwise None.
@@ -118,8 +122,8 @@ class Network:
         roster: Remembers the members while they are off.
         restarts: Keeps the places of members that are restarting.
         pacer: Makes background transfers yield to inference.
-        unit_client: Fetches weights.
-        basis: This node's model and arithmetic; None until the model is loaded.
+        unit_client: Fetches the weights of the shared model.
+        basis: This node's model and arithmetic; None unless the shared model is open.
         on_other_model: Called when a member has come back with another model.
         stop: Stops the node with an error.
     """
@@ -178,8 +182,7 @@ class Network:
         if isinstance(transport, TunnelingTransport):
             self._reach = ReachDriver(node, self.messenger, transport, self.gossip)
         transport.on_lost(self._connection_lost)
-        for message_type in _LATER_MESSAGES:
-            self.messenger.on(message_type, self._not_yet)
+        self._refuse_calls()
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
@@ -194,6 +197,30 @@ class Network:
             return None
         members = self.membership.machine.members
         return next((members[name] for name in map(NodeId, own.dialed) if name in reaches), None)
+
+    def fetch_weights_of(self, digest: str) -> None:
+        """Have `unit_client` ask for a model from now on. A peer that serves another one lacks its units."""
+        self.unit_client = UnitClient(self.messenger, self.calls, self.peers.observe_transfer, digest, self.pacer)
+
+    def attach(self, basis: ModelFingerprint) -> None:
+        """Compute with the peers that have the same weights and arithmetic, until `detach`."""
+        self.basis = basis
+        self.calls.basis = basis.digest
+
+    def detach(self, *values: Value) -> None:
+        """Let go of all that the shared model has attached, and publish some values in place of its entries."""
+        self._refuse_calls()
+        self.basis = None
+        self.calls.basis = b""
+        self.pacer.reset()
+        self.peers.lost = set()
+        self.peers.row_bytes = math.inf
+        self.restarts.forget()
+        self.gossip.withdraw(*values)
+
+    def _refuse_calls(self) -> None:
+        for message_type in _LATER_MESSAGES:
+            self.messenger.on(message_type, self._not_yet)
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -226,22 +253,33 @@ class Network:
             self.membership.feed(Moved(now))
 
     async def _part_from_others(self) -> None:
-        """Separate from members that have come back with another model or arithmetic."""
+        """Separate from members whose arithmetic differs, or whose model does although no switch will change that.
+
+        The next switch ends every separation.
+        """
+        decided = None
         while True:
-            for node, view in list(self.gossip.view.nodes.items()):
-                if node == self.peers.node or view.info is None or self.basis is None:
-                    continue
-                difference = self.basis.difference(view.info)
-                if difference is not None:
-                    if view.ledger is None and self.gossip.view.nodes[self.peers.node].ledger is None:
-                        logger.warning("%s %s: the two go on apart", node, difference)
-                    else:
-                        logger.info("%s %s: apart until both have finished the switch", node, difference)
-                    self.messenger.parted[node] = view.generation
-                    self.membership.part(node, view.generation)
-                    if view.info.model_digest != self.basis.model_digest:
-                        self.on_other_model(node)
+            views = dict(self.gossip.view.nodes)
+            own = views.pop(self.peers.node)
+            if _decided_digest(own) != decided:
+                decided = _decided_digest(own)
+                self.messenger.parted.clear()
+                self.membership.feed(Reunited())
+            for view in views.values():
+                self._part_if_different(view, is_switching=bool(decided or _decided_digest(view)))
             await self.gossip.changes.wait()
+
+    def _part_if_different(self, view: NodeView, *, is_switching: bool) -> None:
+        if view.info is None or self.basis is None or (difference := self.basis.difference(view.info)) is None:
+            return
+        has_other_model = view.info.model_digest != self.basis.model_digest
+        if has_other_model and is_switching:
+            return
+        logger.warning("%s %s: the two go on apart", view.node, difference)
+        self.messenger.parted[view.node] = view.generation
+        self.membership.part(view.node, view.generation)
+        if has_other_model:
+            self.on_other_model(view.node)
 
     def _connection_lost(self, peer: NodeId, lane: Lane) -> None:
         """Fail the calls that a broken connection may have lost, so that they are retried before their deadline."""
@@ -274,5 +312,8 @@ class Network:
                 self.messenger.try_post(parcel.sender, Lane.DATA, failed)
             case PipelineCall(id=call, home=home):
                 self.messenger.try_post(NodeId(home), Lane.DATA, PipelineFailed(id=call, reason="busy"))
-            case UnitRequest(id=call, unit=unit):
-                self.messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=call, unit=unit))
+
+
+def _decided_digest(view: NodeView) -> str | None:
+    """Return the model that a node's ledger has decided on, which every member follows. None if there is none."""
+    return None if view.ledger is None else view.ledger.model_digest

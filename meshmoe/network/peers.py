@@ -14,7 +14,7 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.backends.expert_pool import PoolChange
 from meshmoe.mesh.gossip.config import DEFAULT
-from meshmoe.mesh.gossip.machine import Gossip, GossipEvent, Publish
+from meshmoe.mesh.gossip.machine import Gossip, GossipEvent, Publish, Withdraw
 from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, HoldingsNews, Value
 from meshmoe.mesh.gossip.roster import Roster
 from meshmoe.mesh.gossip.store import NodeView, View
@@ -89,6 +89,11 @@ class GossipDriver:
         """Publish values about this node to the mesh."""
         self.feed(Publish(values))
 
+    def withdraw(self, *values: Value) -> None:
+        """Void this node's entries about the shared model, which it has closed, and publish some values instead."""
+        self._holdings_news = HoldingsNews()
+        self.feed(Withdraw(values))
+
     def publish_change(self, change: PoolChange) -> None:
         """Publish that this node has loaded or dropped an expert."""
         changed = self._holdings_news.of_one(change.expert, change.resident)
@@ -157,6 +162,13 @@ class Peers:
     def is_lost(self, expert: ExpertId) -> bool:
         """Return whether no node has ``expert`` any more."""
         return expert in self.lost
+
+    def has_other_model(self, peer: NodeId) -> bool:
+        """Return whether a peer has another shared model, so that its messages about experts mean nothing here."""
+        theirs, own = (self.view.nodes.get(node) for node in (peer, self.node))
+        if theirs is None or theirs.info is None or own is None or own.info is None:
+            return False
+        return theirs.info.model_digest != own.info.model_digest
 
     def serving(self) -> dict[NodeId, NodeView]:
         """Peers that have introduced themselves by gossip and are not leaving."""

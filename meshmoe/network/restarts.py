@@ -73,6 +73,10 @@ class RestartWatch:
         """Return whether a restarting peer has had custody of an expert, so that nobody needs to fetch it."""
         return any(expert.index in one.before.claims.get(expert.layer, ()) for one in self._restarts.values())
 
+    def forget(self) -> None:
+        """Stop keeping the peers' places, because this node has closed the model that they had them in."""
+        self._restarts.clear()
+
     async def announce(self) -> None:
         """Tell the peers that this node is about to restart."""
         peers = [node for node in self._gossip.view.nodes if node != self._node]

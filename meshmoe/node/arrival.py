@@ -1,11 +1,11 @@
-"""The beginning of a run: choosing the model that the node brings, and finding the mesh with it."""
+"""Chooses the model that a node brings, at its start and after each switch, and finds the mesh with it."""
 
 from __future__ import annotations
 
 import dataclasses
 import logging
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, cause
+from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
@@ -46,30 +46,35 @@ BuildHello = Callable[[ModelSource | None], Hello]
 
 
 class TryAgainError(JoinError):
-    """This run cannot get the mesh's model, but the next one may."""
+    """The node cannot get the mesh's model now, but a later attempt may."""
 
 
 class Arrival:
-    """Brings one run of a node into its mesh.
+    """Brings a node to one model of its mesh.
 
     Attributes:
         own: The model that the node would serve without a mesh; None if its weights must come from one.
         may_lack_model: Whether the node runs without a shared model, unless a member has one.
         peers: The addresses to greet besides those in the member list.
+        welcome: The reply to its greeting; None if it starts alone, or has had no need to greet.
         is_member: Whether the node starts in its own mesh, and is not joining another one.
         waits_for: What the node is waiting for, as part of a sentence; empty if it is not.
     """
 
     def __init__(self, settings: NodeSettings, switcher: SwitchDriver) -> None:
-        """Create the arrival of a process's first run. `open_first_model` must follow."""
+        """Create the arrival of a process that has just started. `open_first_model` must follow."""
         self._settings = settings
         self._switcher = switcher
         self.own: ModelSource | None = None
         self.may_lack_model = False
         self.peers: Sequence[Contact] = settings.peers
+        self.welcome: Welcome | None = None
         self.is_member = True
         self.waits_for = ""
         self._is_first = True
+        self._is_connected = False
+        """Whether the node has found its mesh on this network before, so that it greets only to learn of a model."""
+        self._has_arrived = False
         self._is_foreign = False
         """Whether ``--model`` names a model that this node has never served with its mesh. Such a node does not follow
         the mesh to another model: it is welcomed or refused."""
@@ -253,8 +258,8 @@ class Arrival:
         await self._switcher.save(even_if_unchanged=switch is not None)
         return source
 
-    def after(self, network: Network) -> Arrival:
-        """Return the arrival of the run after the one with this network. `open_next_model` must follow."""
+    def after(self, network: Network, *, is_connected: bool) -> Arrival:
+        """Return the next arrival, on the same network if it ``is_connected``. `open_next_model` must follow."""
         wanted = self._wanted
         own = self.own
         is_named = own is not None and own.path is not None and own.path == self._settings.model
@@ -264,6 +269,7 @@ class Arrival:
             log_following(own.name, wanted)
         following = Arrival(self._settings, self._switcher)
         following._is_first = False
+        following._is_connected = is_connected and (self._is_connected or self._has_arrived)
         if network.admission is None:  # an insecure mesh has no member list
             following.peers = list(dict.fromkeys([*_tracked(network), *self.peers]))
         return following
@@ -271,7 +277,7 @@ class Arrival:
     async def open_next_model(self, kept: ModelSource | None = None) -> None:
         """Open the model that the mesh has switched to, if this machine has its trunk.
 
-        ``kept`` is the previous run's model, unless a switch has ended that run.
+        ``kept`` is the previous model, unless a switch has replaced it.
         """
         if kept is not None:
             self.own = kept
@@ -282,8 +288,8 @@ class Arrival:
 
     # -- finding the mesh ----------------------------------------------------------------------------------------------
 
-    async def greet(self, greeter: JoinClient, network: Network, hello: BuildHello) -> Welcome | None:
-        """Join or rejoin the mesh. Returns None if no member answers, so that the node starts alone with `own`.
+    async def greet(self, greeter: JoinClient, network: Network, hello: BuildHello) -> None:
+        """Join or rejoin the mesh, and set `welcome`. If no member answers, the node starts alone with `own`.
 
         Raises:
             JoinError: The node is refused, or has neither a mesh nor a model.
@@ -293,36 +299,45 @@ class Arrival:
             switcher.feed(ModelChosen(self._wanted.digest))
         elif not self._is_foreign and self.own is not None:
             switcher.feed(ModelChosen(self.own.manifest.model_digest))
+        if self._is_connected and (self.own is not None or switcher.ledger.model_digest == NO_MODEL.digest):
+            return
         welcome = await self._greet_peers(greeter, hello) if self._settings.peers and self._is_first else None
         welcome = welcome or await self._come_back(greeter, network, hello)
         wanted = self._wanted
         if welcome is None:
             _trust_own_keys(network)
             await self._start_alone()
-            return None
+            self._has_arrived = True
+            return
         require_same_release(welcome.node, welcome.arithmetic)
         await switcher.joined()
         network.membership.feed(Learned(NodeId(welcome.node), welcome.generation, welcome.endpoints))
+        self._has_arrived = True
         if wanted is not None and wanted.digest != welcome.model_digest:
             raise TryAgainError(f"{welcome.node} has not switched to {wanted.name} yet")
         if switcher.ledger.model_digest == NO_MODEL.digest != welcome.model_digest:
             raise TryAgainError(f"{welcome.node} has not given up {welcome.model_name} yet")
         switcher.feed(ModelChosen(welcome.model_digest))
-        return welcome
+        self.welcome = welcome
 
-    def has_model(self, welcome: Welcome | None) -> bool:
-        """Return whether the run has a shared model, given what `greet` has returned."""
-        return self.own is not None if welcome is None else welcome.model_digest != NO_MODEL.digest
+    @property
+    def has_model(self) -> bool:
+        """Whether the mesh shares a model, as far as `greet` has found out."""
+        return self.own is not None if self.welcome is None else self.welcome.model_digest != NO_MODEL.digest
 
-    async def model(self, welcome: Welcome | None, network: Network, nursery: trio.Nursery) -> ModelSource:
-        """Return the run's model, fetching its trunk from the mesh if necessary.
+    async def model(self, network: Network, nursery: trio.Nursery) -> ModelSource:
+        """Return the mesh's model, fetching its trunk from the mesh if necessary.
 
         Raises:
             MeshmoeError: No peer supplies the files, or they cannot be stored.
         """
         wanted = self._wanted
         source = self.own
-        if welcome is not None:
+        if (welcome := self.welcome) is None:
+            assert source is not None
+            network.fetch_weights_of(source.manifest.model_digest)
+        else:
+            network.fetch_weights_of(welcome.model_digest)
             if wanted is not None:
                 source = source or await self._switcher.open_known(wanted)
             elif (known := self._switcher.history.of_digest(welcome.model_digest)) is not None and known.path:
@@ -393,7 +408,7 @@ class Arrival:
         # Members that have probed this node meanwhile are no longer among the former ones, but have the model too.
         while former := [*former_members(network), *self.peers, *(_tracked(network) if self.own is None else ())]:
             try:
-                welcome = await self._unless_met(network, partial(rejoin, greeter, former, hello, own))
+                welcome = await rejoin(greeter, former, hello, own)
             except RefusedError as error:
                 is_free = self._settings.model is None and self._wanted is None
                 if error.reason != "other_model" or not is_free or own is None:
@@ -418,30 +433,6 @@ class Arrival:
             own = await self._open_reappeared()
             self.own = own
         return None
-
-    async def _unless_met(self, network: Network, greet: Callable[[], Awaitable[Welcome | None]]) -> Welcome | None:
-        """Greet, but return None once a peer's greeting has brought the two together.
-
-        Nodes that begin a run together greet each other, and a hello to a run that is ending is never answered.
-        """
-        if self._is_first or self.own is None:
-            return await greet()
-        digest = self.own.manifest.model_digest
-        welcome = None
-
-        async def cancel_when_met(scope: trio.CancelScope) -> None:
-            while not any(view.info and view.info.model_digest == digest for view in network.peers.serving().values()):
-                await network.gossip.changes.wait()
-            scope.cancel()
-
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(cancel_when_met, nursery.cancel_scope)
-                welcome = await greet()
-                nursery.cancel_scope.cancel()
-        except Exception as group:
-            raise cause(group) from None
-        return welcome
 
     async def _open_reappeared(self) -> ModelSource | None:
         """Open the mesh's model if its files have appeared since the start, as those on a late drive do."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from meshmoe import __version__
-from meshmoe.core.errors import MeshmoeError, StartAgainError
+from meshmoe.core.errors import StartAgainError
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.switching.records import NAME_CHARS_MAX, NO_MODEL, Ledger
 from meshmoe.network.network import Network
@@ -25,22 +25,25 @@ class _Node(Protocol):
 
     settings: NodeSettings
     generation: int
-    phase: str
     security: Security | None
     switcher: SwitchDriver
     network: Network | None
     model_source: ModelSource | None
     worker: Worker | None
 
-    def stop(self, failure: MeshmoeError | None = None) -> None:
+    @property
+    def phase(self) -> str:
+        """What it is doing."""
+
+    def stop(self, failure: BaseException | None = None) -> None:
         """Stop the node at once."""
 
 
 class Greetings:
-    """Builds one node's hellos and welcomes, through all its runs."""
+    """Builds one node's hellos and welcomes."""
 
     def __init__(self, node: _Node, arrival: Callable[[], Arrival]) -> None:
-        """``arrival`` returns that of the current run."""
+        """``arrival`` returns the current one."""
         self._node = node
         self._arrival = arrival
 
@@ -75,7 +78,7 @@ class Greetings:
             return self._welcome_without_model(hello, network, member)
         manifest = source.manifest
         if wanted is not None and hello.model_digest == wanted.digest != manifest.model_digest:
-            return None  # the sender has switched already, and this node's next run will answer
+            return None  # the sender has switched already, and this node answers once it has too
         if member and hello.model_digest not in (None, manifest.model_digest):
             if network.admission is not None:
                 network.admission.met(NodeId(hello.node), hello.endpoints)

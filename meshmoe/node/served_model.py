@@ -19,6 +19,7 @@ from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.phase import Phase
 from meshmoe.state.settings import NodeSettings
 
 T = TypeVar("T")
@@ -227,10 +228,14 @@ class MeshModel(ServedModel):
 
     settings: NodeSettings
     started_s: int
-    phase: str = "starting"
     network: Network | None = None
     model_source: ModelSource | None = None
     worker: Worker | None = None
+
+    @property
+    def phase(self) -> str:
+        """What the node is doing; see `meshmoe.state.phase.Phase`."""
+        return Phase.STARTING
 
     @_Assignable
     def model_name(self) -> str:

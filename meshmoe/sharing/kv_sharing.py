@@ -64,12 +64,12 @@ class KvSharing:
             await self._release_departed()
 
     async def _release_departed(self) -> None:
-        """Close the sequences of home nodes that have left, died or restarted, because nobody else will."""
-        present = set[tuple[NodeId, int]]()
+        """Close the sequences of home nodes that have gone or have closed their model, because nobody else will."""
+        present = set[tuple[NodeId, int, int]]()
         while True:
             before = present
-            present = {(node, view.generation) for node, view in self._peers.view.nodes.items()}
-            for node, _ in before - present:
+            present = {(node, view.generation, view.session) for node, view in self._peers.view.nodes.items()}
+            for node, *_ in before - present:
                 self._engine.release_layers(node, None)
             await self._peers.wait_changed()
 

@@ -49,7 +49,7 @@ class RelayLinks:
         """Connect to peers that relay, until cancelled."""
         self._admit()
         if self._keyring is not None:
-            self._keyring.on_change(lambda _: self._admit())
+            self._keyring.on_change(self._key_changed)
         self._compute.submit(Priority.PEER_DECODE, self._relay.serve, ended=lambda _: None)
         self._transport.receive_by(self._relay.receive)
         try:
@@ -64,6 +64,12 @@ class RelayLinks:
         finally:
             for peer in list(self._sockets):
                 self._drop(peer)
+            self._transport.receive_by(None)
+            if self._keyring is not None:
+                self._keyring.forget_listener(self._key_changed)
+
+    def _key_changed(self, _: NodeId) -> None:
+        self._admit()
 
     def _follow(self) -> bool:
         """Connect to all peers that relay, and return whether every connection is open."""

@@ -6,7 +6,7 @@ from enum import StrEnum
 class Phase(StrEnum):
     """What a node is doing. It passes through these in order, and begins again when the mesh switches its model.
 
-    It is ``idle`` or ``asleep`` only if there is nothing to load, and it begins again when the model falls asleep.
+    It is ``idle`` or ``asleep`` only if there is nothing to load, and is ``loading`` again when the model wakes.
     The values appear in the status and in error messages.
     """
 

@@ -83,6 +83,11 @@ class Availability:
         self._all = self._bits(layer_bitmaps(expert_bytes))
         self._own_disk: tuple[frozenset[ExpertId], int] = frozenset(), 0
 
+    @property
+    def expert_count(self) -> int:
+        """The number of the model's experts."""
+        return self._all.bit_count()
+
     # -- now ---------------------------------------------------------------------------------------------------------
 
     def problem(self, views: Views, own: OwnState, now_s: float) -> MeshmoeError | None:

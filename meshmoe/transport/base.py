@@ -172,7 +172,7 @@ class ThreadedTransport(Transport, Protocol):
     def open_relay(self, peer: NodeId) -> RelayConnection | None:
         """Connect a relay to a peer; None while its data lane is not connected."""
 
-    def receive_by(self, receive: Callable[[int], bytes]) -> None:
+    def receive_by(self, receive: Callable[[int], bytes] | None) -> None:
         """Let a relay filter its messages out of the data lane. Call after `hand_data`; see `InboundLane.wait`."""
 
 

@@ -66,6 +66,10 @@ class Keyring:
         """Call ``listener`` with a node's name whenever its key is changed, removed or banned."""
         self._listeners.append(listener)
 
+    def forget_listener(self, listener: Callable[[NodeId], None]) -> None:
+        """Undo one `on_change`."""
+        self._listeners.remove(listener)
+
     def forget_listeners(self) -> None:
         """Undo every `on_change`, because the transport that listened has closed."""
         self._listeners.clear()

@@ -36,7 +36,7 @@ _BATCH_MAX = 64
 
 
 def _closed_to(peer: NodeId) -> UnreachableError:
-    """Return the error for tasks that outlive the transport, which closes at a model switch and when the node stops."""
+    """Return the error for tasks that outlive the transport, which closes when the node stops or moves."""
     return UnreachableError(f"{peer} cannot be reached: this node has closed its connections")
 
 
@@ -48,7 +48,7 @@ class Messenger:
         self.faults: Counter[str] = Counter()
         self._handlers: dict[type[Message], Handler[Any]] = {}
         self._for_guests: set[type[Message]] = set()
-        self._anywhere: set[type[Message]] = set()
+        self._anywhere: dict[type[Message], Handler[Any]] = {}
         self._behind: Counter[NodeId] = Counter()
         """Number of messages per peer that `post_in_order` has deferred to the trio thread."""
         self._counting = threading.Lock()
@@ -70,10 +70,12 @@ class Messenger:
         ``from_guests`` accepts it from senders that are not admitted. ``anywhere`` says that the handler is thread-safe
         and may run on the data lane's thread.
         """
-        for kinds, is_one in ((self._for_guests, from_guests), (self._anywhere, anywhere)):
-            kinds.discard(message_type)
-            if is_one:
-                kinds.add(message_type)
+        self._for_guests.discard(message_type)
+        if from_guests:
+            self._for_guests.add(message_type)
+        self._anywhere.pop(message_type, None)
+        if anywhere:
+            self._anywhere[message_type] = handler
         self._handlers[message_type] = handler
 
     def post(
@@ -174,10 +176,11 @@ class Messenger:
             decoded = CODEC.decode(parcel.frames)
         except WireError:  # decoding fails again on the trio thread, which reports it
             return self.on_trio(self.deliver, parcel, Lane.DATA)
-        if parcel.guest or type(decoded.message) not in self._anywhere:
+        handler = self._anywhere.get(type(decoded.message))
+        if parcel.guest or handler is None:
             return self.on_trio(self._handle, parcel, decoded)
         try:
-            return self._handlers[type(decoded.message)](parcel, decoded)
+            return handler(parcel, decoded)
         except Exception as error:
             return self.on_trio(self._failed, parcel, decoded, error)
 

@@ -35,6 +35,7 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
     class Node:
         def __init__(self, settings, **_):
             self.settings, self.generation, self.ready = settings, 1, trio.Event()
+            self.model_changes = 0
             self.status = lambda: SimpleNamespace(model=None, transfers=[], coverage=None, phase="loading")
 
         async def run(self):

@@ -101,7 +101,7 @@ async def test_no_expert_moves_and_no_request_fails(tiny, tmp_path, monkeypatch)
 @pytest.mark.slow
 @in_trio
 async def test_a_restarting_node_answers_its_queued_requests(tiny, tmp_path, monkeypatch):
-    monkeypatch.setattr("meshmoe.node.node._DRAIN_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("meshmoe.node.leaving.DRAIN_TIMEOUT_S", 0.0)
     async with open_test_mesh(tmp_path) as mesh:
         nursery = restartable(mesh, monkeypatch)
         node = await mesh.add("a", tiny(), 1.0)

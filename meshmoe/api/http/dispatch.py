@@ -169,7 +169,7 @@ def _noting_limited_context(state: RequestState) -> Iterator[None]:
 
 
 async def _select(request: Request, name: str | None) -> Selection:
-    """Find the model that a request names, if necessary after the node has started or the mesh has reconnected."""
+    """Find the model that a request names, if necessary after the node has started or the mesh has switched."""
     registry = registry_of(request)
     while (selection := await registry.select_now(name)) is None:
         await while_wanted(request, registry.wait)

@@ -37,8 +37,8 @@ from meshmoe.transport.messages import ExpectedModel, ForwardedDefaults, Patienc
 
 logger = logging.getLogger(__name__)
 
-_RETURN_S_MAX = 60.0
-"""After a switch of the mesh's model, how long a request waits for the node that it has used to serve again."""
+_RETURN_S_MAX = 5.0
+"""After a switch of the mesh's model, how long a request waits for the nodes to announce their local models again."""
 
 _POLL_S = 0.25
 
@@ -114,7 +114,7 @@ class Failover:
         self._answer_here = answer_here
         self._is_vector = is_vector
         self._registry = registry_of(request)
-        self._forwarding = self._registry.forwarding
+        self._mesh_name = self._registry.mesh.model_name
         if request.url.path in RESPONSES_PATHS:
             response = ForwardedResponse(request.url.path, body, store_of(request), send)
             self._body = response.body
@@ -306,10 +306,10 @@ class Failover:
     async def _select_again(self) -> bool:
         """Find the nodes that have the model now. Returns whether the mesh has switched its own model meanwhile.
 
-        A switch makes all nodes reconnect, so the request then waits for its peer to return.
+        The model may have become the shared one, or a local one again, which its node announces a moment later.
         """
         name = self._selection.name
-        has_switched = self._registry.is_unsettled or self._registry.forwarding is not self._forwarding
+        has_switched = self._registry.is_unsettled or self._registry.mesh.model_name != self._mesh_name
         async with watching(self._request):
             if self._registry.is_unsettled:
                 await self._registry.wait()
@@ -324,5 +324,5 @@ class Failover:
                         self._bridge.weigh_failure(_ABSENCE_WEIGHT)
                         break
                 await trio.sleep(_POLL_S)
-        self._forwarding = self._registry.forwarding
+        self._mesh_name = self._registry.mesh.model_name
         return has_switched

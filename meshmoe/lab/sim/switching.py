@@ -1,10 +1,10 @@
 """Simulates model switches: the real switching, membership and gossip machines, with crashes and partitions.
 
-Models are represented by their sizes, requests by their durations, and a run's loading by a delay. The nodes' joining
-and parting follow `meshmoe.node.node`. `run_switch_seed` checks these properties:
+Models are represented by their sizes, requests by their durations, and loading by a delay. The nodes follow
+`meshmoe.node.following`. `run_switch_seed` checks these properties:
 
 - A switch is decided only when nodes with enough memory are ready, and have every expert on their disks.
-- Unless the drain times out, no run ends under a request of its own, and no request begins on a drained node.
+- Unless the drain times out, no model closes under a request of its own node, and no request begins on a drained node.
 - A node's ledger never goes back within a process.
 - After the faults end, all nodes serve one model, which is the ledger's, and no switch is left in progress.
 - A last switch that is possible then succeeds, and one that is not leaves the model as it was.
@@ -13,7 +13,7 @@ and parting follow `meshmoe.node.node`. `run_switch_seed` checks these propertie
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from random import Random
@@ -28,7 +28,8 @@ from meshmoe.lab.sim.checker import InvariantError
 from meshmoe.lab.sim.parts import MeshPart, Surroundings
 from meshmoe.lab.sim.process import Alarm, Network, Process, Weather
 from meshmoe.mesh.gossip.messages import GOSSIP_MESSAGES, NodeInfo, pack_bitmap
-from meshmoe.mesh.membership.events import Farewell, Learned, Parted, Received
+from meshmoe.mesh.gossip.roster import switch_reports
+from meshmoe.mesh.membership.events import Learned, Received
 from meshmoe.mesh.switching import machine as protocol
 from meshmoe.mesh.switching.machine import SwitchConfig, SwitchEvent, SwitchMachine
 from meshmoe.mesh.switching.records import Ledger, ModelRef, Preparation, Switch
@@ -78,10 +79,18 @@ class SwitchWorld:
         self.stages: Counter[str] = Counter()
         """How often a node's ledger entered each stage."""
         names = [NodeId(f"n{number}") for number in range(nodes or self.rng.randint(3, 5))]
-        self.capacities = {name: self.rng.choice((70, 100, 200)) for name in names}
+        self.capacities: dict[NodeId, int] = {}
         self.endpoints = {name: Endpoints("10.0.0.1", 1024 + number) for number, name in enumerate(names)}
-        self.disks = {name: Disk(weights={FIRST.digest: set(range(EXPERTS))}) for name in names}
+        self.disks: dict[NodeId, Disk] = {}
+        self.equip(names)
         self.nodes = {name: self.new_node(name) for name in names}
+        """The members, whether their processes run or not."""
+
+    def equip(self, names: Sequence[NodeId]) -> None:
+        """Give the first nodes their capacities and their disks."""
+        for name in names:
+            self.capacities[name] = self.rng.choice((70, 100, 200))
+            self.disks[name] = Disk(weights={FIRST.digest: set(range(EXPERTS))})
 
     def new_node(self, name: NodeId) -> SwitchNode:
         """Start a process of a node."""
@@ -91,8 +100,8 @@ class SwitchWorld:
         """Deliver to whichever process runs under the peer's name on arrival."""
 
         def deliver() -> None:
-            node = self.nodes[peer]
-            node.process.run(lambda: handle(node))
+            if (node := self.nodes.get(peer)) is not None:
+                node.process.run(lambda: handle(node))
 
         self.network.carry((sender, peer), deliver)
 
@@ -121,7 +130,7 @@ class SwitchWorld:
 
     def restart(self, name: NodeId) -> None:
         """Start a node's process again if it has ended."""
-        if not self.nodes[name].process.alive:
+        if name in self.nodes and not self.nodes[name].process.alive:
             self.nodes[name] = self.new_node(name)
 
     def heal(self) -> None:
@@ -146,7 +155,7 @@ class SwitchWorld:
 
 
 class SwitchNode:
-    """One process of a node, through all its runs."""
+    """One process of a node."""
 
     def __init__(self, world: SwitchWorld, name: NodeId) -> None:
         self.world = world
@@ -157,8 +166,12 @@ class SwitchNode:
         self._ledger = self.disk.ledger
         self._alarm = Alarm(self.process, self.machine.next_deadline, lambda: self.feed(protocol.Wake()))
         self._run = Process(world.clock, world.rng, 1.0)
-        self.process.after(0.0, self._begin_run)
+        """Runs membership and gossip, which a pause only silences."""
+        self._term = Process(world.clock, world.rng, 1.0)
+        """Ends when the node gives up its model."""
+        self.process.after(0.0, self._start)
         self._mesh: MeshPart | None = None
+        self.model = self.machine.ledger.model or FIRST
         self.loaded = False
 
     def serves(self, model: ModelRef) -> bool:
@@ -173,35 +186,38 @@ class SwitchNode:
             wall_ms = int(1000 * (100 + self.world.clock.now + self.world.rng.uniform(-5, 5)))
             self.feed(protocol.Propose(model, previous, wall_ms))
 
-    # -- runs ----------------------------------------------------------------------------------------------------------
+    # -- the node's model ----------------------------------------------------------------------------------------------
 
-    def _begin_run(self) -> None:
+    def _start(self) -> None:
         world = self.world
-        self._run.end()
-        self._run = Process(world.clock, world.rng, 1.0)
         self._generation = next(world.generations)
+        here = world.endpoints[self.name]
+        self._mesh = MeshPart(self._run, cast(Surroundings, self), self.name, self._generation, here, world.rng)
+        self._mesh.on_view_change = lambda: self.process.after(0.0, self._view_changed)
+        self._take_model()
+        self._greet()
+
+    def _take_model(self) -> None:
+        world = self.world
+        self._term.end()
+        self._term = Process(world.clock, world.rng, 1.0)
         self.model = self.machine.ledger.model or FIRST
-        self._parted: dict[NodeId, int] = {}
         self._requests = 0
         self._accepting = True
         self._drain_s = 0.0
         self._proposal: Switch | None = None
         self._share: tuple[int, ...] | None = None
         self.loaded = False
-        here = world.endpoints[self.name]
-        self._mesh = MeshPart(self._run, cast(Surroundings, self), self.name, self._generation, here, world.rng)
-        self._mesh.on_view_change = lambda: self._later(0.0, self._view_changed)
-        self.feed(protocol.RunStarted())
+        self.feed(protocol.ModelDropped())
         self.feed(protocol.ModelChosen(self.model.digest))
         self._announce()
-        self._greet()
         self._later(world.rng.uniform(0.5, 3.0), self._load)
         self._later(STEP_S, self._step)
 
     def _later(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Call after a delay, unless the run has ended by then."""
-        run = self._run
-        self.process.after(delay_s, lambda: call() if run.alive else None)
+        """Call after a delay, unless the node has given up its model by then."""
+        term = self._term
+        self.process.after(delay_s, lambda: call() if term.alive else None)
 
     def _load(self) -> None:
         digest = self.model.digest
@@ -213,7 +229,7 @@ class SwitchNode:
             self._later(1.0, self._load)
         elif fails and loading is not None and loading.model == self.model:
             self.feed(protocol.Failed(loading.id, "it cannot be loaded"))
-            self._later(2.0, self._begin_run)
+            self._later(2.0, self._load)
         else:
             self.loaded = True
             self._announce()
@@ -237,6 +253,9 @@ class SwitchNode:
         if not self._accepting and not self._requests:
             self.feed(protocol.Drained())
         self._prepare()
+        self.feed(self._coverage())
+
+    def _coverage(self) -> protocol.Coverage:
         serving = self._serving()
         world = self.world
         stored = set[int]().union(*(world.disks[node].weights[self.model.digest] for node in serving))
@@ -245,7 +264,7 @@ class SwitchNode:
         if complete:
             self.disk.weights[self.model.digest] |= stored
         obstacle = "too few nodes" if self.loaded and not complete else ""
-        self.feed(protocol.Coverage(self.loaded, complete, obstacle))
+        return protocol.Coverage(self.loaded, complete, obstacle)
 
     def _begin_request(self) -> None:
         if self.loaded and self._accepting and self.world.rng.random() < 0.3:
@@ -278,7 +297,8 @@ class SwitchNode:
         )
 
     def _reaches(self, node: NodeId) -> bool:
-        return self.world.nodes[node].process.alive and (node, self.name) not in self.world.network.cut
+        peer = self.world.nodes.get(node)
+        return peer is not None and peer.process.alive and (node, self.name) not in self.world.network.cut
 
     # -- the switching machine -----------------------------------------------------------------------------------------
 
@@ -300,20 +320,19 @@ class SwitchNode:
                 case protocol.Admit(requests):
                     self._accepting = requests
                     self._drain_s = self.process.now_s
-                case protocol.Restart():
+                case protocol.ChangeModel():
                     timed_out = self.process.now_s >= self._drain_s + _CONFIG.drain_s
-                    self._require(timed_out or not self._requests, "a run ends under its own request")
-                    self._later(0.0, self._end_run)
+                    self._require(timed_out or not self._requests, "a model closes under a request of its node")
+                    self._later(0.0, self._drop_model)
         self._alarm.set()
 
     def _save(self) -> None:
         self.disk.ledger = self.machine.ledger
 
-    def _end_run(self) -> None:
-        assert self._mesh is not None
+    def _drop_model(self) -> None:
         self.loaded = False
-        self._mesh.feed(Farewell())
-        self._later(0.3, self._begin_run)
+        self._announce()
+        self._later(0.3, self._take_model)
 
     def _check_ledger(self, *, is_own: bool) -> None:
         before = self._ledger
@@ -328,6 +347,8 @@ class SwitchNode:
             model = ledger.loading.model
             world = self.world
             nodes = [self.name, *self.machine.peers]
+            if ledger.loading.is_turn:
+                nodes = [node for node in nodes if model.digest in world.disks[node].weights]
             self._require(all(model.digest in world.disks[node].weights for node in nodes), "decided without a trunk")
             stored = set[int]().union(*(world.disks[node].weights[model.digest] for node in nodes))
             self._require(len(stored) == EXPERTS, "decided although experts are on no disk")
@@ -342,12 +363,8 @@ class SwitchNode:
 
     def _view_changed(self) -> None:
         assert self._mesh is not None
-        for node, view in list(self._mesh.gossip.view.nodes.items()):
-            if view.info is not None and view.info.model_digest != self.model.digest:
-                self._parted[node] = view.generation  # before its ledger is read, which is the worse order
-                self._mesh.feed(Parted(node, view.generation))
         views = [view for node, view in self._mesh.gossip.view.nodes.items() if node != self.name]
-        self.feed(protocol.PeersChanged({view.node: view.switch for view in views}))
+        self.feed(protocol.PeersChanged(switch_reports(self._mesh.gossip.view.nodes, self.name, self.machine.ledger)))
         for view in views:
             if view.ledger is not None:
                 self.feed(protocol.LedgerReceived(view.ledger))
@@ -355,8 +372,8 @@ class SwitchNode:
     def _greet(self) -> None:
         """Send a hello to every member that is not present."""
         assert self._mesh is not None
-        self._later(_GREET_S, self._greet)
-        for peer in sorted(self.world.endpoints.keys() - self._mesh.gossip.view.nodes.keys()):
+        self.process.after(_GREET_S, self._greet)
+        for peer in sorted(self.world.nodes.keys() - self._mesh.gossip.view.nodes.keys()):
             self._introduce(peer, is_answer=False)
 
     def _introduce(self, peer: NodeId, *, is_answer: bool) -> None:
@@ -383,7 +400,7 @@ class SwitchNode:
         packed = msgspec.msgpack.encode(message)
 
         def arrive(node: SwitchNode) -> None:
-            if node._mesh is not None and generation > node._parted.get(name, -1):
+            if node._mesh is not None:
                 received = Received(name, generation, msgspec.msgpack.decode(packed, type=type(message)))
                 (node._mesh.tell if isinstance(message, GOSSIP_MESSAGES) else node._mesh.feed)(received)
 

@@ -52,6 +52,8 @@ from meshmoe.mesh.gossip.messages import (
 )
 from meshmoe.mesh.gossip.store import Replica, Store, View
 from meshmoe.mesh.membership.events import MemberAlive, MemberChange, MemberDead, MemberSuspect, Received, Send, Tick
+from meshmoe.mesh.switching.records import Ledger, SwitchReport
+from meshmoe.mesh.switching.sleep import SleepReport
 
 _PART_BYTES_MIN = 1024
 """With less budget than this, a message is postponed instead of being split into tiny ones."""
@@ -65,14 +67,23 @@ class Publish(msgspec.Struct, frozen=True):
 
     Attributes:
         values: The entries, which are set in one step and travel together.
-        urgent: Whether to push them at once. None does so if holdings or claims change, or this node starts leaving.
+        urgent: Whether to push them at once. None does so for the changes that other nodes wait for.
     """
 
     values: tuple[Value, ...]
     urgent: bool | None = None
 
 
-GossipEvent = Tick | Received | MemberChange | Publish
+class Withdraw(msgspec.Struct, frozen=True):
+    """This node has closed its shared model: void its entries about that, and set ``values`` in the same step.
+
+    Publishing a `NodeInfo` with another model does that too.
+    """
+
+    values: tuple[Value, ...] = ()
+
+
+GossipEvent = Tick | Received | MemberChange | Publish | Withdraw
 
 
 class _Backlog:
@@ -153,6 +164,9 @@ class Gossip:
                 self._member_changed(event)
             case Publish(values, urgent):
                 self._publish(values, urgent)
+            case Withdraw(values):
+                self._withdraw()
+                self._publish(values, urgent=True)
             case Tick():
                 pass
         if now >= self._urgent_at_s:
@@ -197,15 +211,36 @@ class Gossip:
             known = self._own.entries.get(key)
             if known is not None and known.value == data:
                 continue
-            self._own.write(key, data)
-            self._store.show_entry(self._own, key)
+            if isinstance(value, NodeInfo):
+                has_moved |= self._write_info(value, data)
+            else:
+                self._store.write(key, data)
             leaving = isinstance(value, NodeInfo) and value.state == "leaving"
             needs_haste = needs_haste or leaving or isinstance(value, Plan)
-            has_moved = has_moved or isinstance(value, Holdings | Claims)
+            has_moved = has_moved or isinstance(value, Holdings | Claims | Ledger | SwitchReport | SleepReport)
         if needs_haste if urgent is None else urgent:
             self._push_at_once()
         elif has_moved and urgent is None:
             self._urgent_at_s = min(self._urgent_at_s, self._haste.ready_at_s(self._now))
+
+    def _write_info(self, info: NodeInfo, data: bytes) -> bool:
+        """Set this node's `NodeInfo`, and return whether its state or its model has changed."""
+        before = self.view.nodes[self._own.node].info
+        has_other_model = before is not None and before.model_digest != info.model_digest
+        if has_other_model:
+            self._withdraw()
+        self._store.write(key_of(info), data)
+        if before is None or has_other_model:
+            self._store.follow_own_model()
+        return has_other_model or (before is not None and before.state != info.state)
+
+    def _withdraw(self) -> None:
+        """Begin a new session, with the entries that a node has even without a model."""
+        own = self.view.nodes[self._own.node]
+        self._store.start_session()
+        for value in (own.info and own.info.without_weights(), own.sleep):
+            if value is not None:
+                self._store.write(key_of(value), pack(value))
 
     def _agree(self) -> None:
         """Publish the digest of this node's holder map, if it has changed."""

@@ -148,6 +148,11 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     cpu_kind: ShortText = ""
     """Its CPU's model and its number of compute threads, to recognize identical machines by; empty if unknown."""
 
+    def without_weights(self) -> NodeInfo:
+        """Return the entry as it is for a node that offers neither weights nor compute."""
+        state = "starting" if self.state == "serving" else self.state
+        return NodeInfo(state, self.endpoints, self.software, self.model_digest, hardware=self.hardware, api=self.api)
+
 
 DISK_PROBLEM_CHARS_MAX = 400
 
@@ -440,6 +445,7 @@ _LAYERED: dict[str, type[Holdings | Claims | Demand]] = {
     "claims": Claims,
     "demand": Demand,
 }
+_OF_MODEL = frozenset({*_LAYERED, "plan", "group", "damage", "stored"})
 _NAME_OF = {kind: name for name, kind in (*_SINGLE.items(), *_LAYERED.items())}
 _DECODERS = {kind: msgspec.msgpack.Decoder(kind) for kind in _NAME_OF}
 _ENCODER = msgspec.msgpack.Encoder()
@@ -449,6 +455,16 @@ def key_of(value: Value) -> str:
     """The key under which a value is kept."""
     name = _NAME_OF[type(value)]
     return f"{name}/{value.layer}" if isinstance(value, Holdings | Claims | Demand) else name
+
+
+def is_of_model(key: str) -> bool:
+    """Return whether an entry means something only to nodes that have its owner's shared model."""
+    return key.partition("/")[0] in _OF_MODEL
+
+
+def is_of_session(key: str) -> bool:
+    """Return whether an entry is void once its owner has closed its shared model."""
+    return key in ("node", "sleep") or is_of_model(key)
 
 
 def pack(value: Value) -> bytes:
@@ -573,7 +589,7 @@ PositiveVersion = Annotated[int, Meta(ge=1, lt=1 << 53)]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """One version of one key of one owner. Keys are overwritten but never removed."""
+    """One version of one key of one owner. Keys are overwritten, and removed only by `NodeDelta.session`."""
 
     key: Key
     version: PositiveVersion
@@ -589,6 +605,7 @@ class NodeDelta(msgspec.Struct, frozen=True, array_like=True):
         after: The exclusive lower bound of the versions.
         upto: The inclusive upper bound of the versions.
         entries: There may be fewer entries than versions, because a later write of a key replaces an earlier one.
+        session: The version at which the owner last withdrew all entries for which `is_of_session` holds.
     """
 
     node: NodeName
@@ -596,9 +613,12 @@ class NodeDelta(msgspec.Struct, frozen=True, array_like=True):
     after: Version
     upto: Version
     entries: Annotated[list[Entry], Meta(max_length=ENTRIES_MAX)]
+    session: Version = 0
 
     def __post_init__(self) -> None:
         """Validate the order of the versions. msgspec also calls this when it decodes."""
+        if self.session > self.upto:
+            raise ValueError("a delta's session must not be above upto")
         previous = self.after
         for entry in self.entries:
             if not previous < entry.version <= self.upto:
@@ -662,7 +682,7 @@ def entry_bytes(entry: Entry) -> int:
 
 def delta_overhead_bytes(node: str) -> int:
     """An upper estimate of a delta's size without its entries."""
-    return len(node) + 42
+    return len(node) + 51
 
 
 def digest_bytes(digest: NodeDigest) -> int:

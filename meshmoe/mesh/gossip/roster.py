@@ -19,6 +19,8 @@ from meshmoe.mesh.gossip.messages import VALUE_BYTES_MAX
 from meshmoe.mesh.gossip.reach import are_linked, connected_parts
 from meshmoe.mesh.gossip.store import NodeView, reaches_of
 from meshmoe.mesh.gossip.whereabouts import UNLINKED_MAX, Absent, LayerBitmaps, MemberRecord, Standing
+from meshmoe.mesh.switching.records import Ledger, SwitchReport
+from meshmoe.mesh.switching.sleep import SleepReport
 
 FORGET_AFTER_S = 30 * 24 * 3600
 
@@ -61,6 +63,34 @@ def can_page(view: NodeView) -> bool:
     if view.stored is not None and is_dormant(view):
         return view.stored.can_page
     return view.info is not None and view.info.maps
+
+
+def sleep_reports(views: Views, me: NodeId, digest: str | None) -> dict[NodeId, SleepReport]:
+    """Return the reports of the peers that take part in serving the model with a digest, or are about to.
+
+    One that has yet to follow a switch counts as waking. One that is leaving counts only if it has the model loaded.
+    """
+    reports = {}
+    for node, view in views.items():
+        if node == me or view.info is None or view.sleep is None:
+            continue
+        has_other_model = digest is not None and view.info.model_digest not in (None, digest)
+        if view.info.state != "leaving" or not (has_other_model or view.sleep.stage == "asleep"):
+            reports[node] = replace(view.sleep, stage="waking") if has_other_model else view.sleep
+    return reports
+
+
+def switch_reports(views: Views, me: NodeId, ledger: Ledger) -> dict[NodeId, SwitchReport | None]:
+    """Return the reports of the peers that a switch waits for. A turn does not wait for a newcomer's first trunk."""
+    is_turn = ledger.preparing is not None and ledger.preparing.is_turn
+    reports = {}
+    for node, view in views.items():
+        info = view.info
+        is_leaving = info is not None and info.state == "leaving"
+        is_fetching = info is not None and info.model_digest is None and view.sleep and view.sleep.stage == "starting"
+        if node != me and not is_leaving and not (is_turn and is_fetching):
+            reports[node] = view.switch
+    return reports
 
 
 def parts_without(views: Views, node: NodeId) -> list[set[NodeId]]:

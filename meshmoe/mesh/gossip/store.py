@@ -7,6 +7,10 @@ idempotent: replicas that received the same entries are equal, in whatever order
 To repair losses cheaply, a replica tracks how much of the state it certainly has (scuttlebutt, van Renesse et al.
 2008): every current entry with a version up to *upto* is here. Deltas with ``after <= upto`` extend it. Others leave a
 gap: their entries are kept, but *upto* stays, so that the gap is requested.
+
+A node closes its shared model without leaving the mesh. It then begins a new *session*, which voids its earlier entries
+about that model. Every delta names the session, so no replica mixes the entries of two. A peer that has another model
+than this node is shown as one that is starting, without such entries.
 """
 
 from __future__ import annotations
@@ -43,6 +47,8 @@ from meshmoe.mesh.gossip.messages import (
     Value,
     delta_overhead_bytes,
     entry_bytes,
+    is_of_model,
+    is_of_session,
     key_of,
     unpack,
     unpack_bitmap,
@@ -87,6 +93,7 @@ class Store:
         self._present: dict[NodeId, _Presence] = {}
         self._absent_until_s: dict[NodeId, float] = {}
         self._departed: dict[NodeId, tuple[int, float]] = {}
+        self._with_other_model: set[NodeId] = set()
         self.view.show(node, generation, suspect=False, values={})
 
     @property
@@ -126,6 +133,7 @@ class Store:
             return
         self._present.pop(node, None)
         self._absent_until_s.pop(node, None)
+        self._with_other_model.discard(node)
         self.view.hide(node)
         replica = self.replicas.get(node)
         if replica is not None and replica.generation <= generation:
@@ -159,17 +167,33 @@ class Store:
         if replica.generation != had_generation:
             had_upto = 0
         shown = self.view.nodes.get(node)
-        if shown is not None and shown.generation == replica.generation:
-            for key in changed:
-                self.show_entry(replica, key)
-        else:
+        if shown is None or shown.generation != replica.generation:
             self._refresh(node)
+        elif shown.session != replica.session or ("node" in changed and self._has_changed_sides(replica)):
+            self._show_again(replica)
+        else:
+            for key in changed:
+                self.view.set(node, key, self._value(replica, key))
         return Absorbed(changed=bool(changed), gap=gap, had_upto=had_upto)
 
-    def show_entry(self, replica: Replica, key: str) -> None:
-        """Bring one entry of a node that is shown into the view, if its bytes are what its key promises."""
-        entry = replica.entries.get(key)
-        self.view.set(replica.node, key, unpack(key, entry.value) if entry is not None else None)
+    def write(self, key: str, data: bytes) -> None:
+        """Set one of this node's own entries."""
+        self.own.write(key, data)
+        self.view.set(self.own.node, key, unpack(key, data))
+
+    def start_session(self) -> None:
+        """Withdraw this node's entries about its shared model."""
+        self.own.upto += 1
+        self.own.start_session(self.own.upto)
+        self.view.limit(None)
+        self._show_again(self.own)
+
+    def follow_own_model(self) -> None:
+        """Show each peer's entries about its model, or hide them, after this node's model has changed."""
+        for node, shown in list(self.view.nodes.items()):
+            replica = self.replicas.get(node)
+            if replica is not None and replica.generation == shown.generation and self._has_changed_sides(replica):
+                self._show_again(replica)
 
     def refuses(self, node: NodeId, generation: int) -> bool:
         """Return whether this run of a node is known to have ended."""
@@ -222,10 +246,41 @@ class Store:
             self.view.hide(node)  # there is a later run that membership has not reported yet
             return
         shown = self.view.nodes.get(node)
-        values = {}
+        self.view.show(node, presence.generation, suspect=presence.suspect, values={})
         if replica is not None and (shown is None or shown.generation != presence.generation):
-            values = {key: value for key, entry in replica.entries.items() if (value := unpack(key, entry.value))}
-        self.view.show(node, presence.generation, suspect=presence.suspect, values=values)
+            self._show_again(replica)
+
+    def _has_other_model(self, replica: Replica) -> bool:
+        """Return whether an owner's model differs from this node's, or may differ because an entry is missing."""
+        own = self.view.nodes[self.own.node].info
+        if replica is self.own or own is None or own.model_digest is None:
+            return False
+        entry = replica.entries.get("node")
+        info = None if entry is None else unpack("node", entry.value)
+        if not isinstance(info, NodeInfo):
+            return replica.session > 0
+        return info.model_digest not in (None, own.model_digest)
+
+    def _has_changed_sides(self, replica: Replica) -> bool:
+        return self._has_other_model(replica) != (replica.node in self._with_other_model)
+
+    def _show_again(self, replica: Replica) -> None:
+        """Rebuild the view of a node that is shown."""
+        self._with_other_model.discard(replica.node)
+        if self._has_other_model(replica):
+            self._with_other_model.add(replica.node)
+        self.view.clear(replica.node, replica.session)
+        for key in replica.entries:
+            self.view.set(replica.node, key, self._value(replica, key))
+
+    def _value(self, replica: Replica, key: str) -> Value | None:
+        """Return an entry as the view shows it. None if it is hidden, or its bytes are not what its key promises."""
+        entry = replica.entries.get(key)
+        is_other = replica.node in self._with_other_model
+        if entry is None or (is_other and is_of_model(key)):
+            return None
+        value = unpack(key, entry.value)
+        return value.without_weights() if is_other and isinstance(value, NodeInfo) else value
 
 
 def newer(ours: Entry | None, theirs: Entry) -> bool:
@@ -240,12 +295,13 @@ def newer(ours: Entry | None, theirs: Entry) -> bool:
 class Replica:
     """One owner's state. ``keys_max`` and ``bytes_max`` bound what a hostile owner can make this node keep."""
 
-    __slots__ = ("_by_version", "_bytes", "_bytes_max", "_keys_max", "entries", "generation", "node", "upto")
+    __slots__ = ("_by_version", "_bytes", "_bytes_max", "_keys_max", "entries", "generation", "node", "session", "upto")
 
     def __init__(self, node: NodeId, generation: int, *, keys_max: int, bytes_max: int) -> None:
         self.node = node
         self.generation = generation
         self.upto = 0
+        self.session = 0
         self.entries: dict[str, Entry] = {}
         self._by_version: list[tuple[int, str]] = []
         self._bytes = 0
@@ -260,10 +316,26 @@ class Replica:
         """Drop everything for a later generation; returns the keys dropped."""
         dropped = set(self.entries)
         self.generation = generation
-        self.upto = self._bytes = 0
+        self.upto = 0
+        self.session = 0
+        self._bytes = 0
         self.entries.clear()
         self._by_version.clear()
         return dropped
+
+    def start_session(self, version: int) -> set[str]:
+        """Drop the entries that the owner has withdrawn at a version; returns their keys."""
+        if version <= self.session:
+            return set()
+        self.session = version
+        dropped = {key for key, entry in self.entries.items() if self._is_void(entry)}
+        for key in dropped:
+            self._bytes -= len(self.entries.pop(key).value)
+        self._by_version = [(found, key) for found, key in self._by_version if key not in dropped]
+        return dropped
+
+    def _is_void(self, entry: Entry) -> bool:
+        return entry.version <= self.session and is_of_session(entry.key)
 
     def absorb(self, delta: NodeDelta) -> tuple[set[str], bool]:
         """Merge a delta.
@@ -276,6 +348,7 @@ class Replica:
             return changed, False
         if delta.generation > self.generation:
             changed = self.start_generation(delta.generation)
+        changed |= self.start_session(delta.session)
         gap = delta.after > self.upto
         for entry in delta.entries:
             if entry.version > self.upto and self._put(entry):
@@ -316,7 +389,7 @@ class Replica:
                 break
             chosen.append(entry)
             used += size
-        return NodeDelta(self.node, self.generation, after, upto, chosen), used, cut
+        return NodeDelta(self.node, self.generation, after, upto, chosen, min(self.session, upto)), used, cut
 
     def missing_after(self, digest: NodeDigest | None) -> int | None:
         """Return the version after which a node with ``digest`` lacks entries; None if it lacks none."""
@@ -326,7 +399,7 @@ class Replica:
 
     def _put(self, entry: Entry) -> bool:
         ours = self.entries.get(entry.key)
-        if not newer(ours, entry):
+        if not newer(ours, entry) or self._is_void(entry):
             return False
         grown = len(entry.value) - (len(ours.value) if ours is not None else 0)
         if self._bytes + grown > self._bytes_max or (ours is None and len(self.entries) >= self._keys_max):
@@ -364,6 +437,7 @@ class NodeView(msgspec.Struct, frozen=True):
         reach: How it is connected to each peer.
         sleep: Its part in letting the shared model sleep.
         usage: What each API key uses of it.
+        session: Changes whenever it closes its shared model.
     """
 
     node: NodeId
@@ -387,6 +461,7 @@ class NodeView(msgspec.Struct, frozen=True):
     reach: Reach | None = None
     sleep: SleepReport | None = None
     usage: Usage | None = None
+    session: int = 0
 
     @property
     def takes_requests(self) -> bool:
@@ -461,13 +536,15 @@ class View:
         digest = self.holder_digest()
         return sorted(node for node, view in self._nodes.items() if view.agreement != digest)
 
-    def limit(self, experts_by_layer: Sequence[int]) -> None:
-        """From now on, hide experts that the model does not have, whichever node reports them.
+    def limit(self, experts_by_layer: Sequence[int] | None) -> None:
+        """From now on, hide experts that the model does not have, whichever node reports them. None ends that.
 
         Values are validated on arrival, but the model's shape is known only later. After this call, readers of the view
         can rely on it.
         """
         self._experts_by_layer = experts_by_layer
+        if experts_by_layer is None:
+            return
         for node, shown in list(self._nodes.items()):
             for layer, resident in list(shown.holdings.items()):
                 self.set(node, f"holdings/{layer}", Holdings(layer, resident))
@@ -500,6 +577,15 @@ class View:
         for layer in list(shown.holdings):
             self._index_holdings(node, layer, shown.holdings[layer], b"")
         del self._nodes[node]
+        self.version += 1
+        self.holders_version += 1
+
+    def clear(self, node: NodeId, session: int) -> None:
+        """Remove all entries of a visible node."""
+        shown = self._nodes[node]
+        for layer, resident in shown.holdings.items():
+            self._index_holdings(node, layer, resident, b"")
+        self._nodes[node] = NodeView(node, shown.generation, shown.suspect, session=session)
         self.version += 1
         self.holders_version += 1
 

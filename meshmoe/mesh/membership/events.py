@@ -55,6 +55,10 @@ class Parted(msgspec.Struct, frozen=True):
     generation: int
 
 
+class Reunited(msgspec.Struct, frozen=True):
+    """The reason for every `Parted` so far has passed."""
+
+
 class LocalHealth(msgspec.Struct, frozen=True):
     """The runtime's measure of how late its event loop runs, as often as it likes; small values cost nothing."""
 
@@ -65,7 +69,7 @@ class Farewell(msgspec.Struct, frozen=True):
     """Notify all members that this node is leaving. The machine returns `FarewellFinished` when it has."""
 
 
-MembershipEvent = Tick | Received | Learned | Moved | Doubted | Parted | LocalHealth | Farewell
+MembershipEvent = Tick | Received | Learned | Moved | Doubted | Parted | Reunited | LocalHealth | Farewell
 
 
 class Connect(msgspec.Struct, frozen=True):

@@ -34,6 +34,7 @@ from meshmoe.mesh.membership.events import (
     NameConflict,
     Parted,
     Received,
+    Reunited,
     Tick,
 )
 from meshmoe.mesh.membership.messages import (
@@ -117,6 +118,8 @@ class Membership:
                     self._prober.start(member, now)
             case Parted(node, generation):
                 self._table.part(node, generation, now)
+            case Reunited():
+                self._table.reunite()
             case LocalHealth(loop_late_s):
                 local.awareness.late(loop_late_s, now)
             case Farewell():

@@ -172,6 +172,10 @@ class MemberTable:
             self._enter(member, msgspec.structs.replace(member, state=DEAD, since_s=now), [], now, spread=False)
         self._parted[node] = generation
 
+    def reunite(self) -> None:
+        """Undo every `part`. Those members stay dead until they refute that."""
+        self._parted.clear()
+
     def has_parted(self, member: Member) -> bool:
         """Return whether that run of a member is no longer accepted."""
         return member.generation <= self._parted.get(member.node, -1)

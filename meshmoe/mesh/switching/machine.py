@@ -4,17 +4,18 @@
                 share of the experts to its disk, and loads the trunk on trial.
       -> refused     by any node: too little memory, a node cannot load the model, weights are missing, or no progress
       -> loading     by any node that sees every present node ready, and every expert on some node's disk
-    loading     Each node stops accepting requests. When no node has any running, each starts a new run with the new
-                model. The old weights and claims stay on disk.
+    loading     Each node stops accepting requests. When no node has any running, each closes the old model and opens
+                the new one. The old weights and claims stay on disk.
       -> reverted    by any node that cannot load the model, or sees that the mesh cannot hold it: all return
       -> held        by any node that sees every expert in some node's memory
 
 The mesh remembers the models that users have shared. A request for one of them starts a switch too, a *turn*, for which
-the nodes use the weights and the plans that they had before.
+the nodes use the weights and the plans that they had before. It waits for a node that has joined since only if the
+others cannot do without it.
 
-A *run* is what other nodes see as one generation of a node, and it has one model from beginning to end. So a node never
-mixes the holdings, claims or hidden states of two models. A node that was away merges the ledger on its return, finds
-that its run has the wrong model, and takes the same way from ``loading``.
+The nodes stay members throughout. Gossip hides the holdings and claims of a peer that has another model, and calls name
+their model, so a node never mixes two. A node that was away merges the ledger on its return, finds that it has the
+wrong model, and takes the same way from ``loading``.
 """
 
 from __future__ import annotations
@@ -105,13 +106,13 @@ class PeersChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class RunStarted:
-    """A new run has begun, without peers or requests."""
+class ModelDropped:
+    """The node has closed its model, and has not chosen the next one yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelChosen:
-    """The run has settled on its model."""
+    """The node has settled on its model."""
 
     digest: str
 
@@ -138,7 +139,7 @@ class Drained:
 
 @dataclass(frozen=True, slots=True)
 class Coverage:
-    """How much of the run's model the mesh holds.
+    """How much of this node's model the mesh holds.
 
     Attributes:
         progress: Any value that changes while the node fetches or loads.
@@ -156,7 +157,7 @@ class Wake:
     """The time from `SwitchMachine.next_deadline` has come."""
 
 
-SwitchEvent = (Propose | Relist | LedgerReceived | PeersChanged | RunStarted | ModelChosen) | (
+SwitchEvent = (Propose | Relist | LedgerReceived | PeersChanged | ModelDropped | ModelChosen) | (
     Prepared | Failed | Drained | Coverage | Wake
 )
 
@@ -194,11 +195,11 @@ class Admit:
 
 
 @dataclass(frozen=True, slots=True)
-class Restart:
-    """End this run, failing any requests that remain, and start one with the ledger's model."""
+class ChangeModel:
+    """Close this node's model, failing any requests that remain, report `ModelDropped`, and open the ledger's."""
 
 
-SwitchEffect = Share | Prepare | Fetch | Admit | Restart
+SwitchEffect = Share | Prepare | Fetch | Admit | ChangeModel
 
 
 class _Timer:
@@ -218,7 +219,7 @@ class _Timer:
 
 
 class SwitchMachine:
-    """One node's part in switching the mesh's model. It lives as long as the process, through all its runs.
+    """One node's part in switching the mesh's model.
 
     Attributes:
         ledger: This node's copy of the ledger.
@@ -231,18 +232,21 @@ class SwitchMachine:
         self._node = node
         self.ledger = ledger
         self._shared: Share | None = None
-        self._reset_run()
+        self.peers: Mapping[NodeId, SwitchReport | None] = {}
+        self._drop_model()
         # The command that made this proposal has reported an error, so the switch must not happen by surprise later.
         if (own := ledger.preparing) is not None and own.by == node:
             self._fail(own.id, f"{node} stopped during the switch")
 
-    def _reset_run(self) -> None:
-        self.peers: Mapping[NodeId, SwitchReport | None] = {}
+    def _drop_model(self) -> None:
         self._model_digest: str | None = None
         self._preparing: SwitchId | None = None
         self._preparation: Preparation | None = None
         self._coverage = Coverage(progress=0)
-        self._fetching = self._draining = self._drained = self._restarting = False
+        self._fetching = False
+        self._draining = False
+        self._drained = False
+        self._is_changing = False
         self._shared = None
         config = self._config
         self._unfit = _Timer(config.refuse_s)
@@ -263,7 +267,7 @@ class SwitchMachine:
         return {node: one if one is not None and one.switch == self._preparing else None for node, one in found.items()}
 
     def busy_nodes(self) -> list[NodeId]:
-        """Return the present nodes that may still have requests running on this run's model."""
+        """Return the present nodes that may still have requests running on this node's model."""
         return [
             node
             for node, report in sorted({**self.peers, self._node: self.report}.items())
@@ -305,8 +309,8 @@ class SwitchMachine:
                 self._record(ledger)
             case PeersChanged(reports):
                 self.peers = reports
-            case RunStarted():
-                self._reset_run()
+            case ModelDropped():
+                self._drop_model()
             case ModelChosen(digest):
                 self._model_digest = digest
             case Prepared(preparation):
@@ -353,7 +357,9 @@ class SwitchMachine:
         reported = {node: one for node, one in everyone.items() if one is not None}
         late = [node for node, one in everyone.items() if one is None or not one.ready]
         all_reported = len(reported) == len(everyone)
-        obstacle = _obstacle(proposal, reported) if all_reported else ""
+        obstacle = obstacle_to(proposal.model, reported, forced=proposal.forced) if all_reported else ""
+        if proposal.is_turn and all_reported and _suffice_with_trunks(proposal, reported):
+            late = []
         if self._unfit.has_lasted(True if obstacle else None, now):
             self._fail(proposal.id, obstacle)
         elif self._prepare_stalled.has_lasted(reported, now):
@@ -392,8 +398,8 @@ class SwitchMachine:
         self._load_stalled.has_lasted(None, now)
 
     def _follow_decision(self, now: float, out: list[SwitchEffect]) -> None:
-        """End a run that has the wrong model, once no node has a request that may need this node's experts."""
-        if self._restarting:
+        """Give up the wrong model, once no node has a request that may need this node's experts."""
+        if self._is_changing:
             return
         outdated = self._model_digest is not None and not self._has_right_model()
         if outdated != self._draining:
@@ -402,16 +408,25 @@ class SwitchMachine:
             out.append(Admit(requests=not outdated))
         overdue = self._drain.has_lasted(True if outdated else None, now)
         if outdated and (overdue or not self.busy_nodes()):
-            self._restarting = True
+            self._is_changing = True
             self._drain.has_lasted(None, now)
-            out.append(Restart())
+            out.append(ChangeModel())
 
 
-def _obstacle(proposal: Switch, nodes: Mapping[NodeId, Preparation]) -> str:
-    """Return why these nodes cannot serve the proposed model, or an empty string if nothing speaks against it yet."""
-    model = proposal.model
+def _suffice_with_trunks(proposal: Switch, nodes: Mapping[NodeId, Preparation]) -> bool:
+    """Return whether the nodes that have a model's trunk are ready, and can serve it without those that lack it."""
+    equipped = {node: one for node, one in nodes.items() if one.has_trunk}
+    are_ready = all(one.ready for one in equipped.values())
+    return are_ready and not obstacle_to(proposal.model, equipped, forced=proposal.forced)
+
+
+def obstacle_to(model: ModelRef, nodes: Mapping[NodeId, Preparation], *, forced: bool) -> str:
+    """Return why some nodes cannot serve a model, or an empty string if nothing speaks against it yet.
+
+    If it is ``forced``, their memory is not checked.
+    """
     lacking_bytes = missing_bytes((one.capacity_bytes for one in nodes.values()), model.needs)
-    if lacking_bytes and not proposal.forced:
+    if lacking_bytes and not forced:
         return (
             f"it needs {format_size(model.expert_bytes_total)} of capacity, and the mesh has "
             f"{format_size(model.expert_bytes_total - lacking_bytes)}: start another node, or raise --capacity"

@@ -200,7 +200,7 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def model_digest(self) -> str | None:
-        """The digest that a run must have, which may be that of `NO_MODEL`. None if no switch has been decided."""
+        """The digest that every node must have, which may be that of `NO_MODEL`. None if no switch has been decided."""
         return None if self.decided is None else self._outcome.digest
 
     @property

@@ -5,29 +5,27 @@
     idle        It still takes requests, and one makes it awake again.
       -> drained     when every present node is idle in the same round
     drained     New requests wait. It is idle again if a peer has begun a request meanwhile.
-      -> asleep      when every present node is drained in that round, or asleep: it ends its run
-    asleep      It takes part in membership, and has its weights and claims on disk.
+      -> asleep      when every present node is drained in that round, or one has fallen asleep in it
+    asleep      It has closed the model, whose weights and claims are on its disk, and stays a member.
       -> waking      when it gets a request, or when a peer is waking or awake
     waking      It loads the model.
 
 Reports arrive late. So a node that is awake again starts a new round, in which the earlier reports do not count.
 
-To its peers, a sleeping node is one that has restarted and has not loaded its model yet. Custody is safe through
+To custody, a sleeping node is one that has restarted and has not loaded its model yet. Custody is safe through
 restarts, so no expert is lost if nodes disagree, for example across a partition. The stages only keep requests from
 being interrupted, and weights from moving.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
 
-from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Generation
 
 SleepStage = Literal["starting", "empty", "waking", "awake", "idle", "drained", "asleep"]
@@ -35,9 +33,6 @@ SleepStage = Literal["starting", "empty", "waking", "awake", "idle", "drained", 
 
 DRAINED_S_MAX = 10.0
 """How long a drained node makes requests wait for its peers, which may see a node that this one cannot."""
-
-REGROUP_S_MAX = 15.0
-"""How long a node waits for its peers to connect again after a sleep or a turn, before it does without them."""
 
 
 class SleepReport(msgspec.Struct, frozen=True, array_like=True):
@@ -50,6 +45,7 @@ class SleepReport(msgspec.Struct, frozen=True, array_like=True):
         is_pinned: Whether it has work other than requests that keeps the model loaded, such as a switch.
         round: The attempt to fall asleep that its stage belongs to.
         turns_waited: 0 unless its requests wait for another shared model, and one more for each turn that passes them.
+        slept_round: The round in which it last fell asleep. It may have woken again before a peer sees that.
     """
 
     stage: SleepStage = "starting"
@@ -58,6 +54,7 @@ class SleepReport(msgspec.Struct, frozen=True, array_like=True):
     is_pinned: bool = False
     round: Generation = 0
     turns_waited: Generation = 0
+    slept_round: Generation | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +68,7 @@ class Use:
         is_kept: Whether its keep-alive time is running, or weights are moving. The need for memory overrides that.
         wants_memory: See `SleepReport`.
         default_keep_alive_s: The keep-alive time if no node has a ``--shared-keep-alive``; None keeps it loaded.
+        can_wake: Whether it could open the model now.
     """
 
     is_running: bool = False
@@ -79,10 +77,11 @@ class Use:
     is_kept: bool = False
     wants_memory: bool = False
     default_keep_alive_s: float | None = None
+    can_wake: bool = True
 
 
 class SleepMachine:
-    """One node's part in the protocol. It lives as long as the process, through all its runs.
+    """One node's part in the protocol.
 
     Attributes:
         stage: Its stage.
@@ -98,52 +97,31 @@ class SleepMachine:
         self.is_pressed = False
         self._use = Use()
         self._round = 0
-        self._peers: Mapping[NodeId, SleepReport] = {}
-        self._expected: set[NodeId] = set()
-        self._expected_until_s = -math.inf
+        self._slept_round: int | None = None
         self._drained_s = 0.0
 
     @property
     def report(self) -> SleepReport:
         """This node's own report."""
         use = self._use
-        return SleepReport(self.stage, self._own_keep_alive_s, use.wants_memory, use.is_pinned, self._round)
+        return SleepReport(
+            self.stage, self._own_keep_alive_s, use.wants_memory, use.is_pinned, self._round, 0, self._slept_round
+        )
 
-    @property
-    def is_regrouping(self) -> bool:
-        """Whether the nodes are about to part or have not met again, so that some only seem to be absent."""
-        return self.stage == "drained" or bool(self._expected)
-
-    @property
-    def are_peers_awake(self) -> bool:
-        """Whether all peers have woken. A node that ran custody before that would fetch their experts."""
-        return not self.is_regrouping and all(peer.stage not in ("asleep", "waking") for peer in self._peers.values())
-
-    def observe(self, peers: Mapping[NodeId, SleepReport], now: float, *, is_parting: bool = False) -> None:
-        """Keep track of the peers that have ended their runs to sleep or, if ``is_parting``, to change models."""
-        gone = {node: report for node, report in self._peers.items() if node not in peers}
-        if parted := [node for node, report in gone.items() if is_parting or "drained" in (self.stage, report.stage)]:
-            self._expected.update(parted)
-            self._expected_until_s = now + REGROUP_S_MAX
-        self._expected -= {node for node, report in peers.items() if report.stage != "drained"}
-        if now >= self._expected_until_s:
-            self._expected.clear()
-        self._peers = peers
-
-    def expect_peers(self, now: float) -> None:
-        """Note that this node's run is ending, and that its peers will be back in the next one."""
-        self._expected.update(self._peers)
-        self._expected_until_s = now + REGROUP_S_MAX
-        self._peers = {}
+    def are_awake(self, peers: Collection[SleepReport]) -> bool:
+        """Return whether all peers have woken. A node that ran custody before that would fetch their experts."""
+        slept_round = -1 if self._slept_round is None else self._slept_round
+        are_falling = any(peer.stage in ("idle", "drained") and peer.round <= slept_round for peer in peers)
+        return not are_falling and all(peer.stage not in ("asleep", "waking") for peer in peers)
 
     def enter(self, stage: SleepStage) -> None:
-        """Follow the progress of a run."""
+        """Follow the progress of the model."""
         if stage == "awake" and self.stage != "awake":
             self._round += 1
         self.stage = stage
 
     def update(self, use: Use, peers: Collection[SleepReport], now: float) -> bool:
-        """Take the next step, and return whether the run must end so that the model sleeps.
+        """Take the next step, and return whether the model has fallen asleep with it.
 
         Call it whenever an input has changed, and a few times per second. ``peers`` has the reports of the other
         present nodes that have introduced themselves.
@@ -153,33 +131,44 @@ class SleepMachine:
         is_wanted = use.wants_memory or any(peer.wants_memory for peer in peers)
         is_pinned = use.is_pinned or any(peer.is_pinned for peer in peers)
         self.is_pressed = is_wanted and not is_pinned and self.keep_alive_s is not None
-        if self.stage == "asleep" and (use.is_awaited or any(peer.stage in ("waking", "awake") for peer in peers)):
+        is_called = use.is_awaited or any(peer.stage in ("waking", "awake") for peer in peers)
+        if self.stage == "asleep" and use.can_wake and is_called:
             self.stage = "waking"
+        if self.stage == "drained" and any(peer.slept_round == self._round for peer in peers):
+            self._fall_asleep()
+            return True
+        latest = max([self._round, *(peer.round for peer in peers)])
+        is_same_round = latest == self._round
+        self._round = latest
         if self.stage not in ("awake", "idle", "drained"):
             return False
         # A newcomer may fetch the trunk for minutes, and resumes that. Only an idle mesh can afford to wait for it.
         ignored = ("asleep", "starting", "empty") if self.is_pressed else ("asleep",)
-        return self._step(use, [peer for peer in peers if peer.stage not in ignored], now) == "asleep"
+        consenting = [peer for peer in peers if peer.stage not in ignored]
+        return self._step(use, consenting, now, is_same_round=is_same_round) == "asleep"
 
-    def _step(self, use: Use, peers: Collection[SleepReport], now: float) -> SleepStage:
+    def _step(self, use: Use, peers: Collection[SleepReport], now: float, *, is_same_round: bool) -> SleepStage:
         """Return the next stage of a node whose model is loaded. ``peers`` are those whose consent is needed."""
         are_idle = all(peer.stage in ("idle", "drained") for peer in peers)
-        latest = max([self._round, *(peer.round for peer in peers)])
-        # A peer may have ended its run because this node has reported that it is drained.
-        is_committed = self.stage == "drained" and are_idle and latest == self._round
+        # A peer may have fallen asleep because this node has reported that it is drained.
+        is_committed = self.stage == "drained" and are_idle and is_same_round
         is_committed = is_committed and now < self._drained_s + DRAINED_S_MAX
-        self._round = latest
         is_kept = use.is_awaited or use.is_kept
         if use.is_running or use.is_pinned or (is_kept and not self.is_pressed and not is_committed):
             self.enter("awake")
-        elif not are_idle or any(peer.round != latest for peer in peers):
+        elif not are_idle or any(peer.round != self._round for peer in peers):
             self.enter("idle")
         elif all(peer.stage == "drained" for peer in peers):
-            self.enter("asleep")
+            self._fall_asleep()
         elif self.stage != "drained":
             self.enter("drained")
             self._drained_s = now
         return self.stage
+
+    def _fall_asleep(self) -> None:
+        self.stage = "asleep"
+        self._slept_round = self._round
+        self._round += 1
 
     def _agreed_keep_alive_s(self, use: Use, reports: Collection[SleepReport]) -> float | None:
         """Return the longest ``--shared-keep-alive`` of any node, so that it has to be set on only one of them."""

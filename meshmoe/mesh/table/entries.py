@@ -19,6 +19,7 @@ class Need:
         victims: The models that have to give way. They take no further requests, and none is ever taken off the list.
         passed_by: The models that have been loaded ahead of it.
         freed_bytes: The VRAM of its victim.
+        earlier_loads: The models that were loading when it asked. Until they have, it holds no other model back.
     """
 
     total_bytes: int = 0
@@ -27,6 +28,7 @@ class Need:
     victims: list[Entry] = field(default_factory=list)
     passed_by: set[ModelKey] = field(default_factory=set)
     freed_bytes: int = 0
+    earlier_loads: list[Entry] | None = None
 
 
 @dataclass(eq=False, slots=True)
@@ -42,9 +44,7 @@ class Entry:
         used_s: When it was last used.
         memory_bytes: The RAM that is booked for it.
         vram_bytes: Its memory on GPUs, as of the latest measurement.
-        has_turn: Whether it is the one model that is taking memory now.
         is_fresh: Whether it has yet to admit the requests that it was opened for.
-        expected_until_s: Until when it counts as in use for forwarded requests that a reconnection has dropped.
         turns_missed: How often another shared model has had its turn while this one's requests waited.
     """
 
@@ -56,9 +56,7 @@ class Entry:
     used_s: float = -math.inf
     memory_bytes: int = 0
     vram_bytes: int = 0
-    has_turn: bool = False
     is_fresh: bool = False
-    expected_until_s: float | None = None
     turns_missed: int = 0
 
     @property
@@ -72,11 +70,6 @@ class Entry:
         return len(self.users) + len(self.waiting)
 
     @property
-    def is_awaited(self) -> bool:
-        """Whether requests are waiting for it, or are about to be sent again."""
-        return bool(self.waiting) or self.expected_until_s is not None
-
-    @property
     def is_in_use(self) -> bool:
         """Whether it may not close. A model serves the requests that it was opened for before it gives way."""
-        return bool(self.users) or (self.is_fresh and self.is_awaited)
+        return bool(self.users) or (self.is_fresh and bool(self.waiting))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
@@ -34,12 +34,10 @@ class Request:
     Attributes:
         key: Its model. None for a request that waits for the mesh to settle, and only then chooses one.
         may_wait: Whether it waits for memory that models in use hold, or is refused with `MemoryInUseError`.
-        is_forwarded: Whether its response goes to a peer, and so ends when the nodes reconnect.
     """
 
     key: ModelKey | None
     may_wait: bool = True
-    is_forwarded: bool = False
 
 
 class MemoryInUseError(CapacityError):
@@ -77,19 +75,12 @@ class Stopped:
 
 
 @dataclass(frozen=True, slots=True)
-class Opening:
-    """A model has begun to open, perhaps without a request of this node."""
-
-    key: ModelKey
-
-
-@dataclass(frozen=True, slots=True)
 class Needs:
-    """An opening model asks for its turn to load and for RAM, or an open one for more. It gets `Grant` or `Refuse`.
+    """An opening model asks for RAM, or an open one for more. It gets `Grant` or `Refuse`.
 
     Attributes:
         key: The model.
-        total_bytes: The RAM that it wants in all. With 0 it only waits for its turn.
+        total_bytes: The RAM that it wants in all.
         least_bytes: The RAM with which it can do if no more can be had.
     """
 
@@ -146,7 +137,7 @@ class Closing:
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """A model's memory is free. ``error`` is why it could not be opened, if that is so."""
+    """A model's memory is free. ``error`` is why it could not be opened, after which a shared model sleeps."""
 
     key: ModelKey
     error: MeshmoeError | None = None
@@ -159,13 +150,12 @@ class MeshState:
     Attributes:
         models: The models that the mesh shares, the default one first.
         current: The one whose turn it is.
-        peers: The reports of the present peers that have this model, or none yet.
-        is_connected: Whether the node is in a run that has not begun to end.
-        can_wake: Whether that run is waiting to load the model.
+        attached: The one that this node has the trunk of, and may have open. It lags behind `current` in a switch.
+        peers: The present peers' reports; see `meshmoe.mesh.gossip.roster.sleep_reports`.
         is_loading: Whether a request for the model has to wait, because the mesh is still loading it.
         is_unsettled: Whether the node is starting or switching, so that it does not know all models.
         is_switching: Whether a switch or a change of turns is in progress.
-        is_about_to_part: Whether the nodes will reconnect for that as soon as their requests have ended.
+        is_turn_due: Whether the nodes are finishing their requests, because another model's turn has come.
         is_leaving: Whether the node is leaving.
         is_running: Whether the model generates for a program that has not come through the table.
         is_settling: Whether weights are moving.
@@ -174,35 +164,23 @@ class MeshState:
 
     models: tuple[SharedModel, ...] = ()
     current: SharedModel | None = None
+    attached: SharedModel | None = None
     peers: Mapping[NodeId, SleepReport] = field(default_factory=dict)
-    is_connected: bool = False
-    can_wake: bool = False
     is_loading: bool = False
     is_unsettled: bool = False
     is_switching: bool = False
-    is_about_to_part: bool = False
+    is_turn_due: bool = False
     is_leaving: bool = False
     is_running: bool = False
     is_settling: bool = False
     may_sleep: bool = False
 
-    def disconnected(self) -> MeshState:
-        """Return the state once the run has begun to end."""
-        return replace(self, is_connected=False, can_wake=False)
-
 
 @dataclass(frozen=True, slots=True)
 class Entered:
-    """A run of the node has reached a stage. If it is ``waking``, the run has begun for another model's turn."""
+    """The node begins with a shared model, or with none. It is ``waking`` if another model's turn has come."""
 
     stage: SleepStage
-
-
-@dataclass(frozen=True, slots=True)
-class WakeFailed:
-    """The shared model could not be loaded after a sleep, and sleeps again."""
-
-    error: MeshmoeError
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,8 +198,8 @@ class Tick:
 
 TableEvent = (
     (Asked | Ended | Stopped)
-    | (Opening | Needs | NeedsVram | Measured | Booked | Opened | Closing | Closed)
-    | (MeshState | Entered | WakeFailed | TurnEnded | Tick)
+    | (Needs | NeedsVram | Measured | Booked | Opened | Closing | Closed)
+    | (MeshState | Entered | TurnEnded | Tick)
 )
 
 
@@ -252,7 +230,7 @@ class Open:
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """Unload a model. For the shared one, that ends the node's run."""
+    """Unload a model, or end its load."""
 
     key: ModelKey
 

@@ -1,7 +1,7 @@
 """The state machine that opens a node's models for requests, and closes them again. It does no I/O.
 
     closed      Requests wait for it.
-      -> opening     at once; a shared model waits for its turn in the mesh, and also opens for a peer's request
+      -> opening     at once; a shared model waits for its turn in the mesh, and is open whenever that is awake
     opening     It asks for memory, which other models may have to give up, and loads.
       -> open        when it has loaded. Its first requests are served before it can close again.
       -> closed      if it does not fit or cannot be loaded, which fails its waiting requests
@@ -16,12 +16,12 @@ close the model together (`meshmoe.mesh.switching.sleep`), and it takes turns wi
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
-from meshmoe.mesh.switching.sleep import SleepMachine, SleepReport, SleepStage, Use
+from meshmoe.mesh.switching.sleep import SleepMachine, SleepReport, Use
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.entries import Entry, Need
 from meshmoe.mesh.table.events import (
@@ -58,12 +58,11 @@ STOP_S = 2.0
 _MEASURE_S = 0.5
 """How often the memory is measured while a model waits for it, because other programs may free some."""
 
-_RESEND_S = 5.0
-"""How long a peer may take to send a request again after the nodes have reconnected."""
+Problem = Callable[[], MeshmoeError | None]
 
 
 class ModelTable:
-    """One node's models. It lives as long as the process, through all its runs.
+    """One node's models.
 
     Attributes:
         entries: The models that are not closed, or that requests are waiting for.
@@ -99,17 +98,9 @@ class ModelTable:
 
     @property
     def report(self) -> SleepReport:
-        """What the node publishes. Only its next run reports that it is asleep, so that peers can tell them apart."""
+        """What the node publishes."""
         next_turn = self._next_turn()
-        return replace(
-            self.sleep.report,
-            stage=self._stage,
-            turns_waited=0 if next_turn is None else 1 + next_turn.turns_missed,
-        )
-
-    @property
-    def _stage(self) -> SleepStage:
-        return "drained" if self.sleep.stage == "asleep" and not self.mesh.is_connected else self.sleep.stage
+        return replace(self.sleep.report, turns_waited=0 if next_turn is None else 1 + next_turn.turns_missed)
 
     @property
     def may_sleep(self) -> bool:
@@ -118,20 +109,44 @@ class ModelTable:
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether the node may not know all models now, so that an unknown name or a peer's model has to wait."""
-        return self.mesh.is_unsettled or self.sleep.is_regrouping
+        """Whether the node may not know all models now, so that an unknown name has to wait."""
+        return self.mesh.is_unsettled
 
     @property
     def can_end_turn(self) -> bool:
-        """Whether the current shared model has admitted its first requests, and no response is going to a peer."""
+        """Whether the current shared model has admitted the requests that it was opened for."""
         current = self._current()
-        is_owed = current is not None and current.is_fresh and current.is_awaited
-        return not is_owed and not self._is_forwarding()
+        return current is None or not (current.is_fresh and current.waiting)
+
+    @property
+    def are_peers_awake(self) -> bool:
+        """Whether all peers have opened the shared model, or will not."""
+        return self.sleep.are_awake(self.mesh.peers.values())
+
+    @property
+    def has_shared_memory(self) -> bool:
+        """Whether a shared model is not closed."""
+        return any(entry.is_shared and entry.state != "closed" for entry in self.entries.values())
+
+    def refusal(self, once_woken: Problem, now_open: Problem) -> MeshmoeError | None:
+        """Return why the shared model would not serve a request, or None if it would.
+
+        Waking and taking turns are no reason.
+
+        Args:
+            once_woken: Judges the nodes by their disks and their capacities.
+            now_open: Judges them by what they hold.
+        """
+        if self.wake_failure is not None:
+            return self.wake_failure
+        if self.sleep.stage in ("empty", "drained") or self.mesh.is_turn_due:
+            return None
+        return once_woken() if self.is_dormant and self.mesh.models else now_open()
 
     def delays(self, key: ModelKey) -> bool:
         """Return whether a client's request for a model would have to wait."""
         entry = self.entries.get(key)
-        return entry is None or not self._admits(entry, Request(key))
+        return entry is None or not self._admits(entry)
 
     def expires_s(self, entry: Entry) -> float:
         """Return the time until which this node keeps a model open if it stays idle."""
@@ -145,8 +160,6 @@ class ModelTable:
         times.append(next(iter(self._undecided.values()), math.inf))
         for entry in self.entries.values():
             times.append(next(iter(entry.waiting.values()), math.inf))
-            if entry.expected_until_s is not None:
-                times.append(entry.expected_until_s)
             if self._may_expire(entry):
                 times.append(self.expires_s(entry))
         return min(times)
@@ -155,7 +168,8 @@ class ModelTable:
 
     def handle(self, event: TableEvent, now: float) -> list[TableEffect]:
         """Handle one event at ``now``, in monotonic seconds, and return the effects to carry out in order."""
-        out = [*self._take_in(event, now), *self._expire(now), *self._agree(now)]
+        out = [*self._take_in(event, now), *self._expire(now)]
+        self._agree(now)
         for entry in list(self.entries.values()):
             out += self._advance(entry, now)
         out += self._release_undecided()
@@ -182,24 +196,15 @@ class ModelTable:
             case Measured():
                 yield from self._decide_memory(event)
             case MeshState():
-                yield from self._follow_mesh(event, now)
+                yield from self._follow_mesh(event)
             case events.Entered(stage):
                 self.is_dormant = stage in ("asleep", "waking")
                 self.wake_failure = None
                 self.sleep.enter(stage)
-                if stage == "waking":
-                    self.sleep.expect_peers(now)
-            case events.WakeFailed(error):
-                self.wake_failure = error
-                self._retry_s = now + RETRY_S
-                self.sleep.enter("asleep")
-                yield from self._fall_asleep(now)
             case events.TurnEnded(key, error):
                 self._is_turn_asked = False
                 if error is not None and key in self.entries:
                     yield from _reject_all(self.entries[key], error)
-            case events.Opening(key):
-                self._begin_opening(self.entries.setdefault(key, Entry(key)))
             case events.Needs(key, total_bytes, least_bytes):
                 self.bookings.needs[self.entries[key]] = Need(total_bytes, least_bytes)
             case events.NeedsVram(key):
@@ -211,7 +216,7 @@ class ModelTable:
             case events.Closing(key):
                 yield from self._note_closing(self.entries[key])
             case events.Closed(key, error):
-                yield from self._note_closed(self.entries[key], error)
+                yield from self._note_closed(self.entries[key], error, now)
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -223,8 +228,6 @@ class ModelTable:
         entry.waiting[request] = now + WAIT_S_MAX
         if keep_alive_s is not None:
             entry.keep_alive_s = keep_alive_s
-        if request.is_forwarded:
-            entry.expected_until_s = None
 
     def _end(self, request: Request, now: float, *, is_use: bool) -> None:
         self._undecided.pop(request, None)
@@ -234,35 +237,19 @@ class ModelTable:
                 entry.used_s = now
             entry.users.discard(request)
 
-    def _admits(self, entry: Entry, request: Request) -> bool:
+    def _admits(self, entry: Entry) -> bool:
         if entry.state != "open":
             return False
-        is_held_back = self._stage == "drained"
-        if entry.is_shared:
-            is_held_back |= self.sleep.is_pressed and not entry.is_fresh
-            return entry.key == self.mesh.current and not self.mesh.is_loading and not is_held_back
-        # Closing the shared model makes the nodes reconnect, which has to wait for the responses to peers.
-        if request.is_forwarded and (is_held_back or self._is_parting_soon()):
-            return False
-        return entry.is_fresh or not self.bookings.is_wanted(entry)
-
-    def _is_parting_soon(self) -> bool:
-        """Return whether the shared model is about to close, and waits only for the requests that are running."""
-        current = self._current()
-        is_pressed = self.sleep.is_pressed and current is not None and current.state == "open" and not current.is_fresh
-        return is_pressed or self.mesh.is_about_to_part
-
-    def _is_forwarding(self) -> bool:
-        return any(request.is_forwarded for entry in self.entries.values() for request in entry.users)
+        if not entry.is_shared:
+            return entry.is_fresh or not self.bookings.is_wanted(entry)
+        is_held_back = self.sleep.stage in ("drained", "asleep") or (self.sleep.is_pressed and not entry.is_fresh)
+        return entry.key == self.mesh.current and not self.mesh.is_loading and not is_held_back
 
     def _expire(self, now: float) -> Iterator[Reject]:
-        """Refuse the requests that have waited for too long, and end the other waits whose time has come."""
+        """Refuse the requests that have waited for too long, and let a model that has failed try again."""
         if now >= self._retry_s:
             self._retry_s = math.inf
             self.wake_failure = None
-        for entry in self.entries.values():
-            if entry.expected_until_s is not None and now >= entry.expected_until_s:
-                entry.expected_until_s = None
         for waiting in (self._undecided, *(entry.waiting for entry in self.entries.values())):
             while waiting and now >= waiting[request := next(iter(waiting))]:
                 del waiting[request]
@@ -290,6 +277,8 @@ class ModelTable:
             return f"{name} needs memory that requests to {' and '.join(one.key.name for one in need.victims)} hold"
         if entry.is_shared and self.mesh.current not in (None, entry.key):
             return f"{name} is waiting for its turn in the mesh"
+        if entry in self.bookings.needs:
+            return f"{name} is waiting for memory"
         if entry.state == "closing" or (entry.state == "open" and not entry.is_fresh):
             is_loading = entry.is_shared and self.mesh.is_loading
             return f"{name} is {'loading' if is_loading else 'being unloaded to free memory'}"
@@ -301,25 +290,37 @@ class ModelTable:
         """Admit an entry's requests, and open, close or drop it as they require."""
         if entry.key == self.mesh.current and self.wake_failure is not None:
             yield from _reject_all(entry, self.wake_failure)
-        for request in [request for request in entry.waiting if self._admits(entry, request)]:
-            del entry.waiting[request]
-            entry.users.add(request)
-            yield Admit(request)
-        if entry.is_fresh and self._admits(entry, Request(entry.key)) and entry.expected_until_s is None:
+        if entry.is_shared and entry.state == "closed" and self.mesh.is_leaving:
+            yield from _reject_all(entry, NotReadyError("this node is leaving the mesh: ask another node"))
+        if self._admits(entry):
+            yield from map(Admit, entry.waiting)
+            entry.users.update(entry.waiting)
+            entry.waiting = {}
             entry.is_fresh = False
             entry.turns_missed = 0
             self.is_dormant &= not entry.is_shared
-        if entry.state == "closed" and entry.waiting and not entry.is_shared:
+        if entry.state == "closed" and self._should_open(entry):
             self._begin_opening(entry)
             yield Open(entry.key)
         elif entry.state == "closed" and not entry.requests:
             del self.entries[entry.key]
-        elif self._may_expire(entry) and now >= self.expires_s(entry):
-            entry.state = "closing"
+        elif entry.state in ("opening", "open") and self._should_close(entry, now):
+            yield from self._note_closing(entry)
             yield Close(entry.key)
 
+    def _should_open(self, entry: Entry) -> bool:
+        if not entry.is_shared:
+            return bool(entry.waiting)
+        is_awake = self.sleep.stage != "asleep" and not self.has_shared_memory
+        return is_awake and entry.key == self.mesh.attached and self._can_open_shared()
+
+    def _should_close(self, entry: Entry, now: float) -> bool:
+        if entry.is_shared:
+            return self.sleep.stage == "asleep" or entry.key != self.mesh.attached
+        return self._may_expire(entry) and now >= self.expires_s(entry)
+
     def _may_expire(self, entry: Entry) -> bool:
-        return entry.state == "open" and not entry.is_shared and not entry.users and not entry.is_awaited
+        return entry.state == "open" and not entry.is_shared and not entry.requests
 
     def _begin_opening(self, entry: Entry) -> None:
         entry.state = "opening"
@@ -328,8 +329,9 @@ class ModelTable:
             self.sleep.enter("waking")
 
     def _note_open(self, entry: Entry, now: float) -> None:
+        if entry.state != "opening":  # It has been told to close meanwhile.
+            return
         entry.state = "open"
-        entry.has_turn = False
         if not entry.is_shared or not self.is_dormant:  # A peer that has woken the model keeps it awake.
             entry.used_s = now
         if entry.is_shared:
@@ -341,8 +343,13 @@ class ModelTable:
             yield events.Refuse(entry.key, CapacityError(f"{entry.key.name} has been unloaded: try again"))
         entry.state = "closing"
 
-    def _note_closed(self, entry: Entry, error: MeshmoeError | None) -> Iterator[Reject]:
+    def _note_closed(self, entry: Entry, error: MeshmoeError | None, now: float) -> Iterator[Reject]:
         self.bookings.forget(entry)
+        if error is not None and entry.key == self.mesh.attached:
+            self.wake_failure = error
+            self._retry_s = now + RETRY_S
+            self.is_dormant = True
+            self.sleep.enter("asleep")
         if error is not None:
             # A request that may wait can have arrived since the model was refused for those that may not.
             is_passing = isinstance(error, MemoryInUseError)
@@ -366,28 +373,28 @@ class ModelTable:
     def _current(self) -> Entry | None:
         return None if self.mesh.current is None else self.entries.get(self.mesh.current)
 
-    def _follow_mesh(self, mesh: MeshState, now: float) -> Iterator[Reject]:
+    def _follow_mesh(self, mesh: MeshState) -> Iterator[Reject]:
         before = self.mesh
         self.mesh = mesh
-        if mesh.is_connected:
-            self.sleep.observe(mesh.peers, now, is_parting=mesh.is_about_to_part)
         for entry in self.entries.values():
             if entry.is_shared and mesh.models != before.models:
                 yield from _reject_all(entry, ModelsChangedError("the mesh is switching its model: try again"))
             elif entry.is_shared and entry.waiting and mesh.current not in (before.current, entry.key):
                 entry.turns_missed += 1
 
-    def _agree(self, now: float) -> Iterator[TableEffect]:
-        """Take the next step toward waking or closing the current shared model."""
+    def _can_open_shared(self) -> bool:
         mesh = self.mesh
-        was_asleep = self.sleep.stage == "asleep"
-        if not mesh.is_connected or (was_asleep and (not mesh.can_wake or self.wake_failure is not None)):
-            return
-        self.sleep.update(self._use(now), list(mesh.peers.values()), now)
-        if self.sleep.stage == "asleep" and not was_asleep:
-            yield from self._fall_asleep(now)
-        elif self.sleep.stage != "asleep" and was_asleep and mesh.current is not None:
-            yield Open(mesh.current)
+        is_at_hand = mesh.attached is not None and mesh.attached == mesh.current
+        return is_at_hand and not mesh.is_leaving and self.wake_failure is None
+
+    def _agree(self, now: float) -> None:
+        """Take the next step toward waking the current shared model, or letting it sleep."""
+        mesh = self.mesh
+        if self.sleep.update(self._use(now), list(mesh.peers.values()), now):
+            self.is_dormant = True
+            self._stopped_until_s = -math.inf
+        if mesh.attached is not None and mesh.attached not in self.entries and self.sleep.stage != "asleep":
+            self.entries[mesh.attached] = Entry(mesh.attached)
 
     def _use(self, now: float) -> Use:
         mesh = self.mesh
@@ -395,29 +402,17 @@ class ModelTable:
         default_keep_alive_s = self._keep_alive_s if mesh.may_sleep else None
         is_pinned = mesh.is_switching or mesh.is_leaving
         if entry is None or entry.state != "open":
-            is_awaited = entry is not None and entry.is_awaited
-            return Use(True, is_pinned, is_awaited, default_keep_alive_s=default_keep_alive_s)
+            is_awaited = entry is not None and bool(entry.waiting)
+            can_wake = self._can_open_shared()
+            return Use(True, is_pinned, is_awaited, default_keep_alive_s=default_keep_alive_s, can_wake=can_wake)
         return Use(
-            is_running=entry.is_in_use or mesh.is_running or self._is_forwarding(),
+            is_running=entry.is_in_use or mesh.is_running,
             is_pinned=is_pinned,
-            is_awaited=entry.is_awaited,
+            is_awaited=bool(entry.waiting),
             is_kept=mesh.is_loading or mesh.is_settling or now < self.expires_s(entry),
             wants_memory=self.bookings.is_wanted(entry) or now < self._stopped_until_s,
             default_keep_alive_s=default_keep_alive_s,
         )
-
-    def _fall_asleep(self, now: float) -> Iterator[Close]:
-        self.is_dormant = True
-        self._stopped_until_s = -math.inf
-        self.sleep.expect_peers(now)
-        self.mesh = self.mesh.disconnected()
-        for entry in self.entries.values():
-            if any(request.is_forwarded for request in entry.waiting):
-                entry.expected_until_s = now + _RESEND_S
-        if (current := self._current()) is not None and current.state != "closed":
-            current.state = "closing"
-        if self.mesh.current is not None:
-            yield Close(self.mesh.current)
 
     def _next_turn(self) -> Entry | None:
         """Return the shared model whose requests have waited longest for its turn, if there is one."""
@@ -432,7 +427,7 @@ class ModelTable:
         if entry is None or self._is_turn_asked or mesh.is_switching or mesh.is_leaving or self.is_unsettled:
             return
         is_first = all(peer.turns_waited <= 1 + entry.turns_missed for peer in mesh.peers.values())
-        if is_first and mesh.is_connected and isinstance(entry.key, SharedModel):
+        if is_first and isinstance(entry.key, SharedModel):
             self._is_turn_asked = True
             yield TakeTurn(entry.key)
 

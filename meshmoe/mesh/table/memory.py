@@ -4,8 +4,10 @@ Idle models close first, the least recently used one first, and the shared one l
 sleep. If that is not enough, the fewest models in use stop taking requests, and close when theirs have ended. Nothing
 is closed for a model that would not fit anyway.
 
-Models take their memory one at a time, so that each sees what the others have really taken. One that fits into the
-free memory passes those that wait, but each of them only once, unless it leaves them enough.
+Models load at the same time, so one whose drive stalls blocks no other. How much of its booking a loading model has
+taken is unknown, so all of it is subtracted from the free memory. A model that fits only without that waits for the
+load to end. One that fits into the free memory passes those that wait, but each of them only once, unless it leaves
+them enough.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ class Bookings:
     ) -> Iterator[tuple[int, str]]:
         """Yield what each limit would leave, with the advice for a model that exceeds it."""
         free_bytes = measured.free_bytes - total_bytes + (0 if entry is None else entry.memory_bytes)
+        free_bytes -= _bytes_of(_loading(entries, entry))
         if self.budget_bytes is None:
             advice = "free some memory, or restart the node with `--local-memory SIZE` to reserve it"
             yield free_bytes - measured.promised_bytes, advice
@@ -67,23 +70,20 @@ class Bookings:
         """Take the next step for each need. ``may_sleep`` is whether the shared model can give way."""
         earlier: list[Entry] = []
         for entry, need in list(self.needs.items()):
-            if any(other.has_turn for other in entries if other is not entry):
-                continue
             if need.is_vram:
                 yield from self._free_vram(entry, need, entries, may_sleep=may_sleep)
-            elif not need.total_bytes:
-                yield self._grant(entry, 0)
             else:
                 yield from self._free_ram(entry, entries, measured, earlier, may_sleep=may_sleep)
-            if entry in self.needs:
-                # A model that has taken some memory could not give it up to one that passes it.
-                entry.has_turn = entry.state == "opening" and bool(entry.memory_bytes)
+            if entry in self.needs and not any(other.state == "opening" for other in need.earlier_loads or ()):
                 earlier.append(entry)
 
     def _grant(self, entry: Entry, spare_bytes: int) -> Grant:
         del self.needs[entry]
-        entry.has_turn = entry.state == "opening"
         return Grant(entry.key, spare_bytes)
+
+    def _refuse(self, entry: Entry, error: CapacityError) -> Refuse:
+        del self.needs[entry]
+        return Refuse(entry.key, error)
 
     def _free_vram(
         self, entry: Entry, need: Need, entries: Collection[Entry], *, may_sleep: bool
@@ -106,21 +106,30 @@ class Bookings:
         spare_bytes, advice = min(self._limits(entries, measured, entry, need.total_bytes))
         yielding = self.yielding(entries, may_sleep=may_sleep and _is_awaited(entry))
         others = [other for other in yielding if other is not entry]
-        earlier = () if entry.state == "open" else earlier  # They may be waiting for the request that asks.
+        # The earlier ones may be waiting for the request that asks, or for the memory that this model has taken.
+        earlier = () if entry.memory_bytes else earlier
         idle = [other for other in others if not other.is_in_use]
         busy = [other for other in others if other.is_in_use]
         missing_bytes = -spare_bytes - _bytes_of(idle)
         may_wait = _may_wait(entry)
+        loading = [other for other in _loading(entries, entry) if other not in self.needs]
+        if need.earlier_loads is None:
+            need.earlier_loads = loading
+        # A loading model may be counted twice: in what it has taken, and in its booking.
+        later_bytes = _bytes_of(busy) + 2 * _bytes_of(loading) + need.total_bytes - need.least_bytes
+        if loading and entry.state == "opening" and (_bytes_of(busy) if may_wait else 0) < missing_bytes <= later_bytes:
+            if not may_wait:
+                words = _shortage(entry, need.total_bytes, missing_bytes, advice, [*busy, *loading])
+                yield self._refuse(entry, MemoryInUseError(words))
+            return
         # A request that may not wait has another copy to try, which beats paging. Nothing is paged with a budget.
         takes_less = missing_bytes > _bytes_of(busy) and (may_wait or self.budget_bytes is not None)
         needed_bytes = need.least_bytes if takes_less else need.total_bytes
         missing_bytes -= need.total_bytes - needed_bytes
         if missing_bytes > (_bytes_of(busy) if may_wait else 0):
             could_run = missing_bytes - _bytes_of(busy) <= needed_bytes - need.least_bytes
-            del self.needs[entry]
-            entry.has_turn = False
             words = _shortage(entry, needed_bytes, missing_bytes, advice, busy)
-            yield Refuse(entry.key, MemoryInUseError(words) if could_run else CapacityError(words))
+            yield self._refuse(entry, MemoryInUseError(words) if could_run else CapacityError(words))
         elif missing_bytes > 0:
             _choose_victims(need, busy, missing_bytes)
         elif spare_bytes < 0 and idle:
@@ -143,14 +152,18 @@ class Bookings:
 
 def _is_awaited(entry: Entry) -> bool:
     """Return whether a model's load is worth a wait. The shared one may be loading for a peer's request."""
-    return entry.is_shared or entry.is_awaited
+    return entry.is_shared or bool(entry.waiting)
 
 
 def _may_wait(entry: Entry) -> bool:
     if entry.state == "open":  # Two models in use could wait for each other.
         return False
-    is_expected = entry.is_shared or entry.expected_until_s is not None
-    return is_expected or any(request.may_wait for request in entry.waiting)
+    return entry.is_shared or any(request.may_wait for request in entry.waiting)
+
+
+def _loading(entries: Collection[Entry], entry: Entry | None) -> list[Entry]:
+    """Return the other models that have been granted RAM and are still loading."""
+    return [other for other in entries if other is not entry and other.state == "opening" and other.memory_bytes]
 
 
 def _bytes_of(entries: Collection[Entry]) -> int:

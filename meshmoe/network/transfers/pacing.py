@@ -23,9 +23,13 @@ class WeightPacer:
 
     def __init__(self) -> None:
         self.queue = BackgroundPacer()
+        self.readers: dict[NodeId | None, int] = {}
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the model whose inference has set the pace."""
         self.should_yield: Callable[[UnitName], bool] = lambda _: False
         self.is_needed: Callable[[UnitName], bool] = lambda _: False
-        self.readers: dict[NodeId | None, int] = {}
 
     def piece(self, peer: NodeId | None, unit: UnitName, size_bytes: int) -> AbstractAsyncContextManager[None]:
         """Wait until the block may fetch so many bytes of a unit from a peer, or without one, load them from disk."""

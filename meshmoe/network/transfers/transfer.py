@@ -97,7 +97,7 @@ class UnitClient:
             messenger: Sends the requests and receives the pieces.
             calls: Matches pieces to requests. Several clients may share it.
             observe_rate: Receives the peer, bytes and seconds of each sizable transfer.
-            model: The digest of a model that peers prepare to switch to; None for the one that they serve.
+            model: The digest of the model to ask for; None for whichever the peers serve.
             pacer: The node's pacer, which all of its clients share.
         """
         self.pacer = pacer or WeightPacer()

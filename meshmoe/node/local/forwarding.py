@@ -152,7 +152,7 @@ class Forwarding:
         raise PeerError(f"{peer} did not answer within {REPLY_S_MAX:.0f} s")
 
     async def _fail_calls_at_end(self) -> None:
-        """The API outlives the network when the mesh switches its model, and must not wait for replies then."""
+        """The API outlives the network when a private node is opened to others, and must not wait for replies then."""
         try:
             await trio.sleep_forever()
         finally:

@@ -36,7 +36,7 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import generation_config_of
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
-from meshmoe.node.engine_plan import EnginePlan, plan_engine
+from meshmoe.node.engine_plan import EnginePlan, OpenEngine, plan_engine
 from meshmoe.node.local.booking import Extras, overhead_bytes
 from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.node.measure.warm_up import warm_up
@@ -155,8 +155,7 @@ async def _open_generator(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
 ) -> AsyncIterator[ServedModel]:
     async with AsyncExitStack() as stack:
-        plan = await _load_trunk(entry, settings, reserve, stack)
-        engine, conditions, scores, ahead = await stack.enter_async_context(plan.open(is_alone=True))
+        plan, (engine, conditions, scores, ahead) = await _open_engine(entry, settings, reserve, stack)
         nursery = await stack.enter_async_context(trio.open_nursery())
         reserve.settle(await _size_kv_cache(plan, engine, is_limited=settings.local_memory_bytes is not None))
         await _load_experts(plan, engine, conditions, ahead)
@@ -181,10 +180,10 @@ async def _open_generator(
         nursery.cancel_scope.cancel()
 
 
-async def _load_trunk(
+async def _open_engine(
     entry: CatalogEntry, node_settings: NodeSettings, reserve: Reserve, stack: AsyncExitStack
-) -> EnginePlan:
-    """Reserve memory, which needs only the model's headers, and then read it. ``stack`` releases the files."""
+) -> tuple[EnginePlan, OpenEngine]:
+    """Reserve memory, which needs only the model's headers, and then read its trunk. ``stack`` closes all of it."""
     opening = partial(Checkpoint.open, entry.path, cache_dir=node_settings.cache_dir)
     checkpoint = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
     stack.callback(release_in_use, checkpoint)
@@ -203,10 +202,12 @@ async def _load_trunk(
         model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
     # It is added afterwards, so that the names of one file share its digest and its packed copy.
     await trio.to_thread.run_sync(lambda: add_modelfile(modelfile_of(entry), model.tokenizer))
-    plan = await plan_engine(settings, source, model, wanted_bytes + spare_bytes)
+    async with reserve.sizing:
+        plan = await plan_engine(settings, source, model, wanted_bytes + spare_bytes)
+        opened = await stack.enter_async_context(plan.open(is_alone=True))
     if can_page and not plan.maps and spare_bytes < 0:  # the disk has no space for the packed experts
         await reserve(min(wanted_bytes, resident_bytes(needs, settings.context_tokens)) + other_bytes)
-    return plan
+    return plan, opened
 
 
 async def _size_kv_cache(plan: EnginePlan, engine: Engine, *, is_limited: bool) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -13,7 +13,6 @@ from meshmoe.library.needs import needs_of
 from meshmoe.mesh.memory.division import usable_offer
 from meshmoe.mesh.memory.lone import wanted_ram_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
-from meshmoe.mesh.table.events import Closed, Opening
 from meshmoe.node.local.booking import overhead_bytes
 from meshmoe.node.local.loading import make_room, unshared_settings
 from meshmoe.node.served_model import MeshModel
@@ -23,46 +22,32 @@ from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import idle_offer
 
 
-@dataclass(frozen=True, slots=True)
-class _Probe:
-    """Takes a model's place in the table while the GPUs are measured, so that none loads meanwhile."""
-
-    name: str = "the measurement of the GPUs"
-
-
 class ModelMemory:
     """Answers what a node could hold, given the models in its table."""
 
     def __init__(self, host: MeshModel, table: TableDriver) -> None:
         self._host = host
         self._table = table
-        self._measuring = trio.Lock()
         self._idle_offer: MemoryOffer | None = None
 
     async def make_room_for_shared(self, source: ModelSource, reserve: Reserve, before_bytes: int) -> None:
         """Close the models whose memory the shared one needs. ``before_bytes`` is what it had before, or 0."""
         settings = self._host.settings
-        await reserve(0)
-        if self._table.local_entries:
-            needs = await trio.to_thread.run_sync(needs_of, source.source, settings.weights, settings.dtype)
-            async with make_room(settings, needs, reserve) as wanted_bytes:
-                if settings.local_memory_bytes is None:  # otherwise each side has its own part of the RAM
-                    known = filter(None, (wanted_bytes, before_bytes))  # With --capacity it may want none.
-                    await reserve(min(known, default=1), least_bytes=0)
+        needs = await trio.to_thread.run_sync(needs_of, source.source, settings.weights, settings.dtype)
+        # Opening the GPUs takes time, and only another model could have their memory.
+        measured = settings if self._table.local_entries else replace(settings, device="cpu")
+        async with make_room(measured, needs, reserve) as wanted_bytes:
+            if settings.local_memory_bytes is None:  # otherwise each side has its own part of the RAM
+                known = filter(None, (wanted_bytes, before_bytes))  # With --capacity it may want none.
+                await reserve(min(known, default=1), least_bytes=0)
 
     async def measure_gpus(self) -> None:
         """Find out what the GPUs can hold, once, for a node that has no engine to ask."""
-        async with self._measuring:
-            if self._idle_offer is not None:
-                return
-            self._table.feed(Opening(_Probe()))
-            try:
-                await Reserve(self._table, _Probe())(0)
+        async with self._table.sizing:
+            if self._idle_offer is None:
                 measure = partial(idle_offer, self._host.settings, opens_gpus=True)
                 offer = await trio.to_thread.run_sync(measure, abandon_on_cancel=True)
                 self._idle_offer = _with_more_vram(offer, self._table.vram_bytes)
-            finally:
-                self._table.feed(Closed(_Probe()))
 
     def offer(self) -> MemoryOffer | None:
         """Return the memory that the node would have for a shared model if it held no other. None if it is unknown."""

@@ -63,10 +63,13 @@ class Host(Protocol):
     """The node, as its registry sees it."""
 
     settings: NodeSettings
-    phase: str
     network: Network | None
     model_source: ModelSource | None
     worker: Worker | None
+
+    @property
+    def phase(self) -> str:
+        """What it is doing."""
 
     def pinned(self) -> AbstractContextManager[ServedModel]:
         """Hold the mesh's current model for one request."""
@@ -361,7 +364,7 @@ class ModelRegistry:
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether the node is starting or reconnecting, so that it does not know all models now."""
+        """Whether the node is starting or switching, so that it does not know all models now."""
         if self._shared is not None:
             self._shared.update()
         return self.table.machine.is_unsettled
@@ -379,7 +382,10 @@ class ModelRegistry:
             if self.is_unsettled:
                 return None
             raise
-        return None if selection.entry is None and selection.peers and self.is_unsettled else selection
+        # A peer's model may be the one that a user is sharing, which a change of turns never is.
+        decided = None if self._switcher is None else self._switcher.ledger.decided
+        may_change = self.is_unsettled and not (decided is not None and decided.is_turn)
+        return None if selection.entry is None and selection.peers and may_change else selection
 
     async def select(self, name: str | None) -> Selection:
         """Find the model that a request names. This never starts a download.
@@ -470,7 +476,7 @@ class ModelRegistry:
         return best_match(name, [[*self._listing.entries, *self._of_peers(), *shared]]) is None
 
     def _select_loaded(self) -> Selection:
-        """Select the model of the current run. Raises `NotReadyError` while the mesh is changing to another."""
+        """Select the shared model that this node has. Raises `NotReadyError` while the mesh is changing to another."""
         source = self._node.model_source
         if self._shared is None or source is None:
             return Selection(self.mesh.model_name)
@@ -482,7 +488,7 @@ class ModelRegistry:
         return () if self._shared is None else self._shared.models()
 
     def _waiting_model(self, name: str, match: tuple[int, str] | None) -> ModelRef | None:
-        """Find a name among the shared models that the current run does not have. ``match`` is what it selects else."""
+        """Find a name among the shared models that this node has not opened. ``match`` is what it selects else."""
         if self._switcher is None or not self._shared_models():
             return None
         source = self._node.model_source
@@ -500,7 +506,7 @@ class ModelRegistry:
         """Return whether a node has a shared model as a local one too, and the memory to run it alone.
 
         Raises:
-            NotReadyError: The nodes are reconnecting, and do not know their memory.
+            NotReadyError: The mesh is switching, and the nodes do not know their memory.
         """
         if self.is_unsettled:
             raise switching_error()
@@ -531,7 +537,7 @@ class ModelRegistry:
         ]
 
     def waiting_shared(self) -> list[SharedModelStatus]:
-        """List the shared models that the node's run does not have, unless they are listed as local ones."""
+        """List the shared models that this node has not opened, unless they are listed as local ones."""
         local = [*self._own(), *self._of_peers()]
         others = (model for model in self.shared_status() if model.name != self.mesh.model_name)
         return [model for model in others if best_match(model.name, [local]) is None]
@@ -662,13 +668,12 @@ class ModelRegistry:
         attempt: Attempt | None = None,
         *,
         only_describes: bool = False,
-        is_forwarded: bool = False,
     ) -> AsyncIterator[Any]:
         """Hold a model of this node for the duration of the block, loading it if necessary.
 
         It then stays loaded for ``keep_alive_s`` at least. None keeps the previous time. An ``attempt`` sets the
         terms, without which the request waits for memory. A request that ``only_describes`` the shared model does not
-        keep it loaded for longer. See `Request` for ``is_forwarded``.
+        keep it loaded for longer.
 
         Yields:
             A `ServedModel` if its kind is ``generate``, and otherwise an `Embedder`.
@@ -690,7 +695,7 @@ class ModelRegistry:
             raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
         attempt = attempt or Attempt(self._node.settings.node)
         may_load = attempt.patience is not Patience.LOADED
-        request = Request(selection.entry, attempt.patience is Patience.WAIT, is_forwarded)
+        request = Request(selection.entry, attempt.patience is Patience.WAIT)
         if attempt.expected is None:
             holding = self.table.use(request, keep_alive_s)
         else:
@@ -821,7 +826,7 @@ class ModelRegistry:
 
 
 async def _cancel_for_lost_peers(network: Network, forwarding: Forwarding) -> None:
-    """Cancel the requests of each peer whose run has ended, until cancelled."""
+    """Cancel the requests of each peer whose process has ended, until cancelled."""
     runs: set[tuple[NodeId, int]] = set()
     while True:
         before = runs

@@ -70,9 +70,12 @@ class _Host(Protocol):
     """The part of the node that spreading uses."""
 
     settings: NodeSettings
-    phase: str
     network: Network | None
     worker: Worker | None
+
+    @property
+    def phase(self) -> str:
+        """What it is doing."""
 
 
 class CannotStandInError(NotReadyError):

@@ -32,23 +32,24 @@ from meshmoe.library.finding import candidates_for
 from meshmoe.library.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
 from meshmoe.library.places import list_copies
 from meshmoe.library.removal import note_custody, release_in_use
+from meshmoe.mesh.gossip.roster import switch_reports
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.machine import (
     DEFAULT,
     FILES_MISSING,
     Admit,
+    ChangeModel,
     Coverage,
     Drained,
     Failed,
     Fetch,
     LedgerReceived,
     ModelChosen,
+    ModelDropped,
     PeersChanged,
     Prepare,
     Propose,
     Relist,
-    Restart,
-    RunStarted,
     Share,
     SwitchEffect,
     SwitchEvent,
@@ -86,24 +87,20 @@ class _Assignment:
 
 
 class SwitchDriver:
-    """Connects a `SwitchMachine` to each run of a node in turn.
+    """Connects a `SwitchMachine` to a node.
 
     Attributes:
         machine: The state machine that makes the decisions.
-        gate: Counts the running requests, and stops new ones before a run ends.
+        gate: Counts the running requests, and stops new ones before the model closes.
         offer: Returns the memory that the node would have for another model; None to ask its worker.
         can_end_turn: Returns whether the current model has served the requests that it was loaded for.
     """
 
-    def __init__(self, settings: NodeSettings, restart: Callable[[], None], host: MeshModel | None = None) -> None:
-        """Read the history of earlier processes. ``restart`` ends the current run so that the next one can begin.
-
-        Without a ``host``, the driver keeps the parts of a run that `follow` and `serve` are given.
-        """
+    def __init__(self, settings: NodeSettings, change_model: Callable[[], None], host: MeshModel | None = None) -> None:
+        """Read the history of earlier processes. ``change_model`` has the ``host`` carry out `ChangeModel`."""
         self._settings = settings
-        self._restart = restart
+        self._change_model = change_model
         self._host = host or MeshModel()
-        self._owns_host = host is None
         self._history = self._written = read_history(settings.state_dir)
         self._has_file = (settings.state_dir / HISTORY_FILE).exists()
         self.machine = SwitchMachine(DEFAULT, settings.node, self._history.ledger)
@@ -173,8 +170,8 @@ class SwitchDriver:
             case Admit(requests):
                 self.gate.accepting = requests
                 self._pause.cancel()
-            case Restart():
-                self._restart()
+            case ChangeModel():
+                self._change_model()
 
     def _prepare_for(self, switch: Switch | None) -> None:
         self._assignment.scope.cancel()
@@ -199,7 +196,7 @@ class SwitchDriver:
                 self._history = self._history.with_model(ref)
 
     async def run(self) -> None:
-        """Keep the history on disk and wake the machine, through all runs, until cancelled."""
+        """Keep the history on disk and wake the machine, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._poll)
             while True:
@@ -237,7 +234,7 @@ class SwitchDriver:
                 release_in_use(weights)
 
     def set_aside(self, source: ModelSource) -> None:
-        """Release the files of a run's model that a switch has replaced, unless a revert opens them again."""
+        """Release the files of a model that a switch has replaced, unless a revert opens them again."""
         if source.manifest.model_digest not in self._candidates:
             release_in_use(source.source)
 
@@ -258,10 +255,7 @@ class SwitchDriver:
                 obstacle = f"no running node has {len(lacking)} of its experts"
             elif isinstance(problem, CapacityError):
                 obstacle = str(problem)
-        # A node with another model is in the view for a moment before the two part, and its holdings must not count.
-        digests = {view.info and view.info.model_digest for view in views if view.holdings}
-        complete = not lacking and digests <= {self.machine.report.model_digest}
-        return Coverage((len(lacking), fetched_bytes, worker.pool.used_bytes), complete, obstacle)
+        return Coverage((len(lacking), fetched_bytes, worker.pool.used_bytes), not lacking, obstacle)
 
     async def save(self, *, even_if_unchanged: bool = False) -> None:
         """Write the history if it has changed. A node that has only served the bundled model has no file."""
@@ -278,7 +272,7 @@ class SwitchDriver:
             self._written = history
             self._has_file = True
 
-    # -- runs ----------------------------------------------------------------------------------------------------------
+    # -- the node ------------------------------------------------------------------------------------------------------
 
     def forget_ledger(self) -> None:
         """Drop the ledger of a mesh that this node is not going back to. The file is kept until `joined`."""
@@ -292,7 +286,7 @@ class SwitchDriver:
         self._history = msgspec.structs.replace(self._history, choice=choice)
 
     def restore_choice(self) -> None:
-        """Take up the ledger that the node had before it served a replacement. The first run must not have begun."""
+        """Take up the ledger that the node had before it served a replacement. It must not have joined yet."""
         self.machine = SwitchMachine(DEFAULT, self._settings.node, self.history.with_choice_restored().ledger)
         self._logged = self.ledger.latest
 
@@ -318,15 +312,12 @@ class SwitchDriver:
         self._prepare_for(None)
 
     async def follow(self, network: Network) -> None:
-        """Exchange ledgers and reports over a run's network, until cancelled."""
-        if self._owns_host:
-            self._host.network = network
+        """Exchange ledgers and reports with the peers, until cancelled."""
         if self.ledger.latest is not None:
             network.gossip.publish(self.ledger, self.machine.report)
         while True:
             views = [view for node, view in network.gossip.view.nodes.items() if node != self._settings.node]
-            staying = [view for view in views if view.info is None or view.info.state != "leaving"]
-            reports = {view.node: view.switch for view in staying}
+            reports = switch_reports(network.gossip.view.nodes, self._settings.node, self.ledger)
             if reports != self.machine.peers:
                 self.feed(PeersChanged(reports))
             for view in views:
@@ -335,9 +326,7 @@ class SwitchDriver:
             await network.gossip.changes.wait()
 
     async def serve(self, network: Network, server: UnitServer, source: ModelSource | None) -> None:
-        """Prepare for each proposal while a run has this model, or none, until cancelled."""
-        if self._owns_host:
-            self._host.model_source = source
+        """Prepare for each proposal while the node has this model, or none, until cancelled."""
         self._candidates.clear()
         self._history = msgspec.structs.replace(self._history, shares_none=source is None)
         self._changed.set()
@@ -375,14 +364,12 @@ class SwitchDriver:
                 self._candidates[switch.model.digest] = preparer.candidate
         return preparer.leftover
 
-    def end_run(self, *, loads: bool = True) -> None:
-        """Let go of a run that has ended, and reset the machine. Requests wait if the next run ``loads`` a model."""
-        if self._owns_host:
-            self._host = MeshModel()
+    def drop_model(self, *, loads: bool) -> None:
+        """Report that the node has closed its model. Requests wait if it ``loads`` another."""
         self._prepare_for(None)
         self.gate.accepting = True
         self._loading_until_s = trio.current_time() + WAIT_S_MAX if loads else -math.inf
-        self.feed(RunStarted())
+        self.feed(ModelDropped())
 
     # -- models on this node -------------------------------------------------------------------------------------------
 
@@ -455,7 +442,7 @@ class SwitchDriver:
         Raises:
             MeshmoeError: The model cannot be used, or the switch has failed or was overtaken by another.
         """
-        self._require_run()
+        self._require_model()
         ref: ModelRef | CheckpointError
         try:
             ref = await self._check(model, asked) if isinstance(model, Path) else model
@@ -465,9 +452,9 @@ class SwitchDriver:
             await trio.sleep(POLL_S)  # trio and its thread refer to the original for a moment
             gc.collect()
             raise ref
-        previous = self.ledger.model or self._require_run()
+        previous = self.ledger.model or self._require_model()
         if ref.digest != previous.digest:
-            self._require_run()
+            self._require_model()
             if ref.experts > EXPERTS_MAX:
                 raise CheckpointError(f"{ref.name} has more than {EXPERTS_MAX} experts: use `meshmoe join --new-mesh`")
             self.feed(Propose(ref, previous, _wall_ms(), forced, may_sleep))
@@ -534,7 +521,7 @@ class SwitchDriver:
             if not switch.is_turn:
                 raise RequestError(f"the mesh is switching to {switch.model.name}: try again then", http_status=409)
             await trio.sleep(POLL_S)
-        current = self.ledger.model or self._require_run()
+        current = self.ledger.model or self._require_model()
         listed = self.ledger.shared_models or (SharedRef(current),)
         dropped = next((one.ref for one in listed if one.ref.digest == digest), None)
         self.feed(Relist(tuple(one for one in listed if one.ref is not dropped), _wall_ms(), dropped))
@@ -542,8 +529,8 @@ class SwitchDriver:
         while self.machine.report.model_digest in (digest, None) and not self._paused:  # noqa: ASYNC110 - rare
             await trio.sleep(POLL_S)
 
-    def _require_run(self) -> ModelRef:
-        """Return the current run's model, or refuse a command that comes while there is none."""
+    def _require_model(self) -> ModelRef:
+        """Return the node's model, or refuse a command that comes while there is none."""
         source = self._host.model_source
         if self.machine.report.model_digest == NO_MODEL.digest and not self._paused:
             return NO_MODEL
@@ -557,7 +544,7 @@ class SwitchDriver:
         """Open a model, compute its digests and load it on trial."""
         if self._checking is not None:
             raise RequestError(f"this node is checking {self._checking.model}: try again afterwards", http_status=409)
-        previous = self._require_run()
+        previous = self._require_model()
         checking = SwitchStatus(model=path.name, previous=previous.name, by=self._settings.node, stage="checking")
 
         def progress(_what: str, done_bytes: int, total_bytes: int) -> None:

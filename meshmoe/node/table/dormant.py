@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -12,6 +11,7 @@ import trio
 from meshmoe.core.errors import CapacityError, MeshmoeError
 from meshmoe.core.ids import ExpertId
 from meshmoe.library.needs import needs_of
+from meshmoe.mesh.gossip.messages import pack
 from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
 from meshmoe.mesh.memory.division import holdable_bytes
 from meshmoe.mesh.memory.needs import ModelNeeds
@@ -48,7 +48,7 @@ class Share(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DormantModel:
-    """A shared model that sleeps, in one run of a node."""
+    """A shared model that sleeps on this node."""
 
     network: Network
     availability: Availability
@@ -60,13 +60,21 @@ class DormantModel:
         return self.availability.problem(self.network.gossip.view.nodes, own, time.time())
 
 
-async def publish_dormant(
-    settings: NodeSettings, network: Network, source: ModelSource, share: Share | None
-) -> DormantModel:
-    """Tell the mesh what this node has of a sleeping model. ``share`` is None if this process has not loaded it."""
+def stored_entry(on_disk: frozenset[ExpertId], share: Share) -> tuple[Stored, ...]:
+    """Return the gossip entry for a sleeping model, or nothing if it has too many experts for one: over 60,000."""
+    stored = Stored(layer_bitmaps(on_disk), share.capacity_bytes, share.can_page)
+    try:
+        pack(stored)
+    except ValueError:
+        return ()
+    return (stored,)
+
+
+async def publish_dormant(settings: NodeSettings, network: Network, source: ModelSource) -> DormantModel:
+    """Tell the mesh what this node has of a model that has slept since the node started."""
     weights = source.source
 
-    def survey() -> tuple[Availability, frozenset[ExpertId], Stored]:
+    def survey() -> tuple[Availability, frozenset[ExpertId], tuple[Stored, ...]]:
         needs = needs_of(weights, settings.weights, settings.dtype)
         # Capacities count the experts as they are packed in memory.
         stored_bytes = sum(layer.expert_bytes * layer.n_experts for layer in weights.layers)
@@ -75,12 +83,10 @@ async def publish_dormant(
         digest = source.manifest.model_digest
         availability = Availability(settings.node, digest, sizes, weights.architecture.part, network.peers.roster)
         on_disk = frozenset(filter(weights.has_expert, sizes))
-        own = share or _expected_share(settings, source, needs)
-        return availability, on_disk, Stored(layer_bitmaps(on_disk), own.capacity_bytes, own.can_page)
+        return availability, on_disk, stored_entry(on_disk, _expected_share(settings, source, needs))
 
     availability, on_disk, stored = await trio.to_thread.run_sync(survey)
-    with suppress(ValueError):  # Over 60,000 experts do not fit.
-        network.gossip.publish(stored)
+    network.gossip.publish(*stored)
     return DormantModel(network, availability, on_disk)
 
 

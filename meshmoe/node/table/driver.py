@@ -1,6 +1,6 @@
 """Carries out what the table of models decides, and makes requests wait for it.
 
-Each local model lives in a task of its own, so a request that is cancelled does not interrupt a load that others wait
+Each model lives in a task of its own, so a request that is cancelled does not interrupt a load that others wait
 for, and an error ends that model and nothing else. A waiting request sleeps until the table admits or refuses it.
 """
 
@@ -45,8 +45,14 @@ class Sharing(Protocol):
     def update(self) -> None:
         """Feed the table the state of the mesh."""
 
-    def carry_out(self, effect: events.Open | events.Close | events.TakeTurn) -> None:
-        """Carry out an effect for a shared model."""
+    def open(self, reserve: Reserve) -> AbstractAsyncContextManager[object]:
+        """Load the shared model, and serve it together with the peers for the duration of the block."""
+
+    def fail(self, error: BaseException) -> MeshmoeError | None:
+        """Handle an error of the shared model. Returns the error for its requests, unless they can go on waiting."""
+
+    def take_turn(self, key: SharedModel) -> None:
+        """Have the mesh change to another of its shared models."""
 
     def publish(self) -> None:
         """Publish the table's report if it has changed."""
@@ -83,11 +89,13 @@ class TableDriver:
 
     Attributes:
         machine: The state machine that makes the decisions.
-        sharing: Runs the shared models; None on a node without a mesh.
+        sharing: Attaches the mesh to the shared models; None on a node without a mesh.
         loaded: The local models that are open.
         meters: Request statistics by the name of a local model, which outlast unloading.
         counts: By that name, the number of ``requests``, ``loads`` and ``load_failures``.
-        on_change: Called when a local model has been loaded or unloaded.
+        sizing: Held while an engine measures the free memory and takes its VRAM, which no booking covers.
+        is_ending: Whether the process is about to end, so that no time is spent on returning memory.
+        on_change: Called when a model has been loaded or unloaded.
         on_use: Called when a request begins or ends to use one.
     """
 
@@ -97,6 +105,8 @@ class TableDriver:
         self.loaded: dict[Any, Any] = {}
         self.meters = defaultdict[str, Meters](Meters)
         self.counts = defaultdict[str, Counter[str]](Counter)
+        self.sizing = trio.Lock()
+        self.is_ending = False
         self.on_change: Callable[[], None] = lambda: None
         self.on_use: Callable[[], None] = lambda: None
         self._answers: dict[Request | ModelKey, _Answer] = {}
@@ -107,9 +117,9 @@ class TableDriver:
         self._host: Callable[[ModelKey], None] | None = None
 
     async def run(self, opener: Opener, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Host the local models until cancelled."""
+        """Host the models until cancelled. ``opener`` loads the local ones."""
         async with trio.open_nursery() as nursery:
-            self._host = lambda key: nursery.start_soon(self._live, key, opener, name=f"local model {key.name}")
+            self._host = lambda key: nursery.start_soon(self._live, key, opener, name=f"model {key.name}")
             try:
                 task_status.started()
                 while True:
@@ -147,16 +157,17 @@ class TableDriver:
                 answer.give(
                     self.sharing.pin(answer.stack) if self.sharing and is_shared else self.loaded.get(request.key)
                 )
-            case events.Reject(asker, error) | events.Refuse(asker, error):
+            case events.Reject(asker, error) | events.Refuse(asker, error) if asker in self._answers:
                 self._answers[asker].give(error=error)
-            case events.Grant(key, spare_bytes):
+            case events.Grant(key, spare_bytes) if key in self._answers:
                 self._answers[key].give(spare_bytes)
             case events.Measure():
                 self.feed(self.measure())
-            case events.Open(SharedModel()) | events.Close(SharedModel()) | events.TakeTurn():
+            case events.TakeTurn(key):
                 assert self.sharing is not None
-                self.sharing.carry_out(effect)
+                self.sharing.take_turn(key)
             case events.Open(key) if self._host is not None:
+                self._lives[key] = trio.CancelScope()
                 self._host(key)
             case events.Open(key):
                 self.feed(events.Closed(key, NotReadyError("this node is not running: ask another node")))
@@ -253,42 +264,58 @@ class TableDriver:
         self.keep_only(())
         await self.until(lambda: not self.local_entries)
 
+    # -- opening and closing -------------------------------------------------------------------------------------------
+
     async def _live(self, key: ModelKey, opener: Opener) -> None:
-        """Open a local model, keep it until it is to close, and free its memory."""
+        """Open a model, keep it until it is to close, and free its memory."""
         marker = _Cycle()
         error = None
         try:
             try:
-                await self._load_and_keep(key, opener)
+                with self._lives[key]:
+                    await self._load_and_keep(key, opener)
             except Exception as group:
-                error = _failure(key.name, cause(group))
-                self.counts[key.name]["load_failures"] += 1
-                logger.warning("%s", error)
+                error = self._note_failure(key, cause(group))
             leftover = weakref.ref(marker)
             del marker
-            if not isinstance(error, MemoryInUseError):  # Such a refusal is frequent, and has read only headers.
+            # A refusal for memory in use is frequent, and has read only headers.
+            if not isinstance(error, MemoryInUseError) and not self.is_ending:
                 free_memory(leftover)
         finally:
-            has_opened = self._lives.pop(key, None) is not None
-            self.feed(events.Closed(key, None if has_opened else error))
+            del self._lives[key]
+            self.feed(events.Closed(key, error))
         self.on_change()
 
     async def _load_and_keep(self, key: ModelKey, opener: Opener) -> None:
         began_s = trio.current_time()
-        async with opener(key, Reserve(self, key), self.meters[key.name]) as model:
-            size = format_size(self.machine.entries[key].memory_bytes)
-            logger.info("loaded %s in %.1f s (%s)", key.name, trio.current_time() - began_s, size)
-            self.counts[key.name]["loads"] += 1
+        reserve = Reserve(self, key)
+        sharing = self.sharing if isinstance(key, SharedModel) else None
+        async with opener(key, reserve, self.meters[key.name]) if sharing is None else sharing.open(reserve) as model:
+            await trio.lowlevel.checkpoint_if_cancelled()
             try:
+                # From now on, closing cancels only this wait, so that the model's tasks can end in order.
                 with trio.CancelScope() as self._lives[key]:
-                    self.loaded[key] = model
+                    if sharing is None:
+                        size = format_size(reserve.booked_bytes)
+                        logger.info("loaded %s in %.1f s (%s)", key.name, trio.current_time() - began_s, size)
+                        self.counts[key.name]["loads"] += 1
+                        self.loaded[key] = model
                     self.feed(events.Opened(key))
                     self.on_change()
                     await trio.sleep_forever()
             finally:
-                del self.loaded[key]
+                self.loaded.pop(key, None)
                 self.feed(events.Closing(key))
         logger.info("unloaded %s", key.name)
+
+    def _note_failure(self, key: ModelKey, error: BaseException) -> MeshmoeError | None:
+        """Report a model's error. Returns the error for its waiting requests; None if they are to load it again."""
+        if self.sharing is not None and isinstance(key, SharedModel):
+            return self.sharing.fail(error)
+        failure = _failure(key.name, error)
+        self.counts[key.name]["load_failures"] += 1
+        logger.warning("%s", failure)
+        return failure if self.machine.entries[key].state == "opening" else None
 
     # -- memory --------------------------------------------------------------------------------------------------------
 
@@ -296,9 +323,11 @@ class TableDriver:
         """Wait for the table's answer to an opening model's need. See `Reserve`."""
         answer = _Answer()
         self._answers[need.key] = answer
-        self.feed(need)
-        await answer.arrived.wait()
-        del self._answers[need.key]
+        try:
+            self.feed(need)
+            await answer.arrived.wait()
+        finally:
+            del self._answers[need.key]
         spare_bytes: int = answer.result()
         return spare_bytes
 
@@ -333,9 +362,11 @@ class Reserve:
     def __init__(self, table: TableDriver, key: ModelKey) -> None:
         self._table = table
         self._key = key
+        self.sizing = table.sizing
+        """See `TableDriver.sizing`."""
 
     async def __call__(self, total_bytes: int, /, *, least_bytes: int | None = None) -> int:
-        """Wait for the model's turn to load, and set its booking of RAM. Other models are closed if necessary.
+        """Set the model's booking of RAM. Other models are closed if necessary.
 
         If ``total_bytes`` cannot be had, it gets what there is, provided that this is ``least_bytes`` or more.
 
@@ -350,7 +381,6 @@ class Reserve:
 
     async def free_vram(self, is_short: Callable[[], bool]) -> None:
         """Close idle models that are on the GPUs for as long as a function, which may block, returns True."""
-        await self(0)
         while any(self._table.measure().vram_bytes.values()) and await trio.to_thread.run_sync(is_short):
             if not await self._table.ask(events.NeedsVram(self._key)):
                 return
@@ -359,6 +389,12 @@ class Reserve:
         """Add to the booking of a model that is open. Raises `CapacityError`."""
         with trio.CancelScope(shield=True):  # The table would grant it all the same.
             await self(self.booked_bytes + more_bytes)
+
+    @property
+    def loading_bytes(self) -> int:
+        """The bookings of the other models that are loading, which the free memory may not show yet."""
+        others = (entry for entry in self._table.machine.entries.values() if entry.key != self._key)
+        return sum(entry.memory_bytes for entry in others if entry.state == "opening")
 
     @property
     def booked_bytes(self) -> int:

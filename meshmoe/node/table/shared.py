@@ -1,33 +1,31 @@
-"""Attaches the mesh to the table's shared models: feeds the table gossip, and opens and closes them as runs."""
+"""Attaches the mesh to the shared models in a node's table: keeps the table informed, and has them take turns."""
 
 from __future__ import annotations
 
-import logging
 import math
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack
 from dataclasses import replace
 from typing import Protocol
 
 import trio
 
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
+from meshmoe.core.ids import NodeId
+from meshmoe.mesh.gossip.roster import sleep_reports
 from meshmoe.mesh.gossip.store import NodeView
-from meshmoe.mesh.switching.sleep import SleepStage
+from meshmoe.mesh.switching.sleep import SleepReport, SleepStage
 from meshmoe.mesh.table import events
 from meshmoe.mesh.table.events import Measured, MeshState, Request, SharedModel
 from meshmoe.mesh.table.machine import STOP_S, ModelTable
 from meshmoe.network.network import Network
 from meshmoe.node.served_model import PinnedModel, unused_kv_bytes, vram_bytes
 from meshmoe.node.switch.driver import SwitchDriver
-from meshmoe.node.table.dormant import DormantModel, Share, publish_dormant
+from meshmoe.node.table.dormant import DormantModel, Share
 from meshmoe.node.table.driver import Reserve, TableDriver
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
 from meshmoe.state.settings import NodeSettings
-
-logger = logging.getLogger(__name__)
 
 _UPDATE_S = 0.25
 _LOADING_UPDATE_S = 0.02
@@ -44,17 +42,17 @@ _CLAIMS_STILL_S = 3.0
 
 
 class _Node(Protocol):
-    """The part of `meshmoe.node.node.Node` that runs the shared model."""
+    """The part of `meshmoe.node.node.Node` that has the shared model."""
 
     settings: NodeSettings
-    phase: str
     switcher: SwitchDriver
+    network: Network | None
     model_source: ModelSource | None
     worker: Worker | None
 
     @property
-    def known_source(self) -> ModelSource | None:
-        """The files of the shared model, also between two runs while it sleeps."""
+    def phase(self) -> str:
+        """What it is doing."""
 
     @property
     def waits_for_mesh(self) -> bool:
@@ -67,26 +65,34 @@ class _Node(Protocol):
         """Hold the mesh's current model for one request."""
 
 
+class Attached(Protocol):
+    """A shared model whose trunk is on this node's disk; see `meshmoe.node.attachment.Attachment`."""
+
+    key: SharedModel
+    worker: Worker | None
+    dormant: DormantModel | None
+
+    def open(self, reserve: Reserve) -> AbstractAsyncContextManager[object]:
+        """See `meshmoe.node.table.driver.Sharing`."""
+
+    def fail(self, error: BaseException) -> MeshmoeError | None:
+        """See `meshmoe.node.table.driver.Sharing`."""
+
+
 class SharedDriver:
-    """Implements `meshmoe.node.table.driver.Sharing` for each run of a node in turn.
+    """Implements `meshmoe.node.table.driver.Sharing`.
 
     Attributes:
         table: The node's models.
-        dormant: The model of a run that has begun asleep, once the node has looked at its disk.
         shares: This node's part in each model that has closed, by digest.
     """
 
-    def __init__(self, node: _Node, table: TableDriver, end_run: Callable[[], None]) -> None:
-        """``end_run`` ends the current run, so that the next one can begin asleep."""
+    def __init__(self, node: _Node, table: TableDriver) -> None:
         self.table = table
-        self.dormant: DormantModel | None = None
         self.shares: dict[str, Share] = {}
         self._node = node
-        self._end_run = end_run
-        self._network: Network | None = None
-        self._opened: SharedModel | None = None
-        """The model of this run or the last, from its opening until its memory is free."""
-        self._worker: Worker | None = None
+        self._attached: Attached | None = None
+        self._is_detaching = False
         self._peers_loaded_s = -math.inf
         self._turns_in, self._turns = trio.open_memory_channel[SharedModel](1)
         table.sharing = self
@@ -98,7 +104,7 @@ class SharedDriver:
 
     @property
     def is_asleep(self) -> bool:
-        """Whether the model sleeps, or the run is ending so that it can."""
+        """Whether the model sleeps, or is closing so that it can."""
         return self._machine.sleep.stage == "asleep"
 
     @property
@@ -107,10 +113,9 @@ class SharedDriver:
         return self._machine.is_dormant
 
     @property
-    def is_regrouping(self) -> bool:
-        """Whether the nodes are about to part or have not met again."""
-        self.update()
-        return self._machine.sleep.is_regrouping
+    def dormant(self) -> DormantModel | None:
+        """What this node has of the model, if that has slept."""
+        return None if self._attached is None else self._attached.dormant
 
     def models(self) -> tuple[SharedModel, ...]:
         """Return the models that the mesh shares, the default one first. Empty while they are not known."""
@@ -119,7 +124,7 @@ class SharedDriver:
             return ()
         if ledger.decided is not None:
             return tuple(SharedModel(one.ref.digest, one.ref.name) for one in ledger.shared_models)
-        source = self._node.known_source
+        source = self._node.model_source
         return () if source is None else (key_of(source),)
 
     def current(self) -> SharedModel | None:
@@ -139,7 +144,7 @@ class SharedDriver:
                 await trio.sleep(_LOADING_UPDATE_S if is_hurried else _UPDATE_S)
 
     async def follow(self, network: Network) -> None:
-        """Pass on the changes in a run's gossip, until cancelled."""
+        """Pass on the changes in gossip, until cancelled."""
         while True:
             await network.gossip.changes.wait()
             self.update()
@@ -166,13 +171,12 @@ class SharedDriver:
         mesh = MeshState(
             models=models,
             current=self.current(),
-            peers={view.node: view.sleep for view in self._peers() if view.sleep is not None},
-            is_connected=self._network is not None,
-            can_wake=node.phase == Phase.ASLEEP and switcher.gate.accepting,
+            attached=None if self._attached is None or self._is_detaching else self._attached.key,
+            peers=self._reports(),
             is_loading=self._is_loading(),
             is_unsettled=switcher.is_switching or (is_starting and not node.waits_for_mesh),
             is_switching=bool(ledger.preparing or ledger.loading) or switcher.is_switching,
-            is_about_to_part=not switcher.gate.accepting or (ledger.preparing is not None and ledger.preparing.is_turn),
+            is_turn_due=not switcher.gate.accepting and ledger.decided is not None and ledger.decided.is_turn,
             is_leaving=node.phase == Phase.LEAVING,
             is_running=worker is None or not switcher.gate.is_idle,
             is_settling=is_moving,
@@ -183,7 +187,7 @@ class SharedDriver:
     def _is_loading(self) -> bool:
         """Return whether the reason for which a request would be refused now passes by itself."""
         worker = self._node.worker
-        network = self._network
+        network = self._node.network
         now_s = trio.current_time()
         if worker is None or any(view.info and view.info.state == "starting" for view in self._peers()):
             self._peers_loaded_s = now_s
@@ -194,32 +198,42 @@ class SharedDriver:
             return not worker.custody.intake.problem
         if isinstance(problem, CapacityError) and worker.coverage.lacking():
             is_enough = not worker.custody.availability.missing_bytes(network.gossip.view.nodes)
-            if is_enough and now_s < self._peers_loaded_s + _PLAN_S_MAX:
-                return True
-        return problem is not None and self._machine.sleep.is_regrouping
+            return is_enough and now_s < self._peers_loaded_s + _PLAN_S_MAX
+        return False
 
     def _peers(self) -> list[NodeView]:
-        """Return the peers that have introduced themselves, without those whose run has another model."""
-        if self._network is None:
-            return []
-        source = self._node.model_source
-        digest = self._node.switcher.ledger.model_digest if source is None else source.manifest.model_digest
-        views = (view for node, view in self._network.gossip.view.nodes.items() if node != self._node.settings.node)
-        return [view for view in views if view.info and (digest is None or view.info.model_digest in (None, digest))]
+        """Return the peers that have introduced themselves."""
+        network = self._node.network
+        views = {} if network is None else network.gossip.view.nodes
+        return [view for node, view in views.items() if node != self._node.settings.node and view.info]
 
-    def carry_out(self, effect: events.Open | events.Close | events.TakeTurn) -> None:
-        """See `Sharing`. The run opens the model itself, once `wait_until_woken` returns."""
-        if isinstance(effect, events.TakeTurn):
-            self._turns_in.send_nowait(effect.key)
-        elif isinstance(effect, events.Close):
-            logger.info("%s falls asleep", effect.key.name)
-            self.publish()
-            self._network = None
-            self._end_run()
+    def _reports(self) -> dict[NodeId, SleepReport]:
+        node = self._node
+        if node.network is None:
+            return {}
+        source = node.model_source
+        digest = node.switcher.ledger.model_digest if source is None else source.manifest.model_digest
+        return sleep_reports(node.network.gossip.view.nodes, node.settings.node, digest)
+
+    def open(self, reserve: Reserve) -> AbstractAsyncContextManager[object]:
+        """See `Sharing`."""
+        assert self._attached is not None
+        return self._attached.open(reserve)
+
+    def fail(self, error: BaseException) -> MeshmoeError | None:
+        """See `Sharing`."""
+        assert self._attached is not None
+        failure = self._attached.fail(error)
+        self.update()
+        return failure
+
+    def take_turn(self, key: SharedModel) -> None:
+        """See `Sharing`."""
+        self._turns_in.send_nowait(key)
 
     def publish(self) -> None:
         """See `Sharing`."""
-        network = self._network
+        network = self._node.network
         report = self._machine.report
         if network is not None and network.gossip.view.nodes[self._node.settings.node].sleep != report:
             network.gossip.publish(report)
@@ -232,80 +246,43 @@ class SharedDriver:
 
     def with_own_memory(self, measured: Measured) -> Measured:
         """See `Sharing`."""
-        worker = self._worker
-        if worker is None or self._opened is None:
+        attached = self._attached
+        if attached is None or (worker := attached.worker) is None:
             return measured
         return replace(
             measured,
             promised_bytes=worker.pool.free_bytes + unused_kv_bytes(worker.engine),
             shared_bytes=worker.booked_bytes,
-            vram_bytes={**measured.vram_bytes, self._opened: vram_bytes(worker.engine)},
+            vram_bytes={**measured.vram_bytes, attached.key: vram_bytes(worker.engine)},
         )
 
-    # -- runs ----------------------------------------------------------------------------------------------------------
-
-    def connect(self, network: Network | None) -> None:
-        """Use a run's network from now on. The report precedes all other entries, so peers never see it missing."""
-        self._network = network
-        self.dormant = None
-        self.update()
+    # -- the model whose turn it is ------------------------------------------------------------------------------------
 
     def enter(self, stage: SleepStage) -> None:
-        """Report the stage in which a run begins or rests."""
+        """Report the stage in which the node begins with a model, or that it has none."""
         self.table.feed(events.Entered(stage))
 
-    async def rest(self, network: Network, source: ModelSource) -> None:
-        """Publish what this node has of its sleeping model."""
-        share = self.shares.get(source.manifest.model_digest)
-        self.dormant = await publish_dormant(self._node.settings, network, source, share)
-
-    async def wait_until_woken(self) -> None:
-        """Wait for as long as the model sleeps."""
+    def attach(self, model: Attached) -> None:
+        """Have the table open a model whenever the mesh is awake, until `detach`."""
+        self._attached = model
         self.update()
-        await self.table.until(lambda: not self.is_asleep)
 
-    @contextmanager
-    def opening(self, source: ModelSource) -> Iterator[Reserve]:
-        """Enter a run's model into the table, and have it take requests until the end of the block."""
-        key = key_of(source)
-        self._opened = key
-        self.table.feed(events.Opening(key))
-        try:
-            yield Reserve(self.table, key)
-        finally:
-            self._worker = None
-            self.table.feed(events.Closing(key))
+    async def detach(self) -> None:
+        """Close the attached model, if there is one, and wait until its memory is free."""
+        self._is_detaching = True
+        self.update()
+        await self.until_closed()
+        self._attached = None
+        self._is_detaching = False
 
-    async def note_open(self, worker: Worker) -> None:
-        """Report that the trunk is loaded, and after a sleep wait until the peers' are too."""
-        assert self._opened is not None
-        self._worker = worker
-        self.table.feed(events.Opened(self._opened))
+    async def until_closed(self) -> None:
+        """Wait until no shared model takes memory."""
+        await self.table.until(lambda: not self._machine.has_shared_memory)
+
+    async def until_peers_are_awake(self) -> None:
+        """After a sleep or a turn, wait until the peers have loaded their trunks too."""
         with trio.move_on_after(_PEERS_LOAD_S_MAX):
-            await self.table.until(lambda: not self.is_dormant or self._machine.sleep.are_peers_awake)
-
-    def set_aside(self, worker: Worker) -> None:
-        """Keep what is needed to open a model again whose run is ending."""
-        assert self._opened is not None
-        self.shares[self._opened.digest] = Share.of(worker)
-        self.table.feed(self.table.measure())  # Other models count on this memory until it is free.
-
-    def note_freed(self) -> None:
-        """Report that the memory of the previous run's model is free."""
-        key = self._opened
-        self._opened = None
-        if key is not None:
-            self.table.feed(events.Closed(key))
-
-    def fail(self, error: BaseException) -> bool:
-        """Put a model that has failed to wake back to sleep. Returns False if it was not waking."""
-        source = self._node.model_source
-        if not self.is_dormant or source is None or not isinstance(error, MeshmoeError):
-            return False
-        failure = NotReadyError(f"{source.name} cannot be loaded on {self._node.settings.node}: {error}")
-        logger.error("%s", failure)
-        self.table.feed(events.WakeFailed(failure))
-        return True
+            await self.table.until(lambda: not self.is_dormant or self._machine.are_peers_awake)
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
@@ -314,7 +291,7 @@ class SharedDriver:
         if model == self.current() and self._node.worker is not None and self._machine.may_sleep:
             self.table.feed(events.Stopped(model))
             with trio.move_on_after(STOP_S):
-                await self.table.until(lambda: self._node.worker is None)
+                await self.until_closed()
 
     async def wake_all(self) -> None:
         """Wake the model, and wait until the peers have taken up their custody again.

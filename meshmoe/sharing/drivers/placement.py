@@ -260,6 +260,8 @@ class PlacementDriver:
             await trio.sleep(_VIEW_S)
 
     def _received(self, parcel: Parcel, decoded: Decoded) -> None:
+        if self.peers.has_other_model(parcel.sender):
+            return
         if len(self._inbox) >= _INBOX_MAX:
             self._messenger.faults["exchange_inbox_full"] += 1
             return

@@ -61,9 +61,11 @@ class UnitServer:
     """
 
     def __init__(self, messenger: Messenger, source: WeightSource | None, pacer: WeightPacer | None = None) -> None:
-        """Serve the shared model's weights. Without a ``source``, only those of a switch are served."""
+        """Serve the weights of the shared model in ``source``, if there is one."""
         self._messenger = messenger
-        self._sources: dict[str | None, WeightSource] = {} if source is None else {None: source}
+        self._shared = source
+        self._shared_digest: str | None = None
+        self._offered: dict[str, WeightSource] = {}
         self._turns = trio.CapacityLimiter(_SERVED_MAX)
         self._serving: Counter[NodeId] = Counter()
         self._nursery: trio.Nursery | None = None
@@ -73,13 +75,19 @@ class UnitServer:
         self._readers = Readers()
         messenger.on(UnitRequest, self._accept)
 
+    def share(self, digest: str | None, source: WeightSource | None) -> None:
+        """Serve another shared model from now on, or none."""
+        self._shared = source
+        self._shared_digest = digest
+        self.mtp = None
+
     def offer(self, digest: str, source: WeightSource) -> None:
-        """Also serve a model that the mesh is preparing to switch to."""
-        self._sources[digest] = source
+        """Also serve a model that the mesh is preparing to switch to, or that this node is handing over."""
+        self._offered[digest] = source
 
     def withdraw(self, digest: str) -> None:
         """Undo `offer`, if it was called."""
-        self._sources.pop(digest, None)
+        self._offered.pop(digest, None)
 
     async def run(self) -> None:
         """Own the tasks that serve, until cancelled."""
@@ -93,8 +101,9 @@ class UnitServer:
         except WireError:
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
             raise
-        source = self._sources.get(request.model)
-        has_mtp = request.model is None and self.mtp is not None
+        is_shared = request.model in (None, self._shared_digest)
+        source = self._shared if is_shared else self._offered.get(request.model or "")
+        has_mtp = is_shared and self.mtp is not None
         if self._nursery is None or source is None or not (has_mtp if unit.kind == "mtp" else source.has_unit(unit)):
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
         elif self._serving.total() >= WAITING_MAX or 2 * self._serving[parcel.sender] >= WAITING_MAX:

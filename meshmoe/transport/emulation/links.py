@@ -346,7 +346,7 @@ class ImpairedZmqTransport(ImpairedTransport):
         """See `ThreadedTransport.hand_data`."""
         self._inner.hand_data(take)
 
-    def receive_by(self, receive: Callable[[int], bytes]) -> None:
+    def receive_by(self, receive: Callable[[int], bytes] | None) -> None:
         """See `ThreadedTransport.receive_by`."""
         self._inner.receive_by(receive)
 

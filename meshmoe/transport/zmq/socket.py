@@ -431,7 +431,7 @@ class InboundThread:
         self._thread = threading.Thread(target=self._run, name="meshmoe-data", daemon=True)
         self._thread.start()
 
-    def receive_by(self, receive: Callable[[int], bytes]) -> None:
+    def receive_by(self, receive: Callable[[int], bytes] | None) -> None:
         """Use ``receive`` from now on; see `InboundLane.wait`."""
         self._receive = receive
         self._waker.send(b"")

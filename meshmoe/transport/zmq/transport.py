@@ -353,7 +353,7 @@ class ZmqTransport:
         is_current = self._outbound.get(peer, {}).get(Lane.DATA) is outbound
         return is_current and outbound.connected and outbound.address == address
 
-    def receive_by(self, receive: Callable[[int], bytes]) -> None:
+    def receive_by(self, receive: Callable[[int], bytes] | None) -> None:
         """See `ThreadedTransport.receive_by`."""
         assert self.thread is not None
         self.thread.receive_by(receive)

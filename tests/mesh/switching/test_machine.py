@@ -12,6 +12,7 @@ from meshmoe.mesh.gossip.messages import pack, unpack
 from meshmoe.mesh.switching.machine import (
     DEFAULT,
     Admit,
+    ChangeModel,
     Coverage,
     Drained,
     Fetch,
@@ -20,7 +21,6 @@ from meshmoe.mesh.switching.machine import (
     PeersChanged,
     Prepared,
     Propose,
-    Restart,
     SwitchMachine,
     Wake,
     share_of,
@@ -107,9 +107,9 @@ def test_reasons_to_refuse(own: Preparation, peer: Preparation | None, reason: s
 def test_a_node_computes_for_its_peers_until_they_have_drained() -> None:
     machine, effects = proposing(ready(stored=b"\x0f"), ready(stored=b"\xf0"))
     assert (machine.ledger.model, effects[-1]) == (NEW, Admit(requests=False))
-    assert Restart() not in machine.handle(Drained(), 1.0)
+    assert ChangeModel() not in machine.handle(Drained(), 1.0)
     assert machine.busy_nodes() == [B]
-    assert Restart() in machine.handle(PeersChanged({B: SwitchReport(OLD.digest, drained=True)}), 2.0)
+    assert ChangeModel() in machine.handle(PeersChanged({B: SwitchReport(OLD.digest, drained=True)}), 2.0)
 
 
 def test_a_revert_during_the_drain_keeps_the_run() -> None:

@@ -13,13 +13,13 @@ NEWER = msgspec.structs.replace(SMALL, digest="c" * 40)
 def switch(machine, model, *, is_turn=False, loads=True):
     """Take a lone node through a switch, and return the shared models."""
     previous = machine.ledger.model or FIRST
-    for event in (protocol.RunStarted(), protocol.ModelChosen(previous.digest)):
+    for event in (protocol.ModelDropped(), protocol.ModelChosen(previous.digest)):
         machine.handle(event, 0.0)
     machine.handle(protocol.Propose(model, previous, 0, is_turn=is_turn), 0.0)
     own = machine.ledger.last_id
     ready = Preparation(own, 1000, has_trunk=True, stored=pack_bitmap(range(EXPERTS)), ready=True)
     outcome = protocol.Coverage(1, complete=True) if loads else protocol.Failed(own, "it does not load")
-    for event in (protocol.Prepared(ready), protocol.RunStarted(), protocol.ModelChosen(model.digest), outcome):
+    for event in (protocol.Prepared(ready), protocol.ModelDropped(), protocol.ModelChosen(model.digest), outcome):
         machine.handle(event, 0.0)
     return [one.ref for one in machine.ledger.shared_models]
 

@@ -205,9 +205,9 @@ async def test_a_stream_with_a_grammar_and_penalties_outlasts_a_switch_of_the_me
     async with open_home() as home:
         expected = await home.ask(**shape)
         async with home.interrupted(**shape) as answers:
-            before = home.desk.generation
+            before = home.desk.model_changes
             await home.attic.switcher.use(tiny(seed=3))
-            await until(lambda: home.desk.generation != before)
+            await until(lambda: home.desk.model_changes != before)
         assert answers == [expected]
 
 
@@ -241,7 +241,7 @@ async def test_a_cancellation_arrives_even_if_a_message_is_lost_or_the_clients_n
 @pytest.mark.parametrize("who", ["desk", "attic"])
 @in_trio
 async def test_a_stopping_node_finishes_what_it_has_accepted(open_home, model, who, monkeypatch):
-    monkeypatch.setattr("meshmoe.node.node._DRAIN_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr("meshmoe.node.leaving.DRAIN_TIMEOUT_S", 3600.0)
     monkeypatch.setattr(vector_queue, "_RUNNING_MAX", 1 if who == "desk" else 64)
     async with open_home() as home, trio.open_nursery() as nursery:
         if model == "default":  # It takes over the experts.

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.node import node as node_module
+from meshmoe.node import attachment
 from meshmoe.node.handshake import RefusedError
 from meshmoe.state.paths import download_dirs
 from tests.node.local.serving_support import loaded, until
@@ -129,7 +129,7 @@ async def test_a_mesh_without_a_model_forwards_restarts_and_then_shares_one(tiny
         assert (await client.post("/mesh/place", json={"model": "small"})).json()["place"] == "peer"
 
         with monkeypatch.context() as patch:
-            patch.setattr(node_module, "load_for_node", lambda *_: 1 / 0)
+            patch.setattr(attachment, "load_for_node", lambda *_: 1 / 0)
             with pytest.raises(MeshmoeError, match="cannot share"):
                 await a.switcher.use(small)
             await until(lambda: all(node.phase == "idle" and len(node.network.peers.serving()) for node in (a, b)))

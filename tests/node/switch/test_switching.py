@@ -30,7 +30,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.history import HISTORY_FILE
 from meshmoe.mesh.switching.machine import DEFAULT
 from meshmoe.mesh.switching.records import ModelRef
-from meshmoe.node import node as node_module
+from meshmoe.node import attachment
 from meshmoe.node.node import Node
 from meshmoe.node.switch import driver
 from meshmoe.node.switch.preparing import capacity_for
@@ -221,7 +221,7 @@ def test_a_failed_switch_leaves_the_old_model_serving(
         make_tiny_checkpoint("qwen3_moe", tmp_path / name, len(name), torch.bfloat16) for name in ("old", "next")
     )
     large = models["m1"]
-    load = node_module.load_for_node
+    load = attachment.load_for_node
 
     def load_but_not_next(settings, source):
         if (settings.node, source.name) == ("b", "next"):
@@ -236,20 +236,20 @@ def test_a_failed_switch_leaves_the_old_model_serving(
             a = await mesh.add("a", old, 1.0, capacity=capacity)
             b = await mesh.add("b", None, 1.0, capacity=capacity)
             await mesh.settle()
-            generations = a.generation, b.generation
+            changes = a.model_changes, b.model_changes
             with pytest.raises(CheckpointError, match="tokenizer"):
                 await a.switcher.use(damaged)
             assert a.status().switch is None
             with pytest.raises(CapacityError, match=r"keeps old and does not switch to m1: it needs .* of capacity"):
                 await a.switcher.use(large)
-            assert (a.generation, b.generation) == generations
+            assert (a.model_changes, b.model_changes) == changes
             assert len(list((tmp_path / "b" / "models").iterdir())) == 1, "nothing was copied"
 
             with pytest.raises(CapacityError, match=r"returns to old, because m1 could not be loaded"):
                 await a.switcher.use(large, forced=True)
             await all_serve([a, b], old)
 
-            monkeypatch.setattr(node_module, "load_for_node", load_but_not_next)
+            monkeypatch.setattr(attachment, "load_for_node", load_but_not_next)
             with pytest.raises(
                 MeshmoeError, match=r"returns to old, because next could not be loaded: on b, MemoryError"
             ):

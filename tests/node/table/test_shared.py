@@ -7,7 +7,7 @@ import trio
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import Memory
-from meshmoe.node import node as node_module
+from meshmoe.node import attachment
 from meshmoe.node.table import driver
 from meshmoe.node.worker import Worker
 from tests.node.local.serving_support import loaded, until
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 
 async def all_asleep(*nodes):
-    await until(lambda: all(node.phase == "asleep" and not node.shared.is_regrouping for node in nodes))
+    await until(lambda: all(node.phase == "asleep" for node in nodes))
 
 
 async def put_to_sleep(client, *nodes):
@@ -94,7 +94,7 @@ async def test_only_a_model_that_was_shared_on_those_terms_sleeps(tiny, tmp_path
             raise CapacityError("there is no memory")
 
         with monkeypatch.context() as patch:
-            patch.setattr(node_module, "load_for_node", fail)
+            patch.setattr(attachment, "load_for_node", fail)
             patch.setattr("meshmoe.mesh.table.machine.RETRY_S", 1.0)
             refused = await complete(client, "default")
             assert (refused.status_code, "there is no memory" in refused.text) == (503, True)

@@ -282,6 +282,8 @@ class CustodyDriver(CustodyInputs):
                 self.history.record(effect)
 
     def _received(self, parcel: Parcel, decoded: Decoded) -> None:
+        if self._network.peers.has_other_model(parcel.sender):
+            return
         if len(self._inbox) >= _INBOX_MAX:
             self._network.messenger.faults["custody_inbox_full"] += 1
             return

@@ -22,7 +22,7 @@ class CustodyFile:
     which the custody rule allows. A failed write is logged and counted, but does not stop the node.
 
     Attributes:
-        state: The state that the previous run left, for whichever model; None if there is none.
+        state: The state that was last read or written, for whichever model; None if there is none.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -58,6 +58,7 @@ class CustodyFile:
 
     def write(self, state: CustodyState) -> None:
         """Replace the file durably; blocks. A failure is logged and counted."""
+        self.state = state
         try:
             write_whole(self.path, state.encode())
         except MeshmoeError as error:

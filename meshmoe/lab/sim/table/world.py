@@ -1,0 +1,279 @@
+"""The world of the table's simulator: what users and machines do, and the oracle that judges the outcome."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Sequence
+from functools import partial
+
+from meshmoe.core.errors import NotReadyError
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Endpoints
+from meshmoe.lab.sim.checker import InvariantError
+from meshmoe.lab.sim.process import Weather
+from meshmoe.lab.sim.switching import EXPERTS, FIRST, SMALL, STEP_S, Disk, SwitchNode, SwitchWorld
+from meshmoe.lab.sim.table.clients import LOCAL_MODELS, STALLED, Client, LocalModel, key_of
+from meshmoe.lab.sim.table.node import TableNode
+from meshmoe.mesh.switching.machine import share_of
+from meshmoe.mesh.switching.records import ModelRef
+from meshmoe.mesh.table import events
+from meshmoe.mesh.table.events import ModelKey
+from meshmoe.mesh.table.machine import ModelTable
+
+_FAULTS_S = 30.0
+_HEALTHY_S = 70.0
+_DAMAGED_S = 30.0
+_DETECTION_S = 30.0
+"""Membership has declared a crashed node dead after so long, and a restarted one has loaded."""
+
+_WAIT_S_MAX = 90.0
+_NODES_MAX = 4
+_MODELS = {key_of(model): model for model in (FIRST, SMALL)}
+
+
+class TableWorld(SwitchWorld):
+    """A mesh whose nodes open and close their models. It implements `meshmoe.lab.sim.table.node.World`."""
+
+    def __init__(self, seed: int, table: type[ModelTable]) -> None:
+        self.table = table
+        self.is_calm = False
+        self.is_slow = False
+        self.hosts: dict[NodeId, TableNode] = {}
+        self.deleted: set[tuple[NodeId, ModelKey]] = set()
+        self.clients: set[Client] = set()
+        super().__init__(seed, nodes=1 + seed % _NODES_MAX)
+
+    def equip(self, names: Sequence[NodeId]) -> None:
+        """Give the nodes enough capacity together, and each only its share of the experts."""
+        while sum(self.capacities.values()) < FIRST.expert_bytes_total:
+            self.capacities = {name: self.rng.choice((40, 70, 130)) for name in names}
+        for name in names:
+            self.disks[name] = Disk(weights={FIRST.digest: set(share_of(name, self.capacities, FIRST))})
+
+    def new_node(self, name: NodeId) -> SwitchNode:
+        """Start a process of a node."""
+        self.hosts[name] = TableNode(self, self, name)
+        return self.hosts[name]
+
+    def use(self, name: NodeId, model: ModelRef) -> None:
+        """Share only models that load everywhere, so that the oracle knows the outcome of each turn."""
+        super().use(name, model if model == FIRST else SMALL)
+
+    def _staying(self) -> list[TableNode]:
+        return [node for _, node in sorted(self.hosts.items()) if node.process.alive and not node.is_leaving]
+
+    # -- the oracle ----------------------------------------------------------------------------------------------------
+
+    def can_serve(self, model: ModelRef, nodes: Collection[TableNode]) -> bool:
+        """Return whether some nodes have the weights and the capacity for a shared model."""
+        stored = set[int]().union(*(node.disk.weights.get(model.digest, ()) for node in nodes))
+        capacity_bytes = sum(self.capacities[node.name] for node in nodes)
+        return len(stored) == EXPERTS and capacity_bytes >= model.expert_bytes_total
+
+    def may_refuse(self, client: Client, model: ModelKey) -> bool:
+        """Return whether there is no way to serve a request."""
+        if client not in self.clients:
+            return True
+        if isinstance(model, LocalModel):
+            return model.size_bytes > self.hosts[client.node].memory_bytes or (client.node, model) in self.deleted
+        assert isinstance(model, events.SharedModel)
+        return not self.can_serve(_MODELS[model], [node for node in self.hosts.values() if node.process.alive])
+
+    def _check_status(self) -> None:
+        """Compare each status with the oracle. A node that starts, or follows a user's switch, may not know yet."""
+        running = [node for node in self.hosts.values() if node.process.alive]
+        for node in self._staying():
+            refusal = node.refusal()
+            if isinstance(refusal, NotReadyError) and node.table.mesh.is_loading:
+                continue
+            if (refusal is None) != self.can_serve(_MODELS[node.current], running):
+                raise InvariantError(f"{node.name} at {self.clock.now:.3f} s: the status is wrong: {refusal}")
+            self.stages["ready" if refusal is None else "not ready"] += 1
+
+    def pass_time(self, duration_s: float) -> None:
+        """Run, and check the status and that no request has waited for too long."""
+        until_s = self.clock.now + duration_s
+        while self.clock.now < until_s:
+            self.clock.run_until(min(until_s, self.clock.now + STEP_S))
+            if self.is_calm:
+                self._check_status()
+        if late := [client for client in self.clients if self.clock.now - client.asked_s > _WAIT_S_MAX]:
+            raise InvariantError(f"a request is not served: {min(late, key=lambda client: client.asked_s)}")
+
+    def finish_requests(self) -> None:
+        """Run until the last burst has arrived, and all requests have ended."""
+        self.pass_time(30 * STEP_S)
+        while self.clients:
+            self.pass_time(1.0)
+
+    def require_rest(self) -> None:
+        """Check that all models close, and stay so."""
+        self.pass_time(30.0)
+        for _ in range(5):
+            self.pass_time(1.0)
+            states = {node.name: (node.table.sleep.stage, list(node.table.entries)) for node in self._staying()}
+            if any(state != ("asleep", []) for state in states.values()):
+                raise InvariantError(f"the idle mesh is not at rest: {states}")
+
+    # -- clients -------------------------------------------------------------------------------------------------------
+
+    def run_with_clients(self, duration_s: float) -> None:
+        """Let clients act, with pauses that are often about as long as the keep-alive time, to provoke races."""
+        rng = self.rng
+        until_s = self.clock.now + duration_s
+        while self.clock.now < until_s:
+            self._act()
+            if not self.is_calm and rng.random() < 0.5:
+                self.inject_fault()
+            self.pass_time(rng.choice((rng.expovariate(2), rng.expovariate(1), rng.uniform(3.0, 6.0))))
+
+    def _act(self) -> None:
+        """Have a random node get a request, a burst of them, a `meshmoe stop` or a `meshmoe rm`."""
+        rng = self.rng
+        if not (nodes := self._staying()):
+            return
+        node = rng.choice(nodes)
+        local = rng.choice(LOCAL_MODELS)
+        model = rng.choice((None, None, local, local, rng.choice((None, *node.shared_models()))))
+        match rng.choices(("ask", "burst", "stop", "rm"), (20, 4, 3, 1))[0]:
+            case "stop":
+                node.process.run(partial(node.tell, events.Stopped(model or node.current)))
+            case "rm":
+                self.deleted.add((node.name, local))
+                node.process.run(partial(node.tell, events.Stopped(local)))
+            case kind:
+                is_forwarded = model is local and len(nodes) > 1 and rng.random() < 0.5
+                for number in range(1 if kind == "ask" else 30):
+                    self.clock.after(number * STEP_S, partial(self.ask, node, model, is_forwarded=is_forwarded))
+
+    def ask(
+        self, node: TableNode, model: ModelKey | None, *, is_forwarded: bool = False, keep_alive_s: float | None = None
+    ) -> None:
+        """Send a request to a node. The oracle judges it if the faults have ended, and the node can answer."""
+        if not node.process.alive or node.is_leaving:
+            return
+        if keep_alive_s is None:
+            keep_alive_s = self.rng.choice((None, None, None, 0.0, 5.0))
+        client = Client(node.name, model, self.clock.now, is_forwarded, keep_alive_s)
+        if self.is_calm and model != STALLED and (isinstance(model, LocalModel) or not node.is_newcomer):
+            self.clients.add(client)
+        node.process.run(partial(node.ask, client))
+
+    def forward_stream(self) -> None:
+        """Have a node get overlapping forwarded requests for a small model, for longer than any other may wait."""
+        node = self.rng.choice(self._staying())
+        for number in range(int(2 * (_WAIT_S_MAX + 10) / STEP_S)):
+            self.clock.after(number * STEP_S / 2, partial(self.ask, node, LOCAL_MODELS[0], is_forwarded=True))
+
+    def keep_alive_for_ever(self) -> None:
+        """Ask for one shared model with an endless keep-alive time, and then for the other, which must not get it."""
+        node = self._staying()[0]
+        models = [key for key in node.shared_models() if self.can_serve(_MODELS[key], self._staying())]
+        if len(models) == 2:
+            for model, keep_alive_s in zip(models, (math.inf, None), strict=True):
+                client = Client(node.name, model, self.clock.now, keep_alive_s=keep_alive_s)
+                self.clients.add(client)
+                node.process.run(partial(node.ask, client))
+                self.finish_requests()
+
+    # -- machines ------------------------------------------------------------------------------------------------------
+
+    def wake_and_settle(self) -> None:
+        """Keep the shared model in use until all nodes serve it together."""
+        for node in self.hosts.values():
+            node.is_kept = True
+        self.clock.run_until(self.clock.now + 30 * STEP_S)
+        self.settle()
+        self.clock.run_until(self.clock.now + 10.0)
+        for node in self.hosts.values():
+            node.is_kept = False
+
+    def join(self) -> None:
+        """Add a node that has no files, unless the mesh is full."""
+        if len(self.nodes) >= _NODES_MAX:
+            return
+        name = NodeId(f"n{len(self.endpoints)}")
+        self.endpoints[name] = Endpoints("10.0.0.1", 1024 + len(self.endpoints))
+        self.capacities[name] = 70
+        self.disks[name] = Disk(self._staying()[0].machine.ledger)
+        self.nodes[name] = self.new_node(name)
+        self.stages["joined"] += 1
+
+    def leave(self) -> None:
+        """Have a node leave, if the others have the capacity for every shared model."""
+        node = self.rng.choice(self._staying())
+        rest = [other for other in self._staying() if other is not node and not other.is_newcomer]
+        capacity_bytes = sum(self.capacities[other.name] for other in rest)
+        if capacity_bytes < FIRST.expert_bytes_total or node.machine.ledger.preparing:
+            return
+        self.clients -= {client for client in self.clients if client.node == node.name}
+        for digest, experts in node.disk.weights.items():
+            for expert in sorted(experts):
+                self.rng.choice(rest).disk.weights.setdefault(digest, set()).add(expert)
+        node.process.run(node.leave)
+        self.stages["left"] += 1
+
+    def remove(self, name: NodeId) -> None:
+        """End a node for good."""
+        self.nodes.pop(name).process.end()
+        del self.hosts[name]
+
+    def damage(self) -> None:
+        """Switch a node off for good, or have it come back without some experts."""
+        node = self.rng.choice(self._staying())
+        self.is_calm = False
+        if len(self.nodes) > 1 and self.rng.random() < 0.6:
+            self.remove(node.name)
+        else:
+            node.process.end()
+            for experts in node.disk.weights.values():
+                experts.difference_update(self.rng.sample(range(EXPERTS), 4))
+            self.clock.after(1.0, partial(self.restart, node.name))
+        self.pass_time(_DETECTION_S)
+        self.is_calm = True
+
+    def run_healthy(self) -> None:
+        """Run the second part of a seed."""
+        rng = self.rng
+        self.network.weather = Weather(delay_s=rng.choice((0.0005, 0.2)))
+        self.is_calm = True
+        self.is_slow = True
+        self.ask(rng.choice(self._staying()), STALLED)
+        if rng.random() < 0.3:
+            self.forward_stream()
+        if rng.random() < 0.7:
+            name = rng.choice(self._staying()).name
+            self.clock.after(rng.uniform(0, _HEALTHY_S / 4), partial(self.use, name, SMALL))
+        if rng.random() < 0.4:
+            self.clock.after(rng.uniform(_HEALTHY_S / 2, _HEALTHY_S), self.join)
+        if rng.random() < 0.5:
+            self.clock.after(rng.uniform(_HEALTHY_S / 2, _HEALTHY_S), self.leave)
+        self.run_with_clients(_HEALTHY_S)
+        self.finish_requests()
+        self.is_slow = False
+        self.finish_requests()
+
+
+def run_table_seed(seed: int, table: type[ModelTable] = ModelTable) -> Counter[str]:
+    """Run one seed, and count what has happened, such as ``served``, ``refused``, ``turn`` and ``asleep``.
+
+    Tests pass a faulty ``table`` to see it caught.
+
+    Raises:
+        InvariantError: One of the properties in the package's docstring does not hold.
+    """
+    world = TableWorld(seed, table)
+    world.run_with_clients(_FAULTS_S)
+    world.heal()
+    world.wake_and_settle()
+    world.run_healthy()
+    world.keep_alive_for_ever()
+    world.require_rest()
+    if world.rng.random() < 0.5:
+        world.wake_and_settle()
+    world.damage()
+    world.run_with_clients(_DAMAGED_S)
+    world.finish_requests()
+    world.require_rest()
+    return world.stages

@@ -1,0 +1,215 @@
+"""What sharing adds when the table opens a model: custody, placement and routes, attached to the node's network."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Protocol
+
+import trio
+
+from meshmoe.core.errors import JoinError, MeshmoeError, NotReadyError
+from meshmoe.engine.runtime.thread import ComputeError
+from meshmoe.mesh.custody.records import next_generation
+from meshmoe.mesh.custody.rule import NodeRun
+from meshmoe.mesh.gossip.whereabouts import Stored
+from meshmoe.network.compatibility import ModelFingerprint, arithmetic_of
+from meshmoe.network.network import Network
+from meshmoe.node.arrival import Arrival
+from meshmoe.node.local.catalog import small_files_stamp
+from meshmoe.node.local.memory import ModelMemory
+from meshmoe.node.measure.speeds import SpeedSource
+from meshmoe.node.mtp_sharing import share_mtp
+from meshmoe.node.serving.requests import Meters
+from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.switch.preparing import failure
+from meshmoe.node.table.dormant import DormantModel, Share, publish_dormant, stored_entry
+from meshmoe.node.table.driver import Reserve
+from meshmoe.node.table.shared import SharedDriver, key_of
+from meshmoe.node.worker import Worker, open_worker
+from meshmoe.sharing.drivers.custody.file import CustodyFile
+from meshmoe.sharing.weights.source import ModelSource, load_for_node
+from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.state.settings import NodeSettings
+
+logger = logging.getLogger(__name__)
+
+
+class Host(Protocol):
+    """The part of `meshmoe.node.node.Node` that a shared model is attached to."""
+
+    settings: NodeSettings
+    generation: int
+    switcher: SwitchDriver
+    shared: SharedDriver
+    memory: ModelMemory
+    speeds: SpeedSource
+    custody_file: CustodyFile
+    shared_meters: Meters
+    ready: trio.Event
+    model_source: ModelSource | None
+    worker: Worker | None
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the node is about to stop."""
+
+    def announce(self) -> None:
+        """Publish the node's state."""
+
+    def stop(self, failure: BaseException | None = None) -> None:
+        """Stop the node at once."""
+
+
+class Attachment:
+    """One shared model on one node, from the arrival of its trunk until the mesh switches to another.
+
+    Attributes:
+        key: Its key in the table.
+        worker: Its components while it is open. The node gets them once the peers have opened it too.
+        dormant: What the node had of it when it last fell asleep; None if it never has.
+    """
+
+    def __init__(self, node: Host, network: Network, server: UnitServer, source: ModelSource, arrival: Arrival) -> None:
+        """``arrival`` is how the node has come to the model."""
+        self.key = key_of(source)
+        self.worker: Worker | None = None
+        self.dormant: DormantModel | None = None
+        self._node = node
+        self._network = network
+        self._server = server
+        self._source = source
+        self._arrival = arrival
+        self._read_stamp = partial(small_files_stamp, source.path if source.store is None else None)
+        self._stamp: object = None
+        """The state of the model's small files, which each load reads again, when the model was opened."""
+
+    async def look_at_disk(self) -> None:
+        """Note the state of the model's files, and publish them if the node begins asleep."""
+        self._stamp = await trio.to_thread.run_sync(self._read_stamp, abandon_on_cancel=True)
+        if self._node.shared.is_asleep:
+            self.dormant = await publish_dormant(self._node.settings, self._network, self._source)
+
+    @asynccontextmanager
+    async def open(self, reserve: Reserve) -> AsyncIterator[Worker]:
+        """Load the model, and serve it for the duration of the block. Leaving it fails the requests that remain."""
+        node = self._node
+        if self.dormant is not None:
+            await self._follow_updated_files()
+        async with AsyncExitStack() as stack:
+            stack.callback(self._detach)
+            nursery = await stack.enter_async_context(trio.open_nursery())
+            stack.callback(nursery.cancel_scope.cancel)
+            worker = await self._open_worker(reserve, nursery, stack)
+            self.worker = worker
+            async with trio.open_nursery() as working:
+                working.start_soon(self._serve, worker)
+                try:
+                    yield worker
+                finally:
+                    self._set_aside(worker)
+                if not node.is_stopping:
+                    await node.switcher.gate.interrupt()
+                working.cancel_scope.cancel()
+            self._detach()  # Peers must not wait for the engine to close.
+
+    async def _follow_updated_files(self) -> None:
+        """If the user has updated the model's files while it slept, switch to those."""
+        source = self._source
+        switcher = self._node.switcher
+        stamp = await trio.to_thread.run_sync(self._read_stamp, abandon_on_cancel=True)
+        if source.path is not None and stamp != self._stamp:
+            logger.info("the files of %s have changed", source.name)
+            await switcher.use(source.path, may_sleep=switcher.ledger.may_sleep, asked=source.ollama_name)
+            self._stamp = stamp
+
+    async def _open_worker(self, reserve: Reserve, nursery: trio.Nursery, stack: AsyncExitStack) -> Worker:
+        node = self._node
+        settings = node.settings
+        source = self._source
+        share = node.shared.shares.get(self.key.digest)
+        if share is not None and node.shared.is_dormant:
+            source = replace(source, planned=share.planned, share=())
+        await node.memory.make_room_for_shared(source, reserve, 0 if share is None else share.ram_bytes)
+        # Each opening has a generation of its own in custody, so that no answer can match an earlier one's question.
+        node_run = NodeRun(settings.node, next_generation(node.custody_file.state, node.generation))
+        await trio.to_thread.run_sync(node.custody_file.turn_to, self.key.digest)
+        model = await trio.to_thread.run_sync(load_for_node, settings, source)
+        arithmetic = arithmetic_of(settings, model)
+        self._network.attach(ModelFingerprint(self.key.digest, arithmetic))
+        if (welcome := self._arrival.welcome) is not None and welcome.arithmetic not in ("", arithmetic):
+            raise JoinError(
+                f"{welcome.node} computes with {welcome.arithmetic}, this node with {arithmetic}: "
+                "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
+            )
+        await node.switcher.remember(source, model)
+        opening = open_worker(settings, self._network, source, model, node.custody_file, node_run, nursery, node.speeds)
+        async with reserve.sizing:
+            return await stack.enter_async_context(opening)
+
+    async def _serve(self, worker: Worker) -> None:
+        """Begin to serve once the peers are awake, and stop the node if the compute thread fails."""
+        node = self._node
+        await node.shared.until_peers_are_awake()
+        if self.worker is not worker:
+            return
+        worker.serving.meters = node.shared_meters
+        node.worker = worker
+        node.announce()
+        node.shared.update()
+        node.ready.set()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(worker.run)
+            nursery.start_soon(share_mtp, self._network, self._source, worker, self._server)
+            error = await worker.engine.compute.wait_failed()
+            what = f"{type(error).__name__}: {error}".rstrip(": ")
+            node.stop(ComputeError(f"this node cannot compute any more ({what}): start it again"))
+
+    def _set_aside(self, worker: Worker) -> None:
+        """Take a closing model from the node, and keep what is needed to open it again."""
+        node = self._node
+        if node.is_stopping:  # A node that stops keeps its last status.
+            return
+        if node.worker is worker:  # Otherwise it has had no plan yet.
+            node.shared.shares[self.key.digest] = Share.of(worker)
+        if node.shared.is_asleep:
+            self.dormant = DormantModel(self._network, worker.custody.availability, worker.custody.on_disk)
+        node.shared.table.feed(node.shared.table.measure())  # Other models count on this memory until it is free.
+        node.worker = None
+        self.worker = None
+
+    def _detach(self) -> None:
+        """Withdraw the model from the network, except for what is on this node's disk."""
+        node = self._node
+        if self._network.basis is None or node.is_stopping:
+            return
+        share = node.shared.shares.get(self.key.digest)
+        stored: tuple[Stored, ...] = ()
+        if self.dormant is not None and share is not None:
+            stored = stored_entry(self.dormant.on_disk, share)
+            if self._source.whole != (whole := len(self.dormant.on_disk) == self.dormant.availability.expert_count):
+                self._source = replace(self._source, whole=whole)
+                node.model_source = self._source
+        elif (before := self._network.gossip.view.nodes[node.settings.node].stored) is not None:
+            stored = (before,)
+        self._server.mtp = None
+        self._network.detach(*stored)
+        node.announce()
+
+    def fail(self, error: BaseException) -> MeshmoeError | None:
+        """Revert the switch that has brought a failing model, or else let it sleep again, or else stop the node."""
+        node = self._node
+        switcher = node.switcher
+        if switcher.ledger.loading is not None and self._arrival.is_member and switcher.gate.accepting:
+            switcher.feed(failure(switcher.ledger.loading, node.settings.node, error))
+        if not switcher.gate.accepting:
+            return None
+        problem = NotReadyError(f"{self._source.name} cannot be loaded on {node.settings.node}: {error}")
+        if node.shared.is_dormant and isinstance(error, MeshmoeError):
+            logger.error("%s", problem)
+        else:
+            node.stop(error)
+        return problem
