@@ -141,9 +141,9 @@ async def _source_of(registry: ModelRegistry, selection: Selection, created: lis
     if selection.peers:
         raise RequestError(f"{selection.name} is on node {selection.peers[0]}: create the model there", http_status=409)
     card = await registry.card_of(selection)
-    shared = await registry.source_of(selection)
-    path = "" if shared.path is None else await trio.to_thread.run_sync(model_path, shared.path)
-    size_bytes = shared.source.trunk_bytes + sum(map(shared.source.expert_bytes, shared.source.experts()))
+    async with registry.open_source(selection) as shared:
+        path = "" if shared.path is None else await trio.to_thread.run_sync(model_path, shared.path)
+        size_bytes = shared.source.trunk_bytes + sum(map(shared.source.expert_bytes, shared.source.experts()))
     modelfile = modelfile_in(card.tokenizer) or no_modelfile
     return CreatedModel(modelfile, selection.name, str(path), size_bytes, 0, shared.manifest.model_digest)
 

@@ -452,8 +452,8 @@ def close_with(owner: object, descriptors: Iterable[int]) -> Callable[[], object
     return weakref.finalize(owner, close, list(descriptors))
 
 
-def lock_directory(directory: Path, owner: object, waits: Callable[[], object] | None = None) -> None:
-    """Lock a directory against other processes until ``owner`` is garbage-collected or this process exits.
+def lock_directory(directory: Path, owner: object, waits: Callable[[], object] | None = None) -> Callable[[], object]:
+    """Lock a directory against other processes until the result is called, or at most while ``owner`` exists.
 
     Args:
         directory: An existing directory.
@@ -479,5 +479,5 @@ def lock_directory(directory: Path, owner: object, waits: Callable[[], object] |
         system.lock(descriptor)
     except OSError:  # the file system has no locks, so the user must avoid conflicts
         os.close(descriptor)
-        return
-    close_with(owner, [descriptor])
+        return lambda: None
+    return close_with(owner, [descriptor])

@@ -87,6 +87,10 @@ def _losses_without(member: Member) -> list[str]:
             f"without {peer.node}, the others lack {format_size(peer.short_bytes_without)} of memory for the model, "
             "so they must page it from disk or refuse requests"
         )
+    if peer.last_seen_s is not None and peer.turn_needs:
+        losses.append(f"{peer.node} may be needed for {in_words(list(peer.turn_needs))}, which the others cannot serve")
+    elif too_large := [name for name, lack in peer.turn_needs.items() if lack == "memory"]:
+        losses.append(f"without {peer.node}, the others lack the memory for {in_words(too_large)}")
     if peer.only_models and len(status.peers) > 1:
         losses.append(f"only {peer.node} has {in_words(peer.only_models)}")
     if peer.relays_for:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 import threading
+import weakref
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -86,7 +87,9 @@ class Checkpoint(WeightSource):
         sizes = ((key, files.tensors[key].size_bytes) for key in self._layout.trunk)
         self._trunk = _Segments.of([(key, Runs(0, size, size), size) for key, size in sizes])
         self._trunk_offsets = dict(zip(self._layout.trunk, [0, *self._trunk.ends], strict=False))
-        self._checks = UnitChecks(self.read_unit, (size for _, _, size in self._trunk.parts))
+        # A cycle would keep the files open until a garbage collection, if only the headers were wanted.
+        read_unit = partial(type(self).read_unit, weakref.proxy(self))
+        self._checks = UnitChecks(read_unit, (size for _, _, size in self._trunk.parts))
 
     @property
     def directory(self) -> Path:
@@ -271,6 +274,11 @@ class Checkpoint(WeightSource):
         """Return the dtype and shape of a trunk tensor."""
         return self._files.tensors[key]
 
+    def close(self) -> None:
+        """See `WeightSource.close`."""
+        self._files.close()
+        super().close()
+
     def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:
         """Read or memory-map a trunk tensor. See `WeightSource.read_trunk_tensor`."""
         with self._verifying:  # transformers reads on several threads
@@ -279,7 +287,7 @@ class Checkpoint(WeightSource):
                     self.read_verified(UnitName("file", file.name), 0, file.size_bytes + 1)
                 self._are_small_files_verified = True
         path, _, begin, spec = self._files.places[key]
-        tensor = mapped_tensor(path, begin, spec) if mapped else self._files.read(key)
+        tensor = mapped_tensor(path, begin, spec, mappings=self._mappings) if mapped else self._files.read(key)
         if key in self._trunk_offsets:
             # A mapped table can be far larger than memory, so it is only verified with the whole trunk.
             self._verify(UnitName("trunk"), self._trunk_offsets[key], [] if mapped else [bytes_of(tensor)])

@@ -79,7 +79,7 @@ class _SharedLock:
 
 
 class PackedFiles:
-    """One model's cache directory, which is locked against removal as long as this object lives.
+    """One model's cache directory, which is locked against removal until `close`.
 
     Attributes:
         root: The parent of all models' directories.
@@ -257,6 +257,11 @@ class PackedFiles:
         if unused and not self.is_shared():
             for name in unused:
                 self.remove(name)
+
+    def close(self) -> None:
+        """Release the directory's lock."""
+        self._ahead.clear()
+        self._lock = None
 
     def is_shared(self) -> bool:
         """Return whether another node has this directory open, or might have."""

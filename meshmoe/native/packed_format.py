@@ -303,18 +303,20 @@ class MappedFile:
 
     Attributes:
         path: Where the file is, unless it has been deleted or replaced.
+        size_bytes: Its size when it was mapped.
     """
 
     def __init__(self, path: Path, status: os.stat_result, mapping: mmap.mmap, checksum: bytes) -> None:
         self.path = path
         self._status = status
+        self.size_bytes = len(mapping)
         self._mapping = mapping
         self._checksum = checksum
 
-    @property
-    def size_bytes(self) -> int:
-        """The file's size when it was mapped."""
-        return len(self._mapping)
+    def close(self) -> None:
+        """Unmap the file. Nothing may compute with its matrices afterwards."""
+        with suppress(BufferError):  # A thread is touching its pages, and the last reference unmaps it.
+            self._mapping.close()
 
     @staticmethod
     def of(matrix: Matrix) -> MappedFile | None:
@@ -332,7 +334,7 @@ class MappedFile:
 
     def is_intact(self) -> bool:
         """Read the file, and return whether that works and it has the content that was mapped."""
-        checked_bytes = len(self._mapping) - CHECKSUM_BYTES
+        checked_bytes = self.size_bytes - CHECKSUM_BYTES
         try:
             with suppress(FileNotFoundError), os.fdopen(system.open_to_read(self.path), "rb") as file:
                 status = os.fstat(file.fileno())
@@ -365,8 +367,7 @@ def map_matrices(path: Path, origin: bytes | None = None, *, is_new: bool = Fals
             _verify_checksum(file, path)
         mapping = system.map_file(file.descriptor)
     mapped = MappedFile(path, file.status, mapping, file.checksum)
-    memory = np.frombuffer(mapping, np.uint8)
-    base = memory.ctypes.data
+    base = np.frombuffer(mapping, np.uint8).ctypes.data  # An array that stayed would keep the mapping from closing.
     return {
         name: Matrix(
             MatrixTable(
@@ -375,7 +376,6 @@ def map_matrices(path: Path, origin: bytes | None = None, *, is_new: bool = Fals
                 perm=None if entry.perm is None else base + entry.perm,
                 **{field: getattr(entry, field) for field in NUMBERS},
             ),
-            memory,
             mapping,
             mapped,
         )

@@ -31,6 +31,7 @@ from meshmoe.node.table.driver import Reserve
 from meshmoe.node.table.shared import SharedDriver, key_of
 from meshmoe.node.worker import Worker, open_worker
 from meshmoe.sharing.drivers.custody.file import CustodyFile
+from meshmoe.sharing.weights.closing import unlock_packed
 from meshmoe.sharing.weights.source import ModelSource, load_for_node
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.settings import NodeSettings
@@ -104,6 +105,7 @@ class Attachment:
             nursery = await stack.enter_async_context(trio.open_nursery())
             stack.callback(nursery.cancel_scope.cancel)
             worker = await self._open_worker(reserve, nursery, stack)
+            stack.callback(worker.serving.vision.close)
             self.worker = worker
             async with trio.open_nursery() as working:
                 working.start_soon(self._serve, worker)
@@ -138,6 +140,7 @@ class Attachment:
         node_run = NodeRun(settings.node, next_generation(node.custody_file.state, node.generation))
         await trio.to_thread.run_sync(node.custody_file.turn_to, self.key.digest)
         model = await trio.to_thread.run_sync(load_for_node, settings, source)
+        stack.callback(unlock_packed, model)
         arithmetic = arithmetic_of(settings, model)
         self._network.attach(ModelFingerprint(self.key.digest, arithmetic))
         if (welcome := self._arrival.welcome) is not None and welcome.arithmetic not in ("", arithmetic):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -32,6 +32,7 @@ from meshmoe.network.peers import GossipDriver
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
 from meshmoe.sharing.remote.client import Client
+from meshmoe.sharing.weights.closing import unmap_weights
 from meshmoe.sharing.weights.damage import DamageGuard
 from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.reloader import announce_packed_copy, conditions_of
@@ -94,19 +95,25 @@ class EnginePlan:
     async def open(
         self, client: Client | None = None, *, passes_on: bool = False, is_alone: bool
     ) -> AsyncIterator[OpenEngine]:
-        """Keep the engine running for the duration of the block.
+        """Keep the engine running for the duration of the block, and unmap its weights afterwards.
 
         Args:
             client: Calls the experts of peers, if the model is shared.
             passes_on: Whether it also sends them layers.
             is_alone: Whether this node will hold all experts.
         """
-        async with trio.open_nursery() as nursery:
+        async with AsyncExitStack() as closing, trio.open_nursery() as nursery:
             ahead = await self._load_ahead(nursery) if is_alone else None
             remote_layers = client if passes_on else None
             async with open_engine(self.model, self.pool, client, self.limits, remote_layers=remote_layers) as engine:
+                closing.callback(self._unmap, engine)
                 yield OpenEngine(engine, *await self._start(engine), ahead)
             nursery.cancel_scope.cancel()
+
+    def _unmap(self, engine: Engine) -> None:
+        # A GPU's driver may have pinned the mappings, and frees them together with its own memory.
+        if not engine.compute.is_left_behind and not self.model.gpus:
+            unmap_weights(self.model, self.pool)
 
     async def _load_ahead(self, nursery: trio.Nursery) -> ExpertsAhead | None:
         """Map all experts while a GPU's engine starts, on a node that will hold all of them."""

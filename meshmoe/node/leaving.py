@@ -15,6 +15,7 @@ from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.restart_file import write_restart_state
 from meshmoe.node.served_model import leaving_error
 from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.switch.handing_over import HandOver
 from meshmoe.node.table.shared import SharedDriver
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
@@ -44,6 +45,7 @@ class _Node(Protocol):
     network: Network | None
     model_source: ModelSource | None
     worker: Worker | None
+    hand_over: HandOver | None
     is_leaving: bool
 
     @property
@@ -77,6 +79,9 @@ async def leave(node: _Node, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
     worker = node.worker
     if worker is not None and network is not None and network.membership.present() and not restarts:
         async for step in worker.custody.hand_over(_HANDOVER_TIMEOUT_S, node.status().part):
+            yield step
+    if node.hand_over is not None and network is not None and network.membership.present() and not restarts:
+        async for step in node.hand_over.give():
             yield step
     with trio.move_on_after(DRAIN_TIMEOUT_S):
         await node.models.drain(timeout_s=DRAIN_TIMEOUT_S)

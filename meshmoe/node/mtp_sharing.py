@@ -76,7 +76,7 @@ async def _fetch_and_load(network: Network, model: ModelSource, worker: Worker) 
     found = await trio.to_thread.run_sync(find_mtp, model.source, abandon_on_cancel=True)
     assert found is not None and worker.model.native is not None
     load = partial(load_mtp, model.source, found, worker.model.native, worker.model.files)
-    layer = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
+    layer = await trio.to_thread.run_sync(load)  # It reads the trunk, which is unmapped when the model closes.
     # The layer shortens a GPU's prefill steps, which must not happen between the planning of a step and its start.
     while engine.backend.gpu is not None and engine.stats().active:  # noqa: ASYNC110
         await trio.sleep(LOOK_S)

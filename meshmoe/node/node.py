@@ -54,6 +54,7 @@ from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, swi
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.serving.requests import History, HistorySample, Meters
 from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.switch.handing_over import HandOver
 from meshmoe.node.table.shared import SharedDriver
 from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.weights.unit_server import UnitServer
@@ -89,6 +90,7 @@ class Node(MeshModel):
         is_leaving: Whether it has begun to hand its experts over.
         usage: What each API key uses of this node.
         network, unit_server: Its connections, and the server of its weights; None until it listens.
+        hand_over: Looks after its parts of the shared models that wait for their turn; None until it listens.
         model_source: The files of the mesh's model; None until it has the trunk.
         worker: The components of that model; None unless it is open on all nodes.
         switcher: Takes part in switching the mesh's model.
@@ -99,6 +101,7 @@ class Node(MeshModel):
     """
 
     unit_server: UnitServer | None = None
+    hand_over: HandOver | None = None
 
     def __init__(
         self,
@@ -208,6 +211,7 @@ class Node(MeshModel):
             nursery.start_soon(self._history.run, lambda: [self.meters(), *self.models.table.meters.values()])
             while not self._stop.is_set():
                 await self._take_part(rng)
+            self.switcher.close()
             await self.switcher.save()
             nursery.cancel_scope.cancel()
         if self._failure is not None:
@@ -247,10 +251,12 @@ class Node(MeshModel):
             JoinServer(messenger, network.membership, self.greetings.welcome, nursery.start_soon, network.admission)
             self.network = network
             self.unit_server = UnitServer(messenger, None, network.pacer)
+            self.hand_over = HandOver(self.switcher, network, self.unit_server, settings.state_dir)
             self.shared.update()  # Its report precedes all other entries, so peers never see that missing.
             self.models.connect(network, nursery)
             nursery.start_soon(network.run)
             nursery.start_soon(self.unit_server.run)
+            nursery.start_soon(self.hand_over.run)
             nursery.start_soon(self._announce_regularly)
             nursery.start_soon(self.switcher.follow, network)
             nursery.start_soon(self.shared.follow, network)

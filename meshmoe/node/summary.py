@@ -13,6 +13,7 @@ from meshmoe.node.reporting import add_needs, model_status, with_network, with_w
 from meshmoe.node.served_model import leaving_error, switching_error
 from meshmoe.node.serving.key_usage import UsageBook
 from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.switch.waiting import add_turn_needs
 from meshmoe.node.table.shared import SharedDriver
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
@@ -103,6 +104,7 @@ def status_of(node: _Node) -> NodeStatus:
             status = with_worker(status, node.network, node.worker, problem)
         elif (dormant := node.shared.dormant) is not None:
             add_needs(status, node.network, dormant.availability, dormant.on_disk, {})
+        add_turn_needs(status.peers, node.switcher.ledger.waiting_models, node.network.gossip.view.nodes)
     if status.model is not None and node.worker is not None and (backend := node.worker.serving.vision.backend):
         status.encoders[status.model.name] = backend
     status.usage = node.usage.of_mesh(node.network)

@@ -76,9 +76,11 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         last_seen_s: For an absent member, the Unix time at which it last answered; otherwise None.
         needed_experts: For an absent member, the number of its experts that no running node has.
         short_bytes_without: The memory that the other nodes would lack for the model if it left; 0 without others.
-        switch_off: What cutting its power now would cost: ``nothing``, ``speed``, some local ``models``, or the
+        switch_off: What cutting its power now would cost: ``nothing``, ``speed``, some other ``models``, or the
             ``service`` of the mesh's model. Empty if it is absent, or if the mesh cannot serve anyway.
         switch_off_note: Why, and for ``service`` what would change that.
+        turn_needs: The shared models that wait for their turn and cannot do without it, each with what would lack:
+            ``files`` or ``memory``. For an absent member, they are those that the running nodes cannot serve.
         only_models: Its local models that no other running node has. For an absent member, they are unavailable.
         dials_out_only: Whether no peer can dial it, so that it opens the connections of both directions.
         depends_on: The members without any one of which it would be cut off from another member.
@@ -130,6 +132,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     switch_off: str = ""
     switch_off_note: str = ""
     only_models: list[str] = []
+    turn_needs: dict[str, str] = {}
     dials_out_only: bool = False
     depends_on: list[str] = []
     connection: str = ""

@@ -36,7 +36,7 @@ from meshmoe.core.token import TokenId, WallClockS
 from meshmoe.mesh.admission.api_keys import KeyName
 from meshmoe.mesh.admission.member_list import AdmissionRecord, Digest32, MeshSecret
 from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
-from meshmoe.mesh.switching.records import Ledger
+from meshmoe.mesh.switching.records import EXPERTS_MAX, Ledger
 
 PROTOCOL_VERSION = 5
 """Raise this with every change of a message. Nodes with another version are refused, and nothing is negotiated."""
@@ -126,6 +126,16 @@ class Welcome(Message, frozen=True, tag="welcome"):
 
 class Restarting(Message, frozen=True, tag="restarting"):
     """The sender is about to stop and start again, and keeps its weights. Control lane, to every peer."""
+
+
+class KeepExperts(Message, frozen=True, tag="keep"):
+    """The sender is leaving, and asks the receiver to copy some experts of a waiting model to its disk. Control lane.
+
+    ``experts`` is a bitmap, numbered layer by layer. The message is repeated until gossip shows the copies.
+    """
+
+    model: Digest
+    experts: Annotated[bytes, Meta(max_length=EXPERTS_MAX // 8)]
 
 
 class Refusal(Message, frozen=True, tag="refusal"):
@@ -437,6 +447,7 @@ RUNTIME_MESSAGES = (
     Welcome,
     Refusal,
     Restarting,
+    KeepExperts,
     ExpertCall,
     ExpertReply,
     ExpertMoved,

@@ -84,6 +84,7 @@ CASES = {
     "planning": ("--mesh two-gpu-pcs --candidates 4", {"TOLERANCE": float("inf")}),
     "predicted": ("{pair}", {"TEXTS": 1, "TOKENS": 8, "LOOKS_S": 0.0}),
     "rounding": ("{texts} {tiny}", {"WINDOWS_MAX": 1}),
+    "turns": ("{directory} --layers 1 --rounds 1", {}),
     "weight_transfer": ("{directory}/model.gguf --rate 20mbit", {}),
     "wire": ("", {"TURNS": 1, "ROUNDS": 2}),
 }

@@ -190,6 +190,9 @@ def _indispensable(status: NodeStatus) -> Iterator[str]:
     running = [peer for peer in status.peers if peer.switch_off]
     if hosts := [f"{peer.node} for {in_words(peer.only_models)}" for peer in running if peer.only_models]:
         yield f"{'; '.join(hosts)}, which no other node has"
+    spared = [peer for peer in running if peer.switch_off != "service" and peer.turn_needs]
+    if turns := [f"{peer.node} for {in_words(list(peer.turn_needs))}" for peer in spared]:
+        yield f"{'; '.join(turns)}, which the mesh also shares"
 
 
 def _outdated(status: NodeStatus) -> str:

@@ -49,6 +49,8 @@ class ComputeThread:
         self._failure: BaseException | None = None
         self._closing = False
         self._stopped = trio.Event()
+        self.is_left_behind = False
+        """Whether `stop` has given up waiting for the thread, which may then still read the weights."""
 
     @property
     def live(self) -> int:
@@ -144,6 +146,7 @@ class ComputeThread:
             await self._stopped.wait()
         if not self._stopped.is_set():
             _log.error("the compute thread did not stop within %.1f s and is left behind", timeout_s)
+            self.is_left_behind = True
             self._release()
 
     def main(self) -> None:

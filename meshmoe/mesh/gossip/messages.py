@@ -34,7 +34,7 @@ from meshmoe.core.messages import (
 )
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.usage import Usage
-from meshmoe.mesh.gossip.whereabouts import Absent, Stored
+from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
 from meshmoe.mesh.switching.sleep import SleepReport
@@ -418,6 +418,7 @@ Value = (
     | Grouping
     | KvEpoch
     | Stored
+    | Waiting
     | Absent
     | Reach
     | Usage
@@ -436,6 +437,7 @@ _SINGLE: dict[str, type[Value]] = {
     "switch": SwitchReport,
     "sleep": SleepReport,
     "stored": Stored,
+    "waiting": Waiting,
     "absent": Absent,
     "reach": Reach,
     "usage": Usage,

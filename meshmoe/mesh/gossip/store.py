@@ -55,7 +55,7 @@ from meshmoe.mesh.gossip.messages import (
 )
 from meshmoe.mesh.gossip.reach import Reach, Reaches
 from meshmoe.mesh.gossip.usage import Usage
-from meshmoe.mesh.gossip.whereabouts import Absent, Stored
+from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
 from meshmoe.mesh.switching.sleep import SleepReport
 
@@ -437,6 +437,7 @@ class NodeView(msgspec.Struct, frozen=True):
         reach: How it is connected to each peer.
         sleep: Its part in letting the shared model sleep.
         usage: What each API key uses of it.
+        waiting: Its parts of the shared models that wait for their turn.
         session: Changes whenever it closes its shared model.
     """
 
@@ -461,6 +462,7 @@ class NodeView(msgspec.Struct, frozen=True):
     reach: Reach | None = None
     sleep: SleepReport | None = None
     usage: Usage | None = None
+    waiting: Waiting | None = None
     session: int = 0
 
     @property
@@ -603,6 +605,8 @@ class View:
                 changed = msgspec.structs.replace(shown, **{key_of(value): value})
             case Usage():
                 changed = msgspec.structs.replace(shown, usage=value)
+            case Waiting():
+                changed = msgspec.structs.replace(shown, waiting=value)
             case SleepReport():
                 changed = msgspec.structs.replace(shown, sleep=value)
             case Links():
@@ -656,6 +660,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "absent": {"absent": None},
     "reach": {"reach": None},
     "usage": {"usage": None},
+    "waiting": {"waiting": None},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""
 

@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import ByteCount, Digest, Generation, NodeName, ShortText
+from meshmoe.mesh.switching.records import EXPERTS_MAX
 
 LayerBitmaps = Annotated[tuple[Annotated[bytes, Meta(max_length=8192)], ...], Meta(max_length=4096)]
 """A set of experts, as one bitmap for each layer up to the last one that has any."""
@@ -37,6 +38,24 @@ class Stored(msgspec.Struct, frozen=True, array_like=True):
     experts: LayerBitmaps
     capacity_bytes: ByteCount | None = None
     can_page: bool = False
+
+
+class WaitingModel(msgspec.Struct, frozen=True, array_like=True):
+    """What a node has on its disk of a shared model. The last two fields are those of `Preparation`."""
+
+    digest: Digest
+    has_trunk: bool
+    stored: Annotated[bytes, Meta(max_length=EXPERTS_MAX // 8)]
+
+
+class Waiting(msgspec.Struct, frozen=True, array_like=True):
+    """A node's parts of the shared models, if some of them wait for their turn. Its key is ``waiting``."""
+
+    models: Annotated[tuple[WaitingModel, ...], Meta(max_length=64)]
+
+    def of(self, digest: str) -> WaitingModel | None:
+        """Return one model's entry; None if the node has not looked for it yet."""
+        return next((model for model in self.models if model.digest == digest), None)
 
 
 class Standing(IntEnum):

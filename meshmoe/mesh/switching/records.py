@@ -216,6 +216,11 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
         return self.decided.previous_may_sleep if self.decided.stage == "reverted" else self.decided.may_sleep
 
     @property
+    def waiting_models(self) -> list[ModelRef]:
+        """The shared models whose turn it is not."""
+        return [one.ref for one in self.shared_models if one.ref.digest != self.model_digest]
+
+    @property
     def preparing(self) -> Switch | None:
         """The proposal that nodes are preparing for, if there is one."""
         return self.proposed if self.proposed is not None and self.proposed.stage == "preparing" else None

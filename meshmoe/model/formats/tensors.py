@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import numpy as np
 import torch
@@ -171,20 +172,29 @@ def view_as(buffer: torch.Tensor, spec: TensorSpec) -> torch.Tensor:
     return buffer.view(spec.torch_dtype).view(spec.torch_shape)
 
 
-def mapped_tensor(path: Path, begin_bytes: int, spec: TensorSpec, *, writable: bool = False) -> torch.Tensor:
+def mapped_tensor(
+    path: Path,
+    begin_bytes: int,
+    spec: TensorSpec,
+    *,
+    writable: bool = False,
+    mappings: WeakSet[mmap.mmap] | None = None,
+) -> torch.Tensor:
     """Memory-map a tensor in its file, so that only the parts that are accessed are read.
 
     Systems reserve memory for all of a ``writable`` mapping, so only a read-only one can be larger than RAM. Writes
-    never reach the file.
+    never reach the file. The mapping is added to ``mappings``, and closing it makes the tensor invalid.
     """
     before = begin_bytes % mmap.ALLOCATIONGRANULARITY
     with os.fdopen(system.open_to_read(path), "rb") as file:
         mapping = system.map_file(file.fileno(), before + spec.size_bytes, begin_bytes - before, copy=writable)
     system.advise(mapping, "random")
     # torch warns about read-only buffers, so it gets the same memory as a ctypes array, which keeps the mapping alive.
-    array = np.frombuffer(mapping, np.uint8, offset=before)
-    buffer: Any = (ctypes.c_uint8 * spec.size_bytes).from_address(array.ctypes.data)
-    buffer.owner = array
+    address = np.frombuffer(mapping, np.uint8, offset=before).ctypes.data
+    buffer: Any = (ctypes.c_uint8 * spec.size_bytes).from_address(address)
+    buffer.owner = mapping
+    if mappings is not None:
+        mappings.add(mapping)
     return torch.frombuffer(buffer, dtype=spec.torch_dtype).view(spec.torch_shape)
 
 
@@ -291,6 +301,8 @@ class TensorFiles:
         tensors: Dtype and shape of every tensor, by key.
     """
 
+    _is_closed = False
+
     def __init__(self, directory: Path) -> None:
         """Open all files and read their headers.
 
@@ -320,18 +332,30 @@ class TensorFiles:
             CheckpointError: A file cannot be read, ``scan`` rejects it, or a tensor occurs twice.
         """
         self._places: dict[str, TensorPlace] = {}
+        self._closers: list[Callable[[], object]] = []
         system.raise_descriptor_limit(descriptor_limit())  # some models have more shards than macOS allows by default
         for path in files:
             try:
                 descriptor = system.open_to_read(path)
             except OSError as error:
                 raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
-            close_with(self, [descriptor])
+            self._closers.append(close_with(self, [descriptor]))
             for key, place in scan(path, descriptor):
                 if key in self._places:
                     raise CheckpointError(f"tensor {key} is in both {self._places[key].path} and {path}; remove one")
                 self._places[key] = place
         self.tensors = {key: place.spec for key, place in self._places.items()}
+
+    def close(self) -> None:
+        """Close the files. A read that is still running, or that comes later, raises `CheckpointError`."""
+        self._is_closed = True
+        for close in self._closers:
+            close()
+
+    def require_open(self) -> None:
+        """Raise `CheckpointError` after `close`. Call it after a read, whose descriptor may have been reused."""
+        if self._is_closed:
+            raise CheckpointError(f"{self.paths[0]} has been closed, because its model was unloaded: try again")
 
     @property
     def places(self) -> dict[str, TensorPlace]:
@@ -370,6 +394,8 @@ class TensorFiles:
                 got = system.read_into_at(place.descriptor, out[done:], place.begin + offset_bytes + done)
             except OSError as error:
                 raise CheckpointError(f"{place.path} cannot be read: {error.strerror}") from error
+            finally:
+                self.require_open()
             if got == 0:
                 raise CheckpointError(f"{place.path} has shrunk since it was opened; restore it and start again")
             done += got
@@ -393,6 +419,7 @@ class TensorFiles:
     def evict(self, key: str, offset_bytes: int, size_bytes: int) -> None:
         """Drop part of a tensor from the page cache."""
         place = self._places[key]
+        self.require_open()
         system.evict(place.descriptor, place.begin + offset_bytes, size_bytes)
 
     def _region(self, key: str, begin_bytes: int, size_bytes: int) -> NDArray[np.uint8]:
@@ -406,6 +433,8 @@ class TensorFiles:
             mapping = system.map_file(place.descriptor, before + size_bytes, place.begin + begin_bytes - before)
         except OSError as error:
             raise CheckpointError(f"{place.path} cannot be read: {error.strerror}") from error
+        finally:
+            self.require_open()
         return np.frombuffer(mapping, np.uint8, offset=before)
 
 
@@ -428,6 +457,13 @@ class Excerpt(TensorFiles):
             place = whole.places[old]
             self._places[key] = place._replace(spec=TensorSpec(place.spec.dtype, (rows, place.spec.shape[-1])))
         self.tensors = {key: place.spec for key, place in self._places.items()}
+
+    def close(self) -> None:
+        """Do nothing, because the files belong to the whole checkpoint."""
+
+    def require_open(self) -> None:
+        """See `TensorFiles.require_open`."""
+        self._whole.require_open()
 
 
 def refuse_pointer(path: Path) -> None:

@@ -463,7 +463,7 @@ class PartialStore(WeightSource):
         self.verify_trunk()
         offset_bytes, spec = self._trunk_places[key]
         if mapped:
-            return mapped_tensor(self.directory / _TRUNK.path, offset_bytes, spec)
+            return mapped_tensor(self.directory / _TRUNK.path, offset_bytes, spec, mappings=self._mappings)
         return view_as(tensor_of(self.read_verified(_TRUNK, offset_bytes, spec.size_bytes)), spec)
 
     def verify_trunk(self) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+import mmap
 import re
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import torch
 
@@ -36,6 +39,25 @@ class WeightSource(ABC):
     """
 
     directory: Path
+
+    @cached_property
+    def closing(self) -> ExitStack:
+        """The files and the locks that `close` releases."""
+        return ExitStack()
+
+    @cached_property
+    def _mappings(self) -> WeakSet[mmap.mmap]:
+        """Those of the trunk's tensors that have been mapped instead of read."""
+        return WeakSet()
+
+    def close(self) -> None:
+        """Release its files and locks. What it knows about the model stays readable, but its weights do not."""
+        self.closing.close()
+
+    def unmap_tensors(self) -> None:
+        """Unmap what `read_trunk_tensor` has mapped. Nothing may touch those tensors afterwards."""
+        for mapping in list(self._mappings):
+            mapping.close()
 
     @property
     @abstractmethod

@@ -44,6 +44,7 @@ from meshmoe.node.served_model import ServedModel, fingerprint_of
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.table.driver import Reserve
 from meshmoe.sharing.drivers.memory import release_pinned_memory
+from meshmoe.sharing.weights.closing import close_weights, unlock_packed
 from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.rechecks import FileChecks
 from meshmoe.sharing.weights.reloader import Reloader
@@ -177,6 +178,7 @@ async def _open_generator(
             yield model
         finally:
             model.close()
+            serving.vision.close()
         nursery.cancel_scope.cancel()
 
 
@@ -186,7 +188,7 @@ async def _open_engine(
     """Reserve memory, which needs only the model's headers, and then read its trunk. ``stack`` closes all of it."""
     opening = partial(Checkpoint.open, entry.path, cache_dir=node_settings.cache_dir)
     checkpoint = await trio.to_thread.run_sync(opening, abandon_on_cancel=True)
-    stack.callback(release_in_use, checkpoint)
+    stack.callback(close_weights, checkpoint)
     settings = unshared_settings(node_settings, checkpoint.family)
     needs = await trio.to_thread.run_sync(needs_of, checkpoint, settings.weights, settings.dtype)
     other_bytes = await trio.to_thread.run_sync(lambda: overhead_bytes(checkpoint.shape.vocabulary_size))
@@ -200,6 +202,7 @@ async def _open_engine(
         await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
         load = partial(load_for_node, settings, source, needs_gpu=False)
         model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
+    stack.callback(unlock_packed, model)
     # It is added afterwards, so that the names of one file share its digest and its packed copy.
     await trio.to_thread.run_sync(lambda: add_modelfile(modelfile_of(entry), model.tokenizer))
     async with reserve.sizing:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -742,19 +742,22 @@ class ModelRegistry:
         """Describe a model of this node without loading it. Raises `MeshmoeError`."""
         if selection.entry is not None:
             return await self.read_card(selection.entry)
-        source = await self.source_of(selection)
-        read = partial(card_of, source.source, selection.modelfile, has_vision=bool(source.encoder_digest))
-        return await self._cards.get((key_of(source), selection.modelfile), read)
+        async with self.open_source(selection) as source:
+            read = partial(card_of, source.source, selection.modelfile, has_vision=bool(source.encoder_digest))
+            return await self._cards.get((key_of(source), selection.modelfile), read)
 
-    async def source_of(self, selection: Selection) -> ModelSource:
-        """Open this node's files of a shared model. Raises `MeshmoeError`."""
+    @asynccontextmanager
+    async def open_source(self, selection: Selection) -> AsyncIterator[ModelSource]:
+        """Open this node's files of a shared model for the duration of the block. Raises `MeshmoeError`."""
         source = self._node.model_source
         key = selection.shared
-        if key is not None and self._switcher is not None and (source is None or key != key_of(source)):
-            source = await self._switcher.open_shared(key.digest)
-        if source is None:
-            raise NotReadyError(f"node {self._node.settings.node} has no files of {selection.name} yet: try again")
-        return source
+        async with AsyncExitStack() as stack:
+            if key is not None and self._switcher is not None and (source is None or key != key_of(source)):
+                source = await stack.enter_async_context(self._switcher.open_shared(key.digest))
+            if source is None:
+                node = self._node.settings.node
+                raise NotReadyError(f"node {node} has no files of {selection.name} yet: try again")
+            yield source
 
     async def read_card(self, entry: CatalogEntry) -> ModelCard:
         """Describe a local model without loading it. Raises `CheckpointError`."""

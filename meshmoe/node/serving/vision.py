@@ -194,6 +194,12 @@ class VisionService:
                     self._has_freed = False
                     await trio.to_thread.run_sync(system.release_free_memory)
 
+    def close(self) -> None:
+        """Let go of the encoder's files. A thread that is still encoding keeps them until it ends."""
+        self._encoder = None
+        self._mmproj = None
+        self._looks.clear()
+
     async def mark(self) -> str:
         """Return the text that the chat template emits for an image."""
         return (await self._open()).mark

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import copy
-import gc
 import logging
 import math
 import shutil
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -31,7 +29,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.finding import candidates_for
 from meshmoe.library.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
 from meshmoe.library.places import list_copies
-from meshmoe.library.removal import note_custody, release_in_use
+from meshmoe.library.removal import note_custody
 from meshmoe.mesh.gossip.roster import switch_reports
 from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.mesh.switching.machine import (
@@ -59,10 +57,10 @@ from meshmoe.mesh.switching.machine import (
 from meshmoe.mesh.switching.records import EXPERTS_MAX, NO_MODEL, Ledger, ModelRef, SharedRef, Switch, SwitchId
 from meshmoe.mesh.table.machine import WAIT_S_MAX
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.network import Network
 from meshmoe.node.served_model import MeshModel, RequestGate
-from meshmoe.node.switch.preparing import Candidate, Preparer, describe, failure, try_model
+from meshmoe.node.switch.preparing import Candidate, Preparer, can_page, describe, failure, try_model
+from meshmoe.sharing.weights.closing import close_weights, closed_on_error
 from meshmoe.sharing.weights.source import ModelSource, open_last_model, open_model
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.settings import NodeSettings
@@ -226,17 +224,26 @@ class SwitchDriver:
 
     def _close_unneeded(self) -> None:
         """Close the models that the mesh no longer needs, so that `meshmoe rm` can delete them."""
-        needed = self.ledger.needed()
+        for digest in self._candidates.keys() - self.ledger.needed():
+            self._close(self._candidates.pop(digest))
+
+    def _close(self, candidate: Candidate) -> None:
         current = self._host.model_source
-        for digest in self._candidates.keys() - needed:
-            weights = self._candidates.pop(digest).source.source
-            if current is None or weights is not current.source:
-                release_in_use(weights)
+        if current is None or candidate.source.source is not current.source:
+            close_weights(candidate.source.source)
+
+    def close(self) -> None:
+        """Close the files of all models, because the node has stopped."""
+        while self._candidates:
+            self._close(self._candidates.popitem()[1])
+        if (current := self._host.model_source) is not None:
+            close_weights(current.source)
 
     def set_aside(self, source: ModelSource) -> None:
-        """Release the files of a model that a switch has replaced, unless a revert opens them again."""
-        if source.manifest.model_digest not in self._candidates:
-            release_in_use(source.source)
+        """Close the files of a model that a switch has replaced, unless a revert opens them again."""
+        candidate = self._candidates.get(source.manifest.model_digest)
+        if candidate is None or candidate.source.source is not source.source:
+            close_weights(source.source)
 
     def _coverage(self) -> Coverage:
         network = self._host.network
@@ -327,7 +334,8 @@ class SwitchDriver:
 
     async def serve(self, network: Network, server: UnitServer, source: ModelSource | None) -> None:
         """Prepare for each proposal while the node has this model, or none, until cancelled."""
-        self._candidates.clear()
+        while self._candidates:
+            self._close(self._candidates.popitem()[1])
         self._history = msgspec.structs.replace(self._history, shares_none=source is None)
         self._changed.set()
         self.feed(ModelChosen(NO_MODEL.digest if source is None else source.manifest.model_digest))
@@ -340,7 +348,6 @@ class SwitchDriver:
                 await trio.sleep_forever()
             if switch is not None and switch.model.digest not in self.ledger.needed():
                 self._close_unneeded()
-                gc.collect()  # the model's files stay locked while a cycle or a traceback refers to it
                 if leftover is not None:
                     await trio.to_thread.run_sync(partial(shutil.rmtree, leftover, ignore_errors=True))
 
@@ -354,6 +361,8 @@ class SwitchDriver:
         except (MeshmoeError, OSError) as error:
             self.feed(failure(switch, self._settings.node, error))
             return None
+        if candidate is not None:
+            self._candidates[switch.model.digest] = candidate
         await trio.lowlevel.checkpoint()
         preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed, self.can_end_turn)
         self._assignment.fetch = preparer.fetch
@@ -384,19 +393,26 @@ class SwitchDriver:
             await trio.to_thread.run_sync(note_custody, source.path, self._settings.state_dir, digest)
 
     async def open_known(self, model: ModelRef) -> ModelSource | None:
-        """Open one of the mesh's models from this machine's disk. Returns None if its trunk must come from peers."""
+        """Open one of the mesh's models from this machine's disk. Returns None if peers must send its trunk."""
         candidate = await self._find(model)
         if candidate is None:
             return None
+        self._candidates.pop(model.digest, None)  # It belongs to the caller now.
         weights = candidate.source.source
         whole = all(map(weights.has_expert, weights.experts()))
         return replace(candidate.source, name=model.name, whole=whole)
 
-    async def open_shared(self, digest: str) -> ModelSource | None:
-        """Do what `open_known` does for a model that is waiting for its turn."""
-        refs = (one.ref for one in self.ledger.shared_models if one.ref.digest == digest)
-        ref = next(refs, None)
-        return None if ref is None else await self.open_known(ref)
+    @asynccontextmanager
+    async def open_shared(self, digest: str) -> AsyncIterator[ModelSource | None]:
+        """Open this node's files of a model that is waiting for its turn, if it has its trunk, for the block."""
+        ref = next((one.ref for one in self.ledger.shared_models if one.ref.digest == digest), None)
+        is_kept_open = digest in self._candidates
+        candidate = None if ref is None else await self._find(ref)
+        try:
+            yield None if candidate is None or ref is None else replace(candidate.source, name=ref.name)
+        finally:
+            if candidate is not None and not is_kept_open:
+                close_weights(candidate.source.source)
 
     def paths_to_try(self, known: KnownModel) -> list[Path]:
         """Return the path that a model was served from, or if its files are gone, where else they may be. Blocks."""
@@ -417,6 +433,7 @@ class SwitchDriver:
                     is_own or source.has_encoder(model.encoder_digest)
                 ):
                     return Candidate(source)
+                close_weights(source.source)
                 logger.info("%s holds other weights than %s", path, model.name)
             except (MeshmoeError, OSError) as error:
                 logger.info("the files of %s cannot be used: %s", model.name, error)
@@ -443,15 +460,7 @@ class SwitchDriver:
             MeshmoeError: The model cannot be used, or the switch has failed or was overtaken by another.
         """
         self._require_model()
-        ref: ModelRef | CheckpointError
-        try:
-            ref = await self._check(model, asked) if isinstance(model, Path) else model
-        except CheckpointError as error:
-            ref = copy.copy(error)  # without the traceback, which would keep the files locked against `rm`
-        if isinstance(ref, CheckpointError):
-            await trio.sleep(POLL_S)  # trio and its thread refer to the original for a moment
-            gc.collect()
-            raise ref
+        ref = await self._check(model, asked) if isinstance(model, Path) else model
         previous = self.ledger.model or self._require_model()
         if ref.digest != previous.digest:
             self._require_model()
@@ -485,8 +494,7 @@ class SwitchDriver:
         if wanted is None or ledger.model_digest == digest or ledger.preparing or ledger.loading or self._paused:
             return
         ref = wanted.ref
-        can_page = ref.expert_bytes_max >= SIZE_BYTES_MIN  # It may have been shared although it does not fit.
-        self.feed(Propose(ref, ledger.model or NO_MODEL, _wall_ms(), can_page, wanted.may_sleep, is_turn=True))
+        self.feed(Propose(ref, ledger.model or NO_MODEL, _wall_ms(), can_page(ref), wanted.may_sleep, is_turn=True))
         own = self.ledger.last_id
         while switch := next(
             (one for one in (self.ledger.decided, self.ledger.proposed) if one and one.id == own), None
@@ -556,12 +564,14 @@ class SwitchDriver:
             if (source := self._host.model_source) and source.store is not None and source.path == path:
                 return previous  # this process has the store locked
             source = await open_model(path, self._settings.cache_dir, progress, asked=asked)
-            if source.manifest.model_digest == previous.digest:
+            with closed_on_error(source.source):
+                if source.manifest.model_digest == previous.digest:
+                    await self.remember(source)
+                    close_weights(source.source)
+                    return previous
+                ref, arithmetic = await trio.to_thread.run_sync(try_model, self._settings, source)
+                self._history = self._history.with_model(ref, path, source.ollama_name)
                 await self.remember(source)
-                return previous
-            ref, arithmetic = await trio.to_thread.run_sync(try_model, self._settings, source)
-            self._history = self._history.with_model(ref, path, source.ollama_name)
-            await self.remember(source)
             self._candidates[ref.digest] = Candidate(source, arithmetic)
             return ref
         finally:

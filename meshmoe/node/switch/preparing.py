@@ -26,6 +26,7 @@ from meshmoe.mesh.switching.records import NAME_CHARS_MAX, TEXT_CHARS_MAX, Model
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.tokenizer import load_tokenizer
+from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.compatibility import arithmetic_of
 from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
@@ -104,6 +105,11 @@ def try_model(settings: NodeSettings, source: ModelSource) -> tuple[ModelRef, st
     del loaded
     gc.collect()  # modules refer to each other, and the trunk is large
     return found
+
+
+def can_page(model: ModelRef) -> bool:
+    """Return whether a model's experts can be paged, so that it may have been shared although it does not fit."""
+    return model.expert_bytes_max >= SIZE_BYTES_MIN
 
 
 def failure(switch: Switch, node: NodeId, error: BaseException) -> Failed:
@@ -185,7 +191,7 @@ class Preparer:
             offer: The memory that this node would have for the model. By default, ``worker`` decides that.
         """
         store = store_for(self._settings.state_dir, self._switch.model.digest)
-        is_new = not store.exists()
+        is_new = not await trio.to_thread.run_sync(store.exists)
         try:
             if offer is None:
                 capacity_bytes = capacity_for(self._switch.model, self._settings, worker)

@@ -42,6 +42,7 @@ from meshmoe.native.gpu import GpuError
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.network.network import Network
 from meshmoe.network.transfers.transfer import UnitClient, from_any_peer
+from meshmoe.sharing.weights.closing import close_weights, closed_on_error
 from meshmoe.state.offers import idle_offer
 from meshmoe.state.paths import NAME_FILE, model_name, name_of_store, store_for
 from meshmoe.state.settings import NodeSettings
@@ -134,7 +135,7 @@ async def open_checkpoint(
     def report(done_bytes: int) -> None:
         progress("computing the model's digest", done_bytes, total_bytes)
 
-    with start_phase("digest"):
+    with closed_on_error(checkpoint), start_phase("digest"):
         manifest = await trio.to_thread.run_sync(lambda: checkpoint.manifest(report, cache_dir=cache_dir))
 
     def describe() -> ModelSource:
@@ -153,7 +154,8 @@ async def open_checkpoint(
             places=_places_of(Path(checkpoint.origin)),
         )
 
-    return await trio.to_thread.run_sync(describe)
+    with closed_on_error(checkpoint):
+        return await trio.to_thread.run_sync(describe)
 
 
 def _places_of(path: Path) -> tuple[Path, Path]:
@@ -218,20 +220,21 @@ async def _open_store(directory: Path) -> ModelSource:
         CheckpointError: It is damaged, incomplete, or in use by another process.
     """
     store = await trio.to_thread.run_sync(PartialStore.open, directory)
-    lock_directory(directory, store)
-    missing = store.missing()
-    if missing:
-        raise CheckpointError(
-            f"{directory} lacks {missing[0]}: run the same `meshmoe pull` again to resume the download"
-        )
-    await trio.to_thread.run_sync(store.verify_trunk)
-    return await _stored_model(store, model_name(directory), directory)
+    store.closing.callback(lock_directory(directory, store))
+    with closed_on_error(store):
+        missing = store.missing()
+        if missing:
+            raise CheckpointError(
+                f"{directory} lacks {missing[0]}: run the same `meshmoe pull` again to resume the download"
+            )
+        await trio.to_thread.run_sync(store.verify_trunk)
+        return await _stored_model(store, model_name(directory), directory)
 
 
 async def _stored_model(store: PartialStore, name: str, path: Path | None = None) -> ModelSource:
     layout = await trio.to_thread.run_sync(lambda: store.layout)
     whole = len(store.stored_experts()) == len(layout.experts())
-    encoder = expected_digest(store.directory / ENCODER)
+    encoder = await trio.to_thread.run_sync(expected_digest, store.directory / ENCODER)
     places = await trio.to_thread.run_sync(_places_of, store.directory)
     return ModelSource(store, store.manifest, name, whole=whole, encoder_digest=encoder, path=path, places=places)
 
@@ -296,15 +299,20 @@ async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSou
         The model. None if it came from files elsewhere, or if the trunk or a small file is missing.
     """
     directory = store_for(settings.state_dir, model_digest)
-    if not (directory / MANIFEST_NAME).exists():
+    if not await trio.to_thread.run_sync((directory / MANIFEST_NAME).exists):
         with suppress(CheckpointError):
             bundled = await open_checkpoint(bundled_model_dir(), settings.cache_dir, lambda *_: None)
             return bundled if bundled.manifest.model_digest == model_digest else None
         return None
     try:
         store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
-        await trio.to_thread.run_sync(_protect_and_verify, store)
-        return None if store.missing() else await _stored_model(store, name_of_store(directory) or model_digest[:12])
+        with closed_on_error(store):
+            await trio.to_thread.run_sync(_protect_and_verify, store)
+            if not store.missing():
+                name = await trio.to_thread.run_sync(name_of_store, directory)
+                return await _stored_model(store, name or model_digest[:12])
+        close_weights(store)
+        return None
     except CheckpointError as error:
         logger.warning("%s", error)
         return None
@@ -324,7 +332,7 @@ async def model_of_mesh(
         with suppress(CheckpointError):
             own = await open_checkpoint(bundled_model_dir(), settings.cache_dir, lambda *_: None)
     if own is not None and own.manifest.model_digest == welcome.model_digest:
-        own = _with_encoder_digest(own, welcome.encoder_digest)
+        own = await trio.to_thread.run_sync(_with_encoder_digest, own, welcome.encoder_digest)
         return own if welcome.model_digest.startswith(welcome.model_name) else replace(own, name=welcome.model_name)
     first = NodeId(welcome.node)
 
@@ -372,13 +380,14 @@ async def fetch_model(
             store = await trio.to_thread.run_sync(PartialStore, directory, manifest)
         else:
             store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
-        await trio.to_thread.run_sync(_protect_and_verify, store)
-        with suppress(MeshmoeError):  # not essential: the mesh sends the name again at the next join
-            write_whole(directory / NAME_FILE, name.encode())
-        for unit in store.missing():
-            if unit.kind == "trunk":  # the configuration has arrived, so the hub's files can be compared with it
-                nursery.start_soon(unit_client.enable_hub, store, origin)
-            await unit_client.fetch(store, unit, peers, outage_s=_OUTAGE_S)
+        with closed_on_error(store):
+            await trio.to_thread.run_sync(_protect_and_verify, store)
+            with suppress(MeshmoeError):  # not essential: the mesh sends the name again at the next join
+                await trio.to_thread.run_sync(write_whole, directory / NAME_FILE, name.encode())
+            for unit in store.missing():
+                if unit.kind == "trunk":  # the configuration has arrived, so the hub's files can be compared with it
+                    nursery.start_soon(unit_client.enable_hub, store, origin)
+                await unit_client.fetch(store, unit, peers, outage_s=_OUTAGE_S)
     except PeerError as error:
         raise JoinError(f"cannot get the model of the mesh: {error}; start this node again to resume") from error
     except OSError as error:
@@ -388,7 +397,7 @@ async def fetch_model(
         ) from error
     await trio.to_thread.run_sync(lambda: store.layout)  # takes seconds for thousands of experts, once
     source = ModelSource(store, store.manifest, name, whole=False, origin=origin)
-    return _with_encoder_digest(source, described.encoder_digest)
+    return await trio.to_thread.run_sync(_with_encoder_digest, source, described.encoder_digest)
 
 
 def _with_encoder_digest(model: ModelSource, digest: str | None) -> ModelSource:

@@ -161,6 +161,28 @@ async def test_a_small_model_passes_a_large_one_that_waits(machine):
 
 
 @simulated
+async def test_a_load_that_stalls_blocks_only_a_model_that_needs_its_memory(machine):
+    @asynccontextmanager
+    async def open_model(entry, reserve, meters):
+        if entry == A:
+            await reserve(entry.size_bytes)
+            await trio.sleep(200)
+        async with machine.open(entry, reserve, meters) as model:
+            yield model
+
+    machine.models = TableDriver(ModelTable(300.0, None))
+    await machine.nursery.start(machine.models.run, open_model)
+    for entry in (A, replace(C, size_bytes=200)):
+        machine.nursery.start_soon(machine.ask, entry)
+        await trio.sleep(1)
+    for _ in range(3):
+        await machine.ask(B, keep_alive_s=0)
+    assert [step for step in machine.log if step != "-b"] == ["+b"] * 3
+    await trio.sleep(250)
+    assert machine.log[6:] == ["+a", "-a", "+c"]
+
+
+@simulated
 async def test_waiting_requests_take_no_steps(machine, monkeypatch):
     machine.total_bytes = 150
     for entry, count in ((A, 1), (B, 1), (A, 200)):

@@ -43,6 +43,7 @@ async def test_a_mesh_sleeps_and_any_node_wakes_it_without_moving_weights(tiny, 
         assert entry.used_s == used_s, "a client that polls must not keep the model awake"
         needs = [peer.switch_off for peer in b.status().peers]
         assert needs == ["service", "service"]
+        connected = [(node.network, node.generation, node.unit_server.sent_bytes) for node in (a, b)]
         trunks = [weakref.ref(node.worker.model.trunk) for node in (a, b)]
 
         for client in (there, here):
@@ -59,7 +60,7 @@ async def test_a_mesh_sleeps_and_any_node_wakes_it_without_moving_weights(tiny, 
 
             assert tokens_of(await complete(client, "default")) == expected
             await mesh.settle()
-            assert (a.unit_server.sent_bytes, b.unit_server.sent_bytes) == (0, 0)
+            assert [(node.network, node.generation, node.unit_server.sent_bytes) for node in (a, b)] == connected
         assert a.meters().totals.completion_tokens == 2 * len(expected)
 
         await put_to_sleep(here, a, b)

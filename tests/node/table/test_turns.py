@@ -7,7 +7,6 @@ import trio
 from click.testing import CliRunner
 
 from meshmoe.cli.main import cli
-from meshmoe.sharing.weights.unit_server import UnitServer
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, complete, in_trio, tokens_of
 from tests.node.support import open_test_mesh
@@ -15,23 +14,8 @@ from tests.node.support import open_test_mesh
 pytestmark = pytest.mark.slow
 
 
-def record_servers(monkeypatch):
-    """Return a list that gets the server of weights of every run."""
-    servers = []
-    create = UnitServer.__init__
-
-    def recorded(server, *arguments):
-        create(server, *arguments)
-        servers.append(server)
-
-    monkeypatch.setattr(UnitServer, "__init__", recorded)
-    return servers
-
-
-@pytest.mark.parametrize("rounds", [2, pytest.param(10, marks=pytest.mark.soak)])
 @in_trio
-async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path, monkeypatch, rounds):
-    servers = record_servers(monkeypatch)
+async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path):
     day = shutil.copytree(tiny(), tmp_path / "day")
     night = shutil.copytree(tiny(seed=1), tmp_path / "night")
     async with open_test_mesh(tmp_path) as mesh:
@@ -46,18 +30,19 @@ async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path
         await mesh.settle()
         expected["night"] = expected["default"] = tokens_of(await complete(there, "default"))
         assert [model["id"] for model in (await there.get("/v1/models")).json()["data"]] == ["night", "day"]
-        sent_bytes = sum(server.sent_bytes for server in servers)
+        before = [(node.unit_server.sent_bytes, node.network, node.generation) for node in (a, b)]
 
         async def ask(client, name):
             assert tokens_of(await complete(client, name)) == expected[name]
 
-        for _ in range(rounds):
+        for _ in range(10):
             await ask(there, "day")
             await ask(here, "default")
         async with trio.open_nursery() as nursery:
             for client, name in ((here, "day"), (there, "night"), (there, "day")):
                 nursery.start_soon(ask, client, name)
-        assert sum(server.sent_bytes for server in servers) == sent_bytes
+        assert [(node.unit_server.sent_bytes, node.network, node.generation) for node in (a, b)] == before
+        assert a.model_changes > 20
 
         for name, left in (("night", ["day"]), ("day", [])):
             command = ["model", "unshare", name, "--socket", str(b.settings.socket_path)]
@@ -67,6 +52,28 @@ async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path
             assert (await complete(there, name)).status_code == 404
         await until(lambda: (a.phase, b.phase) == ("idle", "idle"))
         assert (await there.request("DELETE", "/mesh/model", json={"name": "day"})).status_code == 404
+
+
+@in_trio
+async def test_the_status_and_a_departure_cover_a_model_that_waits_for_its_turn(tiny, tmp_path):
+    day = shutil.copytree(tiny(), tmp_path / "day")
+    night = shutil.copytree(tiny(seed=1), tmp_path / "night")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", day, 1.0)
+        expected = tokens_of(await complete(await client_of(a, mesh), "day"))
+        await a.switcher.use(night)
+        b = await mesh.add("b", night, 1.0)
+        await mesh.settle()
+        await until(lambda: [peer.turn_needs for peer in b.status().peers] == [{}, {"day": "files"}])
+        needed = b.status().peers[1]
+        assert (needed.switch_off, "only copy of weights of day" in needed.switch_off_note) == ("models", True)
+
+        async with a.leave() as steps:
+            shown = [step async for step in steps]
+        assert [step.remaining for step in shown if step.text == "experts of day handed over"][-1] == 0
+        assert not [step for step in shown if step.is_warning]
+        await mesh.remove(a)
+        assert tokens_of(await complete(await client_of(b, mesh), "day")) == expected
 
 
 @in_trio

@@ -1,0 +1,45 @@
+"""Releases a model's files, locks and mappings when it closes, without waiting for the garbage collector."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.library.removal import release_in_use
+from meshmoe.model.store.source import WeightSource
+from meshmoe.native.packed_format import MappedFile
+
+
+def close_weights(weights: WeightSource) -> None:
+    """Close a model's own files, and let `meshmoe rm` delete them."""
+    release_in_use(weights)
+    weights.close()
+
+
+@contextmanager
+def closed_on_error(weights: WeightSource) -> Iterator[None]:
+    """Close a model's files if the block fails or is cancelled, because the traceback would keep them open."""
+    try:
+        yield
+    except BaseException:
+        close_weights(weights)
+        raise
+
+
+def unlock_packed(model: LoadedModel) -> None:
+    """Let other processes remove a model's packed copy."""
+    if model.files is not None:
+        model.files.close()
+
+
+def unmap_weights(model: LoadedModel, pool: ExpertPool) -> None:
+    """Unmap the trunk and the experts of a model whose engine has stopped. Touching them afterwards would crash."""
+    files = [MappedFile.of(expert.up) for expert in pool.weights().values()]
+    if model.native is not None:
+        files += model.native.mapped_files
+    for file in filter(None, files):
+        file.close()
+    if model.source is not None:
+        model.source.unmap_tensors()

@@ -1,0 +1,137 @@
+"""A model's files are never touched on the event loop, and are released when it closes, with no garbage collection."""
+
+import gc
+import os
+import shutil
+import sys
+import threading
+from contextlib import contextmanager
+
+import psutil
+import pytest
+
+from meshmoe.core.system import system
+from tests.node.local.serving_support import until
+from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
+from tests.node.support import open_test_mesh
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(system.name != "Linux", reason="open files are read from /proc")]
+
+
+@pytest.fixture(autouse=True)
+def _no_collections(monkeypatch):
+    monkeypatch.setattr(gc, "collect", lambda *_: 0)
+    monkeypatch.setattr(gc, "unfreeze", lambda: None)
+    monkeypatch.setattr(gc, "freeze", lambda: None)
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def _small_weights_are_mapped(monkeypatch):
+    for name, module in list(sys.modules.items()):
+        if name.startswith("meshmoe.") and "SIZE_BYTES_MIN" in vars(module):
+            monkeypatch.setattr(module, "SIZE_BYTES_MIN", 1)
+
+
+def held(*directories):
+    """Return the files and directories below some directories that this process has open, locked or mapped."""
+    links = (os.path.realpath(entry.path) for entry in os.scandir("/proc/self/fd"))
+    paths = {*links, *(mapping.path for mapping in psutil.Process().memory_maps())}
+    return sorted(path for path in paths if path.startswith(tuple(map(str, directories))))
+
+
+@in_trio
+async def test_a_local_model_holds_nothing_once_it_is_unloaded(tiny, tmp_path):
+    install(tiny(seed=1), tmp_path / "models", "Org/Small")
+    places = tmp_path / "models", tmp_path / "cache"
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", None, 1.0, no_model=True, models_dir=tmp_path / "models", packed_copy="on")
+        client = await client_of(node, mesh)
+        for _ in range(2):
+            tokens_of(await complete(client, "small"))
+            assert held(tmp_path / "models")
+            await client.post("/api/generate", json={"model": "small", "keep_alive": 0})
+            await until(lambda: not node.models.table.machine.entries)
+            assert held(*places) == []
+
+
+@in_trio
+async def test_a_shared_model_holds_no_mapping_while_it_sleeps_and_nothing_after_its_turn(tiny, tmp_path):
+    day = shutil.copytree(tiny(), tmp_path / "day")
+    night = shutil.copytree(tiny(seed=1), tmp_path / "night")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", day, 0.6, shared_keep_alive_s=3600.0, packed_copy="on")
+        b = await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        client = await client_of(b, mesh)
+        tokens_of(await complete(client, "day"))
+        store = b.model_source.source.directory
+        assert held(tmp_path / "cache") and held(store / "experts")
+        await client.post("/api/generate", json={"model": "day", "keep_alive": 0})
+        await until(lambda: a.phase == b.phase == "asleep")
+        assert held(tmp_path / "cache", store / "experts") == []
+
+        await a.switcher.use(night)
+        tokens_of(await complete(client, "night"))
+        assert (await client.post("/api/show", json={"model": "day"})).status_code == 200
+        await until(lambda: not a.switcher.ledger.loading and not b.switcher.ledger.loading)
+        assert held(day, store) == []
+    assert held(night, tmp_path / "cache", tmp_path / "b" / "models") == []
+
+
+@contextmanager
+def touched_on_the_loop(monkeypatch, directory):
+    """Yield a set that gets the callers which open, list or stat a path below a directory on this thread."""
+    callers = set()
+    loop = threading.current_thread()
+    is_watching = True
+
+    def note(path):
+        is_path = isinstance(path, str | os.PathLike)
+        if is_watching and threading.current_thread() is loop and is_path and str(path).startswith(str(directory)):
+            frame = sys._getframe()
+            names = []
+            while (frame := frame.f_back) is not None and len(names) < 3:
+                if frame.f_globals["__name__"].startswith("meshmoe."):
+                    names.append(f"{frame.f_globals['__name__']}:{frame.f_lineno}")
+            callers.add(" < ".join(names))
+
+    def watch(function):
+        return lambda path=".", *more, **options: note(path) or function(path, *more, **options)
+
+    # An audit hook cannot be removed, and no event reports a stat.
+    sys.addaudithook(lambda event, arguments: event in ("open", "os.scandir", "os.listdir") and note(arguments[0]))
+    for name in ("stat", "lstat", "statvfs"):
+        monkeypatch.setattr(os, name, watch(getattr(os, name)))
+    try:
+        yield callers
+    finally:
+        is_watching = False
+
+
+@in_trio
+async def test_no_file_is_touched_on_the_event_loop(tiny, tmp_path, monkeypatch):
+    day = shutil.copytree(tiny(), tmp_path / "day")
+    night = shutil.copytree(tiny(seed=1), tmp_path / "night")
+    install(tiny(seed=2), tmp_path / "models", "Org/Small")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", day, 0.6, shared_keep_alive_s=3600.0, models_dir=tmp_path / "models")
+        b = await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        clients = [await client_of(node, mesh) for node in (a, b)]
+        await until(b.models.status)
+        with touched_on_the_loop(monkeypatch, tmp_path) as callers:
+            assert (await clients[0].post("/mesh/model", json={"path": str(night)})).status_code == 200
+            for client in clients:
+                for name in ("small", "day", "night"):
+                    assert (await client.post("/api/show", json={"model": name})).status_code == 200
+                    tokens_of(await complete(client, name))
+                await client.post("/api/generate", json={"model": "night", "keep_alive": 0})
+                await until(lambda: a.phase == b.phase == "asleep")
+                for path in ("/health", "/v1/models", "/api/tags", "/api/ps", "/metrics", "/mesh/models"):
+                    assert (await client.get(path)).status_code == 200, path
+                a.status()
+                tokens_of(await complete(client, "night"))
+        assert not callers, "\n".join(sorted(callers))
