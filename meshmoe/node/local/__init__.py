@@ -45,7 +45,7 @@ Limits:
 - The memory of a vision encoder is booked only once the first image has loaded it.
 - A forwarded request must carry its images; ``--images-from`` does not apply to it. A forwarded ``/v1/responses``
   request is stored on the node that answered, so ``GET /v1/responses/ID`` works only there.
-- While the mesh switches its model, requests for the local models of other nodes wait.
+- While a user switches the mesh's model, requests for the local models of other nodes wait.
 - A stream that moves to another node is generated again from its start, so it pauses for as long as that takes.
 - A forwarded request gets the defaults, such as ``--system``, of the node that received it.
 - A node announces about 80 models. Further ones answer only requests sent to that node.
