@@ -26,7 +26,8 @@ from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
 from meshmoe.encoders.embedding import Embedder
 from meshmoe.model.kinds import ModelKind
-from meshmoe.node.local.registry import ModelRegistry, Selection
+from meshmoe.node.local.directory import Selection
+from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.served_model import ServedModel
 from meshmoe.status.schema import LocalModelStatus
 

@@ -30,7 +30,8 @@ from meshmoe.library.created import CreatedModel, name_for_created, read_created
 from meshmoe.library.matching import is_among
 from meshmoe.model.files.ollama import SMALL_BYTES_MAX
 from meshmoe.node.local.catalog import modelfile_of
-from meshmoe.node.local.registry import ModelRegistry, Selection
+from meshmoe.node.local.directory import Selection
+from meshmoe.node.local.registry import ModelRegistry
 
 _NAME_CHARS_MAX = 80
 

@@ -30,8 +30,8 @@ from meshmoe.chat.formats.modelfile import (
 from meshmoe.chat.settings import resolve_settings
 from meshmoe.chat.tools.model_formats import tool_format_of
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.loading import ModelCard
-from meshmoe.node.local.registry import Selection
 from meshmoe.node.node import Node
 from meshmoe.node.served_model import ServedModel
 from meshmoe.status.schema import LocalModelStatus

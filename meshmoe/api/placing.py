@@ -25,7 +25,7 @@ from meshmoe.library.needs import needs_of
 from meshmoe.library.recommended import recommended_model
 from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.model.store.partial import open_model
-from meshmoe.node.local.registry import Selection
+from meshmoe.node.local.directory import Selection
 from meshmoe.node.node import Node
 
 

@@ -34,8 +34,9 @@ from meshmoe.library.matching import NAME_CHARS_MAX, is_among, is_default
 from meshmoe.library.recommended import full_name, recommended_as, recommended_model
 from meshmoe.library.removal import remove_model
 from meshmoe.model.files.names import HubName
+from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.download import DownloadProgress, download, pullable_name
-from meshmoe.node.local.registry import ModelRegistry, Selection
+from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.state.settings import NodeSettings
 
 _DOWNLOADS_MAX = 3

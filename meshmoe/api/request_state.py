@@ -12,8 +12,8 @@ from starlette.requests import Request
 from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.engine.generation import GenerationRequest
 from meshmoe.mesh.gossip.usage import KeyUsage
+from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.ranking import Attempt
-from meshmoe.node.local.registry import Selection
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.key_usage import RequestMeter
 from meshmoe.transport.messages import RequestHead, ResponseOrigin

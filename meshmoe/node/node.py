@@ -48,7 +48,8 @@ from meshmoe.node.announcing import State, announce
 from meshmoe.node.following import Follower
 from meshmoe.node.greetings import Greetings
 from meshmoe.node.handshake import JoinClient, JoinServer
-from meshmoe.node.local.registry import ModelRegistry, new_table
+from meshmoe.node.local.registry import ModelRegistry
+from meshmoe.node.local.selecting import new_table
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.served_model import MeshModel, PinnedModel, leaving_error, switching_error
 from meshmoe.node.serving.key_usage import UsageBook

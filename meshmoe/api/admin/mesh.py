@@ -44,7 +44,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.library.dependents import Member, what_depends_on
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.admission_driver import AdmissionDriver
-from meshmoe.node.local.registry import Selection
+from meshmoe.node.local.directory import Selection
 from meshmoe.node.node import Node
 from meshmoe.status.schema import LeaveProgress, LocalModelStatus, NodeStatus
 

@@ -37,9 +37,10 @@ from meshmoe.chat.origin import originating
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.library.matching import DEFAULT_NAME
 from meshmoe.mesh.table.events import ModelsChangedError
+from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.forwarding import Output, Write
 from meshmoe.node.local.ranking import FOR_LENGTH, Attempt, Failure
-from meshmoe.node.local.registry import ModelRegistry, Selection
+from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.transport.messages import (
     CONTEXT_UNKNOWN,
     ExpectedModel,

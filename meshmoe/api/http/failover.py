@@ -30,8 +30,8 @@ from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, Pe
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.table.events import MemoryInUseError
 from meshmoe.node.local.assignments import Prompt
+from meshmoe.node.local.directory import Selection
 from meshmoe.node.local.ranking import FOR_LENGTH, LASTING, Attempt, Failure, Holder, Reference
-from meshmoe.node.local.registry import Selection
 from meshmoe.node.local.spreading import CannotStandInError, Spreading
 from meshmoe.transport.messages import ExpectedModel, ForwardedDefaults, Patience, RequestHead, ResponseHead
 

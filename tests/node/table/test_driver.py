@@ -148,6 +148,16 @@ async def test_a_model_waits_for_busy_ones_and_is_not_overtaken(machine):
 
 
 @simulated
+async def test_two_models_that_are_asked_for_at_once_follow_an_idle_one(machine):
+    machine.total_bytes = 150
+    await machine.ask(A)
+    async with trio.open_nursery() as requests:
+        for entry in (B, C):
+            requests.start_soon(machine.ask, entry)
+    assert [step[0] for step in machine.log] == list("+-+-+")
+
+
+@simulated
 async def test_a_small_model_passes_a_large_one_that_waits(machine):
     machine.total_bytes = 150
     machine.nursery.start_soon(machine.ask, A, None, 100)

@@ -1,0 +1,387 @@
+"""Which models exist in a mesh, under which names, and on which nodes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import msgspec
+import trio
+
+from meshmoe.chat.defaults import Modelfile
+from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
+from meshmoe.core.files import model_path
+from meshmoe.core.ids import NodeId
+from meshmoe.core.units import format_age
+from meshmoe.encoders.embedding_files.files import kind_of
+from meshmoe.library.history import ModelHistory
+from meshmoe.library.matching import DEFAULT_NAME, best_match, is_among, is_taken
+from meshmoe.library.places import listed_library_name
+from meshmoe.mesh.gossip.messages import LocalModelInfo
+from meshmoe.mesh.gossip.store import NodeView
+from meshmoe.mesh.gossip.whereabouts import MemberRecord
+from meshmoe.mesh.table.events import SharedModel
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.names import LIBRARY_HOST, HubName, parse_hub_name
+from meshmoe.model.kinds import ModelKind
+from meshmoe.network.network import Network
+from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.listing import Listing
+from meshmoe.node.local.references import References
+from meshmoe.node.local.usage import PATHS_MAX, Usage, write_usage
+from meshmoe.node.served_model import MeshModel, ServedModel
+from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.table.shared import SharedDriver
+from meshmoe.node.worker import Worker
+from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.paths import model_name
+from meshmoe.state.settings import NodeSettings
+from meshmoe.status.availability import last_seen, start_advice
+from meshmoe.status.schema import SharedModelStatus
+
+
+class Host(Protocol):
+    """The node, as its registry sees it."""
+
+    settings: NodeSettings
+    network: Network | None
+    model_source: ModelSource | None
+    worker: Worker | None
+
+    @property
+    def phase(self) -> str:
+        """What it is doing."""
+
+    def pinned(self) -> AbstractContextManager[ServedModel]:
+        """Hold the mesh's current model for one request."""
+
+
+class Selection(NamedTuple):
+    """The model that a name selects.
+
+    Attributes:
+        name: The name under which it is listed.
+        kind: The requests that it answers.
+        entry: Its files, if it is a local model of this node.
+        peers: The other nodes that have it as a local model. `meshmoe.node.local.ranking` says which may answer.
+        modelfile: For the mesh's model, the one that the name has on this node, if any.
+        shared: Which of the mesh's shared models it is; None means the current one.
+    """
+
+    name: str
+    kind: ModelKind = "generate"
+    entry: CatalogEntry | None = None
+    peers: Sequence[NodeId] = ()
+    shared: SharedModel | None = None
+    modelfile: Modelfile | None = None
+
+    @property
+    def listed_name(self) -> str:
+        """The name of the model with its Modelfile."""
+        return self.name if self.modelfile is None else self.modelfile.name
+
+    @property
+    def is_mesh_model(self) -> bool:
+        """Whether the mesh shares it."""
+        return self.entry is None and not self.peers
+
+
+class ModelDirectory:
+    """The mesh's shared models, this node's local ones, and those that its peers announce.
+
+    Without a ``host`` node, there are no local models. All methods need the trio thread.
+    """
+
+    def __init__(
+        self, mesh: ServedModel, host: Host | None, switcher: SwitchDriver | None, shared: SharedDriver | None
+    ) -> None:
+        self.mesh = mesh
+        self.host = host
+        self.references = References()
+        """What the names have meant so far."""
+        self._switcher = switcher
+        self._shared = shared
+        self._usage = Usage()
+        self._lists_bundled = False
+        """Whether a request has named the bundled model."""
+        self._saving = trio.Lock()
+        self._listing = Listing(self._note_scan)
+
+    @property
+    def _node(self) -> Host:
+        return self.host or MeshModel()
+
+    async def refresh(self) -> None:
+        """Search the disk for models again, and announce any change. A drive that stalls delays this only briefly."""
+        await self._listing.refresh()
+
+    def _note_scan(self) -> None:
+        """React to a search of the disk that has ended."""
+
+    # -- what the user has run ---------------------------------------------------------------------------------------
+
+    async def add(self, path: Path) -> str:
+        """List a model's file or directory from now on, unless it is listed, and return its name.
+
+        Raises:
+            CheckpointError: It is damaged or not supported.
+            RequestError: Another model has its name.
+        """
+        path = await trio.to_thread.run_sync(model_path, path)
+        real_path = await trio.to_thread.run_sync(path.resolve)
+        await self._listing.refresh(is_needed=True)
+        if (name := self._name_at(path, real_path)) is not None:
+            return name
+        name = await trio.to_thread.run_sync(_checked_name, path, self._node.settings.cache_dir)
+        replaced = self._listing.entries.get(name)  # of two files with one name, the one that was run last is meant
+        others = [one for one in self._usage.paths if Path(one) not in (path, replaced and replaced.path)]
+        await self._save(msgspec.structs.replace(self._usage, paths=(str(path), *others)[:PATHS_MAX]))
+        await self._listing.refresh(is_needed=True)
+        if self._name_at(path, real_path) is None or is_among(name, [DEFAULT_NAME, *self.mesh_names()]):
+            raise RequestError(f"another model is already named {name!r}: rename {path}", http_status=409)
+        return name
+
+    def _name_at(self, path: Path, real_path: Path) -> str | None:
+        source = self._node.model_source
+        if source is not None and source.path is not None and _is_same_model((path, real_path), source.places):
+            return self.mesh.model_name
+        found = (
+            name
+            for name, entry in self._own().items()
+            if not entry.created and _is_same_model(self._places(entry), (path, real_path))
+        )
+        return next(found, None)
+
+    def _places(self, entry: CatalogEntry) -> tuple[Path, Path]:
+        return entry.path, self._listing.real_paths[entry.path]
+
+    def _added_paths(self) -> list[Path]:
+        paths = [Path(path) for path in self._usage.paths]
+        return [*paths, bundled_model_dir()] if self._lists_bundled else paths
+
+    @property
+    def _offers_bundled(self) -> bool:
+        """Whether a request may name the bundled model, as it may on a node that was started without arguments."""
+        return self.shares_none and self._node.settings.local_memory_bytes != 0
+
+    async def note_run(self, name: str) -> None:
+        """Make a model the one that ``default`` means while there is no shared one."""
+        if self.host is not None and name != self._usage.last_name:
+            await self._save(msgspec.structs.replace(self._usage, last_name=name))
+
+    async def adopt_last_shared(self, history: ModelHistory) -> None:
+        """Keep a lone node's last shared model available, and the default, when it starts without one."""
+        last = history.models[-1] if history.models else None
+        if last is not None and last.ollama_name:
+            await self.note_run(last.ollama_name)
+        elif last is not None and last.path:
+            with suppress(MeshmoeError, OSError):
+                await self.note_run(await self.add(Path(last.path)))
+
+    async def _save(self, usage: Usage) -> None:
+        self._usage = usage
+        self._listing.catalog.added = self._added_paths()
+        with trio.CancelScope(shield=True):  # the client of a finished response may already have gone
+            async with self._saving:
+                await trio.to_thread.run_sync(write_usage, self._node.settings.state_dir, self._usage)
+
+    # -- names -------------------------------------------------------------------------------------------------------
+
+    def mesh_names(self) -> list[str]:
+        """Return all names of the mesh's model, including those that it was downloaded under."""
+        if not self.mesh.model_name:
+            return []
+        names = [self.mesh.model_name, *self.mesh.model_aliases]
+        if (source := self._node.model_source) is None:
+            return names
+        if (origin := parse_hub_name(source.origin)) is not None:
+            names += [str(HubName(origin.repository, origin.tag)), source.origin]
+        names += filter(None, [source.hub_name])
+        same = [one for one in self._listing.entries.values() if _is_same_model(self._places(one), source.places)]
+        # Ollama's other names for the file have Modelfiles of their own.
+        return names + [entry.name for entry in same if source.ollama_name in ("", entry.name) and not entry.created]
+
+    def listed_name(self, name: str) -> str:
+        """Return the short name with which a model was pulled, or else the model's own name."""
+        names = self.mesh_names() if name == self.mesh.model_name else [name]
+        if any(
+            "@" in one and one in self._listing.entries for one in names
+        ):  # the short name means an update of it now
+            return name
+        short_names = [self._listing.catalog.pulled_as.get(one) for one in names]
+        if name == self.mesh.model_name:  # another member may have pulled it
+            origins = [parse_hub_name(one) for one in names if one.startswith(f"{LIBRARY_HOST}/")]
+            short_names += [listed_library_name(origin) for origin in origins if origin is not None]
+        return next(filter(None, short_names), name)
+
+    def _own(self) -> dict[str, CatalogEntry]:
+        """Return this node's local models, except those with a name of the mesh's model."""
+        taken = [DEFAULT_NAME, *self.mesh_names(), self.listed_name(self.mesh.model_name)]
+        usable = [entry for entry in self._listing.entries.values() if entry.has_files or self._on_shared(entry)]
+        return {entry.name: entry for entry in usable if not is_taken(entry.name, taken)}
+
+    def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
+        """Return the peers' local models by name. The reference comes first, and then the oldest member."""
+        views = self._serving_peers()
+        members = self._node.network.peers.roster.records if self._node.network is not None else {}
+        taken = self.mesh_names()
+        ordered = [views[node] for node in dict.fromkeys([*members, *views]) if node in views]
+        pairs = [(view, model) for view in ordered for model in view.models if not is_taken(model.name, taken)]
+
+        def is_stand_in(pair: tuple[NodeView, LocalModelInfo]) -> bool:
+            reference = self.references.get(pair[1].name)
+            return reference is None or reference.node != pair[0].node
+
+        found: dict[str, list[tuple[NodeId, LocalModelInfo]]] = {}
+        for view, model in sorted(pairs, key=is_stand_in):
+            found.setdefault(model.name, []).append((view.node, model))
+        return found
+
+    def _unavailable(self) -> dict[str, list[MemberRecord]]:
+        """Return, by model name, the members that have a local model but take no requests now."""
+        found: dict[str, list[MemberRecord]] = {}
+        if (network := self._node.network) is not None:
+            taken = self.mesh_names()
+            for record in network.peers.roster.unavailable(network.gossip.view.nodes):
+                for name in record.models or ():
+                    if not is_taken(name, taken):
+                        found.setdefault(name, []).append(record)
+        return found
+
+    def require_present(self, name: str, node: NodeId) -> None:
+        """Raise `NotReadyError` if a member has a local model, but takes no requests now."""
+        if holders := [record for record in self._unavailable().get(name, ()) if record.node == node]:
+            raise self._absence(name, holders)
+
+    def _absence(self, name: str, holders: Sequence[MemberRecord]) -> NotReadyError:
+        """Build the refusal for a model that only unavailable members have."""
+        assert self._node.network is not None
+        if running := [record.node for record in holders if record.node in self._node.network.gossip.view.nodes]:
+            return NotReadyError(f"{name} is on node {running[0]}, which is unavailable now: try again in a moment")
+        age = format_age(time.time() - holders[0].seen_s)
+        where = f"node {holders[0].node}, which is unavailable (last seen {age})"
+        if len(holders) > 1:
+            where = f"nodes {last_seen(holders, time.time())}, which are unavailable"
+        nodes = [record.node for record in holders]
+        peers = self._node.network.peers
+        advice = start_advice(peers.roster, self._node.network.gossip.view.nodes, nodes, is_one_enough=True)
+        return NotReadyError(f"{name} is on {where}: {advice}")
+
+    def only_models(self) -> dict[NodeId, list[str]]:
+        """Return, for each running or absent member that has any, its local models that no other serving node has."""
+        if (network := self._node.network) is None:
+            return {}
+        taken = self.mesh_names()
+        found = network.peers.roster.only_models(network.gossip.view.nodes)
+        found = {node: [name for name in names if not is_taken(name, taken)] for node, names in found.items()}
+        return {node: names for node, names in found.items() if names}
+
+    def names_of(self, kind: ModelKind) -> list[str]:
+        """Return the names of all members' local models of one kind, including those of absent members."""
+        names = {name for name, entry in self._own().items() if entry.kind == kind}
+        names |= {name for name, holders in self._of_peers().items() if any(one.kind == kind for _, one in holders)}
+        away = self._unavailable().items()
+        return sorted(names | {name for name, holders in away if (holders[0].models or {}).get(name) == kind})
+
+    def _serving_peers(self) -> dict[NodeId, NodeView]:
+        views = self._node.network.peers.serving() if self._node.network is not None else {}
+        return {node: view for node, view in views.items() if view.takes_requests}
+
+    async def own_entry(self, name: str) -> CatalogEntry | None:
+        """Return the files of this node's local model that generates text and has exactly this name."""
+        await self.refresh()
+        entry = self._own().get(name)
+        return entry if entry is not None and entry.kind == "generate" and not entry.created else None
+
+    # -- the shared models -------------------------------------------------------------------------------------------
+
+    def _shared_models(self) -> tuple[SharedModel, ...]:
+        return () if self._shared is None else self._shared.models()
+
+    def _modelfile_of_shared(self, name: str) -> Modelfile | None:
+        source = self._node.model_source
+        pulled = [one for one in self.mesh_names() if one.startswith(f"{LIBRARY_HOST}/")]
+        for one in (name, source.ollama_name, *pulled) if source is not None else ():
+            entry = self._listing.entries.get(one)
+            if entry is not None and entry.modelfile is not None and self._has_shared_files(entry):
+                return entry.modelfile
+        return None
+
+    def _on_shared(self, entry: CatalogEntry) -> Selection | None:
+        """Select the shared model whose weights a created model has, with its Modelfile. None if there is none."""
+        if entry.created is None:
+            return None
+        source = self._node.model_source
+        digest = entry.created.shared_digest
+        if source is not None and entry.has_files and self._has_shared_files(entry):
+            digest = source.manifest.model_digest
+        shared = next((model for model in self._shared_models() if model.digest == digest), None)
+        return None if shared is None else Selection(shared.name, shared=shared, modelfile=entry.modelfile)
+
+    def _has_shared_files(self, entry: CatalogEntry) -> bool:
+        source = self._node.model_source
+        return source is not None and _is_same_model(self._places(entry), source.places)
+
+    def shared_status(self) -> list[SharedModelStatus]:
+        """List the models that the mesh shares, the default one first."""
+        if self._shared is None or self._switcher is None:
+            return []
+        current = self._shared.current()
+        refs = {known.ref.digest: known.ref for known in self._switcher.history.models}
+        refs |= {one.ref.digest: one.ref for one in self._switcher.ledger.shared_models}
+        sizes = {digest: ref.trunk_bytes + ref.expert_bytes_total for digest, ref in refs.items()}
+        return [
+            SharedModelStatus(
+                name=model.name,
+                digest=model.digest,
+                size_bytes=sizes.get(model.digest, 0),
+                is_current=model == current,
+                is_default=place == 0,
+            )
+            for place, model in enumerate(self._shared_models())
+        ]
+
+    def waiting_shared(self) -> list[SharedModelStatus]:
+        """List the shared models that this node has not opened, unless they are listed as local ones."""
+        local = [*self._own(), *self._of_peers()]
+        others = (model for model in self.shared_status() if model.name != self.mesh.model_name)
+        return [model for model in others if best_match(model.name, [local]) is None]
+
+    def holders_of(self, name: str) -> list[NodeId]:
+        """Return the peers that have a local model of some name."""
+        theirs = self._of_peers()
+        match = best_match(name, [theirs])
+        return [] if match is None else [node for node, _ in theirs[match[1]]]
+
+    @property
+    def shares_none(self) -> bool:
+        """Whether the node has started, and its mesh shares no model."""
+        return self._node.phase == "idle"
+
+    @property
+    def has_only_unshared(self) -> bool:
+        """Whether no shared model is about to appear: there is none, or the node is away from its mesh without it."""
+        return self.shares_none or (isinstance(self.mesh, MeshModel) and self.mesh.waits_for_mesh)
+
+    @property
+    def default_name(self) -> str:
+        """The model that ``default`` means: the shared one, or else the last one that was run. It may be empty."""
+        if shared := self._shared_models():
+            return shared[0].name
+        return self._usage.last_name if self.shares_none else self.mesh.model_name
+
+
+def _checked_name(path: Path, cache_dir: Path) -> str:
+    """Return the name under which a path is listed. Raises `CheckpointError` if there is no model. Blocks."""
+    if not path.exists() or kind_of(path) == "generate":
+        Checkpoint.open(path, cache_dir=cache_dir)
+    return model_name(path)
+
+
+def _is_same_model(entry: tuple[Path, Path], mesh: tuple[Path, Path]) -> bool:
+    """Compare two `ModelSource.places`. An entry may be a directory, while the mesh's is the one GGUF file in it."""
+    return mesh[1] == entry[1] or (mesh[0].parent == entry[0] and mesh[0].suffix.lower() == ".gguf")
