@@ -149,8 +149,12 @@ class Attachment:
                 "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
             )
         await node.switcher.remember(source, model)
-        opening = open_worker(settings, self._network, source, model, node.custody_file, node_run, nursery, node.speeds)
         async with reserve.sizing:
+            # With --local-memory, their part is set aside anyway.
+            loading_bytes = reserve.loading_bytes if settings.local_memory_bytes is None else 0
+            opening = open_worker(
+                settings, self._network, source, model, node.custody_file, node_run, nursery, node.speeds, loading_bytes
+            )
             return await stack.enter_async_context(opening)
 
     async def _serve(self, worker: Worker) -> None:

@@ -170,11 +170,17 @@ class EnginePlan:
 
 
 async def plan_engine(
-    settings: NodeSettings, source: ModelSource, model: LoadedModel, free_bytes_max: int | None = None
+    settings: NodeSettings,
+    source: ModelSource,
+    model: LoadedModel,
+    free_bytes_max: int | None = None,
+    *,
+    loading_bytes: int = 0,
 ) -> EnginePlan:
     """Measure the memory for a model whose trunk has just been loaded, and size its engine.
 
     ``free_bytes_max`` is the RAM that has been reserved for a model that is not shared, which is known to suffice.
+    ``loading_bytes`` of the free RAM belong to other models that are loading.
 
     Raises:
         CapacityError: The capacity is too small for a single expert.
@@ -196,6 +202,7 @@ async def plan_engine(
     needs = needs_of_loaded(model)
     rooms = GpuRooms(model, limits)
     offer = first_offer(settings, model, needs.trunk_bytes, rooms.planned, maps=maps)
+    offer = msgspec.structs.replace(offer, free_bytes=max(0, offer.free_bytes - loading_bytes))
     if free_bytes_max is not None:
         offer = msgspec.structs.replace(offer, free_bytes=min(offer.free_bytes, free_bytes_max))
     pool = pool_for(offer, needs, settings, source, model, maps=maps, must_fit=free_bytes_max is None)

@@ -77,11 +77,12 @@ async def leave(node: _Node, *, restarts: bool) -> AsyncIterator[LeaveProgress]:
         yield LeaveProgress(0, 0, f"warning: {loss}", is_warning=True)
     network = node.network
     worker = node.worker
+    deadline_s = trio.current_time() + _HANDOVER_TIMEOUT_S
     if worker is not None and network is not None and network.membership.present() and not restarts:
         async for step in worker.custody.hand_over(_HANDOVER_TIMEOUT_S, node.status().part):
             yield step
     if node.hand_over is not None and network is not None and network.membership.present() and not restarts:
-        async for step in node.hand_over.give():
+        async for step in node.hand_over.give(deadline_s):
             yield step
     with trio.move_on_after(DRAIN_TIMEOUT_S):
         await node.models.drain(timeout_s=DRAIN_TIMEOUT_S)

@@ -276,15 +276,16 @@ async def open_worker(
     node_run: NodeRun,
     nursery: trio.Nursery,
     speeds: SpeedSource | None = None,
+    loading_bytes: int = 0,
 ) -> AsyncIterator[Worker]:
-    """Create the components and keep the engine running for the duration of the block.
+    """Create the components and keep the engine running for the duration of the block. See also `plan_engine`.
 
     Raises:
         CapacityError: The capacity is too small for a single expert.
     """
     speeds = speeds or SpeedSource()
     network.gossip.view.limit([layer.n_experts for layer in model.layers])
-    plan = await plan_engine(settings, source, model)
+    plan = await plan_engine(settings, source, model, loading_bytes=loading_bytes)
     files = plan.files
     maps = plan.maps
     needs = plan.needs

@@ -206,7 +206,10 @@ async def _open_engine(
     # It is added afterwards, so that the names of one file share its digest and its packed copy.
     await trio.to_thread.run_sync(lambda: add_modelfile(modelfile_of(entry), model.tokenizer))
     async with reserve.sizing:
+        # Other models may have been loading meanwhile, and must not count on what this one's KV cache may take.
+        spare_bytes = min(spare_bytes, reserve.spare_bytes(needs.trunk_bytes + other_bytes))
         plan = await plan_engine(settings, source, model, wanted_bytes + spare_bytes)
+        reserve.settle(reserve.booked_bytes + max(0, min(spare_bytes, plan.limits.kv_cache_bytes_max or 0)))
         opened = await stack.enter_async_context(plan.open(is_alone=True))
     if can_page and not plan.maps and spare_bytes < 0:  # the disk has no space for the packed experts
         await reserve(min(wanted_bytes, resident_bytes(needs, settings.context_tokens)) + other_bytes)

@@ -424,7 +424,10 @@ class SwitchDriver:
         if model.digest in self._candidates:
             return self._candidates[model.digest]
         known = self._history.of_digest(model.digest)
-        for path in await trio.to_thread.run_sync(self.paths_to_try, known) if known is not None else ():
+        paths = []
+        if known is not None:  # Its drive may stall.
+            paths = await trio.to_thread.run_sync(self.paths_to_try, known, abandon_on_cancel=True)
+        for path in paths:
             try:
                 asked = "" if known is None else known.ollama_name
                 source = await open_model(path, self._settings.cache_dir, lambda *_: None, asked=asked)

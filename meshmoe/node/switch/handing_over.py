@@ -63,20 +63,20 @@ class HandOver:
 
     # -- the node that leaves ------------------------------------------------------------------------------------------
 
-    async def give(self) -> AsyncIterator[LeaveProgress]:
-        """Hand over every waiting model, and yield the progress. Ends when that is done, or no peer takes more."""
+    async def give(self, deadline_s: float) -> AsyncIterator[LeaveProgress]:
+        """Hand over every waiting model, and yield the progress. Ends early at a deadline, or if no peer takes more."""
         for model in self._switcher.ledger.waiting_models:
             async with self._switcher.open_shared(model.digest) as source:
                 if source is None:
                     continue
                 self._server.offer(model.digest, source.source)
                 try:
-                    async for step in self._give(model, source):
+                    async for step in self._give(model, source, deadline_s):
                         yield step
                 finally:
                     self._server.withdraw(model.digest)
 
-    async def _give(self, model: ModelRef, source: ModelSource) -> AsyncIterator[LeaveProgress]:
+    async def _give(self, model: ModelRef, source: ModelSource, deadline_s: float) -> AsyncIterator[LeaveProgress]:
         weights = source.source
         own = {number for number, expert in enumerate(weights.experts()) if weights.has_expert(expert)}
         what = f"{weights.architecture.part}s of {model.name}"
@@ -87,7 +87,7 @@ class HandOver:
             parts = divide(sorted(missing), takers)
             progress = None
             until_s = trio.current_time() + _STALL_S
-            while missing and trio.current_time() < until_s:
+            while missing and trio.current_time() < min(until_s, deadline_s):
                 for peer, part in parts.items():
                     if wanted := missing.intersection(part):
                         self._network.messenger.try_post(

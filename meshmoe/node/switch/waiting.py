@@ -17,6 +17,7 @@ from meshmoe.mesh.gossip.whereabouts import Waiting, WaitingModel
 from meshmoe.mesh.memory.division import holdable_bytes
 from meshmoe.mesh.switching.machine import FILES_MISSING, obstacle_to
 from meshmoe.mesh.switching.records import EXPERTS_MAX, ModelRef, Preparation
+from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files.local import is_store
 from meshmoe.model.store.manifest import read_manifest
 from meshmoe.model.store.unit_names import TRUNK_NAME, expert_files
@@ -61,10 +62,10 @@ class WaitingModels:
     def _survey(self, ref: ModelRef) -> WaitingModel:
         """Find a model's files by their names, without verifying them. Blocks."""
         known = self._switcher.history.of_digest(ref.digest)
-        paths = [] if known is None else self._switcher.paths_to_try(known)
-        if paths and not is_store(paths[0]):
+        path = Path(known.path) if known is not None and known.has_files() else None
+        if ref.name == bundled_model_dir().name or (path is not None and not is_store(path)):
             return WaitingModel(ref.digest, True, pack_bitmap(range(ref.experts)))
-        store = paths[0] if paths else store_for(self._state_dir, ref.digest)
+        store = path or store_for(self._state_dir, ref.digest)
         with suppress(MeshmoeError, OSError):
             stems = {file.stem for file in expert_files(store)}  # That of a partial file keeps its other suffix.
             experts = [unit for unit in read_manifest(store, ref.digest).units() if unit.kind == "expert"]

@@ -15,7 +15,7 @@ import weakref
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 import trio
@@ -389,6 +389,14 @@ class Reserve:
         """Add to the booking of a model that is open. Raises `CapacityError`."""
         with trio.CancelScope(shield=True):  # The table would grant it all the same.
             await self(self.booked_bytes + more_bytes)
+
+    def spare_bytes(self, taken_bytes: int) -> int:
+        """Return the RAM that is spare now beyond the model's booking, of which it has taken so much."""
+        machine = self._table.machine
+        measured = self._table.measure()
+        measured = replace(measured, free_bytes=measured.free_bytes - self.booked_bytes + taken_bytes)
+        entry = machine.entries[self._key]
+        return max(0, machine.bookings.spare_bytes(machine.entries.values(), measured, entry, self.booked_bytes))
 
     @property
     def loading_bytes(self) -> int:
