@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import tempfile
 import threading
-import weakref
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -87,9 +86,7 @@ class Checkpoint(WeightSource):
         sizes = ((key, files.tensors[key].size_bytes) for key in self._layout.trunk)
         self._trunk = _Segments.of([(key, Runs(0, size, size), size) for key, size in sizes])
         self._trunk_offsets = dict(zip(self._layout.trunk, [0, *self._trunk.ends], strict=False))
-        # A cycle would keep the files open until a garbage collection, if only the headers were wanted.
-        read_unit = partial(type(self).read_unit, weakref.proxy(self))
-        self._checks = UnitChecks(read_unit, (size for _, _, size in self._trunk.parts))
+        self._checks = UnitChecks(self.read_unit, (size for _, _, size in self._trunk.parts))
 
     @property
     def directory(self) -> Path:

@@ -112,7 +112,8 @@ class Bookings:
         busy = [other for other in others if other.is_in_use]
         missing_bytes = -spare_bytes - _bytes_of(idle)
         may_wait = _may_wait(entry)
-        loading = [other for other in _loading(entries, entry) if other not in self.needs]
+        # Two loading models that both ask for more must not wait for each other.
+        loading = [other for other in _loading(entries, entry) if not (entry.memory_bytes and other in self.needs)]
         if need.earlier_loads is None:
             need.earlier_loads = loading
         # A loading model may be counted twice: in what it has taken, and in its booking.
