@@ -106,12 +106,15 @@ class ModelHistory(msgspec.Struct, frozen=True):
         return next((known for known in reversed(self.models) if known.is_called(text)), None)
 
     def with_model(self, ref: ModelRef, path: Path | None = None, ollama_name: str = "") -> ModelHistory:
-        """Return the history with this model as the most recent one. A path or hub name that was known is kept."""
+        """Return the history with this model as the most recent one. A path or hub name that was known is kept.
+
+        ``path`` must be a `model_path`.
+        """
         before = self.of_digest(ref.digest) or KnownModel(ref)
         ref = msgspec.structs.replace(ref, hub_name=ref.hub_name or before.ref.hub_name)
         known = msgspec.structs.replace(before, ref=ref)
         if path is not None:
-            known = KnownModel(ref, str(model_path(path)), ollama_name)
+            known = KnownModel(ref, str(path), ollama_name)
         others = [other for other in self.models if other.ref.digest != ref.digest]
         return msgspec.structs.replace(self, models=(*others, known)[-_MODELS_MAX:])
 

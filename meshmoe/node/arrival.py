@@ -360,7 +360,8 @@ class Arrival:
 
     async def _open_same_revision(self, welcome: Welcome) -> ModelSource | None:
         """Open this machine's copy of the commit that the mesh has downloaded, unless it has weights from peers."""
-        if not welcome.model_origin or store_for(self._settings.state_dir, welcome.model_digest).exists():
+        store = partial(store_for, self._settings.state_dir, welcome.model_digest)
+        if not welcome.model_origin or await trio.to_thread.run_sync(lambda: store().exists()):
             return None
         with suppress(MeshmoeError, OSError):
             copy = find(welcome.model_origin, await trio.to_thread.run_sync(list_copies))

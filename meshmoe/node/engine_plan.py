@@ -155,7 +155,7 @@ class EnginePlan:
         return DamageGuard(engine, self.files, self.settings.state_dir, self.source.manifest.model_digest, gossip)
 
     def vision(self, fetch: Callable[[Path], Awaitable[None]]) -> VisionService:
-        """Create the service that encodes images. ``fetch`` gets an encoder that this node lacks."""
+        """Create the service that encodes images. ``fetch`` gets an encoder that this node lacks. Blocks."""
         settings = self.settings
         return VisionService(
             self.source.source,

@@ -342,7 +342,7 @@ async def open_worker(
         file_key = f"{source.manifest.model_digest} {settings.context_tokens} {settings.kv_cache_bytes}"
         context = ContextDriver(engine.backend, sizing.expected_tokens, placement, settings.state_dir, file_key)
         await context.restore()
-        vision = plan.vision(partial(fetch_encoder, network))
+        vision = await trio.to_thread.run_sync(plan.vision, partial(fetch_encoder, network))
         spares = None
         if files.is_from_peers and source.path is None:  # a partial download is the user's to delete
             spares = SpareExperts(files, settings.spare_share, pool, custody, network.peers)

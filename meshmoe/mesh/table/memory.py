@@ -127,6 +127,8 @@ class Bookings:
         takes_less = missing_bytes > _bytes_of(busy) and (may_wait or self.budget_bytes is not None)
         needed_bytes = need.least_bytes if takes_less else need.total_bytes
         missing_bytes -= need.total_bytes - needed_bytes
+        if not needed_bytes:  # It does with whatever there is.
+            missing_bytes = min(missing_bytes, _bytes_of(busy))
         if missing_bytes > (_bytes_of(busy) if may_wait else 0):
             could_run = missing_bytes - _bytes_of(busy) <= needed_bytes - need.least_bytes
             words = _shortage(entry, needed_bytes, missing_bytes, advice, busy)
@@ -137,7 +139,7 @@ class Bookings:
             if not earlier:
                 yield from _give_way(_first_to_close(idle, need), need)
         elif self._may_pass(entry, earlier, spare_bytes):
-            entry.memory_bytes = need.total_bytes + min(0, spare_bytes)
+            entry.memory_bytes = max(0, need.total_bytes + min(0, spare_bytes))
             yield self._grant(entry, spare_bytes)
 
     def _may_pass(self, entry: Entry, earlier: Sequence[Entry], spare_bytes: int) -> bool:

@@ -161,7 +161,7 @@ async def _open_generator(
         reserve.settle(await _size_kv_cache(plan, engine, is_limited=settings.local_memory_bytes is not None))
         await _load_experts(plan, engine, conditions, ahead)
         await warm_up(engine)
-        serving = Serving(engine, plan.vision(_never_fetched))
+        serving = Serving(engine, await trio.to_thread.run_sync(plan.vision, _never_fetched))
         serving.meters = meters
         model = ServedModel(entry.name, engine, serving)
         model.fingerprint = fingerprint_of(plan.settings)

@@ -24,6 +24,7 @@ from meshmoe.core.errors import (
     NotReadyError,
     RequestError,
 )
+from meshmoe.core.files import model_path
 from meshmoe.core.ids import in_words
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.finding import candidates_for
@@ -385,9 +386,10 @@ class SwitchDriver:
     async def remember(self, source: ModelSource, loaded: LoadedModel | None = None) -> None:
         """Add a model to the history, and protect its files for as long as the mesh needs them."""
         digest = source.manifest.model_digest
-        known = self._history.of_digest(source.manifest.model_digest)
+        path = None if source.path is None else await trio.to_thread.run_sync(model_path, source.path)
+        known = self._history.of_digest(digest)
         ref = known.ref if known is not None and loaded is None else describe(source, loaded)
-        self._history = self._history.with_model(ref, source.path, source.ollama_name)
+        self._history = self._history.with_model(ref, path, source.ollama_name)
         self._changed.set()
         if source.path is not None:
             await trio.to_thread.run_sync(note_custody, source.path, self._settings.state_dir, digest)
@@ -573,7 +575,7 @@ class SwitchDriver:
                     close_weights(source.source)
                     return previous
                 ref, arithmetic = await trio.to_thread.run_sync(try_model, self._settings, source)
-                self._history = self._history.with_model(ref, path, source.ollama_name)
+                self._history = self._history.with_model(ref)
                 await self.remember(source)
             self._candidates[ref.digest] = Candidate(source, arithmetic)
             return ref

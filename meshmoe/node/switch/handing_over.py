@@ -149,7 +149,7 @@ class HandOver:
             with ExitStack() as stack:
                 source = opened
                 if source is None:
-                    store_dir = store_for(self._state_dir, model.digest).parent
+                    store_dir = (await trio.to_thread.run_sync(store_for, self._state_dir, model.digest)).parent
                     source = await fetch_model(model, store_dir, client, lambda: [peer], nursery)
                     stack.callback(close_weights, source.source)
                 if (store := source.store) is None:

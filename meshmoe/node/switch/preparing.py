@@ -190,7 +190,7 @@ class Preparer:
             in_service: Whether the proposed model is the current one, whose store only custody may write to.
             offer: The memory that this node would have for the model. By default, ``worker`` decides that.
         """
-        store = store_for(self._settings.state_dir, self._switch.model.digest)
+        store = await trio.to_thread.run_sync(store_for, self._settings.state_dir, self._switch.model.digest)
         is_new = not await trio.to_thread.run_sync(store.exists)
         try:
             if offer is None:
@@ -262,7 +262,7 @@ class Preparer:
     async def _fetch_trunk(self, nursery: trio.Nursery) -> ModelSource:
         """Fetch the manifest, the small files and the trunk. The machine ends the attempts if no peer has them."""
         model = self._switch.model
-        store_dir = store_for(self._settings.state_dir, model.digest).parent
+        store_dir = (await trio.to_thread.run_sync(store_for, self._settings.state_dir, model.digest)).parent
         peers = partial(self._peers_with, lambda one: one.has_trunk)
         while True:
             try:

@@ -298,7 +298,7 @@ async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSou
     Returns:
         The model. None if it came from files elsewhere, or if the trunk or a small file is missing.
     """
-    directory = store_for(settings.state_dir, model_digest)
+    directory = await trio.to_thread.run_sync(store_for, settings.state_dir, model_digest)
     if not await trio.to_thread.run_sync((directory / MANIFEST_NAME).exists):
         with suppress(CheckpointError):
             bundled = await open_checkpoint(bundled_model_dir(), settings.cache_dir, lambda *_: None)
@@ -341,7 +341,7 @@ async def model_of_mesh(
         others = network.peers.nearest_first(network.peers.serving())
         return [first, *(peer for peer in others if peer != first)]
 
-    store_dir = store_for(settings.state_dir, welcome.model_digest).parent
+    store_dir = (await trio.to_thread.run_sync(store_for, settings.state_dir, welcome.model_digest)).parent
     return await fetch_model(welcome, store_dir, network.unit_client, peers, nursery)
 
 

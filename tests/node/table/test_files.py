@@ -90,6 +90,7 @@ def touched_on_the_loop(monkeypatch, directory):
 
     def note(path):
         is_path = isinstance(path, str | os.PathLike)
+        is_path = is_path and not str(path).endswith(".sock")  # A Unix socket is always on a local file system.
         if is_watching and threading.current_thread() is loop and is_path and str(path).startswith(str(directory)):
             frame = sys._getframe()
             names = []

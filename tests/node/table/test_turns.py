@@ -14,8 +14,9 @@ from tests.node.support import open_test_mesh
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.parametrize("changes", [4, pytest.param(20, marks=pytest.mark.soak)])
 @in_trio
-async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path):
+async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path, changes):
     day = shutil.copytree(tiny(), tmp_path / "day")
     night = shutil.copytree(tiny(seed=1), tmp_path / "night")
     async with open_test_mesh(tmp_path) as mesh:
@@ -35,14 +36,14 @@ async def test_two_shared_models_alternate_without_moving_weights(tiny, tmp_path
         async def ask(client, name):
             assert tokens_of(await complete(client, name)) == expected[name]
 
-        for _ in range(10):
+        for _ in range(changes // 2):
             await ask(there, "day")
             await ask(here, "default")
         async with trio.open_nursery() as nursery:
             for client, name in ((here, "day"), (there, "night"), (there, "day")):
                 nursery.start_soon(ask, client, name)
         assert [(node.unit_server.sent_bytes, node.network, node.generation) for node in (a, b)] == before
-        assert a.model_changes > 20
+        assert a.model_changes > changes
 
         for name, left in (("night", ["day"]), ("day", [])):
             command = ["model", "unshare", name, "--socket", str(b.settings.socket_path)]
