@@ -183,6 +183,7 @@ class Attachment:
         if node.worker is worker:  # Otherwise it has had no plan yet.
             node.shared.shares[self.key.digest] = Share.of(worker)
         if node.shared.is_asleep:
+            logger.info("%s falls asleep", self.key.name)
             self.dormant = DormantModel(self._network, worker.custody.availability, worker.custody.on_disk)
         node.shared.table.feed(node.shared.table.measure())  # Other models count on this memory until it is free.
         node.worker = None

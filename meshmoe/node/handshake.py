@@ -441,7 +441,7 @@ async def keep_reconnecting(
     """Greet every address at which a disconnected member of this mesh may be, until cancelled.
 
     ``peers`` are this node's ``--peer`` values, and ``heard`` returns the nodes that discovery has found. ``at_once``
-    begins without a delay, because nodes that start a run together may have met only in pairs.
+    begins without a delay, because nodes that start together may have met only in pairs.
     """
     told_s: dict[Contact, float] = {}
     start_s = trio.current_time() - (GREET_AGAIN_S if at_once else 0.0)

@@ -160,6 +160,8 @@ def _absent(status: NodeStatus) -> str:
         needed = [f"{plural(peer.needed_experts, status.part)} that the mesh needs"] if peer.needed_experts else []
         if peer.only_models:
             needed.append(f"the only copy of {in_words(peer.only_models)}")
+        if peer.turn_needs:
+            needed.append(f"perhaps what the others lack for {in_words(list(peer.turn_needs))}")
         has = f", has {', and '.join(needed)}" if needed else ""
         relays = f", is the only way to {in_words(peer.relays_for)}" if peer.relays_for else ""
         described.append(f"{peer.node}, last seen {age}{has}{relays}")

@@ -28,8 +28,8 @@ class Sleeps:
 
     @property
     def count(self) -> int:
-        """How often a node has fallen asleep. A switch or a restart also ends a run, so the logs tell."""
-        return sum(node.log_path.read_text("utf-8", "replace").count(_FELL_ASLEEP) for node in self._nodes.values())
+        """How often a node has fallen asleep."""
+        return sum(map(_sleeps_of, self._nodes.values()))
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -37,8 +37,8 @@ class Sleeps:
             await trio.sleep(self._rng.uniform(*_PAUSE_S))
             node = self._nodes[self._rng.choice(list(self._nodes))]
             with trio.move_on_after(_ATTEMPT_S), suppress(httpx2.HTTPError, OSError):
-                generation = (await node.status())["generation"]
-                while (await node.status())["generation"] == generation:
+                before = _sleeps_of(node)
+                while (await node.status())["phase"] != "asleep" and _sleeps_of(node) == before:
                     await _set_keep_alive(node, "0")
                     await trio.sleep(0.1)
 
@@ -50,6 +50,11 @@ class Sleeps:
                     await trio.sleep(1.0)
             if scope.cancelled_caught:
                 raise NodeFailedError(f"node {node.name} has not woken after {timeout_s:.0f} s: {node.last_words()}")
+
+
+def _sleeps_of(node: LocalNode) -> int:
+    """Count a node's sleeps in its log, because a request may wake it before its status shows one."""
+    return node.log_path.read_text("utf-8", "replace").count(_FELL_ASLEEP)
 
 
 async def _set_keep_alive(node: LocalNode, keep_alive: str) -> bool:

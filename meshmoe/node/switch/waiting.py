@@ -45,7 +45,7 @@ class WaitingModels:
             decided = self._switcher.ledger.decided
             await self.publish()
             with trio.move_on_after(_SURVEY_S):
-                while self._switcher.ledger.decided == decided:
+                while self._switcher.ledger.decided == decided or self._switcher.ledger.loading:
                     await self._network.gossip.changes.wait()
 
     async def publish(self) -> None:
