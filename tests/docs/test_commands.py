@@ -112,7 +112,10 @@ def test_a_plan_takes_the_routing_that_the_node_has_traced(node: RunningNode, tm
     script = """
         curl -s --unix-socket "$XDG_RUNTIME_DIR/meshmoe/meshmoe.sock" http://localhost/v1/completions \\
             -d '{"prompt": "telescope: an", "max_tokens": 300, "ignore_eos": true}'
-        meshmoe trace --out mine.npz
+        for _ in $(seq 300); do    # the node collects its routing at intervals
+            meshmoe trace --out mine.npz && break
+            sleep 1
+        done
         meshmoe plan three-rooms --trace mine.npz
     """
     assert "tokens/s" in subprocess.check_output(
