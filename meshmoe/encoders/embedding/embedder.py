@@ -133,7 +133,13 @@ class Embedder:
             CheckpointError: It is damaged, not supported, or a text generation model.
             CapacityError: There is not enough memory.
         """
-        return cls(open_embedding_model(path), threads, gpus)
+        model = open_embedding_model(path)
+        with ExitStack() as files:
+            for one in (model, *model.projections):
+                files.callback(one.files.close)
+            embedder = cls(model, threads, gpus)
+            embedder._resources.enter_context(files.pop_all())
+        return embedder
 
     @property
     def backend(self) -> str:

@@ -619,8 +619,6 @@ class NodeDelta(msgspec.Struct, frozen=True, array_like=True):
 
     def __post_init__(self) -> None:
         """Validate the order of the versions. msgspec also calls this when it decodes."""
-        if self.session > self.upto:
-            raise ValueError("a delta's session must not be above upto")
         previous = self.after
         for entry in self.entries:
             if not previous < entry.version <= self.upto:

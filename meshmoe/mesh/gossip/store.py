@@ -348,7 +348,7 @@ class Replica:
             return changed, False
         if delta.generation > self.generation:
             changed = self.start_generation(delta.generation)
-        changed |= self.start_session(delta.session)
+        changed |= self.start_session(min(delta.session, delta.upto))  # A delta says nothing about later versions.
         gap = delta.after > self.upto
         for entry in delta.entries:
             if entry.version > self.upto and self._put(entry):
@@ -389,7 +389,7 @@ class Replica:
                 break
             chosen.append(entry)
             used += size
-        return NodeDelta(self.node, self.generation, after, upto, chosen, min(self.session, upto)), used, cut
+        return NodeDelta(self.node, self.generation, after, upto, chosen, self.session), used, cut
 
     def missing_after(self, digest: NodeDigest | None) -> int | None:
         """Return the version after which a node with ``digest`` lacks entries; None if it lacks none."""

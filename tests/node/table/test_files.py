@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 from meshmoe.core.system import system
+from tests.encoders.embedding_files.embedding_models import make_model
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh
@@ -55,6 +56,18 @@ async def test_a_local_model_holds_nothing_once_it_is_unloaded(tiny, tmp_path):
             await client.post("/api/generate", json={"model": "small", "keep_alive": 0})
             await until(lambda: not node.models.table.machine.entries)
             assert held(*places) == []
+
+
+@in_trio
+async def test_an_embedder_holds_nothing_once_it_is_unloaded(tmp_path):
+    install(make_model(tmp_path / "made", "bert"), tmp_path / "models", "Org/Vectors")
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", None, 1.0, no_model=True, models_dir=tmp_path / "models")
+        client = await client_of(node, mesh)
+        answer = await client.post("/api/embed", json={"model": "vectors", "input": "a", "keep_alive": 0})
+        assert answer.status_code == 200
+        await until(lambda: not node.models.table.machine.entries)
+        assert held(tmp_path / "models") == []
 
 
 @in_trio
