@@ -48,7 +48,7 @@ class Messenger:
         self.faults: Counter[str] = Counter()
         self._handlers: dict[type[Message], Handler[Any]] = {}
         self._for_guests: set[type[Message]] = set()
-        self._anywhere: dict[type[Message], Handler[Any]] = {}
+        self._anywhere: set[type[Message]] = set()
         self._behind: Counter[NodeId] = Counter()
         """Number of messages per peer that `post_in_order` has deferred to the trio thread."""
         self._counting = threading.Lock()
@@ -73,10 +73,10 @@ class Messenger:
         self._for_guests.discard(message_type)
         if from_guests:
             self._for_guests.add(message_type)
-        self._anywhere.pop(message_type, None)
-        if anywhere:
-            self._anywhere[message_type] = handler
+        self._anywhere.discard(message_type)
         self._handlers[message_type] = handler
+        if anywhere:
+            self._anywhere.add(message_type)
 
     def post(
         self, peer: NodeId, lane: Lane, message: Message, *payload: Frame, tensor: TensorFrame | None = None
@@ -176,8 +176,10 @@ class Messenger:
             decoded = CODEC.decode(parcel.frames)
         except WireError:  # decoding fails again on the trio thread, which reports it
             return self.on_trio(self.deliver, parcel, Lane.DATA)
-        handler = self._anywhere.get(type(decoded.message))
-        if parcel.guest or handler is None:
+        kind = type(decoded.message)
+        handler = self._handlers[kind] if kind in self._anywhere else None
+        # The trio thread may have just replaced the handler with one that is not thread-safe.
+        if parcel.guest or handler is None or kind not in self._anywhere:
             return self.on_trio(self._handle, parcel, decoded)
         try:
             return handler(parcel, decoded)
