@@ -86,7 +86,8 @@ def test_llama_cpp_runs_both_ways_with_its_rpc_servers_on_the_same_link(tmp_path
 @pytest.mark.slow
 def test_start_times_a_stopped_node_and_an_unloaded_model(tmp_path, llama, gguf):
     figures = figures_of(tmp_path, "--program", llama, "--turns", 1, "--seconds", 0, model=gguf, command=["start"])
-    assert list(figures) == ["first start", "restart", "reload"]
+    assert list(figures.pop("that pull, on loopback")) == [ONE]
+    assert list(figures) == ["first start", "restart", "reload", "first use of a file on disk", "first use after pull"]
     assert all(list(servers) == [ONE, "llama.cpp, 1 node"] for servers in figures.values())
 
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 _USUAL_ROWS = ("prefill", "decode", "burst", "restart")
 _FURTHER_ROWS = ("concurrent", "pause", "text", "image", "embed", "memory", "reload", "slowed", "join", "crash")
+_START_ROWS = ("restart", "reload", "first use", "pull")
 _LINKS = ("loopback", "gbe", "lan", "edge", "wifi", "wan")
 _NODE = click.IntRange(1, 16)
 
@@ -146,6 +147,7 @@ def http(model: Path, **options: Any) -> None:
 @click.option("--program", type=EXISTING, metavar="DIR", help="llama.cpp's build/bin. Without it, only meshmoe runs.")
 @click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join`.")
 @option("--llama-flags", default="-c 16384", metavar="FLAGS", help="Further flags of llama.cpp's server.")
+@option("--row", "rows", type=click.Choice(_START_ROWS), multiple=True, help="Measure only this row.")
 @turns_option(3)
 @option("--seconds", "rest_s", type=click.FloatRange(0), default=5.0, help="Pause before each measurement.")
 @_directory_option
@@ -155,18 +157,27 @@ def start(
     program: Path | None,
     join: str,
     llama_flags: str,
+    rows: Sequence[str],
     turns: int,
     rest_s: float,
     directory: Path | None,
     as_json: bool,
 ) -> None:
-    """Time the first token of a model that is not loaded: the rows restart and reload of `meshmoe bench http`."""
+    """Time the first token of a model that is not loaded, beside the start of llama.cpp's server.
+
+    \b
+    Rows, after the first start of a fresh installation:
+      restart    a node starts, and has used MODEL before
+      reload     a running node has unloaded it
+      first use  a node starts, and has never used it
+      pull       a running node has just downloaded it from a hub on loopback
+    """
     from meshmoe.lab.bench.servers.llama_server import llama_servers
     from meshmoe.lab.bench.servers.machines import Hardware, divide_cores
     from meshmoe.lab.bench.servers.mesh_server import MeshOptions
     from meshmoe.lab.bench.servers.rows import Workload
 
-    workload = Workload(("restart", "reload"), _usable(directory), turns, restarts=turns, rest_s=rest_s)
+    workload = Workload(rows or _START_ROWS, _usable(directory), turns, restarts=turns, rest_s=rest_s)
     hardware = Hardware(1, divide_cores(1, None))
     model = model.absolute()
     servers = [_mesh_server("", model, hardware, MeshOptions([split_flags("--join", join)], is_shared=False))]

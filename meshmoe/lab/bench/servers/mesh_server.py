@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -18,7 +19,9 @@ import trio
 from msgspec.structs import replace
 
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.files import PACKED
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, call, node_server
+from meshmoe.lab.bench.servers import hub
 from meshmoe.lab.bench.servers.machines import LOOPBACK, Hardware, Machine
 from meshmoe.lab.bench.servers.server import Server, free_port
 from meshmoe.lab.local_mesh import LocalNode, Running
@@ -77,6 +80,7 @@ class MeshServer(Server):
         self.addresses: dict[int, ServerAddress] = {}
         self._source = (options.checkout or Path(__file__).parents[4]).absolute()
         self._sockets = Path()
+        self._hub_url = ""
         self._nodes: dict[int, LocalNode] = {}
         self._founder = min(options.owner or 0, hardware.nodes - 1)
         self._asked = min(options.asked, hardware.nodes - 1)
@@ -96,13 +100,38 @@ class MeshServer(Server):
         with tempfile.TemporaryDirectory(prefix="mm-") as sockets:  # the path of a socket must be short
             self._sockets = Path(sockets)
             async with super().installed(directory):
-                environment = {**os.environ, **self._environment(self.machines[0])}
-                command = [sys.executable, "-c", _INSTALL]
-                done = await trio.run_process(command, env=environment, capture_stderr=True, check=False)
-                if done.returncode:
-                    last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-                    raise ServerError(f"{self.name} cannot be run: {last}")
+                await self._install()
                 yield
+
+    async def _install(self) -> None:
+        environment = {**os.environ, **self._environment(self.machines[0])}
+        command = [sys.executable, "-c", _INSTALL]
+        done = await trio.run_process(command, env=environment, capture_stderr=True, check=False)
+        if done.returncode:
+            last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            raise ServerError(f"{self.name} cannot be run: {last}")
+
+    async def forget_model(self) -> None:
+        """See `Server`. What any start of a node leaves in its cache stays."""
+        for machine in self.machines:
+            cache = machine.home / "cache" / "meshmoe"
+            for directory in (machine.home / "state", machine.home / "data", cache / PACKED, cache / "gguf"):
+                await trio.to_thread.run_sync(shutil.rmtree, directory, True)
+            for manifest in cache.glob("*.msgpack"):
+                manifest.unlink()
+
+    @asynccontextmanager
+    async def pulled(self) -> AsyncIterator[float]:
+        """Run a node without the model for the duration of the block, and yield how long it took to download it."""
+        with hub.serving(self.model) as self._hub_url:
+            await self.start()
+            self._hub_url = ""
+            self.address = replace(self.address, model=hub.REPOSITORY)
+            own = node_server(self.name, self._nodes[self._asked].socket_path)
+            began_s = trio.current_time()
+            await call(own, "/api/pull", {"model": hub.REPOSITORY, "stream": False})
+            yield trio.current_time() - began_s
+        await self.stop()
 
     async def start(self) -> None:
         """See `Server`."""
@@ -175,6 +204,8 @@ class MeshServer(Server):
         self.addresses[at] = replace(machine.address(self.name, port), model=name)
 
     def _model_flags(self, at: int) -> list[str]:
+        if self._hub_url:
+            return ["--no-model"]
         if self.options.owner is not None and at != self._founder:
             return []
         if self.options.is_shared:
@@ -186,6 +217,7 @@ class MeshServer(Server):
         paths = str(self._source), os.environ.get("PYTHONPATH", "")
         caches = {
             **{f"XDG_{kind}_HOME": str(machine.home / kind.lower()) for kind in ("STATE", "CACHE", "DATA")},
+            **({"HF_ENDPOINT": self._hub_url, "HF_HUB_OFFLINE": "0", "HF_TOKEN": ""} if self._hub_url else {}),
             "HF_HOME": str(machine.home / "hub"),
             "CUDA_CACHE_PATH": str(machine.home / "cuda"),  # NVRTC keeps what it has compiled in the driver's cache
         }

@@ -85,6 +85,8 @@ class Rows:
             Row("memory", 1, self._memory),
             Row("restart", self._workload.restarts, self._restart),
             Row("reload", self._workload.restarts, self._reload),
+            Row("first use", self._workload.restarts, self._first_use),
+            Row("pull", self._workload.restarts, self._pull),
             Row("slowed", 1, self._slowed),
             Row("join", 1, self._join),
             Row("crash", 1, self._crash),
@@ -202,6 +204,25 @@ class Rows:
         began_s = trio.current_time()
         await self._first_response(client)
         return {("reload", "s"): trio.current_time() - began_s}
+
+    async def _first_use(self, client: Client) -> Readings:
+        await self._reset(client)
+        return {("first use of a file on disk", "s"): await self._time_start(client)}
+
+    async def _pull(self, client: Client) -> Readings:
+        first_use = "first use after pull", "s"
+        await self._reset(client)
+        if not isinstance(client.server, MeshServer):
+            return {first_use: await self._time_start(client)}
+        async with client.server.pulled() as pull_s:
+            began_s = trio.current_time()
+            await self._first_response(client)
+            return {first_use: trio.current_time() - began_s, ("that pull, on loopback", "s"): pull_s}
+
+    async def _reset(self, client: Client) -> None:
+        await client.server.stop()
+        await client.server.forget_model()
+        await trio.sleep(self._workload.rest_s)
 
     async def _slowed(self, client: Client) -> Readings:
         """A single machine is not slowed, so that it shows what a mesh should not fall below."""

@@ -55,6 +55,9 @@ class Server(ABC):
         else:
             _drop_from_page_cache(_files([self.model, *(machine.home for machine in self.machines)]))
 
+    async def forget_model(self) -> None:  # noqa: B027
+        """Delete what the stopped programs have stored about the model."""
+
     @abstractmethod
     async def start(self) -> None:
         """Start all programs, and wait until they accept requests. Raises `ServerError` if they do not."""
