@@ -46,7 +46,7 @@ _SECTIONS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _BPE = msgspec.json.Decoder(_Bpe)
 
 
-class _Uncopied:
+class Uncopied:
     """Hands a tokenizer to transformers, whose own copy of it would be serialized and parsed again."""
 
     def __init__(self, backend: Tokenizer) -> None:
@@ -76,7 +76,7 @@ def _parsed_arguments(directory: Path) -> dict[str, Any]:
     added = {token.pop("id"): AddedToken(**token) for token in msgspec.json.decode(sections["added_tokens"])}
     arguments = dict[str, Any]()
     if _has_plain_class(directory, config):
-        arguments["tokenizer_object"] = _Uncopied(_backend(sections, added))
+        arguments["tokenizer_object"] = Uncopied(_backend(sections, added))
         # The backend has them all. transformers copies the others several times, and uses only those with a role.
         named = set(_texts_in(config))
         added = {number: token for number, token in added.items() if token.content in named}

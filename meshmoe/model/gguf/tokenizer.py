@@ -18,13 +18,17 @@ from transformers.integrations.gguf.gguf_tokenizer_mapping import (
     GGUF_PRE_TOKENIZER_SPLITS,
     GGUF_TOKENIZER_MAPPING,
     convert_gguf_tokenizer,
+    gemma_tokenizer,
+    select_tokenizer_builder,
 )
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.gguf import dense
 from meshmoe.model.gguf.families import FAMILIES
+from meshmoe.model.gguf.merges import Merges, add_merges, checked_merges, derived_merges
 from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.tokenizer import KIMI_SPLIT
+from meshmoe.model.tokenizer_file import Uncopied
 
 _GPT2 = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
 # Cased letters, as defined by the old Unicode version that DeepSeek's pattern was written for.
@@ -183,6 +187,13 @@ def tokenizer_of(data: Metadata, path: Path) -> Any:
     Raises:
         CheckpointError: The file names an unknown pre-tokenizer.
     """
+    tokenizer, merges = tokenizer_and_merges(data, path)
+    add_merges(tokenizer.backend_tokenizer, merges)
+    return tokenizer
+
+
+def tokenizer_and_merges(data: Metadata, path: Path) -> tuple[Any, Merges]:
+    """Return `tokenizer_of` a file without its merges, and those. Raises as that does."""
     entries = data.entries
     kind = entries.get("tokenizer.ggml.model")
     if kind == "gpt2":
@@ -192,10 +203,10 @@ def tokenizer_of(data: Metadata, path: Path) -> Any:
             raise CheckpointError(
                 f"{path}: its pre-tokenizer ({name}) is not supported; use the model's safetensors checkpoint"
             )
-        backend = _byte_level(data, name)
+        backend, merges = _byte_level(data, name)
         adds_bos = entries.get("tokenizer.ggml.add_bos_token", name in _ADDS_BOS)
     else:
-        backend = _sentencepiece(data)
+        backend, merges = _sentencepiece(data)
         # Gemma 4 cannot do without BOS, and early files wrongly turn it off.
         adds_bos = kind == "gemma4" or entries.get("tokenizer.ggml.add_bos_token", kind == "llama")
     tokens = entries["tokenizer.ggml.tokens"]
@@ -216,9 +227,9 @@ def tokenizer_of(data: Metadata, path: Path) -> Any:
             special_tokens=[(token, backend.token_to_id(token)) for token in dict.fromkeys((bos, eos)) if token],
         )
     wrapper: Any = PreTrainedTokenizerFast
-    tokenizer = wrapper(tokenizer_object=backend, clean_up_tokenization_spaces=False, **special)
+    tokenizer = wrapper(tokenizer_object=Uncopied(backend), clean_up_tokenization_spaces=False, **special)
     tokenizer.chat_template = _chat_template(entries, bos)
-    return tokenizer
+    return tokenizer, merges
 
 
 def _is_word(data: Metadata, token: int) -> bool:
@@ -258,12 +269,12 @@ def _as_jinja(template: str, bos: str | None) -> str:
     return template
 
 
-def _sentencepiece(data: Metadata) -> Tokenizer:
+def _sentencepiece(data: Metadata) -> tuple[Tokenizer, Merges]:
     """Build a tokenizer that writes a space as U+2581: SentencePiece, or Gemma 4's BPE."""
     entries = data.entries
     names = {f"tokenizer.{key}": name for key, name in GGUF_TOKENIZER_MAPPING["tokenizer"].items()}
     vocabulary = {name: entries[key] for key, name in names.items() if key in entries}
-    backend, _ = convert_gguf_tokenizer(data.architecture, vocabulary)
+    backend, _ = convert_gguf_tokenizer(data.architecture, vocabulary | {"merges": []})
     prefix = entries.get("tokenizer.ggml.add_space_prefix", True)
     # transformers gives Phi-3 a normalizer that always adds the prefix.
     if isinstance(backend.pre_tokenizer, pre_tokenizers.Metaspace) or (data.architecture == "phi3" and not prefix):
@@ -277,7 +288,22 @@ def _sentencepiece(data: Metadata) -> Tokenizer:
         backend.add_tokens(
             [AddedToken(one.content, rstrip=True, normalized=False, special=one.special) for one in added]
         )
-    return backend
+    return backend, _sentencepiece_merges(data.architecture, vocabulary, backend)
+
+
+def _sentencepiece_merges(architecture: str, listed: Mapping[str, Any], backend: Tokenizer) -> Merges:
+    """Return the merges that transformers' converter would have given to ``backend``."""
+    if not isinstance(backend.model, BPE):
+        return []
+    tokens = listed["tokens"]
+    scores = listed.get("scores", ())
+    if select_tokenizer_builder(architecture, listed.get("tokenizer_type")) is gemma_tokenizer:
+        # Gemma stores runs of spaces unescaped. Its scores do not follow the order of its merges, but its tokens do.
+        tokens = ["\u2581" * len(token) if " " in token and token.isspace() else token for token in tokens]
+        scores = range(0, -len(tokens), -1)
+    if "merges" in listed:
+        return checked_merges(set(tokens), [tuple(merge.split(" ")) for merge in listed["merges"]])
+    return derived_merges(dict(zip(tokens, scores, strict=True)))
 
 
 def _escape_spaces(backend: Tokenizer, *, prefix: bool) -> None:
@@ -290,15 +316,15 @@ def _escape_spaces(backend: Tokenizer, *, prefix: bool) -> None:
     )
 
 
-def _byte_level(data: Metadata, name: str) -> Tokenizer:
+def _byte_level(data: Metadata, name: str) -> tuple[Tokenizer, Merges]:
     """Build a byte-level BPE tokenizer. Control and user-defined tokens are matched verbatim before pre-tokenizing."""
     tokens = data.entries["tokenizer.ggml.tokens"][: data.get("vocab_size_unpadded")]
     kinds = data.entries.get("tokenizer.ggml.token_type") or [1] * len(tokens)
     known = {token: number for number, token in enumerate(tokens)}
     # llama.cpp skips merges whose result is not a token.
-    merges = [tuple(merge.split(" ", 1)) for merge in data.entries.get("tokenizer.ggml.merges", ())]
-    merges = [merge for merge in merges if "".join(merge) in known]
-    backend = Tokenizer(BPE(vocab=known, merges=merges, ignore_merges=name in _WHOLE_WORDS))
+    listed = data.entries.get("tokenizer.ggml.merges", ())
+    pairs = [tuple(merge.split(" ", 1)) for merge in listed if merge.replace(" ", "", 1) in known]
+    backend = Tokenizer(BPE(vocab=known, merges=[], ignore_merges=name in _WHOLE_WORDS))
     splits = [pre_tokenizers.Split(Regex(split), behavior="isolated") for split in _SPLITS[name]]
     bytewise = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     backend.pre_tokenizer = pre_tokenizers.Sequence([*splits, bytewise])
@@ -308,4 +334,4 @@ def _byte_level(data: Metadata, name: str) -> Tokenizer:
     backend.add_special_tokens([AddedToken(token, normalized=False) for token in control])
     defined = [token for token, kind in zip(tokens, kinds, strict=False) if kind == _USER_DEFINED]
     backend.add_tokens([AddedToken(token, normalized=False) for token in defined if token not in control])
-    return backend
+    return backend, checked_merges(set(known), pairs)
