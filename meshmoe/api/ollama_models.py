@@ -108,7 +108,8 @@ async def running(request: Request) -> JsonResponse:
     if not registry.shares_none and not registry.delays(Selection(service.model_name)) and _is_ready(service, local):
         name = registry.listed_name(service.model_name)
         mesh = _mesh_model(service) | {"name": name, "model": name, "expires_at": _expiry(registry.shared_expires_s)}
-        models.append({**mesh, "size_vram": 0, "context_length": service.context_tokens})
+        sizes = {"size": service.status().model_bytes, "size_vram": 0}
+        models.append({**mesh, **sizes, "context_length": service.context_tokens})
     for model in local:
         expires = _expiry(model.expires_s)
         loaded = {"size": model.memory_bytes, "size_vram": 0, "context_length": model.context_tokens}

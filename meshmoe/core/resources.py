@@ -24,6 +24,11 @@ def limit_memory(size_bytes: int | None) -> None:
     _limit_bytes = size_bytes
 
 
+def is_memory_limited() -> bool:
+    """Return whether `limit_memory` has set a limit."""
+    return _limit_bytes is not None
+
+
 def memory() -> Memory:
     """Return the most memory that this process may use, and how much of that is available now."""
     found = system.memory()

@@ -6,7 +6,8 @@ import contextlib
 import logging
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
@@ -18,6 +19,7 @@ from meshmoe import __version__
 from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.process.start_phases import start_phase
+from meshmoe.core.resources import cores
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
 from meshmoe.engine.backends.native.drafters.assistant import Assistant
@@ -46,7 +48,7 @@ from meshmoe.native.gpu import Device, GpuError
 from meshmoe.native.gpu_sources import PROBE_SOURCE, source_of, sources_of_shapes
 from meshmoe.native.library import Kind, LayerTable, ModelTable, ThreadPool
 from meshmoe.native.matrix import Matrix, packed_kind
-from meshmoe.native.packed_files import SIZE_BYTES_MIN, PackedFiles
+from meshmoe.native.packed_files import SIZE_BYTES_MIN, DeferredFiles, PackedFiles
 from meshmoe.native.vulkan import device as vulkan
 
 _log = logging.getLogger(__name__)
@@ -63,6 +65,8 @@ Rounding = Literal["published", "8bit", "4bit"]
 
 _TRUNK_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q8_0}
 _EXPERT_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q4_0}
+
+_PACKERS_MAX = 8
 
 ARITHMETIC = 2
 """The arithmetic id. It grows with every change after which the same weights and tokens give other bits, and nodes with
@@ -155,6 +159,11 @@ class LoadedModel:
         return self.source.trunk_bytes - self.source.table_bytes if self.native is None else self.native.ram_bytes
 
     @property
+    def early_expert_bytes(self) -> int:
+        """The RAM of the experts that were packed while the trunk was loaded."""
+        return self.files.expert_bytes if isinstance(self.files, DeferredFiles) else 0
+
+    @property
     def least_expert_bytes(self) -> tuple[int, ...]:
         """The smallest size that an expert can have in this node's memory, by layer. GPUs need the full form."""
         return self.compact_bytes if self.compact_bytes and not self.gpus else self.expert_bytes
@@ -170,14 +179,9 @@ class LoadedModel:
         Raises:
             CheckpointError: It is not here, damaged, or cannot be read.
         """
-        dtype = _kept_in(source, [source.layout.layer_of(expert)], self.dtype)
         size_bytes = (self.least_expert_bytes if compact else self.expert_bytes)[expert.layer]
         is_compact = size_bytes < self.expert_bytes[expert.layer]
-
-        def pack() -> Mapping[str, Matrix]:
-            published = load_expert_matrices(source, expert, dtype, scratch_buffer)
-            return Expert.of(published, self.rounded, compact=is_compact).matrices
-
+        pack = partial(_pack_expert, source, expert, self.dtype, self.rounded, compact=is_compact)
         found = pack() if in_ram or is_compact else open_expert_store(source, self.files).map(expert, size_bytes, pack)
         loaded = Expert(found.get("gate"), found["up"], found["down"])
         loaded.table.up.limit = limit_of(self.layers[expert.layer].module)
@@ -226,6 +230,39 @@ class LoadedModel:
         return self.modules is None or self.modules.divisible
 
 
+def _pack_expert(
+    source: WeightSource, expert: ExpertId, dtype: torch.dtype, rounded: Kind | None, *, compact: bool = False
+) -> Mapping[str, Matrix]:
+    kept_in = _kept_in(source, [source.layout.layer_of(expert)], dtype)
+    published = load_expert_matrices(source, expert, kept_in, scratch_buffer)
+    return Expert.of(published, rounded, compact=compact).matrices
+
+
+@contextlib.contextmanager
+def _packing_experts(
+    source: WeightSource, files: PackedFiles, dtype: torch.dtype, rounded: Kind | None, sizes: Sequence[int]
+) -> Iterator[None]:
+    """Write the experts' missing packed copies for the duration of the block, on the cores that it leaves idle.
+
+    Errors are ignored, because loading that expert meets them again.
+    """
+    store = open_expert_store(source, files)
+
+    def write(expert: ExpertId) -> None:
+        store.map(expert, sizes[expert.layer], partial(_pack_expert, source, expert, dtype, rounded))
+
+    pool = ThreadPoolExecutor(max(1, min(_PACKERS_MAX, cores() - 1)), thread_name_prefix="meshmoe-pack")
+    try:
+        total_bytes = sum(sizes[expert.layer] for expert in source.experts())
+        if min(sizes) >= SIZE_BYTES_MIN and not store.has_copies() and files.repays_copy(total_bytes):
+            store.announce_copy(total_bytes)
+            for expert in source.experts():
+                pool.submit(write, expert)
+        yield
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
 def recommended_sampling(generation_config: object) -> dict[str, float]:
     """Return the sampling parameters that a model's authors recommend."""
     wishes = {name: getattr(generation_config, name, None) for name in _SAMPLING_FIELDS}
@@ -243,6 +280,7 @@ def load_model(
     kv_cache_type: KvCacheType = "auto",
     *,
     map_trunk: bool = False,
+    has_all_experts: bool = False,
 ) -> LoadedModel:
     """Load the trunk and the tokenizer, and bind the MoE layers.
 
@@ -259,7 +297,8 @@ def load_model(
         kv_cache_type: ``q8_0`` for an 8-bit KV cache, ``auto`` for one with as many bits as ``dtype``.
         map_trunk: Whether the native backend maps the trunk from ``files``, as it always does beside a GPU, and
             if `PackedFiles.repays_copy`. Loading then takes RAM for one matrix at a time, both as stored and packed.
-            Later loads do not read those matrices from the source, if it has a `WeightSource.verified_digest`.
+            Later loads do not read those matrices from the source, if `WeightSource.is_identified`.
+        has_all_experts: Whether all experts will be loaded next. If that writes packed copies, it begins meanwhile.
 
     Raises:
         CapacityError: The trunk cannot be mapped, and does not fit in RAM.
@@ -268,8 +307,6 @@ def load_model(
         GpuError: A GPU was required and none can be used.
     """
     dtype = dtype or source.dtype
-    with start_phase("tokenizer"):
-        tokenizer = load_tokenizer(source.directory)
     gpus, gpu_wanted = _gpus(device)
     rounded = _EXPERT_KINDS[weights]
     sizes = packed_expert_bytes(source, dtype, rounded)
@@ -284,9 +321,14 @@ def load_model(
     trunk_files = place if may_be_native and (map_trunk or gpus or is_repaid) else None
     if trunk_files is not None:
         trunk_files.map_trunk_ahead()
-    trunk = load_trunk(source, dtype, lazy=trunk_files is not None)
-    layers = bind_experts(trunk.module)
-    try:
+    with contextlib.ExitStack() as meanwhile:
+        if has_all_experts and place is not None:
+            meanwhile.enter_context(_packing_experts(source, place, dtype, rounded, sizes))
+        with start_phase("tokenizer"):
+            tokenizer = load_tokenizer(source.directory)
+        trunk = load_trunk(source, dtype, lazy=trunk_files is not None)
+        layers = bind_experts(trunk.module)
+        meanwhile.enter_context(_explaining_errors(source))
         native = _native_model(source, trunk, layers, dtype, weights, decode, kv_cache_type, trunk_files, gpus)
         if native is None and trunk_files is not None:  # the transformers backend computes with the parameters
             require_ram(source.trunk_bytes - source.table_bytes)
@@ -296,13 +338,8 @@ def load_model(
         if native is None and kv_cache_type != "auto":
             raise CheckpointError(f"{source.origin}: only the native backend supports --kv-cache-type: omit it")
         modules = None if native else TransformersModel(trunk, layers, module.config, dtype)
-        own = native or modules
-        assert own is not None
-    except (RuntimeError, ValueError) as error:  # torch and transformers report them in the first forward pass
-        raise CheckpointError(
-            f"{source.origin}: this {source.family} model cannot compute: {brief(error)}; "
-            "compare its config.json with the published one"
-        ) from error
+    own = native or modules
+    assert own is not None
     if native is not None and getattr(source.config, "ple_layer_ids", None):
         native.table.pad_token = _image_token(source, tokenizer)
     if gpus and (native is None or native.gpu_unsupported):
@@ -348,6 +385,18 @@ def load_model(
         source=source,
         draft_warning=draft_warning,
     )
+
+
+@contextlib.contextmanager
+def _explaining_errors(source: WeightSource) -> Iterator[None]:
+    """Turn the errors that torch and transformers raise in a model's first forward pass into a `CheckpointError`."""
+    try:
+        yield
+    except (RuntimeError, ValueError) as error:
+        raise CheckpointError(
+            f"{source.origin}: this {source.family} model cannot compute: {brief(error)}; "
+            "compare its config.json with the published one"
+        ) from error
 
 
 def _compile_ahead(

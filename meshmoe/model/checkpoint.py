@@ -54,7 +54,7 @@ from meshmoe.model.store.manifest import (
     small_files,
 )
 from meshmoe.model.store.source import Progress, WeightSource
-from meshmoe.model.store.unit_names import UnitName
+from meshmoe.model.store.unit_names import UnitName, digest_of
 
 _ASSISTANTS = ("gemma4_assistant", "gemma4_unified_assistant")
 
@@ -79,6 +79,7 @@ class Checkpoint(WeightSource):
         self._layout = plan_layout(architecture, files.tensors, self.origin)
         self._manifest: Manifest | None = None
         """Once it is known, all reads of weights are checked against it, because the files may change."""
+        self._first_prints: tuple[tuple[str, int, int], ...] | None = None
         self._are_small_files_verified = False
         self._verifying = threading.Lock()
         self._encoder_digest: bytes | None = None
@@ -211,22 +212,50 @@ class Checkpoint(WeightSource):
         Raises:
             CheckpointError: A file cannot be read.
         """
-        if self._manifest is None:
+        if self._manifest is None and (cache_dir is None or not self.recall_manifest(cache_dir)):
             prints = self._fingerprint()
-            found = recall(cache_dir, self.directory, prints, self.layout, self._checks) if cache_dir else None
-            if found is None:
-                for path in self._files.paths:
-                    require_intact_blob(path, progress)
-                found = compute_manifest(self, progress, self._checks)
-                if cache_dir is not None:
-                    remember(cache_dir, self.directory, prints, found, self._checks)
+            if self._first_prints is None:
+                self._require_intact_blobs(progress)
+            found = compute_manifest(self, progress, self._checks)
+            self._require_unchanged()
+            if cache_dir is not None:
+                remember(cache_dir, self.directory, prints, found, self._checks)
             self._manifest = found
+        assert self._manifest is not None
         return self._manifest
 
+    def recall_manifest(self, cache_dir: Path) -> bool:
+        """Load the `manifest` if it is cached, and return whether it is known now. Raises as that does."""
+        if self._manifest is None:
+            self._require_unchanged()
+            self._manifest = recall(cache_dir, self.directory, self._fingerprint(), self.layout, self._checks)
+        return self._manifest is not None
+
+    def provisional_manifest(self) -> Manifest:
+        """Return a manifest whose digests only identify the files as they are now, which takes no reading of them.
+
+        `manifest` then refuses files that have changed, so its digest is that of whatever has been read meanwhile.
+
+        Raises:
+            CheckpointError: A file cannot be read.
+        """
+        self._first_prints = self._fingerprint()
+        self._require_intact_blobs(None)
+        stamp = digest_of(ascii((self.origin, self._first_prints)).encode())
+        return make_manifest(self, stamp, dict.fromkeys(self.experts(), stamp))
+
+    def _require_intact_blobs(self, progress: Progress | None) -> None:
+        for path in self._files.paths:
+            require_intact_blob(path, progress)
+
+    def _require_unchanged(self) -> None:
+        if self._first_prints is not None and self._first_prints != self._fingerprint():
+            raise CheckpointError(f"{self.origin} has changed since it was loaded")
+
     @property
-    def verified_digest(self) -> str | None:
-        """The digest of the `manifest`, once that has been computed."""
-        return None if self._manifest is None else self._manifest.model_digest
+    def is_identified(self) -> bool:
+        """Whether it has a `manifest` or a `provisional_manifest`."""
+        return self._manifest is not None or self._first_prints is not None
 
     def adopt_digests(self, other: Checkpoint, cache_dir: Path) -> None:
         """Cache this model's manifest without reading its weights, given a model that has read the same bytes."""

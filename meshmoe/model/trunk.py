@@ -44,7 +44,7 @@ class QuantizedWeights(Mapping[str, StoredMatrix]):
     """Quantized matrices by parameter name. They are read on demand, so they need not all be in memory at once.
 
     Attributes:
-        identity: A text that is the same only where every name has the same matrix; None if there is no such text.
+        identity: A text that determines each name's matrix, together with the model's digest; None if nothing does.
     """
 
     def __init__(
@@ -203,8 +203,7 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None, *, lazy: 
     def read(weight: TrunkWeight) -> StoredMatrix:
         return reader.float_matrix(weight, dtype) if weight.name in floats else reader.matrix(weight)
 
-    digest = source.verified_digest if lazy else None
-    identity = None if digest is None else f"{digest} {dtype} {_reader_version()}"
+    identity = f"{dtype} {_reader_version()}" if lazy and source.is_identified else None
     return Trunk(model, QuantizedWeights(read, on_demand, tied, identity))
 
 

@@ -176,7 +176,8 @@ class StoredMatrix:
 
     def rows(self, chosen: slice | Tensor) -> StoredMatrix:
         """Select some output rows, in the given order. The result shares memory where possible."""
-        codes = self.codes[chosen].contiguous()
+        # For bytes, `index_select` copies whole rows, and indexing copies one byte at a time.
+        codes = self.codes[chosen].contiguous() if isinstance(chosen, slice) else self.codes.index_select(0, chosen)
         scales = None if self.scales is None else self.scales[chosen].contiguous()
         zeros = None if self.zeros is None else self.zeros[chosen].contiguous()
         return replace(self, outputs=codes.shape[0], codes=codes, scales=scales, zeros=zeros)

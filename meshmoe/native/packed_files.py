@@ -26,6 +26,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -34,7 +35,7 @@ from meshmoe.core.checksums import new_checksum
 from meshmoe.core.files import close_with
 from meshmoe.core.resources import cores
 from meshmoe.core.system import system
-from meshmoe.native.library import Kind
+from meshmoe.native.library import Kind, MatrixTable
 from meshmoe.native.matrix import LAYOUT, Matrix, StoredMatrix, pack, packed_bytes, packed_kind
 from meshmoe.native.packed_cache import (
     DIGEST_CHARS,
@@ -163,23 +164,8 @@ class PackedFiles:
         return self._map(self._directory / name, self._origin(name)) if ahead is None else ahead.result()
 
     def repays_copy(self, size_bytes: int) -> bool:
-        """Return whether weights of this size should have files even if they fit in RAM, so that they load faster.
-
-        This model's files count as free space, so that writing them does not change the answer.
-        """
-        if size_bytes < _COPY_BYTES_MIN:
-            return False
-        try:
-            usage = shutil.disk_usage(self._directory)
-            spare_bytes = usage.free - reserved_disk_bytes(usage.total)
-            for path in self._directory.iterdir():
-                if size_bytes <= _COPY_SHARE_MAX * spare_bytes:
-                    break
-                with contextlib.suppress(FileNotFoundError):  # another node has just finished and renamed it
-                    spare_bytes += path.stat().st_size
-        except OSError:
-            return False
-        return size_bytes <= _COPY_SHARE_MAX * spare_bytes
+        """Return `repays_copy`. This model's files count as free space, so writing them does not change the answer."""
+        return repays_copy(self._directory, size_bytes, self._directory.iterdir)
 
     def map_trunk_ahead(self) -> None:
         """Begin to verify and map the trunk's files on other threads, for `load`. `remove_unused_trunk` ends that."""
@@ -213,6 +199,10 @@ class PackedFiles:
     def expert_files(self) -> list[Path]:
         """List the packed experts."""
         return PackedModel(self._directory, 0.0).expert_files()
+
+    def has_experts(self) -> bool:
+        """Return whether any expert has been packed."""
+        return bool(self.expert_files())
 
     def has_space_for_experts(self, total_bytes: int) -> bool:
         """Return whether packed experts of this size fit on the disk, counting those that are there."""
@@ -293,6 +283,84 @@ class PackedFiles:
             return free_disk_space(self._directory, wanted_bytes, self._directory.parent) >= wanted_bytes
         except OSError:
             return False
+
+
+class DeferredFiles(PackedFiles):
+    """Keeps what would be written in RAM, because the model's digest is only a provisional one."""
+
+    def __init__(self, root: Path, model: str, digest: str, rounding: str) -> None:
+        """See `PackedFiles`. No directory is created for the model."""
+        super().__init__(root, model, digest, rounding)
+        self._open_real = partial(PackedFiles, root, model, rounding=rounding)
+        self._kept = dict[str, Mapping[str, Matrix]]()
+
+    def load(self, name: str, size_bytes: int, make: Callable[[], Mapping[str, Matrix]]) -> Mapping[str, Matrix]:
+        """See `PackedFiles`."""
+        if not self.is_worth_a_file(size_bytes):
+            return make()
+        if name not in self._kept:
+            self._kept[name] = make()
+        return _with_own_tables(self._kept[name])
+
+    def find(self, name: str) -> Mapping[str, Matrix] | None:
+        """See `PackedFiles`."""
+        return _with_own_tables(self._kept[name]) if name in self._kept else None
+
+    @property
+    def expert_bytes(self) -> int:
+        """The RAM that the experts among them take."""
+        return sum(_size_bytes(one) for name, one in list(self._kept.items()) if not name.startswith(TRUNK_PREFIX))
+
+    def has_experts(self) -> bool:
+        """See `PackedFiles`."""
+        return bool(self.expert_bytes)
+
+    def is_shared(self) -> bool:
+        """Return False, because it has no directory."""
+        return False
+
+    def repays_copy(self, size_bytes: int) -> bool:
+        """See `PackedFiles`."""
+        return repays_copy(self.root, size_bytes)
+
+    def write(self, digest: str, check: Callable[[], None]) -> None:
+        """Write the files under the real digest. ``check`` is called before each, and may raise. Raises `OSError`."""
+        with contextlib.closing(self._open_real(digest)) as real:
+            for name, matrices in list(self._kept.items()):
+                check()
+                real.load(name, _size_bytes(matrices), partial(dict, matrices))
+
+    def _open_directory(self) -> None:
+        self.root.mkdir(parents=True, exist_ok=True)
+
+
+def _size_bytes(matrices: Mapping[str, Matrix]) -> int:
+    return sum(matrix.size_bytes for matrix in matrices.values())
+
+
+def _with_own_tables(matrices: Mapping[str, Matrix]) -> dict[str, Matrix]:
+    """Copy matrices without their weights. Their users change fields such as the factor, which no file may get."""
+    return {name: Matrix(MatrixTable.from_buffer_copy(one.table), *one.owners) for name, one in matrices.items()}
+
+
+def repays_copy(directory: Path, size_bytes: int, own_files: Callable[[], Iterable[Path]] = tuple) -> bool:
+    """Return whether weights of this size should have files even if they fit in RAM, so that they load faster.
+
+    ``directory`` is on the disk for those files, and the space of ``own_files`` counts as free.
+    """
+    if size_bytes < _COPY_BYTES_MIN:
+        return False
+    try:
+        usage = shutil.disk_usage(directory)
+        spare_bytes = usage.free - reserved_disk_bytes(usage.total)
+        for path in own_files():
+            if size_bytes <= _COPY_SHARE_MAX * spare_bytes:
+                break
+            with contextlib.suppress(FileNotFoundError):  # another node has just finished and renamed it
+                spare_bytes += path.stat().st_size
+    except OSError:
+        return False
+    return size_bytes <= _COPY_SHARE_MAX * spare_bytes
 
 
 def trunk_name(description: object, tensors: Sequence[torch.Tensor | None]) -> str:

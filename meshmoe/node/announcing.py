@@ -119,13 +119,15 @@ def announce(
         gpu_served_percent=None if gpu is None else worker.rates.gpu_misses.served_percent,
         images=None if worker.images is None else worker.images.offer(),
         longest_route=None if worker.routes is None else worker.routes.longest_route(),
+        model_bytes=_blurred(worker.fixed_bytes, bits=6) + _blurred(worker.kv_ram_bytes),
     )
     network.gossip.publish(load, *_link_news(network))
 
 
-def _blurred(size: int) -> int:
-    """Round down to a power of two. A precise size would reveal prompts' lengths."""
-    return 1 << size.bit_length() >> 1
+def _blurred(size: int, bits: int = 1) -> int:
+    """Round down to so many significant bits. A precise size would reveal prompts' lengths."""
+    dropped = max(0, size.bit_length() - bits)
+    return size >> dropped << dropped
 
 
 def _routed_work(network: Network, worker: Worker) -> tuple[RoutedWork, ...]:

@@ -106,6 +106,7 @@ class Attachment:
             stack.callback(nursery.cancel_scope.cancel)
             worker = await self._open_worker(reserve, nursery, stack)
             stack.callback(worker.serving.vision.close)
+            worker.serving.booking.attach(reserve, worker.may_overbook)
             self.worker = worker
             async with trio.open_nursery() as working:
                 working.start_soon(self._serve, worker)

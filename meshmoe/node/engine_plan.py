@@ -28,9 +28,10 @@ from meshmoe.model.files.local import is_download
 from meshmoe.model.store.expert_store import ExpertStore, open_expert_store
 from meshmoe.model.store.forms import Conditions
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
-from meshmoe.network.peers import GossipDriver
+from meshmoe.network.peers import GossipDriver, Peers
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
+from meshmoe.sharing.drivers.memory import MemoryDriver
 from meshmoe.sharing.remote.client import Client
 from meshmoe.sharing.weights.closing import unmap_weights
 from meshmoe.sharing.weights.damage import DamageGuard
@@ -150,6 +151,14 @@ class EnginePlan:
 
         return await trio.to_thread.run_sync(conditions), scores
 
+    async def size_kv_cache(
+        self, engine: Engine, peers: Peers | None = None, planned_bytes: Callable[[], int] = lambda: 0
+    ) -> MemoryDriver:
+        """Give the KV cache its part of `offer`, and return what keeps it so. See `MemoryDriver` for the arguments."""
+        sizing = MemoryDriver(self.offer, self.needs, engine, peers, planned_bytes, can_page=self.maps)
+        await sizing.update()
+        return sizing
+
     def damage_guard(self, engine: Engine, gossip: GossipDriver | None = None) -> DamageGuard:
         """Attach a guard against damaged weights to the engine. Only the shared model has ``gossip``."""
         return DamageGuard(engine, self.files, self.settings.state_dir, self.source.manifest.model_digest, gossip)
@@ -161,7 +170,7 @@ class EnginePlan:
             self.source.source,
             self.model,
             fetch,
-            self.limits.kv_disk,
+            None if self.source.is_provisional else self.limits.kv_disk,
             settings.images_from,
             settings.image_tokens,
             threads=max(settings.threads, settings.threads_max),
@@ -188,26 +197,32 @@ async def plan_engine(
     files = open_expert_store(source.source, model.files)
     is_rounded = model.rounded is not None
     maps = await trio.to_thread.run_sync(partial(files.can_page, model.expert_bytes, is_rounded=is_rounded))
-    kv_dir = weight_dirs(settings.state_dir)[0] / KV_FILES
-    kept = KvDisk(kv_dir, f"{source.manifest.model_digest} {settings.weights}", settings.kv_disk_bytes)
     limits = EngineLimits(
         drafts=settings.drafts,
         threads=settings.threads,
         threads_max=settings.threads_max,
         kv_cache_bytes=settings.kv_cache_bytes,
-        kv_disk=kept if settings.kv_disk_bytes else None,
+        kv_disk=kv_disk_of(settings, None if source.is_provisional else source.manifest.model_digest),
         context_tokens=settings.context_tokens,
         expects_requests=settings.http is not None or not settings.peers,
     )
     needs = needs_of_loaded(model)
     rooms = GpuRooms(model, limits)
     offer = first_offer(settings, model, needs.trunk_bytes, rooms.planned, maps=maps)
-    offer = msgspec.structs.replace(offer, free_bytes=max(0, offer.free_bytes - loading_bytes))
+    free_bytes = offer.free_bytes + model.early_expert_bytes - loading_bytes
+    offer = msgspec.structs.replace(offer, free_bytes=max(0, free_bytes))
     if free_bytes_max is not None:
         offer = msgspec.structs.replace(offer, free_bytes=min(offer.free_bytes, free_bytes_max))
     pool = pool_for(offer, needs, settings, source, model, maps=maps, must_fit=free_bytes_max is None)
     limits = replace(limits, kv_cache_bytes_max=kv_bytes_reserved(offer, needs))
     return EnginePlan(settings, source, model, files, maps, needs, rooms, offer, limits, pool)
+
+
+def kv_disk_of(settings: NodeSettings, model_digest: str | None) -> KvDisk | None:
+    """Return where a model saves its prompts, if anywhere. Without its digest, that waits for `KvFiles.identify`."""
+    model = "" if model_digest is None else f"{model_digest} {settings.weights}"
+    directory = weight_dirs(settings.state_dir)[0] / KV_FILES
+    return KvDisk(directory, model, settings.kv_disk_bytes) if settings.kv_disk_bytes else None
 
 
 def pool_for(

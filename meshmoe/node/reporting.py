@@ -123,6 +123,7 @@ def _peers(
         address=network.endpoints.address(),
         capacity_bytes=worker.custody.budget.memory_bytes if worker is not None else 0,
         held_bytes=worker.pool.used_bytes if worker is not None else 0,
+        model_bytes=worker.fixed_bytes + worker.kv_ram_bytes if worker is not None else 0,
         experts_held=len(worker.pool.weights()) if worker is not None else 0,
     )
     me = replace(_with_gossip(me, own), software=status.software)
@@ -192,6 +193,7 @@ def _peer(network: Network, member: Member) -> PeerStatus:
         address=network.messenger.transport.address_of(name) or member.endpoints.address(),
         capacity_bytes=info.capacity_bytes if info else 0,
         held_bytes=load.expert_bytes_held if load else 0,
+        model_bytes=load.model_bytes if load else 0,
         experts_held=sum(byte.bit_count() for bitmap in view.holdings.values() for byte in bitmap) if view else 0,
         rtt_ms=round(rtt.median_ms, 3) if rtt else None,
         rtt_min_ms=round(rtt.min_ms, 3) if rtt else None,

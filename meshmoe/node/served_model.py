@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
@@ -95,19 +95,19 @@ class ServedModel:
         model_aliases: Other names under which it is listed.
         defaults: What is filled in where a request says nothing: the node's. A Modelfile is in the tokenizer.
         fingerprint: Identifies the version, the arithmetic and the rounding options, which determine an answer's bits.
+        is_hashed: Whether its digest is known. See `meshmoe.node.local.first_use`.
     """
 
     worker: Worker | _LocalWorker | None = None
     model_aliases: Sequence[str] = ()
     defaults = RequestDefaults()
     fingerprint = FINGERPRINT
+    is_hashed = True
 
     def __init__(self, name: str = "", engine: Engine | None = None, serving: Serving | None = None) -> None:
         """Wrap an engine and the `Serving` that runs requests on it. Without them, the model is not loaded."""
         self._name = name
         self._gate = RequestGate()
-        self.book_for: Callable[[GenerationRequest], Awaitable[None]] | None = None
-        """Books the memory that a request needs before it starts."""
         if engine is not None and serving is not None:
             self.worker = _LocalWorker(engine, serving)
 
@@ -153,8 +153,13 @@ class ServedModel:
 
     @property
     def unused_bytes(self) -> int:
-        """The memory that its KV cache has reserved but not yet taken from the operating system."""
-        return 0 if self.worker is None else unused_kv_bytes(self.worker.engine)
+        """The memory that is booked but may not be taken yet: for the KV cache, requests and mapped embeddings."""
+        if self.worker is None:
+            return 0
+        engine = self.worker.engine
+        native = engine.model.native
+        table_bytes = native.table_bytes if native is not None and native.mapped_files else 0
+        return unused_kv_bytes(engine) + self.worker.serving.booking.held_bytes + table_bytes
 
     @property
     def vram_bytes(self) -> int:
@@ -188,7 +193,6 @@ class ServedModel:
             self.context_tokens = self.context_tokens
             self.sampling = self.sampling
         self.worker = None
-        self.book_for = None
 
     def _problem(self) -> MeshmoeError | None:
         """Return the reason why a request cannot be served now, or None if it can."""
@@ -207,8 +211,6 @@ class ServedModel:
         if serving is not self._loaded().serving:  # the request was made for the previous model
             raise switching_error()
         self.admit()
-        if self.book_for is not None:
-            await self.book_for(request)
         with trio.CancelScope() as scope:
             self._gate.generations.add(scope)
             try:

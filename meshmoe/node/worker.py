@@ -14,9 +14,10 @@ import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.process.start_phases import start_phase
-from meshmoe.core.resources import memory
+from meshmoe.core.resources import is_memory_limited, memory
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.backends.native.gpu_division import GpuRoom
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.loaded_model import LoadedModel
@@ -144,7 +145,7 @@ class Worker:
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
             upkeep = self.groups, self.spares, self.rechecks, self.memory, self.context, self.serving.vision
-            for part in (*parts, *upkeep, self.expert_scores, self.images):
+            for part in (*parts, *upkeep, self.serving.booking, self.expert_scores, self.images):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._warm_up)
@@ -202,8 +203,8 @@ class Worker:
         return self.placement.observer.should_delay(arriving, decodes=decodes, has_needs=self.custody.has_needs)
 
     def problem(self) -> MeshmoeError | None:
-        """See `Readiness.problem`."""
-        return self.readiness.problem()
+        """See `Readiness.problem` and `MemoryDriver.context_problem`."""
+        return self.readiness.problem() or (self.memory and self.memory.context_problem())
 
     def missing_bytes(self) -> int:
         """Return the capacity that the mesh lacks in order to serve: none if this node can page experts from disk."""
@@ -220,18 +221,42 @@ class Worker:
 
     @property
     def weights_ram_bytes(self) -> int:
-        """The RAM that the weights take now."""
+        """The RAM that the model takes now, without its KV cache."""
         # Linux does not count mapped files as available, and other systems do.
         is_in_ram = not self.maps_experts or form_of(0, self.custody.reloader.conditions) is not Form.MAPPED
         expert_bytes = self.pool.used_bytes if is_in_ram else min(self.pool.used_bytes, system.mapped_bytes())
         held_bytes = expert_bytes + engine_ram_bytes(self.model, self.engine.backend, self.trunk_bytes)
-        return held_bytes + self.serving.vision.size_bytes
+        return held_bytes + self.serving.booking.size_bytes
+
+    @property
+    def kv_ram_bytes(self) -> int:
+        """The RAM that the KV cache takes now."""
+        backend = self.engine.backend
+        return max(0, backend.kv_cache_bytes - backend.blocks.free_bytes) if backend.gpu is None else 0
+
+    @property
+    def fixed_bytes(self) -> int:
+        """The RAM and VRAM that the model takes now, without `kv_ram_bytes`."""
+        backend = self.engine.backend
+        if backend.gpu is None or not isinstance(backend, NativeBackend):
+            return self.weights_ram_bytes
+        on_gpu_bytes = backend.residents.weights_vram_bytes + backend.kv_cache_bytes
+        return self.weights_ram_bytes + min(on_gpu_bytes, backend.gpu.memory_bytes - backend.gpu.unified_bytes)
+
+    def may_overbook(self) -> bool:
+        """Return whether requests may take memory that the table cannot grant, from what the offer has left free.
+
+        Under ``--memory`` they may only if experts are paged, which fill all memory but give way.
+        """
+        is_paged = self.memory is not None and self.pool.used_bytes > self.memory.expert_bytes
+        return not is_memory_limited() or (self.maps_experts and is_paged)
 
     @property
     def booked_bytes(self) -> int:
         """The RAM that it has taken, or has been promised."""
         backend = self.engine.backend
-        return self.weights_ram_bytes + self.pool.free_bytes + (backend.kv_cache_bytes if backend.gpu is None else 0)
+        promised_bytes = self.pool.free_bytes + self.serving.booking.held_bytes
+        return self.weights_ram_bytes + promised_bytes + (backend.kv_cache_bytes if backend.gpu is None else 0)
 
     @property
     def compact_percent(self) -> int:
@@ -321,10 +346,7 @@ async def open_worker(
         custody.reloader.ahead = ahead
         if maps:
             client.on_lacking = custody.need
-        sizing = MemoryDriver(
-            plan.offer, needs, engine, network.peers, lambda: custody.budget.size_of(custody.wanted), can_page=maps
-        )
-        await sizing.update()
+        sizing = await plan.size_kv_cache(engine, network.peers, lambda: custody.budget.size_of(custody.wanted))
         known = replace(placement_sizes(source.source, model.dtype, model.rounded), needs=needs)
         network.peers.row_bytes = known.row_bytes
         # Experts that are too small for files of their own are fetched again in moments.

@@ -133,9 +133,10 @@ def engine_ram_bytes(model: LoadedModel, backend: Backend, trunk_bytes: int) -> 
     """Return the RAM that the trunk takes now, and what a GPU with unified memory has taken."""
     if not isinstance(backend, NativeBackend):
         return trunk_bytes
-    if model.maps_trunk:  # Only Linux counts mapped files as used.
-        trunk_bytes = model.trunk_ram_bytes + min(backend.residents.mapped_trunk_bytes, system.mapped_bytes())
     gpu = backend.gpu
+    if model.native is not None and model.maps_trunk:
+        used_bytes = backend.residents.mapped_trunk_bytes + (model.native.head_bytes if gpu is None else 0)
+        trunk_bytes = model.trunk_ram_bytes + min(used_bytes, system.mapped_bytes())  # Only Linux counts them as used.
     if gpu is None:
         return trunk_bytes
     on_gpu_bytes = backend.residents.weights_vram_bytes + backend.kv_cache_bytes

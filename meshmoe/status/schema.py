@@ -39,6 +39,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         address: ``host:port`` of its control lane.
         capacity_bytes: Memory that it may use for experts.
         held_bytes: Memory that its resident experts take.
+        model_bytes: All RAM and VRAM that the shared model takes on it, with the used part of the KV cache.
         experts_held: Number of resident experts.
         rtt_ms: Round-trip time measured by probes; None for this node, and before the first probe.
         rtt_min_ms: The shortest of the recent round trips. Busy CPUs lengthen most of them, but seldom all.
@@ -95,6 +96,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     capacity_bytes: int
     held_bytes: int
     experts_held: int
+    model_bytes: int = 0
     rtt_ms: float | None = None
     rtt_min_ms: float | None = None
     rate_bytes_per_s: float | None = None
@@ -533,6 +535,12 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     usage: list[KeyUsageStatus] = []
     slowdowns: list[SlowdownStatus] = []
     schema: int = _SCHEMA
+
+    @property
+    def model_bytes(self) -> int:
+        """The memory that the shared model takes on all nodes, or the size of its files until one reports that."""
+        stored_bytes = 0 if self.model is None else self.model.trunk_bytes + self.model.expert_bytes_total
+        return sum(peer.model_bytes for peer in self.peers) or stored_bytes
 
     @property
     def part(self) -> str:

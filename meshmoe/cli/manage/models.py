@@ -114,8 +114,7 @@ def ps(socket_path: Path) -> None:
         name = next((copy.pulled_as for copy in pulled if copy.path in (path, path.parent)), served.name)
         nodes = [peer.node for peer in status.peers if peer.state == "alive" and (peer.experts_held or peer.is_self)]
         until = _shared_until(socket_path) if status.serving.ready else "not serving yet"
-        size_bytes = served.trunk_bytes + served.expert_bytes_total
-        rows.append(_running(name, size_bytes, served.context_tokens, nodes or [status.node], until))
+        rows.append(_running(name, status.model_bytes, served.context_tokens, nodes or [status.node], until))
     for local in status.local_models:
         if local.memory_bytes:
             until = _until(local.expires_s)

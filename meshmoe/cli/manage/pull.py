@@ -8,7 +8,7 @@ import logging
 import re
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -135,7 +135,7 @@ def pull(
       meshmoe pull Qwen/Qwen3-30B-A3B --part 1/3
       meshmoe pull Qwen/Qwen3-30B-A3B --part 2/3 --manifest qwen3.manifest
     """
-    checked_settings(join_parameters())  # a misspelled `storage` would fill the wrong disk
+    settings = checked_settings(join_parameters())  # a misspelled `storage` would fill the wrong disk
     choose = _choice(**selection)
     asked = name.strip()
     is_plain = not (target or revision or manifest_file or choose)
@@ -171,6 +171,8 @@ def pull(
         from meshmoe.model.kinds import ROUTES
 
         kind = kind_of(path)
+        if kind == "generate" and not is_assistant(path) and target is None and settings.get("packed_copy") != "off":
+            _pack(path, settings, progress)
         if as_json:
             click.echo(json.dumps({"model": name, "kind": kind, "path": str(path)}))
         elif is_assistant(path):
@@ -186,6 +188,14 @@ def pull(
         else:
             console.print(f"a node on this machine now answers {ROUTES[kind]} for this model name:")
             click.echo(name)
+
+
+def _pack(path: Path, settings: Mapping[str, Any], progress: ProgressBars) -> None:
+    """Pack a download for this machine's node. The model is complete even if that is interrupted."""
+    from meshmoe.library.packing import pack_ahead
+
+    with progress:
+        pack_ahead(path, cache_dir(), progress, settings.get("weights", "published"), settings.get("dtype", "auto"))
 
 
 def _can_use(ollamas: Copy) -> bool:

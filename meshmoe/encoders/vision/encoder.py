@@ -58,6 +58,12 @@ _TOKENS_DEFAULT = 1280
 _GEMMA_BUDGETS = (70, 140, 280, 560, 1120)
 """The numbers of tokens that Gemma 4 can scale an image to."""
 
+_ROW_PATCHES = 4
+"""The patches that become one row in most encoders."""
+
+_PATCH_VECTORS = 12
+"""A layer's buffers for one patch, in multiples of the encoder's width."""
+
 
 def unsupported_reason(source: WeightSource) -> str:
     """Return why this node cannot take images for a model without an mmproj file, or an empty string if it can."""
@@ -126,7 +132,7 @@ class VisionEncoder:
         try:
             self._config = config = load_config(directory)
             self._module, self._native = self._load(files, str(directory), gpus)
-            self._tokenizer = load_tokenizer(directory)
+            tokenizer = load_tokenizer(directory)
             self._processor = _processor(config.model_type, directory)
         except CheckpointError:
             raise
@@ -160,7 +166,9 @@ class VisionEncoder:
             if 4 * (size.shortest_edge or 0) > self._tokens_max * self._side**2:
                 self._options = {"size": {"shortest_edge": self._side**2, "longest_edge": size.longest_edge}}
         self.token = int(config.image_token_id)
-        self.mark = str(self._tokenizer.convert_ids_to_tokens(self.token))
+        self.mark = str(tokenizer.convert_ids_to_tokens(self.token))
+        ends = [config.boi_token_id, config.eoi_token_id] if config.model_type == "gemma4" else []
+        self._end_marks: list[str] = tokenizer.convert_ids_to_tokens(ends)
 
     def _load(self, files: TensorFiles, origin: str, gpus: GpuSource | None) -> tuple[Any, NativeVision | None]:
         """Return transformers' model, and the C library's encoder if it has one. Only one of them has the weights."""
@@ -252,13 +260,17 @@ class VisionEncoder:
     def _text_of(self, inputs: dict[str, Tensor]) -> str:
         """Build an image's placeholder, for families whose full processor would require torchvision."""
         if (count := inputs.pop("num_soft_tokens_per_image", None)) is not None:
-            ends = [self._config.boi_token_id, self._config.eoi_token_id]
-            return (self.mark * int(count[0])).join(self._tokenizer.convert_ids_to_tokens(ends))
+            return (self.mark * int(count[0])).join(self._end_marks)
         if "image_grid_thw" in inputs:
             return self.mark * (int(inputs["image_grid_thw"].prod()) // int(self._processor.merge_size) ** 2)
         each = self._config.vision_config.patch_size * self._config.spatial_merge_size
         down, across = (int(size) // int(each) for size in inputs["image_sizes"][0])
         return "[IMG_BREAK]".join([self.mark * across] * down) + "[IMG_END]"
+
+    def working_bytes(self, look: PreparedImage) -> int:
+        """Estimate the buffers in which `read` computes an image."""
+        patches = look.row_count * (_ROW_PATCHES if self._sizes is None else self._sizes.row_patches)
+        return 4 * patches * _PATCH_VECTORS * int(getattr(self._config.vision_config, "hidden_size", 0))
 
     @torch.inference_mode()
     def read(self, look: PreparedImage, check: Callable[[], None] = lambda: None) -> Tensor:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import io
 import math
 import warnings
+from contextlib import suppress
 
 import numpy as np
-from PIL import Image, ImageOps
+from PIL import ExifTags, Image, ImageOps
 
 from meshmoe.core.errors import RequestError
 
@@ -16,6 +17,10 @@ IMAGE_BYTES_MAX = 20 << 20
 
 _PIXELS_MAX = 51_000_000
 """The pixel limit of an image, which takes 200 MB once it is decoded. A 50-megapixel camera has up to 8192 x 6144."""
+
+_DECODING_BYTES = 8
+_TRANSPARENT_DECODING_BYTES = 20
+"""The memory for each pixel while an image is decoded and scaled. Pillow keeps four bytes, and copies them."""
 
 _FORMATS = ("PNG", "JPEG", "WEBP", "GIF")
 
@@ -27,6 +32,16 @@ _CONTRAST_MIN = 48
 
 _HIDDEN_SHARE_MAX = 0.01
 """The share of an outline that may be that faint, as highlights and the artifacts of compression are."""
+
+
+def decoding_bytes(data: bytes) -> int:
+    """Return the memory that an image file takes until it is scaled down, or 0 if `open_image` refuses it."""
+    with suppress(Exception), warnings.catch_warnings(action="ignore"):
+        image = Image.open(io.BytesIO(data), formats=_FORMATS)
+        pixels = image.width * image.height
+        if pixels <= _PIXELS_MAX:
+            return pixels * (_TRANSPARENT_DECODING_BYTES if image.has_transparency_data else _DECODING_BYTES)
+    return 0
 
 
 def open_image(data: bytes) -> Image.Image:
@@ -75,17 +90,17 @@ def fitting_size(width: int, height: int, side: int, tokens_max: int) -> tuple[i
 
 
 def _upright(image: Image.Image) -> Image.Image:
-    try:
-        return ImageOps.exif_transpose(image)
-    except Exception:  # damaged metadata does not make the pixels unusable
-        return image
+    with suppress(Exception):  # damaged metadata does not make the pixels unusable
+        if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:  # otherwise it would only be copied
+            return ImageOps.exif_transpose(image)
+    return image
 
 
 def _opaque(image: Image.Image) -> Image.Image:
     if image.mode.startswith("I"):  # 16-bit grayscale, which Pillow would clip to 8 bits
         return Image.fromarray((np.asarray(image) >> 8).astype(np.uint8)).convert("RGB")
     if not image.has_transparency_data:
-        return image.convert("RGB")
+        return image if image.mode == "RGB" else image.convert("RGB")
     seen = image.convert("RGBA")
     opaque = Image.new("RGB", seen.size, _background(seen))
     opaque.paste(seen, mask=seen)

@@ -64,7 +64,8 @@ class KvDisk(NamedTuple):
 
     Attributes:
         directory: A directory used only for this cache. It is created with the first file.
-        model: Identifies the model's weights: its digest, and after a space their precision.
+        model: Identifies the model's weights: its digest, and after a space their precision. While it is empty,
+            nothing is read, and sequences wait to be written.
         bytes_max: The size limit for all files in the directory, including those of other models.
     """
 
@@ -94,9 +95,9 @@ class KvFiles:
         self._pool = pool
         self._compute = compute
         self._pools = [pool] if pool.states is None else [pool, pool.states]
-        identity = f"{disk.model} {arithmetic}"
-        self._formats = [RecordFormat(identity, one.layout, state=one is not pool) for one in self._pools]
-        self._folder = hashlib.blake2b(b"".join(one.salt for one in self._formats), digest_size=12).hexdigest()
+        self._arithmetic = arithmetic
+        self._formats: list[RecordFormat] = []
+        self._folder = ""
         self._files: dict[str, tuple[int, int]] = {}
         """Each file's last use in ns and its size in bytes, by its path within the directory."""
         self._masks: dict[tuple[bytes, bool], frozenset[int]] = {}
@@ -106,6 +107,23 @@ class KvFiles:
         self.is_busy: Callable[[], bool] = lambda: False
         self._busy_until_s = 0.0
         """The time until which saving waits for a busy node."""
+        self._queue: deque[list[bytes]] = deque(maxlen=_TEXTS_MAX)
+        self._wakeup = trio.Event()
+        self._identified = trio.Event()
+        if disk.model:
+            self._open(disk)
+            self._identified.set()
+
+    async def identify(self, disk: KvDisk) -> None:
+        """Begin to read and write, once the model that was empty at first is known."""
+        await trio.to_thread.run_sync(self._open, disk)
+        self._identified.set()
+
+    def _open(self, disk: KvDisk) -> None:
+        self._disk = disk
+        identity = f"{disk.model} {self._arithmetic}"
+        self._formats = [RecordFormat(identity, one.layout, state=one is not self._pool) for one in self._pools]
+        self._folder = hashlib.blake2b(b"".join(one.salt for one in self._formats), digest_size=12).hexdigest()
         for path in disk.directory.glob("*/*"):
             with suppress(OSError):
                 if path.suffix == _PARTIAL:  # Left by a process that was killed while writing.
@@ -113,8 +131,6 @@ class KvFiles:
                     continue
                 info = path.stat()
                 self._index(f"{path.parent.name}/{path.name}", info.st_mtime_ns, info.st_size)
-        self._queue: deque[list[bytes]] = deque(maxlen=_TEXTS_MAX)
-        self._wakeup = trio.Event()
 
     def _file(self, name: bytes, layers: int, state: bool) -> str:
         return f"{self._folder}/{name.hex()}.{layers:x}.{_KINDS[state]}"
@@ -229,6 +245,7 @@ class KvFiles:
 
     async def run(self) -> None:
         """Write queued sequences, newest first, until cancelled. One that cannot be written is dropped."""
+        await self._identified.wait()
         while True:
             await self._wakeup.wait()
             self._wakeup = trio.Event()

@@ -36,6 +36,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.core.errors import RequestError
+from meshmoe.core.system import system
 
 if TYPE_CHECKING:
     from llguidance._lib import JsonCompileOptions
@@ -227,6 +228,8 @@ class Grammars:
             return _Vocabulary(from_tokenizer(self._model_tokenizer, self._vocabulary, sorted(self._eos_ids) or None))
         except Exception as error:  # llguidance has no specific exception for an unsupported tokenizer.
             raise _refusal(f"this model's tokenizer does not support schemas ({_line(str(error))})") from None
+        finally:
+            system.release_free_memory()  # The allocator would keep the tokenizer's JSON and its parsed copies.
 
     def _compile(self, schema: str) -> LLMatcher:
         """Compile a schema or grammar. Runs in a worker thread."""

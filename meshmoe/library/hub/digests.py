@@ -23,15 +23,17 @@ from meshmoe.library.hub.client import RangeReader
 from meshmoe.library.hub.download import Progress, fetch
 from meshmoe.library.hub.remote import HubFile, HubModel, open_remote
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.gguf.reuse import converting_once
 
 logger = logging.getLogger(__name__)
 
-_MODEL_BYTES_MIN = 1 << 30
+_MODEL_BYTES_MIN = 128 << 20
 """A smaller model is hashed in about the time that opening it once more would take."""
 
 _POLL_S = 0.1
 
 
+@converting_once()
 def fetch_with_digests(
     model: HubModel,
     directory: Path,
@@ -39,7 +41,7 @@ def fetch_with_digests(
     cache_dir: Path,
     before_replacing: Callable[[], None] = lambda: None,
 ) -> Checkpoint | EmbeddingModel | None:
-    """Do what `fetch` does, and leave the manifest of a new download in ``cache_dir``."""
+    """Do what `fetch` does, and leave the manifest and the converted tokenizer of a new download in ``cache_dir``."""
     if model.size_bytes < _MODEL_BYTES_MIN:
         return fetch(model, directory, progress, before_replacing=before_replacing)
     with tempfile.TemporaryDirectory(prefix="meshmoe-heads-", ignore_cleanup_errors=True) as heads:

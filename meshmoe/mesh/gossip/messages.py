@@ -223,6 +223,8 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     """None if it does not encode images for peers."""
     longest_route: LongestRoute | None = None
     """A peer uses it for the requests that its own routes cannot hold. None if the owner is its only node."""
+    model_bytes: ByteCount = 0
+    """The shared model's memory on it, with the used KV cache rounded down to a power of two. Only for display."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):

@@ -31,7 +31,22 @@ def wanted_ram_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
     return _STEP_BYTES * bisect_left(range(_STEPS_MAX), True, key=lambda steps: outcome(steps) == best)
 
 
-def least_cache_bytes(needs: ModelNeeds, context_tokens: int | None = None) -> int:
+def with_resident_weights(offer: MemoryOffer, needs: ModelNeeds, *, can_page: bool) -> MemoryOffer:
+    """Limit the KV cache in RAM of a model that is not shared to what its weights leave, or to the least context.
+
+    No further machine will relieve it, so only experts that it ``can_page`` give way to the default context.
+    """
+    if offer.gpu_bytes is not None:
+        return offer
+    (own,) = divide_memory(needs, [offer]).nodes
+    expert_bytes = min(own.expert_bytes, needs.expert_bytes) if can_page else needs.expert_bytes
+    left_bytes = max(
+        _least_cache_bytes(needs, offer.context_tokens), offer.free_bytes - needs.trunk_bytes - expert_bytes
+    )
+    return replace(offer, kv_bytes_max=left_bytes) if left_bytes < own.kv_bytes else offer
+
+
+def _least_cache_bytes(needs: ModelNeeds, context_tokens: int | None = None) -> int:
     """Return the size of the KV cache for the least context. ``context_tokens`` is ``--context``."""
     return needs.context.size_bytes(context_tokens or _CONTEXT_TOKENS_MIN)
 
@@ -39,4 +54,4 @@ def least_cache_bytes(needs: ModelNeeds, context_tokens: int | None = None) -> i
 def resident_bytes(needs: ModelNeeds, context_tokens: int | None = None, *, can_page: bool = False) -> int:
     """Return the memory for the least context and the weights, without the experts if they can be paged from disk."""
     expert_bytes = needs.expert_bytes_max if can_page else needs.expert_bytes
-    return needs.trunk_bytes + expert_bytes + least_cache_bytes(needs, context_tokens)
+    return needs.trunk_bytes + expert_bytes + _least_cache_bytes(needs, context_tokens)

@@ -197,7 +197,8 @@ class Machine:
         context = self.needs.context
         requested_bytes = int(_REQUESTED_KV_SHARE * self.memory_bytes)
         if self.offer.context_tokens is not None:
-            return min(context.size_bytes(self.offer.context_tokens), requested_bytes)
+            spare_bytes = self.memory_bytes - self.needs.trunk_bytes - self.needs.expert_bytes
+            return min(context.size_bytes(self.offer.context_tokens), max(requested_bytes, spare_bytes))
         return max(requested_bytes, min(self.memory_bytes, context.size_bytes(default_tokens(context))))
 
     @property

@@ -105,12 +105,14 @@ class Measured:
         promised_bytes: The part of it that the shared model may still take.
         shared_bytes: The RAM that the shared model has taken or has been promised; None if it is not loaded.
         vram_bytes: The memory that the open models take on GPUs.
+        is_limited: Whether ``--memory`` limits what is free.
     """
 
     free_bytes: int
     promised_bytes: int = 0
     shared_bytes: int | None = None
     vram_bytes: Mapping[ModelKey, int] = field(default_factory=dict)
+    is_limited: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,9 +54,11 @@ class Bookings:
         free_bytes -= _bytes_of(_loading(entries, entry))
         if self.budget_bytes is None:
             advice = "free some memory, or restart the node with `--local-memory SIZE` to reserve it"
-            yield free_bytes - measured.promised_bytes, advice
+            yield free_bytes - measured.promised_bytes, "raise --memory" if measured.is_limited else advice
             return
-        yield free_bytes, "free some memory"
+        yield free_bytes, "raise --memory" if measured.is_limited else "free some memory"
+        if entry is not None and entry.is_shared and entry.state == "open":
+            return
         booked_bytes = sum(other.memory_bytes for other in entries if other is not entry and not other.is_shared)
         yield self.budget_bytes - booked_bytes - total_bytes, "raise --local-memory"
 

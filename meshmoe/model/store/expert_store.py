@@ -19,12 +19,13 @@ from pathlib import Path
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.units import format_size
 from meshmoe.model.store.packed_experts import SUFFIX
 from meshmoe.model.store.partial import SPARE_BYTES, PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName, expert_files
 from meshmoe.native.matrix import Matrix
-from meshmoe.native.packed_files import PackedFiles
+from meshmoe.native.packed_files import DeferredFiles, PackedFiles
 
 logger = logging.getLogger(__name__)
 
@@ -96,8 +97,9 @@ class ExpertStore:
             self.source.evict_expert(expert)  # the new file reuses these pages, instead of taking as many again
             return matrices
 
-        is_large = cache.is_worth_a_file(size_bytes)
-        return cache.load(_copy_name(expert), size_bytes, pack_and_evict if is_large else pack)
+        # The bytes of a deferred copy have yet to be hashed.
+        evicts = cache.is_worth_a_file(size_bytes) and not isinstance(cache, DeferredFiles)
+        return cache.load(_copy_name(expert), size_bytes, pack_and_evict if evicts else pack)
 
     def can_page(self, packed_bytes: Sequence[int], *, is_rounded: bool) -> bool:
         """Return whether every expert could have a packed file, since any of them may come to this node.
@@ -116,7 +118,16 @@ class ExpertStore:
 
     def has_copies(self) -> bool:
         """Return whether the cache has a packed copy of any expert."""
-        return self._cache is not None and bool(self._cache.expert_files())
+        return self._cache is not None and self._cache.has_experts()
+
+    def announce_copy(self, size_bytes: int) -> None:
+        """Tell the user what a packed copy of the model's files will cost."""
+        logger.info(
+            "a packed copy of the experts will take up to %s in %s, for faster restarts and for paging; "
+            "--packed-copy off does without it",
+            format_size(size_bytes),
+            self.directory,
+        )
 
     def are_copies_shared(self) -> bool:
         """Return whether another node may be using the packed copies."""

@@ -150,9 +150,9 @@ class PartialStore(WeightSource):
         return self._plan()[1]
 
     @property
-    def verified_digest(self) -> str:
-        """The digest of the manifest."""
-        return self.model_digest
+    def is_identified(self) -> bool:
+        """True, because a store has its manifest from the start."""
+        return True
 
     # --- receiving -----------------------------------------------------------------------------------------------
 

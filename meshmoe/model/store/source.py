@@ -154,9 +154,9 @@ class WeightSource(ABC):
         return str(self.directory)
 
     @property
-    def verified_digest(self) -> str | None:
-        """The digest of the model that all reads of weights are checked against, or None if they are not checked."""
-        return None
+    def is_identified(self) -> bool:
+        """Whether what is read of the weights is checked against the model's digest before anything is stored of it."""
+        return False
 
     @property
     def config(self) -> Any:

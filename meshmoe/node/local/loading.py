@@ -9,13 +9,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import msgspec
 import trio
 
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.formats.modelfile import add_modelfile
-from meshmoe.core.errors import CheckpointError
+from meshmoe.core.errors import CapacityError, CheckpointError
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.resources import is_memory_limited
 from meshmoe.encoders.embedding import Embedder, memory_needed
 from meshmoe.encoders.embedding_files.files import open_embedding_model
 from meshmoe.encoders.vision.encoder import unsupported_reason
@@ -27,8 +27,8 @@ from meshmoe.engine.loaded_model import recommended_sampling
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.library.needs import needs_of
 from meshmoe.library.removal import mark_in_use, note_custody, release_in_use
-from meshmoe.mesh.memory.division import context_loss, divide_memory, usable_offer
-from meshmoe.mesh.memory.lone import least_cache_bytes, resident_bytes, wanted_ram_bytes
+from meshmoe.mesh.memory.division import context_loss, usable_offer
+from meshmoe.mesh.memory.lone import resident_bytes, wanted_ram_bytes, with_resident_weights
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.forms import Conditions, may_write_files
@@ -37,10 +37,11 @@ from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import generation_config_of
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.engine_plan import EnginePlan, OpenEngine, plan_engine
-from meshmoe.node.local.booking import Extras, overhead_bytes
 from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
+from meshmoe.node.local.first_use import FirstUse, answers_first
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.served_model import ServedModel, fingerprint_of
+from meshmoe.node.serving.booking import Booking, overhead_bytes
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.table.driver import Reserve
 from meshmoe.sharing.drivers.memory import release_pinned_memory
@@ -158,27 +159,30 @@ async def _open_generator(
     async with AsyncExitStack() as stack:
         plan, (engine, conditions, scores, ahead) = await _open_engine(entry, settings, reserve, stack)
         nursery = await stack.enter_async_context(trio.open_nursery())
-        reserve.settle(await _size_kv_cache(plan, engine, is_limited=settings.local_memory_bytes is not None))
-        await _load_experts(plan, engine, conditions, ahead)
-        await warm_up(engine)
         serving = Serving(engine, await trio.to_thread.run_sync(plan.vision, _never_fetched))
         serving.meters = meters
+        await _settle_memory(plan, engine, serving.booking, reserve, has_budget=settings.local_memory_bytes is not None)
+        await _load_experts(plan, engine, conditions, ahead)
+        await warm_up(engine)
         model = ServedModel(entry.name, engine, serving)
         model.fingerprint = fingerprint_of(plan.settings)
         checks = FileChecks(
             plan.files, plan.pool, None, engine, plan.damage_guard(engine), _raise_damage, _never_fetched
         )
-        extras = Extras(reserve, plan.model.vocabulary_size, serving.vision)
-        model.book_for = extras.book_for
-        for task in (serving.vision.run, extras.run, scores.run, checks.run):
+        for task in (serving.vision.run, serving.booking.run, scores.run, checks.run):
             nursery.start_soon(task)
         for watch in (_raise_on_failure, release_pinned_memory):
             nursery.start_soon(watch, engine)
+        first_use = FirstUse(plan, engine, model) if plan.source.is_provisional else None
+        if first_use is not None:
+            nursery.start_soon(first_use.run)
         try:
             yield model
         finally:
             model.close()
             serving.vision.close()
+        if first_use is not None:
+            await first_use.finish()
         nursery.cancel_scope.cancel()
 
 
@@ -197,17 +201,20 @@ async def _open_engine(
     async with make_room(settings, needs, reserve) as wanted_bytes:
         least_bytes = min(wanted_bytes, resident_bytes(needs, settings.context_tokens, can_page=can_page))
         spare_bytes = await reserve(wanted_bytes + other_bytes, least_bytes=least_bytes + other_bytes)
-        source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint)
-        # From this note, `meshmoe rm` learns which packed copy to delete with the model.
-        await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
-        load = partial(load_for_node, settings, source, needs_gpu=False)
+        is_provisional = spare_bytes >= 0 and await trio.to_thread.run_sync(answers_first, checkpoint, needs, settings)
+        source = await open_checkpoint(
+            entry.path, settings.cache_dir, lambda *_: None, checkpoint=checkpoint, is_provisional=is_provisional
+        )
+        if not is_provisional:  # From this note, `meshmoe rm` learns which packed copy to delete with the model.
+            await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
+        load = partial(load_for_node, settings, source, is_shared=False)
         model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
     stack.callback(unlock_packed, model)
     # It is added afterwards, so that the names of one file share its digest and its packed copy.
     await trio.to_thread.run_sync(lambda: add_modelfile(modelfile_of(entry), model.tokenizer))
     async with reserve.sizing:
         # Other models may have been loading meanwhile, and must not count on what this one's KV cache may take.
-        spare_bytes = min(spare_bytes, reserve.spare_bytes(needs.trunk_bytes + other_bytes))
+        spare_bytes = min(spare_bytes, reserve.spare_bytes(needs.trunk_bytes + model.early_expert_bytes + other_bytes))
         plan = await plan_engine(settings, source, model, wanted_bytes + spare_bytes)
         reserve.settle(reserve.booked_bytes + max(0, min(spare_bytes, plan.limits.kv_cache_bytes_max or 0)))
         opened = await stack.enter_async_context(plan.open(is_alone=True))
@@ -216,24 +223,25 @@ async def _open_engine(
     return plan, opened
 
 
-async def _size_kv_cache(plan: EnginePlan, engine: Engine, *, is_limited: bool) -> int:
-    """Give the KV cache its part of the memory, and return the RAM that the model then takes at most.
+async def _settle_memory(
+    plan: EnginePlan, engine: Engine, booking: Booking, reserve: Reserve, *, has_budget: bool
+) -> None:
+    """Size the KV cache, and book the RAM that the model then takes at most.
 
-    Where experts cannot give way, for lack of files or under ``--local-memory``, the default context does.
+    Raises:
+        CapacityError: It cannot have its ``--context``.
     """
     needs = plan.needs
-    (own,) = divide_memory(needs, [plan.offer]).nodes
-    is_on_gpu = engine.backend.gpu is not None
-    expert_bytes = min(own.expert_bytes, needs.expert_bytes) if plan.maps and not is_limited else needs.expert_bytes
-    weight_bytes = needs.trunk_bytes + expert_bytes
-    left_bytes = max(least_cache_bytes(needs, plan.offer.context_tokens), plan.offer.free_bytes - weight_bytes)
-    if not is_on_gpu and left_bytes < own.kv_bytes:
-        (own,) = divide_memory(needs, [msgspec.structs.replace(plan.offer, kv_bytes_max=left_bytes)]).nodes
-    if plan.offer.kv_cache_bytes is None:
-        await engine.resize_kv_cache(own.kv_bytes, own.blocks_bytes)
-    return (
-        overhead_bytes(plan.model.vocabulary_size) + weight_bytes + (0 if is_on_gpu else engine.backend.kv_cache_bytes)
-    )
+    can_page = plan.maps and not has_budget and not plan.source.is_provisional
+    plan.offer = with_resident_weights(plan.offer, needs, can_page=can_page)
+    sizing = await plan.size_kv_cache(engine)
+    if (problem := sizing.context_problem()) is not None:
+        raise CapacityError(f"{plan.source.name} cannot be loaded: {problem}")
+    expert_bytes = sizing.expert_bytes if can_page else needs.expert_bytes
+    kv_bytes = engine.backend.kv_cache_bytes if engine.backend.gpu is None else 0
+    reserve.settle(booking.size_bytes + needs.trunk_bytes + expert_bytes + kv_bytes)
+    may_overbook = can_page and (expert_bytes < needs.expert_bytes or not is_memory_limited())
+    booking.attach(reserve, lambda: may_overbook)
 
 
 async def _load_experts(plan: EnginePlan, engine: Engine, conditions: Conditions, ahead: ExpertsAhead | None) -> None:

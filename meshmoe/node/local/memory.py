@@ -13,9 +13,9 @@ from meshmoe.library.needs import needs_of
 from meshmoe.mesh.memory.division import usable_offer
 from meshmoe.mesh.memory.lone import wanted_ram_bytes
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
-from meshmoe.node.local.booking import overhead_bytes
 from meshmoe.node.local.loading import make_room, unshared_settings
 from meshmoe.node.served_model import MeshModel
+from meshmoe.node.serving.booking import overhead_bytes
 from meshmoe.node.table.driver import Reserve, TableDriver
 from meshmoe.node.worker import nodes_here
 from meshmoe.sharing.weights.source import ModelSource

@@ -144,8 +144,9 @@ class Spreading:
         while True:
             await self._woken.wait()
             self._woken = trio.Event()
-            for entry in list(self._loaded()):
-                await self.identity(entry)
+            for entry, model in list(self._loaded().items()):
+                if entry.kind != "generate" or model.is_hashed:  # otherwise this would hash it a second time
+                    await self.identity(entry)
             if any(one.identity for one in self._models.values()):
                 self._registry.announce()
             await self._registry.references.save()

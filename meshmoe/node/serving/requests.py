@@ -32,6 +32,7 @@ from meshmoe.engine.generation import (
 from meshmoe.mesh.gossip.messages import unpack_bitmap
 from meshmoe.mesh.placement.cost.inputs import PROMPT_ROWS, RESPONSE_TOKENS
 from meshmoe.network.peers import Peers
+from meshmoe.node.serving.booking import Booking
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.sharing.remote.client import Client
 from meshmoe.status.availability import Availability, OwnState
@@ -173,6 +174,9 @@ class Serving:
     def __init__(self, engine: Engine, vision: VisionService) -> None:
         self._engine = engine
         self.vision = vision
+        self.booking = Booking(engine.model.vocabulary_size)
+        self.booking.vision_bytes = lambda: vision.size_bytes + vision.working_bytes
+        vision.holding = self.booking.holding
         self.finished = 0
         self.failed = 0
         self.cancelled = 0
@@ -203,7 +207,10 @@ class Serving:
         self._open += 1
         try:
             await encode(await self.vision.unknown(request.images))
-            async with self._engine.generate(request, encode) as events:
+            async with (
+                self.booking.for_request(request) as note_token,
+                self._engine.generate(request, encode) as events,
+            ):
 
                 async def watched() -> AsyncIterator[GenerationEvent]:
                     nonlocal outcome
@@ -219,6 +226,7 @@ class Serving:
                             self.completion_tokens += event.stats.completion_tokens
                             self.meters.add(event.stats)
                         elif isinstance(event, TokenEvent):
+                            note_token()
                             now_s = perf_counter()
                             self.meters.tokens_written += 1
                             meter.observe(now_s - since_s)

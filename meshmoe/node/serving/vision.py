@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, OrderedDict, deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
@@ -38,6 +38,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.encoders.vision.encoder import VisionEncoder, unsupported_reason
+from meshmoe.encoders.vision.images import decoding_bytes
 from meshmoe.encoders.vision.mmproj import Mmproj, encoder_directory, find_mmproj
 from meshmoe.engine.generation import GenerationRequest, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
@@ -88,10 +89,12 @@ class VisionService:
 
     Attributes:
         unsupported_reason: Why this node cannot take images. Empty if it can.
+        kept: The disk cache, if there is one.
         places: The URL prefixes below which requests may refer to images.
         encode_elsewhere: Gets an image and the bytes of the encoder's weights. It returns a peer and the rows from it,
             or None if this node should compute them.
         queued_work: The multiply-adds of the images that this node is encoding or has yet to encode.
+        holding: Books memory for the duration of a block, or raises `CapacityError`.
     """
 
     def __init__(
@@ -113,7 +116,7 @@ class VisionService:
         """
         self._source = source
         self._fetch = fetch
-        self._kept = kept
+        self.kept = kept
         self._tokens_max = tokens_max
         self._threads = threads
         self._gpus = gpus
@@ -130,8 +133,10 @@ class VisionService:
         self._encoder: VisionEncoder | None = None
         self._used_s = 0.0
         self._loaded_bytes = 0
+        self._working_bytes = 0
         self.encode_elsewhere: _EncodeElsewhere | None = None
         self.queued_work = 0
+        self.holding: Callable[[int], AbstractAsyncContextManager[None]] = lambda _: nullcontext()
         self._queued = Counter[bytes]()
         """The number of requests that wait for this node to encode each image."""
         self._sent = dict[bytes, trio.Event]()
@@ -143,6 +148,9 @@ class VisionService:
         self._latest: PreparedImage | None = None
         self._has_freed = False
         """Whether an image has freed memory, which the allocator keeps from the system unless it is asked."""
+        self._decoding = trio.Lock()
+        self._encoding = trio.Lock()
+        """These two make images wait before they book memory. A cancelled one's thread keeps only its limiter."""
         self._looking = trio.CapacityLimiter(1)
         self._reading = trio.CapacityLimiter(1)
 
@@ -150,6 +158,11 @@ class VisionService:
     def weight_bytes(self) -> int:
         """The RAM that the encoder's weights take now."""
         return 0 if self._encoder is None else self._encoder.weight_bytes
+
+    @property
+    def working_bytes(self) -> int:
+        """The buffers that the encoder keeps for its next image."""
+        return self._working_bytes if self.weight_bytes else 0
 
     @property
     def size_bytes(self) -> int:
@@ -209,6 +222,7 @@ class VisionService:
 
         Raises:
             RequestError: It is not an image, or is too large.
+            CapacityError: There is no memory to decode it.
         """
         vision_encoder = await self._open()
         digest = await trio.to_thread.run_sync(lambda: sha256(data).digest())
@@ -216,9 +230,11 @@ class VisionService:
         if found is not None and found.rows is None and not found.file:
             found = found.emptied(data)
         if found is None:
-            found = await trio.to_thread.run_sync(
-                vision_encoder.look, data, limiter=self._looking, abandon_on_cancel=True
-            )
+            pixel_bytes = await trio.to_thread.run_sync(decoding_bytes, data)
+            async with self._decoding, self.holding(pixel_bytes):
+                found = await trio.to_thread.run_sync(
+                    vision_encoder.look, data, limiter=self._looking, abandon_on_cancel=True
+                )
             # A request holds all its images until they are encoded, so only the latest keeps its large pixel tensors.
             if self._latest is not None:
                 self._latest.inputs = {}
@@ -265,8 +281,8 @@ class VisionService:
     async def unknown(self, images: Sequence[PromptImage]) -> list[PromptImage]:
         """Return those of the images that this node has never encoded. The KV cache may have the others."""
         for look in (image.look for image in images):
-            if not look.rows_digest and self._kept is not None:
-                await trio.to_thread.run_sync(_restore_digest, self._kept, look)
+            if not look.rows_digest and self.kept is not None:
+                await trio.to_thread.run_sync(_restore_digest, self.kept, look)
         return [image for image in images if not image.look.rows_digest]
 
     async def read(self, images: Sequence[PromptImage], *, is_transient: bool = False) -> None:
@@ -278,16 +294,16 @@ class VisionService:
             MeshmoeError: The encoder's weights cannot be loaded again, or are no longer the same, or memory ran out.
         """
         for look in (image.look for image in images):
-            if look.rows is None and self._kept is not None:
-                await trio.to_thread.run_sync(_restore_rows, self._kept, look)
+            if look.rows is None and self.kept is not None:
+                await trio.to_thread.run_sync(_restore_rows, self.kept, look)
             is_new = look.rows is None
             while (sent := self._sent.get(look.digest)) is not None:
                 await sent.wait()
             if look.rows is None and look.digest not in self._queued and self.encode_elsewhere is not None:
                 await self._send(look, self.encode_elsewhere)
             rows = await self.encode_here(look)
-            if is_new and self._kept is not None and not is_transient:
-                await trio.to_thread.run_sync(_save_rows, self._kept, look, rows)
+            if is_new and self.kept is not None and not is_transient:
+                await trio.to_thread.run_sync(_save_rows, self.kept, look, rows)
             self._remember(look)
 
     def _remember(self, encoded: PreparedImage) -> None:
@@ -306,9 +322,15 @@ class VisionService:
         self.queued_work += look.work
         try:
             vision_encoder = await self._open(needs_weights=True)
-            return await trio.to_thread.run_sync(
-                self._read, vision_encoder, look, limiter=self._reading, abandon_on_cancel=True
-            )
+            working_bytes = vision_encoder.working_bytes(look)
+            image_bytes = 4 * look.row_count * look.row_floats
+            if not look.inputs:  # It is decoded again.
+                image_bytes += await trio.to_thread.run_sync(decoding_bytes, look.file)
+            async with self._encoding, self.holding(image_bytes + max(0, working_bytes - self._working_bytes)):
+                self._working_bytes = max(self._working_bytes, working_bytes)
+                return await trio.to_thread.run_sync(
+                    self._read, vision_encoder, look, limiter=self._reading, abandon_on_cancel=True
+                )
         finally:
             self._queued -= Counter([look.digest])
             self.queued_work -= look.work
@@ -345,15 +367,23 @@ class VisionService:
             if before is not None and (before.weight_bytes or not needs_weights):
                 return before
             if isinstance(self._source, Checkpoint):
-                loaded = await trio.to_thread.run_sync(self._load_own, self._source)
+                async with self.holding(await trio.to_thread.run_sync(self._stored_bytes, self._source)):
+                    loaded = await trio.to_thread.run_sync(self._load_own, self._source)
             else:
                 loaded = await self._load_from_store()
             if before is not None and loaded.digest != before.digest:  # the caches are keyed by the first one
                 raise CheckpointError("the vision encoder's files have changed since it was loaded: restart this node")
             self._encoder = loaded
             self._loaded_bytes = loaded.weight_bytes
+            self._working_bytes = 0
             self._used_s = trio.current_time()
             return loaded
+
+    def _stored_bytes(self, source: Checkpoint) -> int:
+        """Return the size of the encoder in the model's own files. Blocks."""
+        if self._mmproj is None:
+            return source.unit_bytes(UnitName("tower"))
+        return sum(spec.size_bytes for spec in self._mmproj.files.tensors.values())
 
     def _load_own(self, source: Checkpoint) -> VisionEncoder:
         """Load the encoder from the model's own files. Runs in a thread."""
@@ -387,7 +417,9 @@ class VisionService:
                 "the vision encoder is only checked for damage, because the node that this one joined through reported "
                 "no digest for it: to verify it, restart this node with --peer set to one that is up to date"
             )
-        return await trio.to_thread.run_sync(self._load, place, TensorFiles(place), digest)
+        files = await trio.to_thread.run_sync(TensorFiles, place)
+        async with self.holding(sum(spec.size_bytes for spec in files.tensors.values())):
+            return await trio.to_thread.run_sync(self._load, place, files, digest)
 
 
 def _rows_file(kept: KvDisk, look: PreparedImage, part: bytes = b"") -> Path:

@@ -21,7 +21,7 @@ from typing import Any, Protocol
 import trio
 
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, NotReadyError, cause
-from meshmoe.core.resources import memory
+from meshmoe.core.resources import is_memory_limited, memory
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.mesh.table import events
@@ -178,7 +178,8 @@ class TableDriver:
         """Measure the free memory, and what the open models hold."""
         unused_bytes = sum(model.unused_bytes for model in self.loaded.values())
         vram_bytes = {key: model.vram_bytes for key, model in self.loaded.items()}
-        measured = Measured(memory().available_bytes - FREE_BYTES_MIN - unused_bytes, vram_bytes=vram_bytes)
+        free_bytes = memory().available_bytes - FREE_BYTES_MIN - unused_bytes
+        measured = Measured(free_bytes, vram_bytes=vram_bytes, is_limited=is_memory_limited())
         return measured if self.sharing is None else self.sharing.with_own_memory(measured)
 
     async def until(self, is_so: Callable[[], object]) -> None:
@@ -283,6 +284,8 @@ class TableDriver:
                 free_memory(leftover)
         finally:
             del self._lives[key]
+            if key in self._answers:  # A request that was interrupted still waits in `Reserve.more`.
+                self._answers[key].give(error=NotReadyError(f"{key.name} has been unloaded: try again"))
             self.feed(events.Closed(key, error))
         self.on_change()
 

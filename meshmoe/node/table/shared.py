@@ -251,7 +251,7 @@ class SharedDriver:
             return measured
         return replace(
             measured,
-            promised_bytes=worker.pool.free_bytes + unused_kv_bytes(worker.engine),
+            promised_bytes=worker.pool.free_bytes + unused_kv_bytes(worker.engine) + worker.serving.booking.held_bytes,
             shared_bytes=worker.booked_bytes,
             vram_bytes={**measured.vram_bytes, attached.key: vram_bytes(worker.engine)},
         )

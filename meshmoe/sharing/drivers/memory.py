@@ -1,4 +1,4 @@
-"""Sizes this node's KV cache by `divide_memory`, whose answer changes as nodes come and go.
+"""Sizes every model's KV cache by `divide_memory`, whose answer for a shared one changes as nodes come and go.
 
 The planner asks the same function for the experts' part of the memory. This driver decides only when to resize.
 """
@@ -10,7 +10,8 @@ from contextlib import suppress
 
 import trio
 
-from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.errors import CapacityError, MeshmoeError
+from meshmoe.core.resources import is_memory_limited
 from meshmoe.core.system import system
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
@@ -74,12 +75,15 @@ class MemoryDriver:
         offer: MemoryOffer,
         needs: ModelNeeds,
         engine: Engine,
-        peers: Peers,
+        peers: Peers | None,
         pinned_bytes: Callable[[], int],
         *,
         can_page: bool = False,
     ) -> None:
-        """``pinned_bytes`` returns the size of the planned experts. With ``can_page``, they can wait on the disk."""
+        """``pinned_bytes`` returns the size of the planned experts. With ``can_page``, they can wait on the disk.
+
+        A model that is not shared has no ``peers``, and needs only one `update`.
+        """
         self.offer = offer
         self._needs = needs
         self._engine = engine
@@ -90,10 +94,38 @@ class MemoryDriver:
         self._applied_s = 0.0
         self._routed_for: tuple[list[MemoryOffer], int] | None = None
         self._routed_share_max = 0.0
+        self._has_held_context = False
+
+    @property
+    def expert_bytes(self) -> int:
+        """The memory that the experts have beside the KV cache."""
+        return min((self._applied or self._own_part()).expert_bytes, self._needs.expert_bytes)
+
+    def context_problem(self) -> CapacityError | None:
+        """Return the refusal for a model that cannot have its ``--context``.
+
+        Once it has had it, a machine that fails only shortens the context, so that the others go on serving.
+        """
+        if self._has_held_context or self.offer.context_tokens is None:
+            return None
+        backend = self._engine.backend
+        tokens = max(backend.tokens_max, backend.tokens_max_before, self.expected_tokens())
+        self._has_held_context = tokens >= min(self.offer.context_tokens, self._needs.context.tokens_max)
+        if self._has_held_context:
+            return None
+        advice = "free some memory" if self._peers is None else "add a machine"
+        if is_memory_limited():
+            advice = "raise --memory"
+        if self.offer.kv_cache_bytes is not None:
+            advice = "omit --kv-cache"
+        return CapacityError(
+            f"there is memory for a context of {tokens:,} tokens, but --context asks for "
+            f"{self.offer.context_tokens:,}: lower --context, or {advice}"
+        )
 
     async def run(self) -> None:
         """Work until cancelled."""
-        while True:
+        while self._peers is not None:
             with trio.move_on_after(_RETRY_S):
                 await self._peers.wait_changed()
             with suppress(MeshmoeError):  # The node is overloaded or stopping, and the next change tries again.
@@ -148,6 +180,8 @@ class MemoryDriver:
 
     def _mesh(self) -> tuple[list[MemoryOffer], int]:
         """Return the serving nodes' offers, this one's first, and the capacity of those that make none."""
+        if self._peers is None:
+            return [self.offer], 0
         infos = [view.info for name, view in self._peers.serving().items() if name != self._peers.node and view.info]
         offers = [self.offer, *(info.memory for info in infos if info.memory is not None)]
         return offers, sum(info.capacity_bytes for info in infos if info.memory is None)

@@ -57,12 +57,7 @@ def conditions_of(
 
 def announce_packed_copy(model: LoadedModel, files: ExpertStore) -> None:
     """Tell the user what a packed copy of the model's files will cost."""
-    logger.info(
-        "a packed copy of the experts will take up to %s in %s, for faster restarts and for paging; "
-        "--packed-copy off does without it",
-        format_size(sum(model.expert_bytes[expert.layer] for expert in model.experts)),
-        files.directory,
-    )
+    files.announce_copy(sum(model.expert_bytes[expert.layer] for expert in model.experts))
 
 
 class Reloader:

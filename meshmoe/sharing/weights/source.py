@@ -39,7 +39,7 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
 from meshmoe.native.gpu import GpuError
-from meshmoe.native.packed_files import PackedFiles
+from meshmoe.native.packed_files import DeferredFiles, PackedFiles
 from meshmoe.network.network import Network
 from meshmoe.network.transfers.transfer import UnitClient, from_any_peer
 from meshmoe.sharing.weights.closing import close_weights, closed_on_error
@@ -75,6 +75,7 @@ class ModelSource:
         planned: After a sleep or another model's turn, the experts that this node held before it.
         ollama_name: The name in Ollama's store whose Modelfile is part of it; empty if there is none.
         places: Its `model_path`, and that with all links resolved. They are found once, because a drive may stall.
+        is_provisional: Whether ``manifest`` is `Checkpoint.provisional_manifest`, under which nothing may be stored.
     """
 
     source: WeightSource
@@ -89,6 +90,7 @@ class ModelSource:
     planned: tuple[ExpertId, ...] = ()
     ollama_name: str = ""
     places: tuple[Path, Path] = (Path(), Path())
+    is_provisional: bool = False
 
     @property
     def store(self) -> PartialStore | None:
@@ -114,11 +116,12 @@ async def open_checkpoint(
     settings: NodeSettings | None = None,
     *,
     checkpoint: Checkpoint | None = None,
+    is_provisional: bool = False,
 ) -> ModelSource:
     """Open a checkpoint and compute its digests, or load them from the cache.
 
     With a node's ``settings``, its memory is checked first, because hashing a large model takes many minutes.
-    ``checkpoint`` is the directory's, if the caller has read its headers already.
+    ``checkpoint`` is the directory's, if the caller has read its headers already. See `ModelSource` for the last.
 
     Raises:
         CapacityError: The trunk can neither be mapped nor fit in this machine's memory.
@@ -136,7 +139,8 @@ async def open_checkpoint(
         progress("computing the model's digest", done_bytes, total_bytes)
 
     with closed_on_error(checkpoint), start_phase("digest"):
-        manifest = await trio.to_thread.run_sync(lambda: checkpoint.manifest(report, cache_dir=cache_dir))
+        hashing = partial(checkpoint.manifest, report, cache_dir=cache_dir)
+        manifest = await trio.to_thread.run_sync(checkpoint.provisional_manifest if is_provisional else hashing)
 
     def describe() -> ModelSource:
         origin = ""
@@ -152,6 +156,7 @@ async def open_checkpoint(
             path=directory,
             hub_name=cached_repository(Path(checkpoint.origin)),
             places=_places_of(Path(checkpoint.origin)),
+            is_provisional=is_provisional,
         )
 
     with closed_on_error(checkpoint):
@@ -240,17 +245,18 @@ async def _stored_model(store: PartialStore, name: str, path: Path | None = None
 
 
 def load_for_node(
-    settings: NodeSettings, source: ModelSource, *, trial: bool = False, needs_gpu: bool = True
+    settings: NodeSettings, source: ModelSource, *, trial: bool = False, is_shared: bool = True
 ) -> LoadedModel:
     """Load the trunk of any model that generates text, with a node's options. Blocks.
 
-    A ``trial`` uses neither a GPU nor the disk. Without ``needs_gpu``, the CPU computes a model that the GPU of
+    A ``trial`` uses neither a GPU nor the disk. Unless the model ``is_shared``, the CPU computes it if the GPU of
     ``--device`` cannot.
 
     Raises:
         MeshmoeError: See `load_model`.
     """
-    files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
+    kind = DeferredFiles if source.is_provisional else PackedFiles
+    files = partial(kind, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
     has_files = not trial and may_write_files(settings.packed_copy, is_from_peers=source.store is not None)
     needs = _require_trunk(settings, source.source, has_files=has_files)
     load = partial(
@@ -263,15 +269,16 @@ def load_for_node(
         mtp=not trial and settings.drafts.kind in ("auto", "fixed"),
         kv_cache_type=settings.kv_cache_type,
         map_trunk=_must_map_trunk(settings, needs),
+        has_all_experts=not is_shared,
     )
     try:
         model = load(device="cpu" if trial else settings.device)
     except GpuError as error:
-        if needs_gpu:
+        if is_shared:
             raise
         logger.warning("%s: %s is computed on the CPU", error, source.name)
         model = load(device="cpu")
-    model = model if needs_gpu else replace(model, gpu_wanted=False)
+    model = model if is_shared else replace(model, gpu_wanted=False)
     if model.maps_trunk:
         logger.info("only the layers that this node computes take RAM: the trunk is in %s", settings.cache_dir / PACKED)
     if not trial and (problem := template_problem(model.tokenizer)):

@@ -316,3 +316,11 @@ def test_a_gpu_whose_kernels_cannot_be_compiled_is_not_offered():
     (gpu,) = Machine(16, 24).gpus
     gpu.kernels = no_compiler
     assert offers.idle_offer(replace(SETTINGS, device=gpu), opens_gpus=True).gpu_bytes is None
+
+
+def test_an_explicit_context_takes_all_the_memory_that_the_weights_leave():
+    needs = NEEDS["qwen3.5:4b"]
+    taken_bytes = resident_bytes(needs, 262_144)
+    assert needs.context.size_bytes(262_144) > 0.6 * taken_bytes
+    offer = MemoryOffer(int(1.12 * taken_bytes), context_tokens=262_144, maps_trunk=True)
+    assert divide_memory(needs, [offer]).context_tokens >= 262_144

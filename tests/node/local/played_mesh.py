@@ -214,6 +214,7 @@ def _revision_of(entry, settings):
 
 class _Model(SimpleNamespace):
     unused_bytes = vram_bytes = 0
+    is_hashed = True
 
     @property
     def context_is_limited(self):

@@ -21,6 +21,8 @@ async def test_names_keep_their_models_when_the_mesh_switches_to_a_local_one(tin
         await until(b.models.status)
         before = [tokens_of(await complete(client, name)) for name in names]
         assert len(set(map(tuple, before))) == 3
+        refused = await client.post("/mesh/model", json={"name": "Org/Small"})
+        assert (refused.status_code, "Org/Small is on a: run" in refused.text) == (409, True)
 
         await a.switcher.use(paths[1])
         await until(lambda: b.model_name == a.model_name == "Org-Second" and b.status().serving.ready)

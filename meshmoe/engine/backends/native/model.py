@@ -80,6 +80,8 @@ class NativeModel:
         state_bytes: Size of one sequence's recurrent state, which does not depend on its length.
         kv_layer_bytes: Each layer's size in a block and a recurrent state together.
         token_trunk_bytes: Trunk weights that are read for each token. Embeddings count only if tied to the head.
+        table_bytes: The size of the other weights: embeddings, of which a token reads one row.
+        head_bytes: The size of what a token reads outside of the layers.
         layer_bytes: The size of each layer's trunk.
         ram_bytes: The size of the matrices that are not mapped from files, and so always take RAM.
         mapped_files: The files that the others are mapped from.
@@ -238,7 +240,9 @@ class NativeModel:
             switch_tokens=self.positions.switch_tokens,
         )
         self.token_trunk_bytes = weights.size_bytes - lookup_bytes - (0 if tied else embedding_bytes)
+        self.table_bytes = weights.size_bytes - self.token_trunk_bytes
         self.layer_bytes = [sum(matrix.size_bytes for matrix in group) for group in weights.groups[: len(self.layers)]]
+        self.head_bytes = self.token_trunk_bytes - sum(self.layer_bytes)
         for at in self.loop:
             self.token_trunk_bytes += (self.visits[at] - 1) * self.layer_bytes[at]
         self.ram_bytes = weights.ram_bytes

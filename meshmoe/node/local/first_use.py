@@ -1,0 +1,113 @@
+"""Lets a model that this machine has never used answer before it is hashed and its packed copy is written.
+
+Both take longer than the rest of the load. The weights are packed into RAM instead, under a provisional digest, and
+the rest follows at a low priority once the first response is out. The packed bytes are the same, and so are the tokens.
+Prompts are saved to disk only under the real digest.
+
+A model that must be paged or goes to a GPU needs its files at once, and a shared one its digest.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+import trio
+
+from meshmoe.core.errors import CheckpointError, MeshmoeError
+from meshmoe.core.system import system
+from meshmoe.engine.engine import Engine
+from meshmoe.engine.kvcache.disk import KvFiles
+from meshmoe.library.removal import note_custody
+from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.packed_files import DeferredFiles
+from meshmoe.node.engine_plan import EnginePlan, kv_disk_of
+from meshmoe.node.served_model import ServedModel
+from meshmoe.state.offers import gpus_of
+from meshmoe.state.settings import NodeSettings
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_MODEL_BYTES_MIN = 128 << 20
+"""A smaller model is hashed and written in a fraction of a second."""
+
+_IDLE_S = 1.0
+_BUSY_S_MAX = 30.0
+"""The work begins when the model has been idle for the first of these times, or else after the second."""
+
+
+def answers_first(checkpoint: Checkpoint, needs: ModelNeeds, settings: NodeSettings) -> bool:
+    """Return whether a model for which there is enough RAM is loaded this way. Blocks."""
+    is_large = needs.trunk_bytes + needs.expert_bytes >= _MODEL_BYTES_MIN
+    return is_large and not checkpoint.recall_manifest(settings.cache_dir) and not gpus_of(settings)
+
+
+class FirstUse:
+    """The work that such a load has left for later."""
+
+    def __init__(self, plan: EnginePlan, engine: Engine, model: ServedModel) -> None:
+        self._plan = plan
+        self._engine = engine
+        self._model = model
+        self._waiting = trio.CancelScope()
+        self._done = trio.Event()
+        self._is_stopped = False
+        model.is_hashed = False
+
+    async def run(self) -> None:
+        """Do the work. If it fails or is cancelled, the next load does what is left."""
+        with self._waiting, trio.move_on_after(_BUSY_S_MAX):
+            await trio.sleep(_IDLE_S)
+            while self._engine.is_computing(within_s=_IDLE_S):  # noqa: ASYNC110 - once
+                await trio.sleep(_IDLE_S / 4)
+        try:
+            digest = await self._in_background(self._hash)
+            await self._save_prompts(digest)
+            if isinstance(files := self._plan.model.files, DeferredFiles):
+                await self._in_background(lambda: files.write(digest, self._require_running))
+        except (MeshmoeError, OSError) as error:
+            logger.warning("%s will be slow to load again, and saves no prompts: %s", self._plan.source.name, error)
+        self._model.is_hashed = True
+        self._done.set()
+
+    async def finish(self) -> None:
+        """Wait until `run` has ended. Otherwise a model that is always unloaded at once would never get its files."""
+        self._waiting.cancel()
+        await self._done.wait()
+
+    def _hash(self) -> str:
+        settings = self._plan.settings
+        source = self._plan.source
+        assert isinstance(source.source, Checkpoint) and source.path is not None
+        digest = source.source.manifest(lambda _: self._require_running(), cache_dir=settings.cache_dir).model_digest
+        note_custody(source.path, settings.state_dir, digest)
+        return digest
+
+    async def _save_prompts(self, digest: str) -> None:
+        kept = kv_disk_of(self._plan.settings, digest)
+        files = self._engine.backend.blocks.files
+        if (vision := self._model.vision) is not None:
+            vision.kept = kept
+        if kept is not None and isinstance(files, KvFiles):
+            await files.identify(kept)
+
+    def _require_running(self) -> None:
+        if self._is_stopped:
+            raise CheckpointError("the node is stopping")
+
+    async def _in_background(self, work: Callable[[], T]) -> T:
+        """Run a function on a thread of its own, whose low priority the threads that it starts inherit."""
+        pool = ThreadPoolExecutor(1, "meshmoe-first-use", system.lower_thread_priority)
+        try:
+            return await trio.to_thread.run_sync(pool.submit(work).result, abandon_on_cancel=True)
+        except trio.Cancelled:
+            self._is_stopped = True
+            raise
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(pool.shutdown)

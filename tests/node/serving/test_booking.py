@@ -1,0 +1,165 @@
+"""A model books what its requests take, whether it is shared or not, and holds its ``--context`` or refuses it."""
+
+import io
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+from PIL import Image
+from trio.testing import MockClock
+
+from meshmoe.core import resources
+from meshmoe.core.errors import CapacityError
+from meshmoe.encoders.vision.images import decoding_bytes
+from meshmoe.engine.generation import GenerationRequest, SamplingParams
+from meshmoe.node.serving import booking
+from meshmoe.node.serving.booking import Booking, overhead_bytes
+from tests.node.local.serving_support import loaded, until
+from tests.node.local.support import client_of, complete, in_trio
+from tests.node.support import open_test_mesh
+
+MIB = 1 << 20
+VOCABULARY = 100_000
+SCHEMA = {"response_format": {"type": "json_schema", "json_schema": {"name": "a", "schema": {"type": "object"}}}}
+
+
+class Account:
+    def __init__(self, limit_bytes):
+        self.booked_bytes = overhead_bytes(VOCABULARY)
+        self.limit_bytes = self.booked_bytes + limit_bytes
+
+    async def more(self, more_bytes):
+        await trio.sleep(1)
+        if self.booked_bytes + more_bytes > self.limit_bytes:
+            raise CapacityError("no memory")
+        self.booked_bytes += more_bytes
+
+    def settle(self, total_bytes):
+        self.booked_bytes = total_bytes
+
+
+def booked(limit_bytes, *, may_overbook=False):
+    account = Account(limit_bytes)
+    own = Booking(VOCABULARY)
+    own.attach(account, lambda: may_overbook)
+    return own, account
+
+
+def request_with(**sampling):
+    return GenerationRequest(prompt_ids=(1,) * 4000, sampling=SamplingParams(**sampling))
+
+
+def test_responses_are_booked_as_they_grow_and_given_back():
+    own, account = booked(1 << 30)
+    before_bytes = account.booked_bytes
+
+    async def respond(tokens):
+        async with own.for_request(request_with(logprobs=20)) as note_token:
+            for _ in range(tokens):
+                note_token()
+            await trio.sleep(10)
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(own.run)
+            nursery.start_soon(respond, 10)
+            nursery.start_soon(respond, 20_000)
+            await trio.sleep(5)
+            assert account.booked_bytes - before_bytes == own.held_bytes > 100 * MIB
+            await trio.sleep(10)
+            assert (account.booked_bytes, own.held_bytes) == (before_bytes, 0)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("sampling", [{"logprobs": 20}, {"json_schema": "{}"}])
+def test_a_request_without_memory_is_refused_before_it_starts_unless_weights_can_be_paged(sampling):
+    async def start(own, **sampling):
+        async with own.for_request(request_with(**sampling)):
+            pass
+
+    async def main():
+        own, account = booked(0)
+        with pytest.raises(CapacityError):
+            await start(own, **sampling)
+        await start(own)
+        assert (account.booked_bytes, own.held_bytes) == (own.size_bytes, 0)
+        own, account = booked(0, may_overbook=True)
+        await start(own, **sampling)
+        assert account.booked_bytes == own.size_bytes
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def test_a_photo_is_booked_by_its_pixels_and_not_by_its_file():
+    file = io.BytesIO()
+    Image.new("1", (6000, 4000)).save(file, "PNG")
+    assert decoding_bytes(file.getvalue()) > 4 * 6000 * 4000 > 1000 * len(file.getvalue())
+    assert decoding_bytes(b"no image") == 0
+
+
+@asynccontextmanager
+async def serving(tmp_path, path, is_shared, **options):
+    """Yield a node with one model, its client, and that model's name."""
+    async with open_test_mesh(tmp_path) as mesh:
+        if is_shared:
+            node = await mesh.add("a", path, 1.0, **options)
+        else:
+            node = await mesh.add("a", None, 1.0, no_model=True, local_models=(path,), **options)
+        yield node, await client_of(node, mesh), path.name
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@in_trio
+async def test_ps_shows_the_tables_for_a_schema_and_a_limit_refuses_them(tiny, tmp_path, monkeypatch, is_shared):
+    monkeypatch.setattr(booking, "_GRAMMAR_BYTES", 256 << 10)
+
+    async with serving(tmp_path, tiny(), is_shared) as (_, client, name):
+
+        async def shown_bytes():
+            return (await client.get("/api/ps")).json()["models"][0]["size"]
+
+        assert (await complete(client, name)).status_code == 200
+        before_bytes = await shown_bytes()
+        assert before_bytes > overhead_bytes()
+        with monkeypatch.context() as limited:
+            limited.setattr(resources, "_limit_bytes", 1)
+            refused = await complete(client, name, ignore_eos=False, **SCHEMA)
+            assert (refused.status_code, "raise --memory" in refused.text) == (503, True), refused.text
+            assert (await complete(client, name)).status_code == 200
+        assert (await complete(client, name, ignore_eos=False, **SCHEMA)).status_code == 200
+        assert await shown_bytes() > before_bytes + 32 * MIB
+
+
+@in_trio
+async def test_a_response_of_too_many_log_probabilities_is_refused_before_it_starts(tiny, tmp_path):
+    async with serving(tmp_path, tiny(), True) as (node, client, name):
+        refused = await complete(client, name, prompt=[5] * 400, echo=True, logprobs=20, n=128, max_tokens=1)
+        assert (refused.status_code, "with their alternatives" in refused.text) == (400, True)
+        assert node.status().serving.finished == 0
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@in_trio
+async def test_a_context_holds_or_is_refused(tiny, tmp_path, is_shared):
+    async with serving(tmp_path, tiny(), is_shared, context_tokens=300) as (_, client, name):
+        assert (await complete(client, name, prompt=[5] * 292)).status_code == 200
+    (tmp_path / "1").mkdir()
+    async with serving(tmp_path / "1", tiny(), is_shared, context_tokens=1 << 20) as (_, client, name):
+        assert (await complete(client, name)).status_code == 200, "the model's own context is all that it can have"
+    options = {"context_tokens": 300, "kv_cache_bytes": 100_000}
+    (tmp_path / "2").mkdir()
+    async with serving(tmp_path / "2", tiny(), is_shared, **options) as (node, client, name):
+        refused = await complete(client, name)
+        assert (refused.status_code, "but --context asks for 300" in refused.text) == (503, True), refused.text
+        await until(lambda: not loaded(node))
+
+
+@in_trio
+async def test_a_vocabulary_that_exceeds_the_limit_is_refused_and_books_nothing(tiny, tmp_path, monkeypatch):
+    monkeypatch.setattr(booking, "_TOKENIZER_BYTES", MIB)
+    async with serving(tmp_path, tiny(), False, local_memory_bytes=200 * MIB) as (node, client, name):
+        refused = await complete(client, name)
+        assert (refused.status_code, "raise --local-memory" in refused.text) == (503, True)
+        await until(lambda: not loaded(node))

@@ -1,0 +1,97 @@
+"""A model answers before it is hashed and its packed copy is written, with the same tokens as afterwards."""
+
+import os
+
+import pytest
+import torch
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.core.files import PACKED
+from meshmoe.model import checkpoint
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native import packed_files
+from meshmoe.native.matrix import pack, plain_matrix
+from meshmoe.node.local import first_use
+from tests.model.store.stores import map_small_experts, small_gguf
+from tests.node.local.serving_support import until
+from tests.node.local.support import client_of, complete, in_trio, tokens_of
+from tests.node.support import open_test_mesh
+
+PROMPT = list(range(10, 230))
+
+
+@pytest.fixture
+def hashed(monkeypatch):
+    """Treat a small model as a large one. Returns a list that grows whenever one is hashed."""
+    monkeypatch.setattr(first_use, "_MODEL_BYTES_MIN", 0)
+    monkeypatch.setattr(packed_files, "_COPY_BYTES_MIN", 0)
+    map_small_experts(monkeypatch)
+    monkeypatch.setattr("meshmoe.engine.kvcache.disk.LONG_BLOCKS", 2)
+    calls = []
+    compute = checkpoint.compute_manifest
+    monkeypatch.setattr(checkpoint, "compute_manifest", lambda *given: calls.append(1) or compute(*given))
+    return calls
+
+
+async def start(mesh, path):
+    node = await mesh.add("a", None, 1.0, no_model=True, local_models=(path,), kv_disk_bytes=1 << 30)
+    return node, await client_of(node, mesh)
+
+
+async def unload(client):
+    await client.post("/api/generate", json={"model": "m", "keep_alive": 0})
+
+
+@in_trio
+async def test_the_files_follow_the_first_answer_and_give_the_same_tokens(tmp_path, hashed, monkeypatch):
+    monkeypatch.setattr(first_use, "_IDLE_S", 1e6)
+    monkeypatch.setattr(first_use, "_BUSY_S_MAX", 1e6)
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0")
+    packed = tmp_path / "cache" / PACKED
+    async with open_test_mesh(tmp_path) as mesh:
+        node, client = await start(mesh, path)
+        first = tokens_of(await complete(client, "m", prompt=PROMPT))
+        assert (hashed, list(packed.iterdir()), list(tmp_path.glob("a/**/*.block"))) == ([], [], [])
+        await unload(client)
+        (directory,) = packed.iterdir()
+        written = {file.name: file.stat().st_mtime_ns for file in directory.iterdir()}
+
+        assert tokens_of(await complete(client, "m", prompt=PROMPT)) == first
+        (model,) = node.models.table.loaded.values()
+        assert model.worker.engine.model.maps_trunk
+        assert {file.name: file.stat().st_mtime_ns for file in directory.iterdir()} == written
+        assert hashed == [1]
+    assert Checkpoint.open(path).manifest().model_digest[:16] in directory.name
+
+
+@pytest.mark.slow
+@in_trio
+async def test_the_first_prompt_is_saved_once_the_digest_is_known(tmp_path, hashed, monkeypatch):
+    monkeypatch.setattr(first_use, "_IDLE_S", 0.2)
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0")
+    async with open_test_mesh(tmp_path) as mesh:
+        _, client = await start(mesh, path)
+        first = tokens_of(await complete(client, "m", prompt=PROMPT))
+        await until(lambda: len(list(tmp_path.glob("a/**/*.block"))) >= 2)
+        await unload(client)
+        again = await complete(client, "m", prompt=PROMPT)
+        assert tokens_of(again) == first
+        assert again.json()["usage"]["prompt_tokens_details"]["cached_tokens"] > 0
+
+
+def test_a_file_that_changes_before_it_is_hashed_gets_no_digest(tmp_path):
+    path = small_gguf(tmp_path / "m.gguf", "Q4_0")
+    opened = Checkpoint.open(path, cache_dir=tmp_path / "cache")
+    opened.provisional_manifest()
+    os.truncate(path, path.stat().st_size + 1)
+    with pytest.raises(CheckpointError, match="has changed since it was loaded"):
+        opened.manifest(cache_dir=tmp_path / "cache")
+    assert not list(tmp_path.glob("cache/*.msgpack"))
+
+
+def test_a_deferred_file_has_a_matrix_as_it_was_packed(tmp_path):
+    matrix = pack(plain_matrix(torch.ones(256, 256)))
+    deferred = packed_files.DeferredFiles(tmp_path, "m", "0" * 40, "float32")
+    deferred.load("head", matrix.size_bytes, lambda: {"0": matrix})["0"].table.factor *= 3
+    deferred.write("1" * 40, lambda: None)
+    assert packed_files.PackedFiles(tmp_path, "m", "1" * 40, "float32").find("head")["0"].table.factor == 1
