@@ -204,7 +204,7 @@ class Worker:
 
     def problem(self) -> MeshmoeError | None:
         """See `Readiness.problem` and `MemoryDriver.context_problem`."""
-        return self.readiness.problem() or (self.memory and self.memory.context_problem())
+        return self.readiness.problem() or (None if self.memory is None else self.memory.context_problem())
 
     def missing_bytes(self) -> int:
         """Return the capacity that the mesh lacks in order to serve: none if this node can page experts from disk."""

@@ -10,12 +10,13 @@ from collections.abc import Mapping, Sequence, Set
 from itertools import chain, filterfalse
 from operator import itemgetter
 from pathlib import Path
+from typing import cast
 
 import msgspec
 from tokenizers import Tokenizer
 from tokenizers.models import BPE
 
-Merges = list[tuple[str, ...]]
+Merges = list[tuple[str, str]]
 """Pairs of tokens, the first to be merged first."""
 
 _NO_MERGES = b'"merges": []'
@@ -44,7 +45,7 @@ def checked_merges(vocabulary: Set[str], pairs: Sequence[tuple[str, ...]]) -> Me
         raise ValueError("a merge does not have two parts")
     for token in filterfalse(vocabulary.__contains__, chain(chain.from_iterable(pairs), map("".join, pairs))):
         raise ValueError(f"a merge needs the token {token!r}, which is not in the vocabulary")
-    return list(dict.fromkeys(reversed(pairs)))[::-1]
+    return cast(Merges, list(dict.fromkeys(reversed(pairs)))[::-1])
 
 
 def add_merges(backend: Tokenizer, merges: Merges) -> None:
