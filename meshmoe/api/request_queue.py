@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from weakref import WeakValueDictionary
 
+import trio
 from starlette.requests import Request
 
 from meshmoe.api.streaming import sender_of, while_wanted
@@ -27,6 +28,10 @@ BYTES_MAX = 512 << 20
 
 _NODES_MAX = 15
 """A larger mesh lets no more requests proceed, which keeps them below what a peer accepts from one node."""
+
+_START_INTERVAL_S = 0.002
+"""Requests that have waited proceed one at a time, at this interval. A batch ends dozens at once, and preparing all of
+their successors together would hold up another key's request in the event loop."""
 
 _SMALL_SHARE = 1 / 64
 """A key or a program with less than this share of the queue is not what has filled it."""
@@ -44,6 +49,7 @@ class RequestQueue:
         self._count_nodes = count_nodes
         self._length_max = length_max
         self._queues: WeakValueDictionary[str, FairQueue] = WeakValueDictionary()
+        self._starting = trio.StrictFIFOLock()
         self._requests = Counter[Hashable]()
         self._bytes = Counter[Hashable]()
         """Both count what waits: of each key, of each sender, and under None in all."""
@@ -64,11 +70,13 @@ class RequestQueue:
         size_bytes = len(await request.body())
         async with AsyncExitStack() as stack:
             enter = partial(stack.enter_async_context, queue.place(sender))
-            if queue.running < places:
+            if queue.has_place_for(sender):
                 await enter()
             else:
                 with self._waiting(sender, size_bytes):
                     await while_wanted(request, enter)
+                async with self._starting:
+                    await trio.sleep(_START_INTERVAL_S)
             yield
 
     @contextmanager

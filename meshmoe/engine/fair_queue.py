@@ -66,7 +66,7 @@ class FairQueue:
         own.waiting[granted] = None
         self.waiting += 1
         try:
-            if self._has_place_for(sender):
+            if self.has_place_for(sender):
                 self._grant(sender)
             await granted.wait()
             yield
@@ -87,7 +87,7 @@ class FairQueue:
 
     def _hand_out(self) -> None:
         while self.waiting:
-            ready = [sender for sender, own in self._senders.items() if own.waiting and self._has_place_for(sender)]
+            ready = [sender for sender, own in self._senders.items() if own.waiting and self.has_place_for(sender)]
             if not ready:
                 return
             self._grant(min(ready, key=self._rank))
@@ -97,15 +97,16 @@ class FairQueue:
         own = self._senders[sender]
         return max(0, sender.priority), key.running, key.turn, sender.priority, own.running, own.turn
 
-    def _has_place_for(self, sender: Sender) -> bool:
+    def has_place_for(self, sender: Sender) -> bool:
         """Return whether a sender may take a place now. Many programs of one key leave spare ones to other keys."""
         excess = self.running - self._places
         spare = self._places // _PLACES_PER_SPARE
         if excess < 0 or sender.is_low:
             return excess < 0
-        if not self._keys[sender.key].running:
+        if sender.key not in self._keys or not self._keys[sender.key].running:
             return excess < spare
-        is_entitled = not self._senders[sender].running or self._running_low > excess
+        is_running = sender in self._senders and self._senders[sender].running > 0
+        is_entitled = not is_running or self._running_low > excess
         return is_entitled and excess < spare // 2
 
     def _grant(self, sender: Sender) -> None:

@@ -62,7 +62,7 @@ CASES = {
     "bench paper --grid": ("--requests 1", {PLACEMENT + "paper_grid.grid_cells": 1}),
     "added_node": ("1", {"MESHES": 1, "TOKENS": 8, "ADAPT_S": 0.0, "NOISE": 1e9}),
     "added_node_planned": ("1 11", {"TOLERANCE": 1e9}),
-    "batch_job": ("{tiny} --requests 60", {"WINDOW_S": 0.05, "ROUNDS": 1}),
+    "batch_job": ("{tiny} --requests 60", {"WINDOW_S": 0.05, "PAUSE_S": 0.01, "ROUNDS": 1}),
     "chain_model": ("{directory}/model.gguf 8", {}),
     "compact_or_paged": ("{directory} --layers 2", {"WARM": 2, "TOKENS": 2, "DISKS_BYTES_PER_S": (1 << 30,)}),
     "consumer_gpus": ("", {"PUBLISHED": 1}),

@@ -3,10 +3,12 @@
     python -m tests.benchmarks.engine.batch_job MODEL [--requests 1000]
 
 One node with default flags serves two keys. First a full batch of long responses decodes, in turn with and without the
-waiting requests. Then the job runs to its end, while the other key sends a prompt from time to time.
+waiting requests. Then the job runs to its end, while the other key sends a prompt from time to time. Its first
+prompt follows the job's requests at once, while the node is still reading those, and is reported separately.
 """
 
 import argparse
+import gc
 import itertools
 import json
 import random
@@ -23,6 +25,7 @@ from meshmoe.engine.engine import EngineLimits
 from meshmoe.lab.local_mesh import open_local_mesh
 
 WINDOW_S = 4.0
+PAUSE_S = 0.3
 ROUNDS = 3
 JOB_TOKENS = 16, 8
 """The prompt and the response of a request of the job."""
@@ -108,8 +111,8 @@ async def run_job(clients, requests):
     async with trio.open_nursery() as nursery:
         for _ in range(requests):
             nursery.start_soon(one)
-        while not times_s or statuses.total() < requests - RUNNING:
-            await trio.sleep(WINDOW_S / 4)
+        while len(times_s) < 2 or statuses.total() < requests - RUNNING:
+            await trio.sleep(PAUSE_S)
             times_s.append(await clients.first_token_s())
     return statuses, times_s
 
@@ -127,12 +130,17 @@ async def measure(directory, model, requests):
         clients = Clients(node, keys)
         idle_s = median([await clients.first_token_s() for _ in range(9)][2:])
         alone, beside = await compare_speeds(clients, requests)
-        statuses, times_s = await run_job(clients, requests)
+        statuses, (arriving_s, *times_s) = await run_job(clients, requests)
     ratio = median(one / other for one, other in zip(beside, alone, strict=True) if other) if any(alone) else 0.0
     print(f"{RUNNING} requests: {median(alone):.0f} tokens/s, and {ratio:.3f} of that beside the job")
-    print(f"one of their steps: {1000 * RUNNING / max(1, median(alone)):.0f} ms")
+    step_s = RUNNING / max(1, median(alone))
+    bound_s = 2 * idle_s + step_s
+    print(f"one of their steps: {1000 * step_s:.0f} ms")
     print(f"first token on an idle node: {1000 * idle_s:.0f} ms")
+    print(f"while the job arrives: {1000 * arriving_s:.0f} ms")
     print(f"beside the job: median {1000 * median(times_s):.0f} ms, longest {1000 * max(times_s):.0f} ms")
+    within = sum(time_s <= bound_s for time_s in times_s)
+    print(f"within twice the idle time plus a step, {1000 * bound_s:.0f} ms: {within} of {len(times_s)}")
     print(f"the job's statuses: {dict(statuses)}")
 
 
@@ -141,6 +149,7 @@ def main():
     parser.add_argument("model")
     parser.add_argument("--requests", type=int, default=1000)
     arguments = parser.parse_args()
+    gc.disable()  # The client's own pauses would count as the node's.
     system.raise_descriptor_limit(system.descriptor_limit(4096))
     with tempfile.TemporaryDirectory() as directory:
         trio.run(measure, Path(directory), arguments.model, arguments.requests)
