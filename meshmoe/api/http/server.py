@@ -35,6 +35,7 @@ from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.chats.keeper import ChatKeeper
 from meshmoe.api.errors import error_response
 from meshmoe.api.http.app import build_app
+from meshmoe.api.http.bursts import BurstPacer
 from meshmoe.api.http.lan import Network
 from meshmoe.api.http.listeners import is_loopback_name, listen_http, listening_unix_socket
 from meshmoe.api.http.local_handshake import admit
@@ -191,6 +192,7 @@ class _Server:
         self._connections: dict[Connection, Http1Server] = {}
         """Oldest first."""
         self._descriptors_max = descriptor_limit()
+        self._bursts = BurstPacer()
         self._all_closed = trio.Event()
 
     async def host_handlers(self, *, task_status: trio.TaskStatus[trio.Nursery]) -> None:
@@ -267,6 +269,7 @@ class _Server:
             idle.abort()
         server = self._connections[connection] = Http1Server(self._app, self._config, self._context, connection)
         try:
+            await self._bursts.wait_for_turn(stream.socket)
             await server.run()
         except Exception as group:
             error = cause(group)

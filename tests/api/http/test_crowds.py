@@ -53,7 +53,8 @@ def test_a_crowd_that_says_nothing_keeps_nobody_out(service: ScriptedService, tm
             one.close()
 
 
-def test_heads_that_drip_in_do_not_keep_others_waiting(service: ScriptedService, tmp_path) -> None:
+def test_heads_that_drip_in_do_not_keep_others_waiting(service: ScriptedService, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("meshmoe.api.http.bursts._INTERVAL_S", 0.0)  # No pause would end on this clock.
     clock = MockClock()
     with Served(service, tmp_path / "m.sock", clock=clock) as served:
         slow = [connect(served.path, b"GET /health HTTP/1.1\r\nHost: localh") for _ in range(50)]

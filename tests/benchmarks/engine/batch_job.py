@@ -24,12 +24,14 @@ from meshmoe.core.system import system
 from meshmoe.engine.engine import EngineLimits
 from meshmoe.lab.local_mesh import open_local_mesh
 
-WINDOW_S = 4.0
+WINDOW_S = 3.0
 PAUSE_S = 0.3
-ROUNDS = 3
+ROUNDS = 5
 JOB_TOKENS = 16, 8
 """The prompt and the response of a request of the job."""
 CHAT_TOKENS = 64
+UNTIL_FULL = -1
+"""The ``max_tokens`` of a long response."""
 
 RUNNING = EngineLimits().active_max
 
@@ -45,7 +47,10 @@ class Clients:
     async def complete(self, name, prompt_tokens, max_tokens):
         """Return the status of a request with a random prompt."""
         prompt = self._random.choices(range(10, 250), k=prompt_tokens)
-        body = json.dumps({"prompt": prompt, "max_tokens": max_tokens, "ignore_eos": True, "temperature": 0})
+        fields = {"prompt": prompt, "max_tokens": max_tokens, "ignore_eos": True, "temperature": 0}
+        if max_tokens == UNTIL_FULL:  # Such a response repeats itself, and accepted drafts would decide its speed.
+            fields["meshmoe"] = {"drafts": "off"}
+        body = json.dumps(fields)
         head = f"POST /v1/completions HTTP/1.0\r\nx-api-key: {self._keys[name]}\r\ncontent-length: {len(body)}"
         async with await trio.open_unix_socket(self._node.socket_path) as stream:
             await stream.send_all(f"{head}\r\n\r\n{body}".encode())
@@ -76,7 +81,7 @@ async def compare_speeds(clients, requests):
 
     async def keep_running():
         while True:
-            await clients.complete("job", JOB_TOKENS[0], None)
+            await clients.complete("job", JOB_TOKENS[0], UNTIL_FULL)
 
     alone = []
     beside = []
@@ -89,7 +94,7 @@ async def compare_speeds(clients, requests):
         for _ in range(ROUNDS):
             async with trio.open_nursery() as waiting:
                 for _ in range(requests):
-                    waiting.start_soon(clients.complete, "job", JOB_TOKENS[0], None)
+                    waiting.start_soon(clients.complete, "job", JOB_TOKENS[0], UNTIL_FULL)
                 await clients.wait_for(lambda waiting=waiting: len(waiting.child_tasks), requests + RUNNING)
                 beside.append(await clients.tokens_per_s())
                 waiting.cancel_scope.cancel()
@@ -131,8 +136,9 @@ async def measure(directory, model, requests):
         idle_s = median([await clients.first_token_s() for _ in range(9)][2:])
         alone, beside = await compare_speeds(clients, requests)
         statuses, (arriving_s, *times_s) = await run_job(clients, requests)
-    ratio = median(one / other for one, other in zip(beside, alone, strict=True) if other) if any(alone) else 0.0
-    print(f"{RUNNING} requests: {median(alone):.0f} tokens/s, and {ratio:.3f} of that beside the job")
+    ratios = [one / other for one, other in zip(beside, alone, strict=True) if other] or [0.0]
+    print(f"{RUNNING} requests: {median(alone):.0f} tokens/s, and {median(ratios):.3f} of that beside the job")
+    print(f"that share in each round: {', '.join(f'{ratio:.2f}' for ratio in ratios)}")
     step_s = RUNNING / max(1, median(alone))
     bound_s = 2 * idle_s + step_s
     print(f"one of their steps: {1000 * step_s:.0f} ms")
