@@ -67,10 +67,11 @@ def _speedups(status: NodeStatus, peer: PeerStatus) -> list[str]:
 
 def describe_move(move: PlanMove) -> str:
     """Say what a change of plan saves, and how many weights it has moved."""
-    moved = f"moving {format_size(move.moved_bytes)}"
+    moved = f"by moving {format_size(move.moved_bytes)}" if move.moved_bytes else "without moving weights"
     if not move.before_ns:
-        return f"gave all weights a holder by {moved}"
+        return f"gave all weights a holder {moved}"
     share = 1 - move.after_ns / move.before_ns
     if share < _SAVED_SHARE_MIN:
-        return f"saves no time, but adds second copies or frees memory by {moved}"
-    return f"saves about {format_duration(move.saved_s)} per token ({share:.0%}) by {moved}"
+        what = "adds second copies or frees memory" if move.moved_bytes else "frees memory"
+        return f"saves no time, but {what} {moved}"
+    return f"saves about {format_duration(move.saved_s)} per token ({share:.0%}) {moved}"

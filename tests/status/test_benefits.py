@@ -64,6 +64,7 @@ def test_what_a_machine_adds(holders, fields, text):
     [
         (PlanMove(24_000_000, 6_000_000, 2 << 20), "saves about 18 ms per token (75%) by moving 2.00 MiB"),
         (PlanMove(1000, 1010, 2 << 20), "saves no time, but adds second copies or frees memory by moving 2.00 MiB"),
+        (PlanMove(1000, 1000, 0), "saves no time, but frees memory without moving weights"),
         (PlanMove(0, 0, 2 << 20), "gave all weights a holder by moving 2.00 MiB"),
     ],
 )
