@@ -227,7 +227,8 @@ def _with_gossip(peer: PeerStatus, view: NodeView | None) -> PeerStatus:
         "disk_bytes_per_s": info.disk_bytes_per_s,
         "expert_rows_per_s": info.expert_rows_per_s,
     }
-    return replace(peer, software=info.software, slowdown=info.slowdown_percent / 100, **speed, **asdict(info.hardware))
+    peer = replace(peer, software=info.software, can_page=info.maps, slowdown=info.slowdown_percent / 100)
+    return replace(peer, **speed, **asdict(info.hardware))
 
 
 def _links(network: Network) -> list[LinkStatus]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import msgspec
@@ -36,9 +37,13 @@ class PresentMachines(msgspec.Struct, frozen=True):
 
 
 def running_mesh(
-    status: NodeStatus, model: ModelBytes, needs: ModelNeeds, context_tokens: int | None
+    status: NodeStatus, model: ModelBytes, needs: ModelNeeds, context_tokens: int | None, *, is_shared: bool
 ) -> PresentMachines:
-    """Describe a mesh as it would be with another model. ``context_tokens`` replaces the nodes' ``--context``."""
+    """Describe a mesh as it would be with a model.
+
+    ``context_tokens`` replaces the nodes' ``--context``. ``is_shared`` is whether the mesh serves this model now. Only
+    then is it known which nodes cannot page it.
+    """
     machines = dict[NodeId, KnownMachine]()
     left_out = dict[str, str]()
     for peer in status.peers:
@@ -54,24 +59,26 @@ def running_mesh(
         except CapacityError:
             left_out[peer.node] = "it has too little free memory for this model"
             continue
-        machines[NodeId(peer.node)] = _machine(status, peer, offer, model, needs)
+        can_page = peer.can_page or not (is_shared and peer.experts_held)
+        machines[NodeId(peer.node)] = _machine(status, peer, offer, model, needs, can_page=can_page)
     nodes = dict.fromkeys(machines, TopologyNode())
     topology = Topology(name="this mesh", description="", nodes=nodes, links=_links(status, machines))
     return PresentMachines(topology, machines, left_out)
 
 
 def _machine(
-    status: NodeStatus, peer: PeerStatus, offer: MemoryOffer, model: ModelBytes, needs: ModelNeeds
+    status: NodeStatus, peer: PeerStatus, offer: MemoryOffer, model: ModelBytes, needs: ModelNeeds, *, can_page: bool
 ) -> KnownMachine:
     """Return a machine with its measured speeds, and with the usual ones where it has measured none."""
-    measured = {
-        "memory_rate": peer.ram_bytes_per_s if peer.gpu_name else peer.read_bytes_per_s,
-        "disk_rate": peer.disk_bytes_per_s,
-    }
+    measured = {"memory_rate": peer.ram_bytes_per_s if peer.gpu_name else peer.read_bytes_per_s}
+    if can_page:
+        measured["disk_rate"] = peer.disk_bytes_per_s
     notes = [f"{key} = {USUAL_RATES[key]} is assumed" for key, rate in measured.items() if not rate]
     rates = {key: f"{rate}B/s" if rate else USUAL_RATES[key] for key, rate in measured.items()}
     capacity = Capacity(size_bytes=expert_memory_bytes(offer, needs))
     machine = replace(machine_of(msgspec.convert(rates, Profile), capacity, model), offer=offer)
+    if not can_page:
+        machine = replace(machine, disk_s=math.inf)
     if offer.gpu_bytes is not None:
         gpu_bytes = max(1, offer.vram_bytes or offer.gpu_bytes)
         if not peer.gpu_name or not peer.read_bytes_per_s:

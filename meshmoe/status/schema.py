@@ -64,6 +64,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         gpu_served_share: Its `GpuStatus.served_share` when it last decoded, to within 0.05; None if it is unknown.
         loading_bytes: Size of the experts that it is still loading, or of the trunk while it joins.
         loading_bytes_per_s: The recent rate at which it loads them.
+        can_page: Whether it has the shared model's packed weights on disk, so that it could page experts from there.
         paged_bytes: Size of the experts that it holds beyond its memory, and so pages from disk.
         cpu_taken_percent: The share of its compute threads for which other programs have left no core in the last
             10 s, in steps of 25.
@@ -119,6 +120,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     gpu_served_share: float | None = None
     loading_bytes: int = 0
     loading_bytes_per_s: int = 0
+    can_page: bool = False
     paged_bytes: int = 0
     cpu_taken_percent: int = 0
     disk_problem: str = ""

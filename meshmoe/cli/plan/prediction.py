@@ -111,7 +111,9 @@ def run_plan(
     if present is not None:
         mesh = PresentMachines(present, {}, {})
     elif status is not None:
-        mesh = running_mesh(status, known.sizes, known.needs, context_tokens)
+        shared = status.model
+        is_shared = shared is not None and (model is None or str(model) in (shared.name, shared.path))
+        mesh = running_mesh(status, known.sizes, known.needs, context_tokens, is_shared=is_shared)
     else:
         _survey(known, context_tokens, as_json=as_json)
         return
