@@ -102,6 +102,8 @@ class Attachment:
             await self._follow_updated_files()
         async with AsyncExitStack() as stack:
             stack.callback(self._detach)
+            if (store := self._source.store) is not None:
+                stack.callback(store.pause_all)
             nursery = await stack.enter_async_context(trio.open_nursery())
             stack.callback(nursery.cancel_scope.cancel)
             worker = await self._open_worker(reserve, nursery, stack)

@@ -139,7 +139,7 @@ class ModelTable:
         """
         if self.wake_failure is not None:
             return self.wake_failure
-        if self.sleep.stage in ("empty", "drained") or self.mesh.is_turn_due:
+        if self.sleep.stage == "empty" or self.mesh.is_turn_due:
             return None
         return once_woken() if self.is_dormant and self.mesh.models else now_open()
 

@@ -267,6 +267,11 @@ class PartialStore(WeightSource):
             system.remove(file.with_name(file.name + ".part"))
 
     def close(self) -> None:
+        """See `WeightSource.close`."""
+        self.pause_all()
+        super().close()
+
+    def pause_all(self) -> None:
         """Close the files of partial units. They stay on disk, to be resumed."""
         with self._lock:
             incoming = list(self._incoming.values())

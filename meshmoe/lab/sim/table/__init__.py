@@ -8,6 +8,7 @@ others. A seed has three parts:
 
 1. Nodes crash, return, pause and part.
 2. The mesh is healthy, but a drive stalls, a newcomer takes minutes to get the trunk, and a member leaves.
+   Then requests race with the mesh's falling asleep.
 3. A node is off for good, or has lost some of its files.
 
 `run_table_seed` checks the properties of a switch, and these:

@@ -36,6 +36,7 @@ class Client:
         asked_s: The time of its arrival.
         is_forwarded: Whether it has come through another node.
         keep_alive_s: Its ``keep_alive`` field.
+        takes_s: How long it runs; None for a random time.
     """
 
     node: NodeId
@@ -43,6 +44,7 @@ class Client:
     asked_s: float
     is_forwarded: bool = False
     keep_alive_s: float | None = None
+    takes_s: float | None = None
 
 
 class ForwardedRequest(Request):

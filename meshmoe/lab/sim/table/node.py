@@ -215,7 +215,8 @@ class TableNode(SwitchNode):
         self._world.clients.discard(self._clients[request])
         self._admitted.add(request)
         self._requests += is_shared
-        self.process.after(self.world.rng.uniform(0.1, 4 * STEP_S), partial(self._end, request))
+        takes_s = self._clients[request].takes_s or self.world.rng.uniform(0.1, 4 * STEP_S)
+        self.process.after(takes_s, partial(self._end, request))
 
     def _end(self, request: Request) -> None:
         if request in self._admitted:

@@ -28,6 +28,7 @@ _DETECTION_S = 30.0
 """Membership has declared a crashed node dead after so long, and a restarted one has loaded."""
 
 _WAIT_S_MAX = 90.0
+_RACING_REQUESTS = 100
 _NODES_MAX = 4
 _MODELS = {key_of(model): model for model in (FIRST, SMALL)}
 
@@ -166,6 +167,18 @@ class TableWorld(SwitchWorld):
         for number in range(int(2 * (_WAIT_S_MAX + 10) / STEP_S)):
             self.clock.after(number * STEP_S / 2, partial(self.ask, node, LOCAL_MODELS[0], is_forwarded=True))
 
+    def race_with_sleep(self) -> None:
+        """Send requests without a keep-alive time over slow links, so that many meet a mesh as it falls asleep."""
+        rng = self.rng
+        self.network.weather = Weather(delay_s=0.2)
+        for _ in range(_RACING_REQUESTS):
+            node = rng.choice(self._staying())
+            client = Client(node.name, None, self.clock.now, keep_alive_s=0.0, takes_s=rng.choice((0.02, 0.02, 0.5)))
+            self.clients.add(client)
+            node.process.run(partial(node.ask, client))
+            self.pass_time(rng.expovariate(3))
+        self.finish_requests()
+
     def keep_alive_for_ever(self) -> None:
         """Ask for one shared model with an endless keep-alive time, and then for the other, which must not get it."""
         node = self._staying()[0]
@@ -268,6 +281,7 @@ def run_table_seed(seed: int, table: type[ModelTable] = ModelTable) -> Counter[s
     world.heal()
     world.wake_and_settle()
     world.run_healthy()
+    world.race_with_sleep()
     world.keep_alive_for_ever()
     world.require_rest()
     if world.rng.random() < 0.5:
