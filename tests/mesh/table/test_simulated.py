@@ -120,7 +120,7 @@ FAULTS = {
     SleepsOnAnOutdatedReport: (1, "closes under the requests|is refused"),
     WaitsForAStartingPeer: (1, "is not served"),
     RunsCustodyAtOnce: (1, "custody runs before"),
-    StaysAwakeForForwardedRequests: (1, "is not served"),
+    StaysAwakeForForwardedRequests: (1, "is not served|is refused: no progress"),
     FailsRequestsWhenAModelIsShared: (1, "is refused: the mesh is switching"),
     FailsRequestsWhileLoading: (1, "is refused"),
     PassesAKeepAliveOn: (1, "is not at rest"),

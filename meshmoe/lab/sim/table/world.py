@@ -202,6 +202,14 @@ class TableWorld(SwitchWorld):
         for node in self.hosts.values():
             node.is_kept = False
 
+    def share_other_model(self) -> None:
+        """Run ``meshmoe model use`` for the model whose turn it is not, while a request is waiting for that."""
+        node = self.rng.choice(self._staying())
+        model = SMALL if node.current == key_of(FIRST) else FIRST
+        if not node.table.mesh.is_switching:
+            self.use(node.name, model)
+            self.ask(node, key_of(model) if key_of(model) in node.shared_models() else None)
+
     def join(self) -> None:
         """Add a node that has no files, unless the mesh is full."""
         if len(self.nodes) >= _NODES_MAX:
@@ -255,9 +263,8 @@ class TableWorld(SwitchWorld):
         self.ask(rng.choice(self._staying()), STALLED)
         if rng.random() < 0.3:
             self.forward_stream()
-        if rng.random() < 0.7:
-            name = rng.choice(self._staying()).name
-            self.clock.after(rng.uniform(0, _HEALTHY_S / 4), partial(self.use, name, SMALL))
+        for _ in range(rng.randrange(4)):
+            self.clock.after(rng.uniform(0, _HEALTHY_S / 3), self.share_other_model)
         if rng.random() < 0.4:
             self.clock.after(rng.uniform(_HEALTHY_S / 2, _HEALTHY_S), self.join)
         if rng.random() < 0.5:
