@@ -26,6 +26,9 @@ _KEEP_ALIVE_S = 3.0
 _UPDATE_S = 0.25
 _PEERS_LOAD_S = 30.0
 _LEAVE_S = 4.0
+_SEARCH_S = 2.0
+"""How long custody looks for an expert's source after the last node has loaded, before it calls the expert lost."""
+
 _ALL_EXPERTS = [ExpertId(0, index) for index in range(EXPERTS)]
 
 
@@ -80,6 +83,7 @@ class TableNode(SwitchNode):
         self._has_trunk = False
         self._is_attached = False
         self._has_slept = False
+        self._searches_until_s = 0.0
         self._openings = 0
         """Counts the shared model's openings and closings, so that a load notices when it has been cancelled."""
         if self.disk.weights and mesh.rng.random() < 0.5:
@@ -159,6 +163,8 @@ class TableNode(SwitchNode):
     def _update(self) -> None:
         if self._mesh is None:
             return
+        if not all(map(is_serving, self._views.values())):
+            self._searches_until_s = self.world.clock.now + _SEARCH_S
         ledger = self.machine.ledger
         mesh = MeshState(
             models=self.shared_models(),
@@ -190,7 +196,8 @@ class TableNode(SwitchNode):
     def _problem(self) -> MeshmoeError | None:
         if not self.loaded or not self._accepting:
             return NotReadyError("it is loading or switching")
-        own = OwnState(self._on_disk(), _ALL_EXPERTS, self._availability.missing_bytes(self._views))
+        unfound = _ALL_EXPERTS if self.world.clock.now > self._searches_until_s else ()
+        own = OwnState(self._on_disk(), unfound, self._availability.missing_bytes(self._views))
         return self._availability.problem(self._views, own, self.world.clock.now)
 
     # -- requests ------------------------------------------------------------------------------------------------------
