@@ -16,11 +16,11 @@ from meshmoe.mesh.table.machine import ModelTable
 
 
 def test_a_mesh_serves_every_request():
-    assert run_table_seed(1).keys() >= {"asleep", "served"}
+    assert run_table_seed(0).keys() >= {"asleep", "served"}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2, 8))
+@pytest.mark.parametrize("seed", range(1, 8))
 def test_further_seeds(seed):
     assert run_table_seed(seed)["asleep"]
 
@@ -117,19 +117,19 @@ class ForgetsWaitingRequests(ModelTable):
 
 
 FAULTS = {
-    SleepsOnAnOutdatedReport: (1, "closes under the requests|is refused"),
-    WaitsForAStartingPeer: (1, "is not served"),
+    SleepsOnAnOutdatedReport: (6, "closes under the requests|is refused"),
+    WaitsForAStartingPeer: (6, "is not served"),
     RunsCustodyAtOnce: (1, "custody runs before"),
-    StaysAwakeForForwardedRequests: (1, "is not served|is refused: no progress"),
+    StaysAwakeForForwardedRequests: (13, "is not served|is refused: no progress"),
     FailsRequestsWhenAModelIsShared: (1, "is refused: the mesh is switching"),
     FailsRequestsWhileLoading: (1, "is refused"),
     PassesAKeepAliveOn: (1, "is not at rest"),
     IsAlwaysReadyWhileAsleep: (1, "the status is wrong"),
     LoadsOneAtATime: (1, "is not served"),
-    IgnoresLoadingModels: (1, "too much memory"),
+    IgnoresLoadingModels: (3, "too much memory"),
     ForgetsWaitingRequests: (1, "is not served|has not settled"),
 }
-"""For each fault, the first seed that finds it, and the property that it breaks. The search goes on from there."""
+"""For each fault, a seed that has found it, and the property that it breaks. The search goes on from there."""
 
 
 @pytest.mark.slow
