@@ -29,6 +29,7 @@ from meshmoe.mesh.placement.cost.token_time import LACK_S, token_times
 from meshmoe.mesh.placement.search.layer_ranges import SearchResult, best_results, move_times, own_result, parts_of
 from meshmoe.mesh.placement.search.locality import local_placement
 from meshmoe.mesh.placement.search.overlaps import CenteredRanges, centered_ranges
+from meshmoe.mesh.placement.search.second_copies import displaced_layers, with_second_copies
 from meshmoe.mesh.placement.settings import SETTINGS
 
 
@@ -65,13 +66,15 @@ def _priced(mesh: MeshCosts, held: Mask, current: Mask) -> _Priced:
     move_s = float(mesh.held_bytes(held & ~current) @ move_times(mesh))
     # A second copy keeps requests running when a node fails: test_who_sees_no_gain_refuses_and_nothing_happens.
     risk = SETTINGS.second_copy_worth * once
+    # Custody would leave gaps in the layers: test_a_plan_leaves_custody_no_second_copy_to_make_in_its_place.
+    gaps = 1 + SETTINGS.second_copy_worth * min(1.0, displaced_layers(mesh, held))
     # Moving weights and their KV cache takes time from requests: test_moving_layers_costs_their_kv_cache_too.
-    total_s = times.mean_s(mesh) * (1 + risk) + LACK_S * float(lacking) + move_s
+    total_s = times.mean_s(mesh) * gaps * (1 + risk) + LACK_S * float(lacking) + move_s
     centered = centered_ranges(mesh, times)
     if centered is not None:
         # A burst waits for the slowest stage: test_spare_memory_lets_a_burst_balance_a_pipeline.
         total_s += SETTINGS.burst_worth * centered.saved_s
-    return _Priced(held, total_s, times.token_s(mesh), bool(times.decode.groups), centered)
+    return _Priced(held, total_s, gaps * times.token_s(mesh), bool(times.decode.groups), centered)
 
 
 def works(mesh: MeshCosts, held: Mask) -> bool:
@@ -100,6 +103,7 @@ def best_plan(mesh: MeshCosts, current: Mask, rng: np.random.Generator) -> tuple
         if max(result.kind) == 1
     ]
     plans += _centered_plans(mesh, current, [unchanged, _cheapest(plans)])
+    plans += _seconded_plans(mesh, current, [current, _cheapest(plans).held])
     beside_pager = [current, _cheapest(plans).held, *pipelines[:1]]
     for held in (*_paging_plans(mesh, beside_pager), *_refilled_plans(mesh, current)):
         if not any(np.array_equal(held, plan.held) for plan in (unchanged, *plans)):
@@ -178,6 +182,16 @@ def _centered_plans(mesh: MeshCosts, current: Mask, plans: Sequence[_Priced]) ->
             held = filled(mesh, held, plan.centered.nodes)
             if not mesh.backups.any() or mesh.is_complete(held[mesh.backups]):
                 found.append(_priced(mesh, held, current))
+    return found
+
+
+def _seconded_plans(mesh: MeshCosts, current: Mask, plans: Sequence[Mask]) -> list[_Priced]:
+    """Return the variants of some plans that have the second copies which custody would otherwise add."""
+    found = []
+    for held in plans:
+        if displaced_layers(mesh, held):
+            nodes = np.argsort(-mesh.held_bytes(held & (held.sum(axis=0) > 2)), kind="stable").tolist()
+            found.append(_priced(mesh, with_second_copies(mesh, held, nodes), current))
     return found
 
 
@@ -296,7 +310,8 @@ def own_choice(mesh: MeshCosts, current: Mask, node: int) -> Mask:
     result = own_result(mesh, known, node)
     held = current.copy()
     held[node] = filled(mesh, assign_experts(mesh, current, result.teams, parts_of(mesh, result), others), [node])[node]
-    return held
+    # Nodes without a plan may yet hold the second copies.
+    return with_second_copies(mesh, held, [node]) if held.any(axis=(1, 2)).all() else held
 
 
 def _fetched_first(mesh: MeshCosts, held: Mask) -> Mask:
