@@ -256,7 +256,7 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
     try:
         route = next((route.endpoint for route in app.routes if route.path == head.path), None)
         if not isinstance(route, _ModelRoute):
-            what = f"the node that has {head.model} does not support {head.path}: upgrade it"
+            what = f"the node that has {head.model} runs no model for {head.path}: check the path"
             raise RequestError(what, code="unknown_url", http_status=404)
         if head.defaults is not None:
             state.defaults = _checked_defaults(head.defaults)

@@ -200,8 +200,14 @@ def test_a_node_keeps_paging_if_only_a_slower_peer_would_gain_otherwise():
 
 
 def test_a_node_keeps_paging_experts_that_would_otherwise_have_one_holder():
+    mesh = timed.mesh_with(*[timed.machine(0.63)] * 3, prompt_tokens=256)
+    assert shrunk(mesh, timed.holding(timed.WHOLE, range(5), range(3, 8)), 0) is None
+
+
+def test_a_node_stops_paging_if_the_second_copies_fit_its_memory():
     mesh = timed.mesh_with(*[timed.machine(0.75)] * 3, prompt_tokens=256)
-    assert shrunk(mesh, timed.holding(timed.WHOLE, range(6), range(2, 8)), 0) is None
+    kept = shrunk(mesh, timed.holding(timed.WHOLE, range(6), range(2, 8)), 0)
+    assert kept[[0, 1, 6, 7]].all()
 
 
 @pytest.mark.parametrize(("share", "changes"), [(0.635, 0), (0.76, 1)], ids=["it would page", "it has the memory"])
