@@ -87,7 +87,7 @@ def fallback_to(
         ValueError: ``access`` has an invalid address.
     """
     if access is None:
-        return Fallback(node, reason="does not announce its API: upgrade it")
+        return Fallback(node, reason="has not announced its API yet")
     is_here = host in own_hosts or _is_loopback(host)
     if is_here and _is_own_socket(access.socket_path):
         return Fallback(node, access.socket_path)
