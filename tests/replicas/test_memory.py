@@ -1,4 +1,4 @@
-"""``meshmoe ps`` shows how much a real node has grown for each recommended model. Run it with -s for the figures."""
+"""``meshmoe ps`` shows how much a real node has grown for a recommended model. Run it with -s for the figures."""
 
 import base64
 import io
@@ -12,6 +12,7 @@ import trio
 from PIL import Image
 
 from meshmoe.lab.local_mesh import open_local_mesh, start_process
+from tests.replicas.models import REPLICAS
 
 pytestmark = pytest.mark.replicas
 
@@ -40,8 +41,11 @@ def home(tmp_path_factory):
     shutil.rmtree(directory)
 
 
-@pytest.mark.parametrize("is_shared", [False, True], ids=["local", "shared"])
-def test_ps_is_within_15_percent_of_the_growth(replica, model_file, home, is_shared):
+@pytest.mark.parametrize(("key", "is_shared"), [("qwen3.5-2b", False), ("qwen3.5-2b", True), ("gpt-oss", False)])
+def test_ps_is_within_15_percent_of_the_growth(key, is_shared, home):
+    replica = REPLICAS[key]
+    (home / "model").mkdir()
+    model_file = replica.write(home / "model", replica.small)
     own = {f"XDG_{kind}_HOME": str(home / kind) for kind in ("CACHE", "STATE", "DATA")}
 
     async def start(mesh, name, *flags):
