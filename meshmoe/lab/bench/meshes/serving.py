@@ -175,7 +175,7 @@ async def _adapt(contestant: Contestant, topology: Topology, most_s: float) -> N
     ]
     took_s = await adapt(uses, most_s)
     state = (
-        f"adapted to the load after {took_s:.0f} s" if took_s is not None else f"still changing after {most_s:.0f} s"
+        f"adapted to the load after {took_s:.0f} s" if took_s is not None else f"still adapting after {most_s:.0f} s"
     )
     show_progress(f"{contestant.name}: placement {state}")
 
