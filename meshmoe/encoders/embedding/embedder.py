@@ -135,8 +135,9 @@ class Embedder:
         """
         model = open_embedding_model(path)
         with ExitStack() as files:
-            for one in (model, *model.projections):
-                files.callback(one.files.close)
+            files.callback(model.files.close)
+            for projection in model.projections:
+                files.callback(projection.files.close)
             embedder = cls(model, threads, gpus)
             embedder._resources.enter_context(files.pop_all())
         return embedder
