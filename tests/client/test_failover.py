@@ -243,7 +243,7 @@ def test_other_nodes_and_the_key_are_not_listed_over_tcp(pair):
 @pytest.mark.parametrize(
     ("access", "address", "reason"),
     [
-        (None, "", "upgrade"),
+        (None, "", "not announced"),
         (ApiAccess(__file__), "", "no API port"),
         (ApiAccess(host="127.0.0.1", port=1), "", "no API port"),
         (ApiAccess(host="0.0.0.0", port=1, trusted_networks=("10.0.1.0/24",)), "", "does not trust"),
