@@ -139,9 +139,12 @@ def test_a_system_prompt_and_sampling_outlast_a_reload_and_commands_are_refused(
     with chat_of("Yes.", path=tmp_path) as served:
         page = opened(url_of(served))
         page.locator("#settings summary").click()
-        page.locator("#system").fill("Be brief.")
+        # A closing tab can save only once the browser has its session, which the first save fetches.
+        with page.expect_response(lambda response: response.request.method == "PATCH" and response.ok):
+            page.locator("#system").fill("Be brief.")
         page.locator("[name=temperature]").fill("0.25")
         page.reload()
+        expect(page.locator("[name=temperature]")).to_have_value("0.25")  # The closing tab's request may arrive late.
         expect(page.locator("#mode")).to_have_value("chat")
         send(page, "/set system Be long.")
         expect(page.locator("#prompt")).to_have_value("/set system Be long.")
