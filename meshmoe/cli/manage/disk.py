@@ -41,7 +41,7 @@ _WEIGHTS = {"fetched": "download of {}", "peers": "{}, copied from the mesh", "p
 _HEX = "[0-9a-f]"
 _DIGEST = _HEX * 40
 _KV_FOLDER = _HEX * 24
-_BY_DIGEST = ("gguf", "encoders")
+_BY_DIGEST = ("gguf", "encoders", "trunks")
 
 _CACHES = (
     f"{_DIGEST}.msgpack",

@@ -5,15 +5,15 @@ digest is computed, so is an XXH3 checksum of each of its blocks. Later reads ar
 file that changes while a node runs. Blocks end where the pieces for peers and the trunk's tensors do, so that the usual
 reads need no other bytes.
 
-The checksums of a model's own files are cached with its manifest, so that a restart computes no digest. They can only
-accept bytes: if one differs, the digest decides.
+The checksums of a model's own files, and of a store's trunk, are cached, so that neither a restart nor the model's next
+turn computes a digest. They can only accept bytes: if one differs, the digest decides.
 """
 
 from __future__ import annotations
 
 import threading
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from weakref import WeakMethod
 
@@ -105,6 +105,20 @@ class UnitChecks:
         """Use what `to_cache` has returned in an earlier process, for the same manifest."""
         self._recalled = cached
 
+    def confirm(self, unit: UnitName, size_bytes: int, checksums: list[int]) -> None:
+        """Take a unit as verified if all of it has the checksums that `to_cache` has returned for the same manifest.
+
+        Raises:
+            CheckpointError: The unit cannot be read.
+        """
+        if unit in self._known:
+            return
+        blocks = _Checksums(0, self._ends(unit, size_bytes))
+        for chunk in self._chunks(unit, size_bytes):
+            blocks.update(chunk)
+        if blocks.checksums == checksums:
+            self._known[unit] = checksums
+
     def matches(self, unit: UnitName, entry: tuple[int, bytes], begin: int, pieces: Sequence[memoryview]) -> bool:
         """Return whether some consecutive bytes of a unit are the right ones.
 
@@ -127,9 +141,8 @@ class UnitChecks:
         with self._locks.setdefault(unit, threading.Lock()):  # a peer asks for several pieces at once
             if unit not in self._known:
                 is_whole = (begin, end) == (0, size_bytes)
-                chunks = (self._range(unit, at, at + _CHUNK_BYTES) for at in range(0, size_bytes, _CHUNK_BYTES))
                 state = self.new_hash(unit, size_bytes)
-                for chunk in pieces if is_whole else chunks:
+                for chunk in pieces if is_whole else self._chunks(unit, size_bytes):
                     state.update(chunk)
                 if state.digest() != digest:
                     return False
@@ -155,6 +168,9 @@ class UnitChecks:
 
     def _ends(self, unit: UnitName, size_bytes: int) -> Sequence[int]:
         return self._trunk_ends if unit.kind == "trunk" else _block_ends(size_bytes)
+
+    def _chunks(self, unit: UnitName, size_bytes: int) -> Iterator[memoryview]:
+        return (self._range(unit, at, at + _CHUNK_BYTES) for at in range(0, size_bytes, _CHUNK_BYTES))
 
     def _range(self, unit: UnitName, begin: int, end: int) -> memoryview:
         read = self._read()

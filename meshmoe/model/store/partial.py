@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from array import array
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -43,7 +44,7 @@ from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store.checks import UnitChecks
 from meshmoe.model.store.durability import Unsynced
 from meshmoe.model.store.incoming import IncomingUnit
-from meshmoe.model.store.manifest import Manifest, check_layout, keep_manifest, read_manifest
+from meshmoe.model.store.manifest import Manifest, cached_digest, check_layout, keep_manifest, read_manifest
 from meshmoe.model.store.packed_experts import GROWTH_MAX, has_space_to_pack, packed_path, write_packed
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
@@ -471,12 +472,23 @@ class PartialStore(WeightSource):
             return mapped_tensor(self.directory / _TRUNK.path, offset_bytes, spec, mappings=self._mappings)
         return view_as(tensor_of(self.read_verified(_TRUNK, offset_bytes, spec.size_bytes)), spec)
 
-    def verify_trunk(self) -> None:
-        """Verify the trunk's digest, unless this object has already verified or received the trunk.
+    def verify_trunk(self, cache_dir: Path | None = None) -> None:
+        """Verify the whole trunk, unless this object has already verified or received it.
+
+        With a ``cache_dir``, its digest is computed only the first time, or if a checksum differs.
 
         Raises:
             CheckpointError: The trunk is missing, or has been deleted or set aside as by `read_verified`.
         """
+
+        def checksums() -> bytes:
+            self.verify_trunk()
+            return array("Q", self._checks.to_cache()[_TRUNK.path]).tobytes()
+
+        if cache_dir is not None:
+            cached = cached_digest(cache_dir / "trunks", self.model_digest, checksums)
+            with suppress(CheckpointError):  # The read below deals with it.
+                self._checks.confirm(_TRUNK, self.unit_bytes(_TRUNK), array("Q", cached).tolist())
         self.read_verified(_TRUNK, 0, 0)
 
     # --- damage --------------------------------------------------------------------------------------------------

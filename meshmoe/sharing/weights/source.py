@@ -208,7 +208,7 @@ async def open_model(
         CheckpointError: It is not usable. The message gives the reason.
     """
     if await trio.to_thread.run_sync(is_store, directory):
-        return await _open_store(directory)
+        return await _open_store(directory, cache_dir)
     modelfile = await trio.to_thread.run_sync(modelfile_named, asked, directory)
     if modelfile is None:
         return await open_checkpoint(directory, cache_dir, progress, settings)
@@ -218,7 +218,7 @@ async def open_model(
     return replace(source, name=modelfile.name, ollama_name=modelfile.name)
 
 
-async def _open_store(directory: Path) -> ModelSource:
+async def _open_store(directory: Path, cache_dir: Path) -> ModelSource:
     """Open a directory with the trunk and some experts, as created by `meshmoe pull --part`.
 
     Raises:
@@ -232,7 +232,7 @@ async def _open_store(directory: Path) -> ModelSource:
             raise CheckpointError(
                 f"{directory} lacks {missing[0]}: run the same `meshmoe pull` again to resume the download"
             )
-        await trio.to_thread.run_sync(store.verify_trunk)
+        await trio.to_thread.run_sync(store.verify_trunk, cache_dir)
         return await _stored_model(store, model_name(directory), directory)
 
 
@@ -314,7 +314,7 @@ async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSou
     try:
         store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
         with closed_on_error(store):
-            await trio.to_thread.run_sync(_protect_and_verify, store)
+            await trio.to_thread.run_sync(_protect_and_verify, store, settings.cache_dir)
             if not store.missing():
                 name = await trio.to_thread.run_sync(name_of_store, directory)
                 return await _stored_model(store, name or model_digest[:12])
@@ -439,11 +439,11 @@ async def _fetch_manifest(
     return await from_any_peer(unit, peers, fetch, _OUTAGE_S)
 
 
-def _protect_and_verify(store: PartialStore) -> None:
+def _protect_and_verify(store: PartialStore, cache_dir: Path | None = None) -> None:
     """Mark a store as in use, and verify a trunk from an earlier run. A damaged one is deleted, to be fetched again."""
     mark_in_use(store.directory, store)
     try:
         if store.has_unit(UnitName("trunk")):
-            store.verify_trunk()
+            store.verify_trunk(cache_dir)
     except CheckpointError as error:
         logger.warning("%s", error)

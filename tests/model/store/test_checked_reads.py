@@ -35,7 +35,7 @@ def read_everything(source, units, rng):
     return found
 
 
-@pytest.mark.parametrize("kind", ["first run", "later run", "store", "restarted store"])
+@pytest.mark.parametrize("kind", ["first run", "later run", "store", "restarted store", "store with a cache"])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow_after(4)
 def test_a_changed_byte_is_never_returned(tiny, tmp_path, monkeypatch, kind, seed):
@@ -53,6 +53,9 @@ def test_a_changed_byte_is_never_returned(tiny, tmp_path, monkeypatch, kind, see
         store = PartialStore(tmp_path / "store", manifest)
         fill(source, store)
         source = store if kind == "store" else PartialStore.open(store.directory)
+        if kind == "store with a cache":
+            store.verify_trunk(tmp_path / "cache")
+            source.verify_trunk(tmp_path / "cache")
         files = [store.directory / "trunk.bin", store.directory / "experts/001-003.bin"]
     rng = Random(seed)
     for path in files:
@@ -71,6 +74,39 @@ def test_a_restart_checks_its_reads_without_computing_digests(tiny, tmp_path, mo
     source.read_trunk_tensor(source.layout.trunk[0])  # this verifies the small files
     monkeypatch.delattr(checks, "new_digest")
     assert None not in read_everything(source, weights, Random(0)).values()
+
+
+@pytest.fixture
+def verified_store(tiny, tmp_path):
+    """Return the directory of a store whose trunk's checksums are cached in ``tmp_path``."""
+    source = Checkpoint.open(tiny())
+    store = PartialStore(tmp_path / "store", source.manifest())
+    fill(source, store)
+    store.verify_trunk(tmp_path)
+    return store.directory
+
+
+def test_a_store_that_is_opened_again_computes_no_digest_of_its_trunk(verified_store, tmp_path, monkeypatch):
+    store = PartialStore.open(verified_store)
+    monkeypatch.delattr(checks, "new_digest")
+    store.verify_trunk(tmp_path)
+    assert store.read_trunk_tensor(store.layout.trunk[0], mapped=True).numel()
+
+
+@pytest.mark.parametrize("offset", [0, 4321, -8])
+def test_cached_checksums_hide_no_damage_of_a_stored_trunk(verified_store, tmp_path, offset):
+    with (verified_store / "trunk.bin").open("r+b") as file:
+        file.seek(offset, os.SEEK_END if offset < 0 else os.SEEK_SET)
+        file.write(b"changed!")
+    with pytest.raises(CheckpointError, match="was damaged"):
+        PartialStore.open(verified_store).verify_trunk(tmp_path)
+
+
+def test_wrong_cached_checksums_delete_no_stored_trunk(verified_store, tmp_path, monkeypatch):
+    monkeypatch.setattr(checks, "_BLOCK_BYTES", 7000)
+    store = PartialStore.open(verified_store)
+    store.verify_trunk(tmp_path)
+    assert not store.missing()
 
 
 def test_wrong_cached_checksums_refuse_nothing(tiny, tmp_path, monkeypatch):
