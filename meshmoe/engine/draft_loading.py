@@ -14,9 +14,10 @@ from meshmoe.core.units import format_size
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.drafters.assistant import Assistant, AssistantDrafts
-from meshmoe.engine.backends.native.drafters.draft_model import WINDOW_TOKENS, DraftWeights
+from meshmoe.engine.backends.native.drafters.draft_model import WINDOW_TOKENS, DraftWeights, ModelDrafts
 from meshmoe.engine.backends.native.drafters.mtp import MEMORY_SHARE_MAX as MTP_SHARE_MAX
 from meshmoe.engine.backends.native.drafters.mtp import MtpDrafts, MtpModel
+from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.kvcache.remote import local_layers
 from meshmoe.engine.loaded_model import NO_DRAFTS, LoadedModel, load_model, load_mtp
 from meshmoe.model.checkpoint import Checkpoint
@@ -50,8 +51,7 @@ def with_draft_model(model: LoadedModel, path: Path, cache_dir: Path | None = No
         return replace(base, assistant=layer) if isinstance(layer, Assistant) else replace(base, mtp=layer)
     source = Checkpoint.open(path, cache_dir=cache_dir)
     _check_vocabulary(model.tokenizer, load_tokenizer(source.directory))
-    stored_bytes = source.trunk_bytes + sum(map(source.expert_bytes, source.experts()))
-    size_bytes = int(stored_bytes * min(1.0, _BITS / source.weight_bits))
+    size_bytes = draft_model_bytes(source)
     if size_bytes > _MEMORY_SHARE_MAX * (free_bytes := memory().available_bytes):
         raise CapacityError(f"it needs {format_size(size_bytes)}, and only {format_size(free_bytes)} of memory is free")
     small = load_model(source, weights="8bit")
@@ -62,6 +62,32 @@ def with_draft_model(model: LoadedModel, path: Path, cache_dir: Path | None = No
         pool.add(expert, small.load_expert(source, expert))
     window_tokens = min(WINDOW_TOKENS, small.context_length, small.cache.switch_tokens or WINDOW_TOKENS)
     return replace(model, draft_model=DraftWeights(small.native, pool, window_tokens, model.native.logits))
+
+
+def draft_model_bytes(source: Checkpoint) -> int:
+    """Estimate the RAM of a draft model's weights from its headers."""
+    stored_bytes = source.trunk_bytes + sum(map(source.expert_bytes, source.experts()))
+    return int(stored_bytes * min(1.0, _BITS / source.weight_bits))
+
+
+def drafter_weight_bytes(backend: Backend) -> int:
+    """Return the size of the weights of a backend's drafters, including an MTP layer that has come from a peer."""
+    size_bytes = 0
+    if isinstance(backend.mtp, MtpDrafts | AssistantDrafts):
+        size_bytes += backend.mtp.model.weight_bytes
+    if isinstance(backend.draft_model, ModelDrafts):
+        size_bytes += backend.draft_model.weights.weight_bytes
+    return size_bytes
+
+
+def drafter_kv_caches(backend: Backend) -> list[BlockPool]:
+    """Return the KV caches that a backend's drafters have in RAM."""
+    caches = []
+    if isinstance(backend.mtp, MtpDrafts) and backend.mtp.device.gpu is None:
+        caches.append(backend.mtp.blocks)
+    if isinstance(backend.draft_model, ModelDrafts):
+        caches.append(backend.draft_model.backend.blocks)
+    return caches
 
 
 def attach_drafters(backend: Backend, model: LoadedModel, flush: Callable[[], None]) -> None:

@@ -81,6 +81,11 @@ class DraftMode(msgspec.Struct, frozen=True):
     length: int
     pipelined: bool = True
 
+    @property
+    def uses_models(self) -> bool:
+        """Whether an MTP layer, an assistant or a draft model may draft."""
+        return self.kind in ("auto", "fixed")
+
 
 AUTO = DraftMode("auto", DEPTH_MAX)
 OFF = DraftMode("off", 0)

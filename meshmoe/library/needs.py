@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import closing, suppress
 from dataclasses import replace
 from operator import mul
+from pathlib import Path
 
 import numpy as np
 import torch
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.engine.backends.native.drafters.draft_model import SEQUENCES, WINDOW_TOKENS
+from meshmoe.engine.backends.native.drafters.mtp import is_worth_quantizing
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.context_needs import estimated_context_needs, loaded_context_needs
+from meshmoe.engine.draft_loading import draft_model_bytes
 from meshmoe.engine.loaded_model import LoadedModel, packed_expert_bytes
 from meshmoe.mesh.memory.needs import ContextNeeds, ModelNeeds
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
 from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
+from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.quantization import WEIGHT
 from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.layout import is_table
+from meshmoe.model.mtp_files import MtpFiles, find_mtp, open_mtp_files
 from meshmoe.model.shape import ModelShape
 from meshmoe.model.store.source import WeightSource
 from meshmoe.native.build import NativeError
@@ -61,6 +68,44 @@ def needs_of_loaded(model: LoadedModel) -> ModelNeeds:
     )
     is_cpu_only = model.native is None or model.native.gpu_unsupported
     return replace(needs, context=loaded_context_needs(model), gpus_max=0 if is_cpu_only else needs.gpus_max)
+
+
+def drafter_bytes(source: WeightSource, draft_path: Path | None, cache_dir: Path, *, uses_own: bool) -> int:
+    """Estimate the RAM of the drafters that a node will load with a model. Those that cannot be opened count as 0.
+
+    They are not part of `ModelNeeds`, because each node has its own. Blocks while it reads their headers.
+
+    Args:
+        source: The model.
+        draft_path: ``--draft-model``. An MTP layer or an assistant there replaces the model's own.
+        cache_dir: The node's cache.
+        uses_own: Whether the node loads the MTP layer or assistant that comes with the model.
+    """
+    if source.family not in FAMILIES:
+        return 0
+    size_bytes = 0
+    found = None
+    with suppress(CheckpointError):
+        if draft_path is not None and (found := open_mtp_files(draft_path, source)) is None:
+            with closing(Checkpoint.open(draft_path, cache_dir=cache_dir)) as small:
+                context = estimated_context_needs(small.shape, small.context_length, small.dtype.itemsize)
+                size_bytes = draft_model_bytes(small) + SEQUENCES * context.size_bytes(WINDOW_TOKENS)
+    with suppress(CheckpointError):
+        if found is None and uses_own:
+            found = find_mtp(source)
+    if found is None:
+        return size_bytes
+    with closing(found):
+        return size_bytes + _mtp_bytes(source, found)
+
+
+def _mtp_bytes(source: WeightSource, found: MtpFiles) -> int:
+    """Estimate an MTP layer or an assistant from above, with all float weights in 8 bits."""
+    specs = found.files.tensors.values()
+    size_bytes = sum(math.prod(spec.shape) * 17 // 16 if spec.dtype in FLOATS else spec.size_bytes for spec in specs)
+    head_bytes = packed_bytes(Kind.Q4_0, source.shape.vocabulary_size, source.shape.hidden_size)
+    has_own_head = not found.sliding and is_worth_quantizing(source.head_bytes, head_bytes)
+    return size_bytes + (head_bytes if has_own_head else 0)
 
 
 def stored_needs(source: WeightSource) -> ModelNeeds:

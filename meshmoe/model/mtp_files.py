@@ -74,11 +74,18 @@ class MtpFiles(NamedTuple):
         files: The tensors, under their published keys.
         origin: Where they are, for messages.
         sliding: For an assistant, whether each of its layers has a sliding window. Empty for an MTP layer.
+        own_files: The files that were opened for them; None if they are in the model's.
     """
 
     files: TensorFiles
     origin: str
     sliding: Sequence[bool] = ()
+    own_files: TensorFiles | None = None
+
+    def close(self) -> None:
+        """Close the files that do not belong to the model."""
+        if self.own_files is not None:
+            self.own_files.close()
 
     def unit(self) -> SideUnit:
         """Return them in the form that peers receive."""
@@ -212,7 +219,7 @@ def open_mtp_files(path: Path, source: WeightSource) -> MtpFiles | None:
         raise CheckpointError(f"{path} is an MTP layer for a GGUF model, but {source.origin} is not one")
     if (found := _layer_in(files, source, str(path))) is None:
         raise CheckpointError(f"{path} has no MTP layer for a model of {source.config.num_hidden_layers} layers")
-    return found
+    return found._replace(own_files=files)
 
 
 def _layer_in(files: TensorFiles, source: WeightSource, origin: str) -> MtpFiles | None:
@@ -231,7 +238,7 @@ def _layer_in(files: TensorFiles, source: WeightSource, origin: str) -> MtpFiles
 def _assistant_in(files: TensorFiles, origin: str, sliding: Sequence[bool]) -> MtpFiles:
     """Leave out the clusters of tokens with which some assistants approximate their head. We compute all of it."""
     keys = {key: key for key in files.tensors if not key.startswith("masked_emb")}
-    return MtpFiles(Excerpt(files, keys, {}, 0), origin, sliding)
+    return MtpFiles(Excerpt(files, keys, {}, 0), origin, sliding, files)
 
 
 def _received(file: Path) -> MtpFiles | None:
@@ -244,4 +251,4 @@ def _received(file: Path) -> MtpFiles | None:
     whole = MtpFiles(open_side_unit(file), str(file))
     sliding = [bool(one) for one in whole.tensor(_SLIDING)] if _SLIDING in whole.files.tensors else []
     keys = {key: key for key in whole.files.tensors if key != _SLIDING}
-    return MtpFiles(Excerpt(whole.files, keys, {}, 0), whole.origin, sliding)
+    return MtpFiles(Excerpt(whole.files, keys, {}, 0), whole.origin, sliding, whole.files)

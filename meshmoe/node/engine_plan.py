@@ -212,7 +212,10 @@ async def plan_engine(
     free_bytes = offer.free_bytes + model.early_expert_bytes - loading_bytes
     offer = msgspec.structs.replace(offer, free_bytes=max(0, free_bytes))
     if free_bytes_max is not None:
-        offer = msgspec.structs.replace(offer, free_bytes=min(offer.free_bytes, free_bytes_max))
+        draft_kv_bytes = 0 if model.draft_model is None else model.draft_model.kv_bytes  # It has its own booking.
+        free_bytes = max(0, min(offer.free_bytes - draft_kv_bytes, free_bytes_max))
+        reserved_bytes = offer.reserved_bytes - draft_kv_bytes
+        offer = msgspec.structs.replace(offer, free_bytes=free_bytes, reserved_bytes=reserved_bytes)
     pool = pool_for(offer, needs, settings, source, model, maps=maps, must_fit=free_bytes_max is None)
     limits = replace(limits, kv_cache_bytes_max=kv_bytes_reserved(offer, needs))
     return EnginePlan(settings, source, model, files, maps, needs, rooms, offer, limits, pool)

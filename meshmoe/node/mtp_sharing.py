@@ -39,7 +39,7 @@ async def share_mtp(network: Network, model: ModelSource, worker: Worker, server
     """Get the layer if necessary and possible, and offer it to peers. A failure only costs speed."""
     backend = worker.engine.backend
     source = model.source
-    is_wanted = backend.drafts.kind in ("auto", "fixed") and model.store is not None
+    is_wanted = backend.drafts.uses_models and model.store is not None
     is_fetching = False
     try:
         found = await trio.to_thread.run_sync(find_mtp, source, abandon_on_cancel=True)

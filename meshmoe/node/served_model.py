@@ -15,6 +15,7 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.network.network import Network
+from meshmoe.node.serving.booking import kv_ram
 from meshmoe.node.serving.requests import Serving
 from meshmoe.node.serving.vision import VisionService
 from meshmoe.node.worker import Worker
@@ -159,7 +160,7 @@ class ServedModel:
         engine = self.worker.engine
         native = engine.model.native
         table_bytes = native.table_bytes if native is not None and native.mapped_files else 0
-        return unused_kv_bytes(engine) + self.worker.serving.booking.held_bytes + table_bytes
+        return kv_ram(engine.backend).free_bytes + self.worker.serving.booking.held_bytes + table_bytes
 
     @property
     def vram_bytes(self) -> int:
@@ -318,8 +319,3 @@ def vram_bytes(engine: Engine) -> int:
     if backend.gpu is None or not isinstance(backend, NativeBackend):
         return 0
     return backend.residents.weights_vram_bytes + backend.kv_cache_bytes
-
-
-def unused_kv_bytes(engine: Engine) -> int:
-    """Return the RAM that an engine's KV cache may still take."""
-    return 0 if engine.backend.gpu is not None else engine.backend.blocks.free_bytes

@@ -39,6 +39,7 @@ from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.rates import MeasuredRates
 from meshmoe.node.readiness import Readiness
 from meshmoe.node.restart_file import RestartState, take_restart_state
+from meshmoe.node.serving.booking import kv_ram
 from meshmoe.node.serving.image_sharing import ImageSharing
 from meshmoe.node.serving.requests import Coverage, Serving
 from meshmoe.node.serving.vision import fetch_encoder
@@ -230,9 +231,9 @@ class Worker:
 
     @property
     def kv_ram_bytes(self) -> int:
-        """The RAM that the KV cache takes now."""
-        backend = self.engine.backend
-        return max(0, backend.kv_cache_bytes - backend.blocks.free_bytes) if backend.gpu is None else 0
+        """The RAM that the KV caches of the model and its drafters take now."""
+        caches = kv_ram(self.engine.backend)
+        return max(0, caches.budget_bytes - caches.free_bytes)
 
     @property
     def fixed_bytes(self) -> int:
@@ -254,9 +255,8 @@ class Worker:
     @property
     def booked_bytes(self) -> int:
         """The RAM that it has taken, or has been promised."""
-        backend = self.engine.backend
         promised_bytes = self.pool.free_bytes + self.serving.booking.held_bytes
-        return self.weights_ram_bytes + promised_bytes + (backend.kv_cache_bytes if backend.gpu is None else 0)
+        return self.weights_ram_bytes + promised_bytes + kv_ram(self.engine.backend).budget_bytes
 
     @property
     def compact_percent(self) -> int:

@@ -103,6 +103,8 @@ def first_offer(
 ) -> MemoryOffer:
     """Return the offer for a model whose trunk has just been loaded. ``maps`` is whether its experts have files."""
     free_bytes = memory().available_bytes + (model.trunk_ram_bytes if model.maps_trunk else trunk_bytes)
+    if model.maps_trunk and (own := model.mtp or model.assistant) is not None:  # mapped too, and not touched yet
+        free_bytes = max(0, free_bytes - own.weight_bytes)
     offer = _offer(settings, free_bytes, model, room, maps_experts=maps)
     return msgspec.structs.replace(offer, maps_trunk=model.maps_trunk)
 
@@ -126,6 +128,8 @@ def with_kv_limit(offer: MemoryOffer, trunk_bytes: int, backend: Backend) -> Mem
 
 def next_offer(settings: NodeSettings, model: LoadedModel, free_bytes: int, room: GpuRoom | None) -> MemoryOffer:
     """Return the offer for a model that would replace this one. ``free_bytes`` includes what this one has."""
+    if model.draft_model is not None:  # It is loaded again.
+        free_bytes = max(0, free_bytes - model.draft_model.weight_bytes)
     return _future_offer(settings, free_bytes, model, room, model.gpus)
 
 

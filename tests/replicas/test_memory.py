@@ -12,7 +12,6 @@ import trio
 from PIL import Image
 
 from meshmoe.lab.local_mesh import open_local_mesh, start_process
-from tests.replicas.models import REPLICAS
 
 pytestmark = pytest.mark.replicas
 
@@ -41,11 +40,8 @@ def home(tmp_path_factory):
     shutil.rmtree(directory)
 
 
-@pytest.mark.parametrize(("key", "is_shared"), [("qwen3.5-2b", False), ("qwen3.5-2b", True), ("gpt-oss", False)])
-def test_ps_is_within_15_percent_of_the_growth(key, is_shared, home):
-    replica = REPLICAS[key]
-    (home / "model").mkdir()
-    model_file = replica.write(home / "model", replica.small)
+@pytest.mark.parametrize("is_shared", [False, True], ids=["local", "shared"])
+def test_ps_is_within_15_percent_of_the_growth(replica, model_file, home, is_shared):
     own = {f"XDG_{kind}_HOME": str(home / kind) for kind in ("CACHE", "STATE", "DATA")}
 
     async def start(mesh, name, *flags):

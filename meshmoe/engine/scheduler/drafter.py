@@ -71,7 +71,7 @@ class Drafter:
 
     def __init__(self, backend: Backend, mode: DraftMode, sampler: Sampler, *, has_images: bool = False) -> None:
         offered = {DRAFT_MODEL: backend.draft_model, MTP: None if has_images else backend.mtp}
-        usable = offered if mode.kind in ("auto", "fixed") else {}
+        usable = offered if mode.uses_models else {}
         self._models = {source: model.sequence() for source, model in usable.items() if model is not None}
         self.mtp = self._models.get(MTP)
         self._running = backend.draft_lengths.drafters

@@ -41,7 +41,7 @@ from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.node.local.first_use import FirstUse, answers_first
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.served_model import ServedModel, fingerprint_of
-from meshmoe.node.serving.booking import Booking, overhead_bytes
+from meshmoe.node.serving.booking import Booking, kv_ram, overhead_bytes
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.table.driver import Reserve
 from meshmoe.sharing.drivers.memory import release_pinned_memory
@@ -49,7 +49,7 @@ from meshmoe.sharing.weights.closing import close_weights, unlock_packed
 from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.rechecks import FileChecks
 from meshmoe.sharing.weights.reloader import Reloader
-from meshmoe.sharing.weights.source import load_for_node, open_checkpoint
+from meshmoe.sharing.weights.source import drafter_bytes_for, load_for_node, open_checkpoint
 from meshmoe.state.offers import gpus_of, offer_with
 from meshmoe.state.settings import NodeSettings
 
@@ -196,6 +196,7 @@ async def _open_engine(
     settings = unshared_settings(node_settings, checkpoint.family)
     needs = await trio.to_thread.run_sync(needs_of, checkpoint, settings.weights, settings.dtype)
     other_bytes = await trio.to_thread.run_sync(lambda: overhead_bytes(checkpoint.shape.vocabulary_size))
+    other_bytes += await trio.to_thread.run_sync(drafter_bytes_for, settings, checkpoint)
     has_files = may_write_files(settings.packed_copy, is_from_peers=False) and needs.expert_bytes_max >= SIZE_BYTES_MIN
     can_page = has_files and node_settings.local_memory_bytes is None
     async with make_room(settings, needs, reserve) as wanted_bytes:
@@ -238,7 +239,7 @@ async def _settle_memory(
     if (problem := sizing.context_problem()) is not None:
         raise CapacityError(f"{plan.source.name} cannot be loaded: {problem}")
     expert_bytes = sizing.expert_bytes if can_page else needs.expert_bytes
-    kv_bytes = engine.backend.kv_cache_bytes if engine.backend.gpu is None else 0
+    kv_bytes = kv_ram(engine.backend).budget_bytes
     reserve.settle(booking.size_bytes + needs.trunk_bytes + expert_bytes + kv_bytes)
     may_overbook = can_page and (expert_bytes < needs.expert_bytes or not is_memory_limited())
     booking.attach(reserve, lambda: may_overbook)

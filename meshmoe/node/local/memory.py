@@ -18,7 +18,7 @@ from meshmoe.node.served_model import MeshModel
 from meshmoe.node.serving.booking import overhead_bytes
 from meshmoe.node.table.driver import Reserve, TableDriver
 from meshmoe.node.worker import nodes_here
-from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.sharing.weights.source import ModelSource, drafter_bytes_for
 from meshmoe.state.offers import idle_offer
 
 
@@ -34,11 +34,12 @@ class ModelMemory:
         """Close the models whose memory the shared one needs. ``before_bytes`` is what it had before, or 0."""
         settings = self._host.settings
         needs = await trio.to_thread.run_sync(needs_of, source.source, settings.weights, settings.dtype)
+        drafter_bytes = await trio.to_thread.run_sync(drafter_bytes_for, settings, source.source)
         # Opening the GPUs takes time, and only another model could have their memory.
         measured = settings if self._table.local_entries else replace(settings, device="cpu")
         async with make_room(measured, needs, reserve) as wanted_bytes:
             if settings.local_memory_bytes is None:  # otherwise each side has its own part of the RAM
-                known = filter(None, (wanted_bytes, before_bytes))  # With --capacity it may want none.
+                known = filter(None, (wanted_bytes + drafter_bytes, before_bytes))  # With --capacity it may want none.
                 await reserve(min(known, default=1), least_bytes=0)
 
     async def measure_gpus(self) -> None:

@@ -1,18 +1,21 @@
 """Books the memory that a model takes beside its weights and its KV cache, whether it is shared or not.
 
 Whatever is large is asked for before it is taken, so that idle models give way, or the request is refused before it
-starts: the tables for grammars, the vision encoder, a decoded image, and log probabilities.
+starts: the tables for grammars, the vision encoder, a decoded image, and log probabilities. The drafters are booked
+with the model's weights, before either is loaded.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
 from meshmoe.core.errors import CapacityError
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.draft_loading import drafter_kv_caches
 from meshmoe.engine.generation import GenerationRequest
 
 _WORKING_BYTES = 64 << 20
@@ -39,6 +42,22 @@ def overhead_bytes(vocabulary_size: int = 0) -> int:
     return _WORKING_BYTES + _TOKENIZER_BYTES * vocabulary_size
 
 
+class KvRam(NamedTuple):
+    """The RAM for the KV caches of a model and its drafters: their budget, and the part that holds nothing."""
+
+    budget_bytes: int
+    free_bytes: int
+
+
+def kv_ram(backend: Backend) -> KvRam:
+    """Sum up a backend's KV caches that are not on a GPU."""
+    pools = drafter_kv_caches(backend)
+    if backend.gpu is None:
+        pools.append(backend.blocks)
+    budget_bytes = sum(pool.budget_bytes + (0 if pool.states is None else pool.states.budget_bytes) for pool in pools)
+    return KvRam(budget_bytes, sum(pool.free_bytes for pool in pools))
+
+
 class Account(Protocol):
     """A model's entry in the node's table of models; see `meshmoe.node.table.driver.Reserve`."""
 
@@ -59,12 +78,14 @@ class Booking:
     Attributes:
         held_bytes: What running requests have been promised. They give it back when they end.
         vision_bytes: Returns what the vision encoder and its cached images take now.
+        drafter_bytes: Returns the size of the drafters' weights.
     """
 
     def __init__(self, vocabulary_size: int = 0) -> None:
         """Until `attach` is called, it only counts."""
         self.held_bytes = 0
         self.vision_bytes: Callable[[], int] = lambda: 0
+        self.drafter_bytes: Callable[[], int] = lambda: 0
         self._vocabulary_size = vocabulary_size
         self._grammar_bytes = 0
         self._account: Account | None = None
@@ -75,7 +96,7 @@ class Booking:
     @property
     def size_bytes(self) -> int:
         """The memory that it takes until the model is unloaded, or its vision encoder is idle."""
-        return overhead_bytes(self._vocabulary_size) + self._grammar_bytes + self.vision_bytes()
+        return overhead_bytes(self._vocabulary_size) + self._grammar_bytes + self.vision_bytes() + self.drafter_bytes()
 
     def attach(self, account: Account, may_overbook: Callable[[], bool]) -> None:
         """Begin to keep an account current, which includes `size_bytes` now.

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.engine.draft_loading import draft_warning
+from meshmoe.engine.draft_loading import draft_warning, drafter_weight_bytes
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import (
     FinishEvent,
@@ -176,6 +176,7 @@ class Serving:
         self.vision = vision
         self.booking = Booking(engine.model.vocabulary_size)
         self.booking.vision_bytes = lambda: vision.size_bytes + vision.working_bytes
+        self.booking.drafter_bytes = lambda: drafter_weight_bytes(engine.backend)
         vision.holding = self.booking.holding
         self.finished = 0
         self.failed = 0

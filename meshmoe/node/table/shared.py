@@ -18,7 +18,8 @@ from meshmoe.mesh.table import events
 from meshmoe.mesh.table.events import Measured, MeshState, Request, SharedModel
 from meshmoe.mesh.table.machine import STOP_S, ModelTable
 from meshmoe.network.network import Network
-from meshmoe.node.served_model import PinnedModel, unused_kv_bytes, vram_bytes
+from meshmoe.node.served_model import PinnedModel, vram_bytes
+from meshmoe.node.serving.booking import kv_ram
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.table.dormant import DormantModel, Share
 from meshmoe.node.table.driver import Reserve, TableDriver
@@ -249,9 +250,10 @@ class SharedDriver:
         attached = self._attached
         if attached is None or (worker := attached.worker) is None:
             return measured
+        unused_kv_bytes = kv_ram(worker.engine.backend).free_bytes
         return replace(
             measured,
-            promised_bytes=worker.pool.free_bytes + unused_kv_bytes(worker.engine) + worker.serving.booking.held_bytes,
+            promised_bytes=worker.pool.free_bytes + unused_kv_bytes + worker.serving.booking.held_bytes,
             shared_bytes=worker.booked_bytes,
             vram_bytes={**measured.vram_bytes, attached.key: vram_bytes(worker.engine)},
         )

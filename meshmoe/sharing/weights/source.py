@@ -23,7 +23,7 @@ from meshmoe.engine.backends.native.weights import require_ram
 from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.library.hub_cache import cached_repository
-from meshmoe.library.needs import DTYPES, needs_of
+from meshmoe.library.needs import DTYPES, drafter_bytes, needs_of
 from meshmoe.library.places import modelfile_named
 from meshmoe.library.removal import mark_in_use
 from meshmoe.mesh.memory.division import expert_memory_bytes, holds_whole_model
@@ -266,7 +266,7 @@ def load_for_node(
         settings.decode,
         weights=settings.weights,
         files=files if has_files else None,
-        mtp=not trial and settings.drafts.kind in ("auto", "fixed"),
+        mtp=not trial and settings.drafts.uses_models,
         kv_cache_type=settings.kv_cache_type,
         map_trunk=_must_map_trunk(settings, needs),
         has_all_experts=not is_shared,
@@ -284,6 +284,13 @@ def load_for_node(
     if not trial and (problem := template_problem(model.tokenizer)):
         logger.warning("%s cannot chat: %s", source.name, problem)
     return model if trial else _with_draft_option(settings, source, model)
+
+
+def drafter_bytes_for(settings: NodeSettings, source: WeightSource) -> int:
+    """Estimate the RAM of the drafters that `load_for_node` will load. Blocks."""
+    if settings.decode == "generic":
+        return 0
+    return drafter_bytes(source, settings.draft_model, settings.cache_dir, uses_own=settings.drafts.uses_models)
 
 
 def _with_draft_option(settings: NodeSettings, source: ModelSource, model: LoadedModel) -> LoadedModel:

@@ -82,7 +82,7 @@ class Machine(NamedTuple):
     def started(self, needs):
         """Return what it offers once it has loaded the trunk, and the engine's rule has accepted its GPU or not."""
         maps = self.packed_copy != "off"
-        model = SimpleNamespace(draft_model=None, maps_trunk=maps, trunk_ram_bytes=0)
+        model = SimpleNamespace(draft_model=None, mtp=None, assistant=None, maps_trunk=maps, trunk_ram_bytes=0)
         with mock.patch.object(system, "memory", lambda: Memory(self.ram_gb * GB, self.free_bytes)):
             room = gpu_room(self.gpus) if self.gpus and self._engine_takes_gpu(needs) else None
         left_bytes = self.free_bytes - (0 if maps else needs.trunk_bytes)

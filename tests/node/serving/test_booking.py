@@ -12,11 +12,16 @@ from meshmoe.core import resources
 from meshmoe.core.errors import CapacityError
 from meshmoe.encoders.vision.images import decoding_bytes
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
+from meshmoe.engine.speculative import OFF
+from meshmoe.lab.models.tiny_drafters import make_assistant, make_with_mtp
+from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.serving import booking
 from meshmoe.node.serving.booking import Booking, overhead_bytes
+from meshmoe.sharing.weights.source import drafter_bytes_for
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio
 from tests.node.support import open_test_mesh
+from tests.variants import slow_except
 
 MIB = 1 << 20
 VOCABULARY = 100_000
@@ -154,6 +159,44 @@ async def test_a_context_holds_or_is_refused(tiny, tmp_path, is_shared):
         refused = await complete(client, name)
         assert (refused.status_code, "but --context asks for 300" in refused.text) == (503, True), refused.text
         await until(lambda: not loaded(node))
+
+
+def with_drafter(kind, tiny, directory):
+    """Return a model, and the options with which a node has a drafter of this kind for it."""
+    if kind == "mtp":
+        return make_with_mtp("qwen3_next", directory), {}
+    if kind == "model":
+        return tiny(), {"draft_model": tiny(seed=1)}
+    make_assistant(Checkpoint.open(tiny("gemma4_text")).config, directory)
+    return tiny("gemma4_text"), {"draft_model": directory}
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("kind", slow_except(["mtp", "assistant", "model"], "model"))
+@in_trio
+async def test_a_drafter_is_booked(tiny, tmp_path, kind, is_shared):
+    path, options = with_drafter(kind, tiny, tmp_path / "made")
+
+    async def shown_bytes(name, **options):
+        (tmp_path / name).mkdir()
+        async with serving(tmp_path / name, path, is_shared, **options) as (node, client, name):
+            assert (await complete(client, name, max_tokens=1)).status_code == 200
+            size_bytes = (await client.get("/api/ps")).json()["models"][0]["size"]
+            return size_bytes, drafter_bytes_for(node.settings, Checkpoint.open(path))
+
+    plain_bytes, none_bytes = await shown_bytes("plain", drafts=OFF)
+    drafting_bytes, estimated_bytes = await shown_bytes("drafting", **options)
+    assert none_bytes == 0
+    assert 32 << 10 < drafting_bytes - plain_bytes < 2 * estimated_bytes, "tiny matrices are padded"
+
+
+@in_trio
+async def test_a_draft_model_that_exceeds_the_limit_is_refused_before_it_is_loaded(tiny, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.library.needs.draft_model_bytes", lambda _: 200 * MIB)
+    options = {"local_memory_bytes": 200 * MIB, "draft_model": tiny(seed=1)}
+    async with serving(tmp_path, tiny(), False, **options) as (_, client, name):
+        refused = await complete(client, name)
+        assert (refused.status_code, "raise --local-memory" in refused.text) == (503, True)
 
 
 @in_trio

@@ -119,6 +119,7 @@ class GpuResidentExperts(ResidentExperts):
         self._go_on = go_on
         self._memories = list[GpuBlocks]()
         self._drafters = list[GpuDrafter]()
+        self._drafter_bytes = 0
 
     @property
     def placed(self) -> dict[ExpertId, int]:
@@ -153,7 +154,7 @@ class GpuResidentExperts(ResidentExperts):
     @property
     def weights_vram_bytes(self) -> int:
         """See `ResidentExperts.weights_vram_bytes`."""
-        return sum(one.trunk.used_bytes + one.used_bytes for one in self.gpus)
+        return self._drafter_bytes + sum(one.trunk.used_bytes + one.used_bytes for one in self.gpus)
 
     def give_to_kv_cache(self, size_bytes: int) -> None:
         """See `ResidentExperts.give_to_kv_cache`. Each GPU gives its `NativeModel.kv_share`."""
@@ -262,6 +263,7 @@ class GpuResidentExperts(ResidentExperts):
         one.make_room_for_drafter(needed_bytes)
         self._drafters.append(GpuDrafter(one.device, one.gpu, parts))
         one.give_to_drafter(needed_bytes)
+        self._drafter_bytes += needed_bytes
         return self._drafters[-1]
 
     def use(self) -> GpuUse | None:

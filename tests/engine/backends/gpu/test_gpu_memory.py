@@ -147,7 +147,7 @@ def plan(monkeypatch, gpu, ram_gib, experts_gib, kv_bytes=None, *, maps=True):
     shares = divide([gpu], sizes, 1 << 50, kv_bytes or partial(lone_memory, sizes, context, None))
     needs = ModelNeeds(10 * GIB, experts_gib * GIB, GIB, GIB, context=context)
     experts = [SimpleNamespace(layer=0)] * experts_gib
-    model = SimpleNamespace(gpus=[gpu], draft_model=None, expert_bytes=[GIB], experts=experts)
+    model = SimpleNamespace(gpus=[gpu], draft_model=None, mtp=None, assistant=None, expert_bytes=[GIB], experts=experts)
     model.maps_trunk = True
     model.trunk_ram_bytes = 0
     settings = replace(SETTINGS, kv_cache_bytes=kv_bytes)

@@ -72,6 +72,7 @@ class Assistant:
         layers_read: The mask of those two among the model's layers.
         pre: Projects its input to its own width.
         post: Projects its output to the model's width.
+        weight_bytes: The size of its matrices.
     """
 
     def __init__(
@@ -112,13 +113,13 @@ class Assistant:
             head = quantize_head(head)
             self._kept[-1] = head = head if self._files is None else self._files.move([head])[0]
         table.head = head.table
+        self.weight_bytes = sum(one.size_bytes for one in self._kept if isinstance(one, Matrix))
 
     def gpu_parts(self) -> DrafterParts:
         """Describe the assistant for a GPU."""
         main = self.main.table
         weights = DrafterTable(main.embedding, self.pre.table, self.post.table, None, None, main.embedding_scale, 2)
-        size_bytes = sum(one.size_bytes for one in self._kept if isinstance(one, Matrix))
-        return DrafterParts(self.table, weights, size_bytes, layers_read=self.layers_read)
+        return DrafterParts(self.table, weights, self.weight_bytes, layers_read=self.layers_read)
 
     def _layer(self, at: int, read: LayerTable, distance: int) -> LayerTable:
         layer = LayerTable(moe=-1, mixer=Mixer.ATTENTION, kv_distance=distance, cache_table=read.cache_table)

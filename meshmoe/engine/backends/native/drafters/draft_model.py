@@ -38,7 +38,7 @@ SINK_TOKENS = 4
 PREFILL_ROWS = 64
 """The most rows that a draft model prefills before one decode step."""
 
-_SEQUENCES = 3
+SEQUENCES = 3
 """The number of full windows that its KV cache holds: one for each request that ``--drafts auto`` lets it draft for."""
 
 
@@ -59,10 +59,15 @@ class DraftWeights:
     served_logits: int
 
     @property
+    def weight_bytes(self) -> int:
+        """The RAM that its weights take."""
+        return self.native.ram_bytes + self.pool.used_bytes
+
+    @property
     def kv_bytes(self) -> int:
         """The memory that an engine reserves for its KV cache."""
-        blocks = _SEQUENCES * (self.window_tokens // BLOCK_TOKENS + 1)
-        return blocks * self.native.block_bytes + 2 * _SEQUENCES * self.native.state_bytes
+        blocks = SEQUENCES * (self.window_tokens // BLOCK_TOKENS + 1)
+        return blocks * self.native.block_bytes + 2 * SEQUENCES * self.native.state_bytes
 
     def open(self, threads: ThreadPool, flush: Callable[[], None]) -> ModelDrafts:
         """Allocate the working state for one engine. ``flush`` delivers the tokens that have been generated."""

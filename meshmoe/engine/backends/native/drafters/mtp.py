@@ -76,6 +76,7 @@ class MtpModel:
         prefill_table: The same without the feed-forward part, which the KV cache does not depend on.
         native: The layer as a model of its own.
         size_bytes: Size of its weights, without the embedding and the head.
+        weight_bytes: The memory that it adds to the model's, which includes its own 4-bit copy of the head.
     """
 
     def __init__(
@@ -131,7 +132,8 @@ class MtpModel:
         self.table.layer_count = 2
         self._head = Matrix(main.table.head)
         size_bytes = packed_bytes(Kind.Q4_0, self._head.outputs, self._head.inputs)
-        if rounded and self._head.size_bytes > 1.2 * size_bytes:  # smaller heads have about 4 bits already
+        has_own_head = rounded and is_worth_quantizing(self._head.size_bytes, size_bytes)
+        if has_own_head:
             self._head = kept("mtp-head", size_bytes, lambda: {"head": quantize_head(self._head)})["head"]
         self.table.embedding = main.table.embedding
         self.table.head = self._head.table
@@ -143,6 +145,7 @@ class MtpModel:
         self.prefill_table.layers = addressof(self._prefill_layers)
         self._main = main
         self.size_bytes = self.native.token_trunk_bytes + sum(expert.size_bytes for expert in self._experts)
+        self.weight_bytes = self.size_bytes + self._joining.size_bytes + (size_bytes if has_own_head else 0)
 
     def release_pages(self) -> None:
         """Free the RAM of the weights that are mapped from files, until a draft needs them."""
@@ -182,6 +185,11 @@ class MtpModel:
     def told(self, hidden: Floats) -> Floats:
         """Turn the output of the main model's last layer into the hidden states that `join` takes."""
         return self.ended(hidden, self._main.table)
+
+
+def is_worth_quantizing(head_bytes: int, quantized_bytes: int) -> bool:
+    """Return whether an MTP layer gets a 4-bit copy of the model's head. Smaller heads have about 4 bits already."""
+    return head_bytes > 1.2 * quantized_bytes
 
 
 def _normed(x: Floats, weight: Floats, eps: float) -> Floats:
