@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -46,11 +47,20 @@ def with_draft_model(model: LoadedModel, path: Path, cache_dir: Path | None = No
     if model.native is None or model.source is None:
         raise CheckpointError(NO_DRAFTS)
     if (found := open_mtp_files(path, model.source)) is not None:
-        layer = load_mtp(model.source, found, model.native, model.files)
+        with closing(found):
+            layer = load_mtp(model.source, found, model.native, model.files)
         base = replace(model, draft_warning="")  # the new layer replaces the model's own
         return replace(base, assistant=layer) if isinstance(layer, Assistant) else replace(base, mtp=layer)
     source = Checkpoint.open(path, cache_dir=cache_dir)
-    _check_vocabulary(model.tokenizer, load_tokenizer(source.directory))
+    try:
+        return replace(model, draft_model=_load_draft_model(source, model.tokenizer, model.native.logits))
+    except BaseException:
+        source.close()
+        raise
+
+
+def _load_draft_model(source: Checkpoint, served_tokenizer: Any, served_logits: int) -> DraftWeights:
+    _check_vocabulary(served_tokenizer, load_tokenizer(source.directory))
     size_bytes = draft_model_bytes(source)
     if size_bytes > _MEMORY_SHARE_MAX * (free_bytes := memory().available_bytes):
         raise CapacityError(f"it needs {format_size(size_bytes)}, and only {format_size(free_bytes)} of memory is free")
@@ -61,7 +71,7 @@ def with_draft_model(model: LoadedModel, path: Path, cache_dir: Path | None = No
     for expert in small.experts:
         pool.add(expert, small.load_expert(source, expert))
     window_tokens = min(WINDOW_TOKENS, small.context_length, small.cache.switch_tokens or WINDOW_TOKENS)
-    return replace(model, draft_model=DraftWeights(small.native, pool, window_tokens, model.native.logits))
+    return DraftWeights(small.native, pool, window_tokens, served_logits, source)
 
 
 def draft_model_bytes(source: Checkpoint) -> int:

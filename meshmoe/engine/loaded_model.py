@@ -507,9 +507,10 @@ def _own_mtp(
     found = find_mtp(source)
     if found is None:
         return None
-    if native is None:
-        raise CheckpointError(NO_DRAFTS)
-    return load_mtp(source, found, native, files)
+    with contextlib.closing(found):
+        if native is None:
+            raise CheckpointError(NO_DRAFTS)
+        return load_mtp(source, found, native, files)
 
 
 def _open_gpus(device: torch.device | str) -> Sequence[Device]:

@@ -300,6 +300,10 @@ class Checkpoint(WeightSource):
         """Return the dtype and shape of a trunk tensor."""
         return self._files.tensors[key]
 
+    def keep_open(self, is_kept: bool) -> None:
+        """See `WeightSource.keep_open`."""
+        self._files.keep_open(is_kept)
+
     def close(self) -> None:
         """See `WeightSource.close`."""
         self._files.close()
@@ -312,7 +316,7 @@ class Checkpoint(WeightSource):
                 for file in self._manifest.files:
                     self.read_verified(UnitName("file", file.name), 0, file.size_bytes + 1)
                 self._are_small_files_verified = True
-        path, _, begin, spec = self._files.places[key]
+        path, begin, spec = self._files.places[key]
         tensor = mapped_tensor(path, begin, spec, mappings=self._mappings) if mapped else self._files.read(key)
         if key in self._trunk_offsets:
             # A mapped table can be far larger than memory, so it is only verified with the whole trunk.

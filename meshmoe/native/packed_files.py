@@ -23,11 +23,13 @@ import logging
 import os
 import re
 import shutil
+import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
+from weakref import WeakSet
 
 import torch
 
@@ -50,6 +52,7 @@ from meshmoe.native.packed_format import (
     NUMBERS,
     DamagedFileError,
     ForeignFileError,
+    MappedFile,
     arrays_of,
     map_matrices,
     write_matrices,
@@ -109,6 +112,8 @@ class PackedFiles:
         self._digest = digest
         self._lock: _SharedLock | None = None
         self._loaded = set[str]()
+        self._mapped = WeakSet[MappedFile]()
+        self._mapped_lock = threading.Lock()
         self._ahead = dict[str, Future[Mapping[str, Matrix] | None]]()
         self._open_directory()
         for other in packed_models(root):
@@ -178,12 +183,22 @@ class PackedFiles:
         """Map the matrices of a file. Returns None if that is not possible, and deletes a damaged file."""
         with contextlib.suppress(OSError, ForeignFileError):
             try:
-                return map_matrices(path, origin, is_new=is_new)
+                matrices = map_matrices(path, origin, is_new=is_new)
             except DamagedFileError as error:
                 logger.warning("%s: packing these weights again", error)
                 self.damaged_files += 1
                 system.remove(path)
+            else:
+                with self._mapped_lock:
+                    self._mapped.update(filter(None, map(MappedFile.of, matrices.values())))
+                return matrices
         return None
+
+    def unmap(self) -> None:
+        """Unmap all files that this object has mapped. Nothing may compute with their matrices afterwards."""
+        with self._mapped_lock:
+            for file in list(self._mapped):
+                file.close()
 
     def _origin(self, name: str) -> bytes:
         return f"{self._digest} {self.variant} {name}".encode()

@@ -31,7 +31,7 @@ from meshmoe.node.table.driver import Reserve
 from meshmoe.node.table.shared import SharedDriver, key_of
 from meshmoe.node.worker import Worker, open_worker
 from meshmoe.sharing.drivers.custody.file import CustodyFile
-from meshmoe.sharing.weights.closing import unlock_packed
+from meshmoe.sharing.weights.closing import close_loaded
 from meshmoe.sharing.weights.source import ModelSource, load_for_node
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.settings import NodeSettings
@@ -93,6 +93,7 @@ class Attachment:
         self._stamp = await trio.to_thread.run_sync(self._read_stamp, abandon_on_cancel=True)
         if self._node.shared.is_asleep:
             self.dormant = await publish_dormant(self._node.settings, self._network, self._source)
+            self._source.source.keep_open(False)
 
     @asynccontextmanager
     async def open(self, reserve: Reserve) -> AsyncIterator[Worker]:
@@ -102,12 +103,12 @@ class Attachment:
             await self._follow_updated_files()
         async with AsyncExitStack() as stack:
             stack.callback(self._detach)
-            if (store := self._source.store) is not None:
-                stack.callback(store.pause_all)
+            stack.callback(self._source.source.keep_open, False)
+            await trio.to_thread.run_sync(self._source.source.keep_open, True)
             nursery = await stack.enter_async_context(trio.open_nursery())
             stack.callback(nursery.cancel_scope.cancel)
             worker = await self._open_worker(reserve, nursery, stack)
-            stack.callback(worker.serving.vision.close)
+            stack.push_async_callback(worker.serving.vision.close)
             worker.serving.booking.attach(reserve, worker.may_overbook)
             self.worker = worker
             async with trio.open_nursery() as working:
@@ -143,7 +144,7 @@ class Attachment:
         node_run = NodeRun(settings.node, next_generation(node.custody_file.state, node.generation))
         await trio.to_thread.run_sync(node.custody_file.turn_to, self.key.digest)
         model = await trio.to_thread.run_sync(load_for_node, settings, source)
-        stack.callback(unlock_packed, model)
+        stack.callback(close_loaded, model)
         arithmetic = arithmetic_of(settings, model)
         self._network.attach(ModelFingerprint(self.key.digest, arithmetic))
         if (welcome := self._arrival.welcome) is not None and welcome.arithmetic not in ("", arithmetic):

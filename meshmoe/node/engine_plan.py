@@ -17,6 +17,7 @@ from meshmoe.core.errors import CapacityError
 from meshmoe.core.files import PACKED
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.encoder_gpus import encoder_gpus
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
@@ -96,7 +97,7 @@ class EnginePlan:
     async def open(
         self, client: Client | None = None, *, passes_on: bool = False, is_alone: bool
     ) -> AsyncIterator[OpenEngine]:
-        """Keep the engine running for the duration of the block, and unmap its weights afterwards.
+        """Keep the engine running for the duration of the block, and free its VRAM and its mappings afterwards.
 
         Args:
             client: Calls the experts of peers, if the model is shared.
@@ -107,14 +108,19 @@ class EnginePlan:
             ahead = await self._load_ahead(nursery) if is_alone else None
             remote_layers = client if passes_on else None
             async with open_engine(self.model, self.pool, client, self.limits, remote_layers=remote_layers) as engine:
-                closing.callback(self._unmap, engine)
+                closing.push_async_callback(self._release, engine)
                 yield OpenEngine(engine, *await self._start(engine), ahead)
             nursery.cancel_scope.cancel()
 
-    def _unmap(self, engine: Engine) -> None:
-        # A GPU's driver may have pinned the mappings, and frees them together with its own memory.
-        if not engine.compute.is_left_behind and not self.model.gpus:
-            unmap_weights(self.model, self.pool)
+    async def _release(self, engine: Engine) -> None:
+        if engine.compute.is_left_behind:
+            return
+        backend = engine.backend
+        # This comes first, because a GPU's driver may have pinned the mappings.
+        if isinstance(backend, NativeBackend) and backend.gpu is not None:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(backend.leave_gpus())
+        unmap_weights(self.model, self.pool)
 
     async def _load_ahead(self, nursery: trio.Nursery) -> ExpertsAhead | None:
         """Map all experts while a GPU's engine starts, on a node that will hold all of them."""

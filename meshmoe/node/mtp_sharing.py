@@ -7,6 +7,7 @@ mesh can serve, and requests use the layer from the moment that it is loaded.
 from __future__ import annotations
 
 import logging
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -36,7 +37,13 @@ _RETRY_S = 60.0
 
 
 async def share_mtp(network: Network, model: ModelSource, worker: Worker, server: UnitServer) -> None:
-    """Get the layer if necessary and possible, and offer it to peers. A failure only costs speed."""
+    """Get the layer if necessary and possible, and offer it to peers until cancelled. A failure only costs speed."""
+    with ExitStack() as files:
+        await _offer(network, model, worker, server, files)
+        await trio.sleep_forever()
+
+
+async def _offer(network: Network, model: ModelSource, worker: Worker, server: UnitServer, files: ExitStack) -> None:
     backend = worker.engine.backend
     source = model.source
     is_wanted = backend.drafts.uses_models and model.store is not None
@@ -47,6 +54,7 @@ async def share_mtp(network: Network, model: ModelSource, worker: Worker, server
         if is_fetching:
             found = await _fetch_and_load(network, model, worker)
         if found is not None:
+            files.callback(found.close)
             unit = found.unit()
             digest = await trio.to_thread.run_sync(lambda: unit.digest, abandon_on_cancel=True)
             server.mtp = unit

@@ -29,7 +29,7 @@ def _scan(path: Path, descriptor: int) -> Iterator[tuple[str, TensorPlace]]:
                 continue
             if not tensor.is_contiguous() or begin + spec.size_bytes > file_bytes(path):
                 raise ValueError(key)
-            yield key, TensorPlace(path, descriptor, begin, spec)
+            yield key, TensorPlace(path, begin, spec)
     except Exception as error:  # torch raises many kinds, with advice to turn its protection off
         raise CheckpointError(
             f"{path} is damaged, older than torch 1.6, or holds more than plain tensors: download it again, or use the "

@@ -215,6 +215,7 @@ class HubTensors(TensorFiles):
         self.paths = heads.paths
         self.tensors = heads.tensors
         self._places = heads.places
+        self._open_files = heads._open_files
         self._reader = reader
         self._names = names
         self._whole: OrderedDict[str, NDArray[np.uint8]] = OrderedDict()

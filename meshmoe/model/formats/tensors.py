@@ -32,12 +32,13 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from meshmoe.core.errors import CapacityError, CheckpointError
-from meshmoe.core.files import close_with, require_whole
+from meshmoe.core.files import require_whole
 from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.files import names
 from meshmoe.model.files.local import entry_in, read_index, require_one_revision, safetensors_in
+from meshmoe.model.formats.open_file import OpenFile
 from meshmoe.native.matrix import GGUF_BLOCKS
 
 ALIGNMENT_BYTES = 64
@@ -273,10 +274,9 @@ class Runs(NamedTuple):
 
 
 class TensorPlace(NamedTuple):
-    """The location of a tensor: an open file and a byte offset."""
+    """The location of a tensor: a file and a byte offset."""
 
     path: Path
-    descriptor: int
     begin: int
     spec: TensorSpec
 
@@ -300,8 +300,6 @@ class TensorFiles:
         paths: The safetensors files, and the index if there is one.
         tensors: Dtype and shape of every tensor, by key.
     """
-
-    _is_closed = False
 
     def __init__(self, directory: Path) -> None:
         """Open all files and read their headers.
@@ -332,30 +330,27 @@ class TensorFiles:
             CheckpointError: A file cannot be read, ``scan`` rejects it, or a tensor occurs twice.
         """
         self._places: dict[str, TensorPlace] = {}
-        self._closers: list[Callable[[], object]] = []
+        self._open_files: dict[Path, OpenFile] = {}
         system.raise_descriptor_limit(descriptor_limit())  # some models have more shards than macOS allows by default
         for path in files:
-            try:
-                descriptor = system.open_to_read(path)
-            except OSError as error:
-                raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
-            self._closers.append(close_with(self, [descriptor]))
-            for key, place in scan(path, descriptor):
+            self._open_files[path] = OpenFile(path)
+            with self._open_files[path].reading() as descriptor:
+                places = list(scan(path, descriptor))
+            for key, place in places:
                 if key in self._places:
                     raise CheckpointError(f"tensor {key} is in both {self._places[key].path} and {path}; remove one")
                 self._places[key] = place
         self.tensors = {key: place.spec for key, place in self._places.items()}
 
     def close(self) -> None:
-        """Close the files. A read that is still running, or that comes later, raises `CheckpointError`."""
-        self._is_closed = True
-        for close in self._closers:
-            close()
+        """Close the files. A read that comes later raises `CheckpointError`."""
+        for file in self._open_files.values():
+            file.close()
 
-    def require_open(self) -> None:
-        """Raise `CheckpointError` after `close`. Call it after a read, whose descriptor may have been reused."""
-        if self._is_closed:
-            raise CheckpointError(f"{self.paths[0]} has been closed, because its model was unloaded: try again")
+    def keep_open(self, is_kept: bool) -> None:
+        """Call `OpenFile.keep_open` for all files."""
+        for file in self._open_files.values():
+            file.keep_open(is_kept)
 
     @property
     def places(self) -> dict[str, TensorPlace]:
@@ -391,11 +386,10 @@ class TensorFiles:
         done = 0
         while done < len(out):
             try:
-                got = system.read_into_at(place.descriptor, out[done:], place.begin + offset_bytes + done)
+                with self._open_files[place.path].reading() as descriptor:
+                    got = system.read_into_at(descriptor, out[done:], place.begin + offset_bytes + done)
             except OSError as error:
                 raise CheckpointError(f"{place.path} cannot be read: {error.strerror}") from error
-            finally:
-                self.require_open()
             if got == 0:
                 raise CheckpointError(f"{place.path} has shrunk since it was opened; restore it and start again")
             done += got
@@ -419,22 +413,20 @@ class TensorFiles:
     def evict(self, key: str, offset_bytes: int, size_bytes: int) -> None:
         """Drop part of a tensor from the page cache."""
         place = self._places[key]
-        self.require_open()
-        system.evict(place.descriptor, place.begin + offset_bytes, size_bytes)
+        with self._open_files[place.path].reading() as descriptor:
+            system.evict(descriptor, place.begin + offset_bytes, size_bytes)
 
     def _region(self, key: str, begin_bytes: int, size_bytes: int) -> NDArray[np.uint8]:
         """Memory-map part of a tensor for strided reads, which is faster than copying all of it."""
         place = self._places[key]
+        before = (place.begin + begin_bytes) % mmap.ALLOCATIONGRANULARITY
         try:
-            there = os.fstat(place.descriptor).st_size
-            if there < place.begin + begin_bytes + size_bytes:
-                raise CheckpointError(f"{place.path} has shrunk since it was opened; restore it and start again")
-            before = (place.begin + begin_bytes) % mmap.ALLOCATIONGRANULARITY
-            mapping = system.map_file(place.descriptor, before + size_bytes, place.begin + begin_bytes - before)
+            with self._open_files[place.path].reading() as descriptor:
+                if os.fstat(descriptor).st_size < place.begin + begin_bytes + size_bytes:
+                    raise CheckpointError(f"{place.path} has shrunk since it was opened; restore it and start again")
+                mapping = system.map_file(descriptor, before + size_bytes, place.begin + begin_bytes - before)
         except OSError as error:
             raise CheckpointError(f"{place.path} cannot be read: {error.strerror}") from error
-        finally:
-            self.require_open()
         return np.frombuffer(mapping, np.uint8, offset=before)
 
 
@@ -451,7 +443,7 @@ class Excerpt(TensorFiles):
             rows: The number of those rows.
         """
         self.paths = whole.paths
-        self._whole = whole  # the reference keeps the files open
+        self._open_files = whole._open_files
         self._places = {key: whole.places[old] for key, old in keys.items()}
         for key, old in tables.items():
             place = whole.places[old]
@@ -460,10 +452,6 @@ class Excerpt(TensorFiles):
 
     def close(self) -> None:
         """Do nothing, because the files belong to the whole checkpoint."""
-
-    def require_open(self) -> None:
-        """See `TensorFiles.require_open`."""
-        self._whole.require_open()
 
 
 def refuse_pointer(path: Path) -> None:
@@ -500,7 +488,7 @@ def _scan(path: Path, descriptor: int) -> Iterator[tuple[str, TensorPlace]]:
     size_bytes = os.fstat(descriptor).st_size
     begin = size_bytes - sum(spec.size_bytes for spec in specs)
     for key, spec in zip(ordered, specs, strict=True):
-        yield key, TensorPlace(path, descriptor, begin, spec)
+        yield key, TensorPlace(path, begin, spec)
         begin += spec.size_bytes
 
 

@@ -219,7 +219,7 @@ class GgufFiles(TensorFiles):
         for stored_name, kind, shape, offset_bytes in tensors:
             if (name := self._translate_name(stored_name)) is not None:
                 spec = _spec(path, name, kind, shape)
-                places.append((name, TensorPlace(path, descriptor, begin + offset_bytes, spec)))
+                places.append((name, TensorPlace(path, begin + offset_bytes, spec)))
         _check_extents(places, sorted({begin + offset_bytes for *_, offset_bytes in tensors}), alignment)
         for name, place in places:
             if (end_bytes := place.begin + place.spec.size_bytes) > size_bytes:

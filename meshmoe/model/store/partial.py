@@ -269,11 +269,13 @@ class PartialStore(WeightSource):
 
     def close(self) -> None:
         """See `WeightSource.close`."""
-        self.pause_all()
+        self.keep_open(False)
         super().close()
 
-    def pause_all(self) -> None:
-        """Close the files of partial units. They stay on disk, to be resumed."""
+    def keep_open(self, is_kept: bool) -> None:
+        """See `WeightSource.keep_open`. Only partial units have open files, which stay on disk to be resumed."""
+        if is_kept:
+            return
         with self._lock:
             incoming = list(self._incoming.values())
             self._incoming.clear()

@@ -54,6 +54,10 @@ class WeightSource(ABC):
         """Release its files and locks. What it knows about the model stays readable, but its weights do not."""
         self.closing.close()
 
+    @abstractmethod
+    def keep_open(self, is_kept: bool) -> None:
+        """Choose whether files stay open between their uses, as they do at first. True may block."""
+
     def unmap_tensors(self) -> None:
         """Unmap what `read_trunk_tensor` has mapped. Nothing may touch those tensors afterwards."""
         for mapping in list(self._mappings):

@@ -45,7 +45,7 @@ from meshmoe.node.serving.booking import Booking, kv_ram, overhead_bytes
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.table.driver import Reserve
 from meshmoe.sharing.drivers.memory import release_pinned_memory
-from meshmoe.sharing.weights.closing import close_weights, unlock_packed
+from meshmoe.sharing.weights.closing import close_loaded, close_weights
 from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.rechecks import FileChecks
 from meshmoe.sharing.weights.reloader import Reloader
@@ -180,7 +180,7 @@ async def _open_generator(
             yield model
         finally:
             model.close()
-            serving.vision.close()
+            await serving.vision.close()
         if first_use is not None:
             await first_use.finish()
         nursery.cancel_scope.cancel()
@@ -210,7 +210,7 @@ async def _open_engine(
             await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
         load = partial(load_for_node, settings, source, is_shared=False)
         model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
-    stack.callback(unlock_packed, model)
+    stack.callback(close_loaded, model)
     # It is added afterwards, so that the names of one file share its digest and its packed copy.
     await trio.to_thread.run_sync(lambda: add_modelfile(modelfile_of(entry), model.tokenizer))
     async with reserve.sizing:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, OrderedDict, deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, closing, nullcontext, suppress
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
@@ -146,6 +146,7 @@ class VisionService:
         self._looks: OrderedDict[bytes, PreparedImage] = OrderedDict()
         """The cached images, least recently used first."""
         self._latest: PreparedImage | None = None
+        self._is_closed = False
         self._has_freed = False
         """Whether an image has freed memory, which the allocator keeps from the system unless it is asked."""
         self._decoding = trio.Lock()
@@ -202,16 +203,33 @@ class VisionService:
                     if self._encoder is not None and self.weight_bytes:
                         size = format_size(self.weight_bytes)
                         logger.info("unloading the vision encoder (%s) until it is needed", size)
-                        await trio.to_thread.run_sync(self._encoder.release)
+                        await self._release(self._encoder)
                 if self._has_freed:
                     self._has_freed = False
                     await trio.to_thread.run_sync(system.release_free_memory)
 
-    def close(self) -> None:
-        """Let go of the encoder's files. A thread that is still encoding keeps them until it ends."""
-        self._encoder = None
-        self._mmproj = None
+    async def close(self) -> None:
+        """Free the encoder's RAM, VRAM and files, even if cancelled. A running image fails at its next layer."""
+        self._is_closed = True
         self._looks.clear()
+        self._latest = None
+        if self._mmproj is not None:
+            self._mmproj.files.close()
+        if self._encoder is not None:
+            await self._release(self._encoder)
+
+    async def _release(self, encoder: VisionEncoder) -> None:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(encoder.release, limiter=self._reading)
+
+    def _require_open(self) -> None:
+        if self._is_closed:
+            raise NotReadyError("the model has been unloaded: try again")
+
+    def _stop_if_unwanted(self) -> None:
+        """End the encoding thread if its request has been cancelled, or its model has closed."""
+        trio.from_thread.check_cancelled()
+        self._require_open()
 
     async def mark(self) -> str:
         """Return the text that the chat template emits for an image."""
@@ -350,10 +368,11 @@ class VisionService:
         """Encode an image, unless another request has done so meanwhile. Runs in a thread."""
         if look.rows is not None:
             return look.rows
+        self._require_open()
         was_on_gpu = vision_encoder.is_on_gpu
         began_s = perf_counter()
         try:
-            rows = vision_encoder.read(look, trio.from_thread.check_cancelled)
+            rows = vision_encoder.read(look, self._stop_if_unwanted)
         except MemoryError:
             raise CapacityError("there is no memory to encode this image: send a smaller one, or retry") from None
         self._latest_peer = None
@@ -363,6 +382,7 @@ class VisionService:
 
     async def _open(self, *, needs_weights: bool = False) -> VisionEncoder:
         async with self._looking:
+            self._require_open()
             before = self._encoder
             if before is not None and (before.weight_bytes or not needs_weights):
                 return before
@@ -371,6 +391,9 @@ class VisionService:
                     loaded = await trio.to_thread.run_sync(self._load_own, self._source)
             else:
                 loaded = await self._load_from_store()
+            if self._is_closed:
+                await self._release(loaded)
+                self._require_open()
             if before is not None and loaded.digest != before.digest:  # the caches are keyed by the first one
                 raise CheckpointError("the vision encoder's files have changed since it was loaded: restart this node")
             self._encoder = loaded
@@ -391,9 +414,9 @@ class VisionService:
             source.verify_encoder()
             return self._load(source.directory, source.files, source.encoder_digest())
         directory = encoder_directory(self._mmproj, source)
-        files = TensorFiles(directory)
-        digest = EncoderUnit(processor_files(directory), files, files.tensors).digest
-        return self._load(directory, files, digest)
+        with closing(TensorFiles(directory)) as files:
+            digest = EncoderUnit(processor_files(directory), files, files.tensors).digest
+            return self._load(directory, files, digest)
 
     def _load(self, directory: Path, files: TensorFiles, digest: bytes) -> VisionEncoder:
         return VisionEncoder(directory, files, "cpu", digest, self._tokens_max, threads=self._threads, gpus=self._gpus)
@@ -417,9 +440,9 @@ class VisionService:
                 "the vision encoder is only checked for damage, because the node that this one joined through reported "
                 "no digest for it: to verify it, restart this node with --peer set to one that is up to date"
             )
-        files = await trio.to_thread.run_sync(TensorFiles, place)
-        async with self.holding(sum(spec.size_bytes for spec in files.tensors.values())):
-            return await trio.to_thread.run_sync(self._load, place, files, digest)
+        with closing(await trio.to_thread.run_sync(TensorFiles, place)) as files:
+            async with self.holding(sum(spec.size_bytes for spec in files.tensors.values())):
+                return await trio.to_thread.run_sync(self._load, place, files, digest)
 
 
 def _rows_file(kept: KvDisk, look: PreparedImage, part: bytes = b"") -> Path:

@@ -28,18 +28,22 @@ def closed_on_error(weights: WeightSource) -> Iterator[None]:
         raise
 
 
-def unlock_packed(model: LoadedModel) -> None:
-    """Let other processes remove a model's packed copy."""
+def close_loaded(model: LoadedModel) -> None:
+    """Close what loading a model has opened: its draft model, and the lock that keeps its packed copy."""
     if model.files is not None:
         model.files.close()
+    if model.draft_model is not None:
+        model.draft_model.source.close()
 
 
 def unmap_weights(model: LoadedModel, pool: ExpertPool) -> None:
-    """Unmap the trunk and the experts of a model whose engine has stopped. Touching them afterwards would crash."""
-    files = [MappedFile.of(expert.up) for expert in pool.weights().values()]
-    if model.native is not None:
-        files += model.native.mapped_files
-    for file in filter(None, files):
+    """Unmap a model and its drafters once its engine has stopped. Touching their weights afterwards would crash."""
+    received = (MappedFile.of(expert.up) for expert in pool.weights().values())
+    for file in filter(None, received):
         file.close()
+    if model.files is not None:
+        model.files.unmap()
+    if model.draft_model is not None:
+        model.draft_model.source.unmap_tensors()
     if model.source is not None:
         model.source.unmap_tensors()

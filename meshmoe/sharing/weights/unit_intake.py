@@ -85,14 +85,20 @@ class ExpertIntake:
         """The experts that custody may not claim yet."""
         self._has_written = trio.Event()
         self._busy_s = 0.0
+        self._opened: set[UnitName] = set()
+        """The units for which it has ever listed a transfer."""
 
     async def run(self) -> None:
         """Own the tasks, until cancelled."""
-        async with trio.open_nursery() as self._nursery:
-            self._nursery.start_soon(self._loads.run)
-            if self._files.is_from_peers:
-                await self._keep_synced()
-            await trio.sleep_forever()
+        try:
+            async with trio.open_nursery() as self._nursery:
+                self._nursery.start_soon(self._loads.run)
+                if self._files.is_from_peers:
+                    await self._keep_synced()
+                await trio.sleep_forever()
+        finally:
+            for unit in self._opened:  # The network outlasts a model that falls asleep.
+                self._unit_client.transfers.pop(unit, None)
 
     @property
     def _store(self) -> PartialStore:
@@ -295,6 +301,7 @@ class ExpertIntake:
             else:
                 offset = await trio.to_thread.run_sync(self._store.begin, unit)
                 self._unit_client.transfers[unit] = Transfer(unit, NodeId(""), offset, total_bytes)
+                self._opened.add(unit)
         except MeshmoeError as error:
             self._failed(expert, error)
         else:

@@ -145,7 +145,7 @@ def test_goes_on_where_it_was_killed(hub: Hub, tmp_path: Path) -> None:
     for expert in whole.experts():
         had_passed = f"experts/{expert.layer:03d}-{expert.index:03d}.bin " in " ".join(passed)
         for piece in whole.layout.layer_of(expert).pieces:
-            path, _, begin, _ = files.places[piece.key_of(expert.index)]
+            path, begin, _ = files.places[piece.key_of(expert.index)]
             asked = (path.name, f"bytes={begin}-{begin + piece.spec.size_bytes - 1}") in second
             assert asked != had_passed
 
@@ -177,7 +177,7 @@ def test_signed_addresses_are_renewed_and_get_no_key(
 def test_wrong_bytes_are_refused_and_fetched_again(hub: Hub, tmp_path: Path, manifest: Path) -> None:
     files = TensorFiles(hub.directory)
     key = next(key for key in sorted(files.tensors) if ".experts.0." in key)
-    path, _, begin, _ = files.places[key]
+    path, begin, _ = files.places[key]
     hub.spoiled = (path.name, begin + 7)
     done = fetch(hub, tmp_path / "model", REPO, *HALF, "--manifest", str(manifest))
     assert done.returncode == 3

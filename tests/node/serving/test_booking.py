@@ -13,13 +13,13 @@ from meshmoe.core.errors import CapacityError
 from meshmoe.encoders.vision.images import decoding_bytes
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.speculative import OFF
-from meshmoe.lab.models.tiny_drafters import make_assistant, make_with_mtp
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.serving import booking
 from meshmoe.node.serving.booking import Booking, overhead_bytes
 from meshmoe.sharing.weights.source import drafter_bytes_for
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio
+from tests.node.serving.drafters import with_drafter
 from tests.node.support import open_test_mesh
 from tests.variants import slow_except
 
@@ -159,16 +159,6 @@ async def test_a_context_holds_or_is_refused(tiny, tmp_path, is_shared):
         refused = await complete(client, name)
         assert (refused.status_code, "but --context asks for 300" in refused.text) == (503, True), refused.text
         await until(lambda: not loaded(node))
-
-
-def with_drafter(kind, tiny, directory):
-    """Return a model, and the options with which a node has a drafter of this kind for it."""
-    if kind == "mtp":
-        return make_with_mtp("qwen3_next", directory), {}
-    if kind == "model":
-        return tiny(), {"draft_model": tiny(seed=1)}
-    make_assistant(Checkpoint.open(tiny("gemma4_text")).config, directory)
-    return tiny("gemma4_text"), {"draft_model": directory}
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

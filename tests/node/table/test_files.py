@@ -1,20 +1,29 @@
 """A model's files are never touched on the event loop, and are released when it closes, with no garbage collection."""
 
+import base64
 import gc
+import io
 import os
 import shutil
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 
 import psutil
 import pytest
+from PIL import Image
 
 from meshmoe.core.system import system
+from meshmoe.engine.encoder_gpus import EncoderGpus
+from meshmoe.lab.emulation.gpu import EmulatedGpu
+from meshmoe.model.store.unit_names import UnitName
 from tests.encoders.embedding_files.embedding_models import make_model
+from tests.encoders.vision.mmproj_support import SMOLVLM
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
+from tests.node.serving.drafters import with_drafter
 from tests.node.support import open_test_mesh
+from tests.vision_models import seeing
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(system.name != "Linux", reason="open files are read from /proc")]
 
@@ -58,6 +67,86 @@ async def test_a_local_model_holds_nothing_once_it_is_unloaded(tiny, tmp_path):
             assert held(*places) == []
 
 
+@pytest.fixture
+def gpu(monkeypatch):
+    """An emulated GPU, which ``--device cuda`` opens."""
+    if shutil.which("g++") is None:
+        pytest.skip("emulated GPUs need g++")
+    device = EmulatedGpu()
+    monkeypatch.setattr("meshmoe.engine.loaded_model._open_gpus", lambda _: [device])
+    monkeypatch.setattr("meshmoe.node.measure.warm_up.STEP_ROWS_MAX", 2)
+    return device
+
+
+@asynccontextmanager
+async def until_unloaded(tmp_path, path, is_shared, **options):
+    """Yield the client of a node with one model. Afterwards unload that, and check that it holds no file."""
+    places = path, tmp_path / "cache", options.get("draft_model", path)
+    own = {"shared_keep_alive_s": 3600.0} if is_shared else {"no_model": True, "local_models": (path,)}
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", path if is_shared else None, 1.0, packed_copy="on", **own, **options)
+        client = await client_of(node, mesh)
+        yield client
+        assert held(*places)
+        await client.post("/api/generate", json={"model": path.name, "keep_alive": 0})
+        await until(lambda: node.phase == "asleep" if is_shared else not node.models.table.machine.entries)
+        assert held(*places) == []
+
+
+async def ask_about_an_image(client, name):
+    file = io.BytesIO()
+    Image.new("RGB", (64, 64), "skyblue").save(file, "PNG")
+    url = f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"
+    messages = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}}]}]
+    answer = await client.post("/v1/chat/completions", json={"model": name, "messages": messages, "max_tokens": 1})
+    assert answer.status_code == 200, answer.text
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("kind", ["mtp", "assistant", "model"])
+@in_trio
+async def test_a_drafter_holds_nothing_once_its_model_is_unloaded(tiny, tmp_path, monkeypatch, kind, is_shared):
+    monkeypatch.setattr("meshmoe.sharing.weights.source._must_map_trunk", lambda *_: True)
+    path, options = with_drafter(kind, tiny, tmp_path / "made")
+    async with until_unloaded(tmp_path, path, is_shared, **options) as client:
+        tokens_of(await complete(client, path.name))
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("has_mmproj", [False, True])
+@in_trio
+async def test_a_vision_encoder_holds_nothing_once_its_model_is_unloaded(tmp_path, has_mmproj, is_shared):
+    path = tmp_path / "made"
+    if has_mmproj:
+        shutil.copytree(SMOLVLM.parent, path)
+    else:
+        seeing(path)
+    async with until_unloaded(tmp_path, path, is_shared) as client:
+        await ask_about_an_image(client, path.name)
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@in_trio
+async def test_a_model_frees_its_vram_and_that_of_its_mtp_layer(tiny, tmp_path, gpu, is_shared):
+    path, _ = with_drafter("mtp", tiny, tmp_path / "made")
+    async with until_unloaded(tmp_path, path, is_shared, device="cuda", kv_cache_bytes=16 << 20) as client:
+        tokens_of(await complete(client, path.name, max_tokens=2))
+        assert gpu.count("bytes")
+    assert (gpu.count("bytes"), gpu.count("registered")) == (0, 0)
+
+
+@in_trio
+async def test_a_vision_encoder_frees_its_vram(tmp_path, gpu, monkeypatch):
+    monkeypatch.setattr("meshmoe.node.engine_plan.encoder_gpus", lambda _: EncoderGpus("cuda"))
+    monkeypatch.setattr("meshmoe.native.encoder.stack._IDLE_S", 3600.0)
+    path = tmp_path / "made"
+    seeing(path, "qwen3_vl_moe")
+    async with until_unloaded(tmp_path, path, False, device="cpu") as client:
+        await ask_about_an_image(client, path.name)
+        assert gpu.count("bytes")
+    assert gpu.count("bytes") == 0
+
+
 @in_trio
 async def test_an_embedder_holds_nothing_once_it_is_unloaded(tmp_path):
     install(make_model(tmp_path / "made", "bert"), tmp_path / "models", "Org/Vectors")
@@ -71,7 +160,7 @@ async def test_an_embedder_holds_nothing_once_it_is_unloaded(tmp_path):
 
 
 @in_trio
-async def test_a_shared_model_holds_no_mapping_while_it_sleeps_and_nothing_after_its_turn(tiny, tmp_path):
+async def test_a_shared_model_holds_no_weights_while_it_sleeps_and_nothing_after_its_turn(tiny, tmp_path):
     day = shutil.copytree(tiny(), tmp_path / "day")
     night = shutil.copytree(tiny(seed=1), tmp_path / "night")
     async with open_test_mesh(tmp_path) as mesh:
@@ -82,9 +171,10 @@ async def test_a_shared_model_holds_no_mapping_while_it_sleeps_and_nothing_after
         tokens_of(await complete(client, "day"))
         store = b.model_source.source.directory
         assert held(tmp_path / "cache") and held(store / "experts")
+        assert held(day)
         await client.post("/api/generate", json={"model": "day", "keep_alive": 0})
         await until(lambda: a.phase == b.phase == "asleep")
-        assert held(tmp_path / "cache", store / "experts") == []
+        assert held(day, tmp_path / "cache", store / "experts") == []
 
         await a.switcher.use(night)
         tokens_of(await complete(client, "night"))
@@ -92,6 +182,26 @@ async def test_a_shared_model_holds_no_mapping_while_it_sleeps_and_nothing_after
         await until(lambda: not a.switcher.ledger.loading and not b.switcher.ledger.loading)
         assert held(day, store) == []
     assert held(night, tmp_path / "cache", tmp_path / "b" / "models") == []
+
+
+@in_trio
+async def test_a_transfer_ends_when_its_model_falls_asleep(tiny, tmp_path):
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 0.6, shared_keep_alive_s=3600.0)
+        b = await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        client = await client_of(b, mesh)
+        store = b.model_source.store
+        await until(lambda: not b.worker.custody.intake.is_busy)
+        expert = next(expert for expert in store.experts() if not store.has_expert(expert))
+        b.worker.custody.intake._feed = lambda _: None  # Custody has not asked for it, and would abandon it.
+        b.worker.custody.intake.open(expert)
+        await until(lambda: UnitName.of_expert(expert) in b.network.unit_client.transfers)
+        assert any(path.endswith(".bin.part") for path in held(store.directory))
+        await client.post("/api/generate", json={"model": a.model_name, "keep_alive": 0})
+        await until(lambda: a.phase == b.phase == "asleep")
+        assert held(store.directory / "experts") == []
+        assert not b.network.unit_client.transfers
 
 
 @contextmanager

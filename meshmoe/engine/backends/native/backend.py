@@ -220,6 +220,12 @@ class NativeBackend(Backend):
         """
         raise PipelineError(str(error), forgotten=self._reduce_gpu_use(error)) from error
 
+    def leave_gpus(self) -> Callable[[], None]:
+        """Stop using the GPUs after the compute thread has ended. Returns what frees their memory, which may block."""
+        before = self.residents
+        self.residents = before.on_cpu()
+        return before.close
+
     def _reduce_gpu_use(self, error: GpuError) -> bool:
         """Keep fewer experts on the GPU that failed, or stop using it. Returns whether its KV cache is lost."""
         before = self.residents

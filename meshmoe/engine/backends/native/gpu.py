@@ -352,7 +352,7 @@ class GpuResidentExperts(ResidentExperts):
         if others and self._go_on is not None:
             with suppress(GpuError):
                 return self._go_on(others)[0]
-        return ResidentExperts(self.native, self._pool)
+        return self.on_cpu()
 
     def _stop_pinning(self) -> None:
         """Leave all pinned memory to the passes. The system has one limit for all GPUs. Raises `GpuError`."""
@@ -363,7 +363,7 @@ class GpuResidentExperts(ResidentExperts):
         self._may_pin = False
 
     def close(self) -> None:
-        """Free the memory of all GPUs, including the KV cache."""
+        """See `ResidentExperts.close`."""
         for drafter in self._drafters:
             drafter.close()
         for there in self._memories:

@@ -56,6 +56,13 @@ class ResidentExperts:
         self.model = ModelTable.from_buffer_copy(model.table)
         self.model.layers = addressof(layers)
 
+    def on_cpu(self) -> ResidentExperts:
+        """Return a table of the same experts that uses no GPU."""
+        return ResidentExperts(self.native, self._pool)
+
+    def close(self) -> None:
+        """Free the memory of all GPUs, including the KV cache, and unpin the experts."""
+
     @property
     def placed(self) -> dict[ExpertId, int]:
         """The experts that are also on a GPU, and their sizes in bytes."""

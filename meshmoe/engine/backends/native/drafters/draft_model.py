@@ -27,6 +27,7 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, NoBlocksError, Row
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import OFF, DraftSequence, common_length
+from meshmoe.model.store.source import WeightSource
 from meshmoe.native.library import TAKEN_BACK, ThreadPool, library
 
 WINDOW_TOKENS = 2048
@@ -51,12 +52,14 @@ class DraftWeights:
         pool: All its experts.
         window_tokens: The most tokens that it sees.
         served_logits: The number of logits of the served model, which may be padded differently.
+        source: Its files, from which some tables may be mapped.
     """
 
     native: NativeModel
     pool: ExpertPool
     window_tokens: int
     served_logits: int
+    source: WeightSource
 
     @property
     def weight_bytes(self) -> int:
