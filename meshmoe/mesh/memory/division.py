@@ -344,6 +344,20 @@ def context_loss(offer: MemoryOffer, needs: ModelNeeds) -> str:
     return f"{loss} (it is used with --context {advised_tokens} or less)" if advised_tokens else loss
 
 
+def context_refusal(offer: MemoryOffer, needs: ModelNeeds, tokens: int, advice: str) -> CapacityError | None:
+    """Return the error for a node whose ``--context`` exceeds so many tokens, or None if it holds.
+
+    ``advice`` says how the node would get more memory.
+    """
+    if offer.context_tokens is None or tokens >= min(offer.context_tokens, needs.context.tokens_max):
+        return None
+    advice = advice if offer.kv_cache_bytes is None else "omit --kv-cache"
+    return CapacityError(
+        f"there is capacity for a context of {tokens:,} tokens, but --context asks for "
+        f"{offer.context_tokens:,}: lower --context, or {advice}"
+    )
+
+
 def require_trunk(needs: ModelNeeds, free_bytes: int) -> None:
     """Raise `CapacityError` unless the whole trunk fits in some amount of RAM, for a node that cannot map it."""
     if needs.trunk_bytes > free_bytes:

@@ -32,6 +32,7 @@ from meshmoe.network.network import Network
 from meshmoe.network.peers import Peers
 from meshmoe.network.transfers.transfer import UnitClient
 from meshmoe.node.worker import Worker
+from meshmoe.sharing.drivers.memory import require_context
 from meshmoe.sharing.weights.source import ModelSource, fetch_model, load_for_node
 from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.offers import idle_offer
@@ -129,6 +130,10 @@ def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None)
     return _capacity(model, worker.memory_offer(settings), worker.placement.peers)
 
 
+def _offer_of(settings: NodeSettings, worker: Worker | None) -> MemoryOffer:
+    return idle_offer(settings) if worker is None else worker.memory_offer(settings)
+
+
 def _capacity(model: ModelRef, offer: MemoryOffer, peers: Peers) -> int:
     loads = (view.load for view in peers.serving().values())
     offers = [load.offer for load in loads if load is not None and load.offer is not None]
@@ -197,6 +202,8 @@ class Preparer:
                 capacity_bytes = capacity_for(self._switch.model, self._settings, worker)
             else:
                 capacity_bytes = _capacity(self._switch.model, offer, self._network.peers)
+            if not (in_service or self._switch.forced or self._switch.is_turn):
+                self._require_context(offer or _offer_of(self._settings, worker))
             self._report(capacity_bytes=capacity_bytes, **self._has(candidate))
             await self._may_fetch.wait()
             async with trio.open_nursery() as nursery:
@@ -211,6 +218,13 @@ class Preparer:
             self._feed(failure(self._switch, self._settings.node, cause(group)))
         finally:
             self._server.withdraw(self._switch.model.digest)
+
+    def _require_context(self, offer: MemoryOffer) -> None:
+        """Refuse a model that cannot have ``--context``, unless a peer's memory is not known yet."""
+        loads = (view.load for view in self._network.peers.serving().values())
+        others = [None if load is None else load.offer for load in loads]
+        if offer.context_tokens is not None and None not in others:
+            require_context(self._switch.model.needs, [offer, *filter(None, others)])
 
     async def _prepare(self, candidate: Candidate | None, nursery: trio.Nursery, *, in_service: bool) -> Candidate:
         model = self._switch.model

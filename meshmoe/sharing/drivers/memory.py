@@ -5,7 +5,7 @@ The planner asks the same function for the experts' part of the memory. This dri
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import trio
@@ -17,7 +17,14 @@ from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.layout import layer_mask
 from meshmoe.engine.kvcache.remote import local_layers
-from meshmoe.mesh.memory.division import divide_memory, memory_limits, memory_on_routes, pipeline_tokens
+from meshmoe.mesh.memory.division import (
+    context_refusal,
+    divide_memory,
+    memory_limits,
+    memory_on_routes,
+    pipeline_tokens,
+    usable_offer,
+)
 from meshmoe.mesh.memory.machine import NodeMemory
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 from meshmoe.network.peers import Peers
@@ -61,6 +68,20 @@ async def release_buffers(peers: Peers) -> None:
             version = peers.view.holders_version
             await trio.sleep(_SETTLED_S)
         await trio.to_thread.run_sync(system.release_free_memory)
+
+
+def require_context(needs: ModelNeeds, offers: Sequence[MemoryOffer]) -> None:
+    """Raise `CapacityError` if the first of some nodes would refuse a shared model for its ``--context``."""
+    division = divide_memory(needs, [usable_offer(offer, needs) for offer in offers])
+    tokens = pipeline_tokens(needs, division)
+    if (problem := context_refusal(offers[0], needs, tokens, _memory_advice(is_shared=True))) is not None:
+        raise problem
+
+
+def _memory_advice(*, is_shared: bool) -> str:
+    if is_memory_limited():
+        return "raise --memory"
+    return "add a machine" if is_shared else "free some memory"
 
 
 class MemoryDriver:
@@ -110,18 +131,9 @@ class MemoryDriver:
             return None
         backend = self._engine.backend
         tokens = max(backend.tokens_max, backend.tokens_max_before, self.expected_tokens())
-        self._has_held_context = tokens >= min(self.offer.context_tokens, self._needs.context.tokens_max)
-        if self._has_held_context:
-            return None
-        advice = "free some memory" if self._peers is None else "add a machine"
-        if is_memory_limited():
-            advice = "raise --memory"
-        if self.offer.kv_cache_bytes is not None:
-            advice = "omit --kv-cache"
-        return CapacityError(
-            f"there is memory for a context of {tokens:,} tokens, but --context asks for "
-            f"{self.offer.context_tokens:,}: lower --context, or {advice}"
-        )
+        problem = context_refusal(self.offer, self._needs, tokens, _memory_advice(is_shared=self._peers is not None))
+        self._has_held_context = problem is None
+        return problem
 
     async def run(self) -> None:
         """Work until cancelled."""

@@ -17,6 +17,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.serving import booking
 from meshmoe.node.serving.booking import Booking, overhead_bytes
 from meshmoe.sharing.weights.source import drafter_bytes_for
+from tests.engine.support import EDGE_12M
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio
 from tests.node.serving.drafters import with_drafter
@@ -159,6 +160,25 @@ async def test_a_context_holds_or_is_refused(tiny, tmp_path, is_shared):
         refused = await complete(client, name)
         assert (refused.status_code, "but --context asks for 300" in refused.text) == (503, True), refused.text
         await until(lambda: not loaded(node))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [1, 2])
+@in_trio
+async def test_a_switch_to_a_model_that_cannot_have_the_context_is_refused(tiny, tmp_path, nodes):
+    options = {"context_tokens": 500, "kv_cache_bytes": MIB}
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", tiny(), 1.0, **options)
+        if nodes == 2:
+            await mesh.add("b", None, 1.0, **options)
+        await mesh.settle()
+        client = await client_of(node, mesh)
+        worker = node.worker
+        with pytest.raises(CapacityError, match=r"but --context asks for 500: lower --context, or omit --kv-cache"):
+            await node.switcher.use(EDGE_12M)
+        assert node.worker is worker
+        assert (await complete(client, tiny().name)).status_code == 200
+        assert await node.switcher.use(tiny("qwen3_next")) == ("qwen3_next", True)
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
