@@ -331,7 +331,7 @@ def test_damage_that_leaves_the_times_alone_is_noticed(copied, tmp_path, monkeyp
     first.manifest(cache_dir=tmp_path / "cache")
     trunk_key = first.layout.trunk[0]
     place = first.files.places[trunk_key if part == "the trunk" else first.layers[0].pieces[0].key_of(0)]
-    path, at = (directory / "tokenizer.json", 10) if part.startswith("file") else (place[0], place[2])
+    path, at = (directory / "tokenizer.json", 10) if part.startswith("file") else (place.path, place.begin)
     content = bytearray(path.read_bytes())
     content[at] ^= 1
     with path.open("r+b") as file:
