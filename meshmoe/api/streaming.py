@@ -170,7 +170,7 @@ class _AnswerStream:
 
     def __init__(self, request: Request, generations: Sequence[GenerationRequest], dialect: Dialect) -> None:
         self._request = request
-        self._generations = generations
+        self._generations = [replace(one, is_streamed=True) for one in generations]
         self._dialect = dialect
         self._unfinished = len(generations)
 

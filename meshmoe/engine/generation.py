@@ -115,6 +115,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
         progress: Whether to report prefill progress with `PromptProgressEvent`.
         cache_salt: Requests share a cached prefix only if their salts are equal, on any node and on disk.
         is_transient: Whether no node may save its KV cache or its images to disk.
+        is_streamed: Whether its events are sent as they come, so that the node does not keep their alternatives.
         sender: Decides its turn among other requests.
         scores_prompt: Whether the first `TokenEvent` or `FinishEvent` has ``prompt_scores``, with as many alternatives
             as ``sampling.logprobs``. Only then may ``sampling.max_tokens`` be 0.
@@ -128,6 +129,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     progress: bool = False
     cache_salt: str = ""
     is_transient: bool = False
+    is_streamed: bool = False
     sender: Sender = Sender()
     scores_prompt: bool = False
     dropped: DroppedInput = DroppedInput()

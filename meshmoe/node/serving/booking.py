@@ -135,7 +135,8 @@ class Booking:
         sampling = request.sampling
         if sampling.json_schema is not None and not self._grammar_bytes:
             await self._book_grammar()
-        token_bytes = _LOGPROB_BYTES * (1 + (sampling.logprobs or 0))
+        scored_bytes = _LOGPROB_BYTES * (1 + (sampling.logprobs or 0))
+        token_bytes = _LOGPROB_BYTES if request.is_streamed else scored_bytes
         left_tokens = min(_OPEN_ENDED_TOKENS, sampling.max_tokens or _OPEN_ENDED_TOKENS)
         scored_tokens = len(request.prompt_ids) if request.scores_prompt else 0
 
@@ -145,7 +146,7 @@ class Booking:
             if left_tokens < 0:
                 self.held_bytes += token_bytes
 
-        async with self.holding((scored_tokens + left_tokens) * token_bytes):
+        async with self.holding(scored_tokens * scored_bytes + left_tokens * token_bytes):
             try:
                 yield note_token
             finally:

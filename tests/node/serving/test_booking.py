@@ -146,6 +146,15 @@ async def test_a_response_of_too_many_log_probabilities_is_refused_before_it_sta
         assert node.status().serving.finished == 0
 
 
+@in_trio
+async def test_a_stream_needs_no_memory_for_the_alternatives_that_it_has_sent(tiny, tmp_path, monkeypatch):
+    monkeypatch.setattr(booking, "_LOGPROB_BYTES", MIB)
+    async with serving(tmp_path, tiny(), False, local_memory_bytes=200 * MIB) as (_, client, name):
+        body = {"model": name, "prompt": "a", "max_tokens": 20, "logprobs": 20}
+        assert (await client.post("/v1/completions", json=body)).status_code == 503
+        assert (await client.post("/v1/completions", json=body | {"stream": True})).status_code == 200
+
+
 @pytest.mark.parametrize("is_shared", [False, True])
 @in_trio
 async def test_a_context_holds_or_is_refused(tiny, tmp_path, is_shared):
