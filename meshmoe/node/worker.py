@@ -49,7 +49,7 @@ from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.drivers.custody.spare_experts import SpareExperts
 from meshmoe.sharing.drivers.expert_scores import ExpertScoresFile
 from meshmoe.sharing.drivers.group.driver import GroupDriver
-from meshmoe.sharing.drivers.memory import MemoryDriver, release_buffers, release_pinned_memory
+from meshmoe.sharing.drivers.memory import MemoryDriver, release_buffers, release_pinned_memory, release_workspaces
 from meshmoe.sharing.drivers.placement import PlacementDriver
 from meshmoe.sharing.drivers.plan_file import PlanFile
 from meshmoe.sharing.drivers.routes import PipelineRoutes
@@ -152,6 +152,7 @@ class Worker:
             nursery.start_soon(self._warm_up)
             nursery.start_soon(release_buffers, self.placement.peers)
             nursery.start_soon(release_pinned_memory, self.engine)
+            nursery.start_soon(release_workspaces, self.engine)
             if self.disk is not None:
                 nursery.start_soon(self.disk.run, lambda: self.placement.is_moving, self._doubts_disk)
             await self.rates.run()

@@ -1,4 +1,4 @@
-"""``meshmoe ps`` shows how much a real node has grown for a recommended model. Run it with -s for the figures."""
+"""``meshmoe ps`` shows how much a real node has grown for each recommended model. Run it with -s for the figures."""
 
 import base64
 import io
@@ -52,12 +52,12 @@ def test_ps_is_within_15_percent_of_the_growth(replica, model_file, home, is_sha
         return node
 
     async def compare(node, client, idle_bytes):
-        """Return what is shown and the growth, once they agree: the node frees its buffers when it is idle."""
-        for _ in range(8):
+        """Return what is shown and the growth, once they agree closely: the node frees its buffers when it is idle."""
+        for _ in range(12):
             await trio.sleep(0.5)
             (model,) = (await client.get("/api/ps")).json()["models"]
             grown_bytes = psutil.Process(node.pid).memory_info().rss - idle_bytes
-            if model["size"] == pytest.approx(grown_bytes, rel=0.15):
+            if model["size"] == pytest.approx(grown_bytes, rel=0.05):
                 break
         return model["size"], grown_bytes
 

@@ -44,7 +44,7 @@ from meshmoe.node.served_model import ServedModel, fingerprint_of
 from meshmoe.node.serving.booking import Booking, kv_ram, overhead_bytes
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.table.driver import Reserve
-from meshmoe.sharing.drivers.memory import release_pinned_memory
+from meshmoe.sharing.drivers.memory import release_pinned_memory, release_workspaces
 from meshmoe.sharing.weights.closing import close_loaded, close_weights
 from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.rechecks import FileChecks
@@ -171,7 +171,7 @@ async def _open_generator(
         )
         for task in (serving.vision.run, serving.booking.run, scores.run, checks.run):
             nursery.start_soon(task)
-        for watch in (_raise_on_failure, release_pinned_memory):
+        for watch in (_raise_on_failure, release_pinned_memory, release_workspaces):
             nursery.start_soon(watch, engine)
         first_use = FirstUse(plan, engine, model) if plan.source.is_provisional else None
         if first_use is not None:

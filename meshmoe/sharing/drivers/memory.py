@@ -39,6 +39,9 @@ _RETRY_S = 60.0
 _SETTLED_S = 2.0
 """Weights have stopped moving when no node's experts have changed for this long."""
 
+_IDLE_CHECK_S = 1.0
+"""An engine that has computed nothing for one such interval is idle."""
+
 _PINNED_CHECK_S = 2.0
 """How often a node with a GPU checks whether other programs need the RAM that it has pinned."""
 
@@ -53,6 +56,24 @@ async def release_pinned_memory(engine: Engine) -> None:
         await trio.sleep(_PINNED_CHECK_S)
         if backend.residents.should_unpin:
             engine.compute.job_loop.tell(lambda _: backend.refresh(), None)
+
+
+async def release_workspaces(engine: Engine) -> None:
+    """Return freed memory to the system whenever an engine has become idle. Works until cancelled.
+
+    The allocator would otherwise keep the buffers of the longest prefill, which take hundreds of megabytes.
+    """
+    seen_tokens = 0
+    has_computed = False
+    while True:
+        await trio.sleep(_IDLE_CHECK_S)
+        tokens = engine.stats().tokens_written
+        if engine.is_computing(within_s=_IDLE_CHECK_S) or tokens != seen_tokens:
+            has_computed = True
+        elif has_computed:
+            has_computed = False
+            await trio.to_thread.run_sync(system.release_free_memory)
+        seen_tokens = tokens
 
 
 async def release_buffers(peers: Peers) -> None:

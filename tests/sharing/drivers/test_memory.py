@@ -16,7 +16,7 @@ from meshmoe.core.units import format_size
 from meshmoe.engine.kvcache.pool import BlockPool
 from meshmoe.engine.routing.table import RouteTable
 from meshmoe.mesh.memory.needs import ContextNeeds, MemoryOffer, ModelNeeds
-from meshmoe.sharing.drivers.memory import MemoryDriver, release_buffers
+from meshmoe.sharing.drivers.memory import MemoryDriver, release_buffers, release_workspaces
 from meshmoe.transport.messages import LayerRange
 from tests.node.support import open_test_mesh
 
@@ -117,6 +117,30 @@ def test_buffers_are_released_once_after_each_move(monkeypatch):
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
     assert released == [10, 20]
+
+
+def test_workspaces_are_released_once_when_the_engine_has_become_idle(monkeypatch):
+    work = SimpleNamespace(tokens_written=0, is_running=False)
+    engine = SimpleNamespace(stats=lambda: work, is_computing=lambda within_s: work.is_running)
+    released = []
+    monkeypatch.setattr(system, "release_free_memory", lambda: released.append(work.tokens_written))
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(release_workspaces, engine)
+            await trio.sleep(30.5)
+            work.is_running = True
+            await trio.sleep(30)
+            work.is_running = False
+            for count in (1, 2):
+                work.tokens_written += 5  # The second request begins and ends between two checks.
+                while len(released) < count:
+                    await trio.sleep(30)
+            await trio.sleep(30)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert released == [5, 10]
 
 
 class GpuNode:
