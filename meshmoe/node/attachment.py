@@ -4,29 +4,28 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
-from functools import partial
 from typing import Protocol
 
+import msgspec
 import trio
 
-from meshmoe.core.errors import JoinError, MeshmoeError, NotReadyError
+from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, NotReadyError
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.mesh.custody.records import next_generation
 from meshmoe.mesh.custody.rule import NodeRun
-from meshmoe.mesh.gossip.whereabouts import Stored
+from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
 from meshmoe.network.compatibility import ModelFingerprint, arithmetic_of
 from meshmoe.network.network import Network
 from meshmoe.node.arrival import Arrival
-from meshmoe.node.local.catalog import small_files_stamp
 from meshmoe.node.local.memory import ModelMemory
 from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.mtp_sharing import share_mtp
 from meshmoe.node.serving.requests import Meters
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import failure
-from meshmoe.node.table.dormant import DormantModel, Share, publish_dormant, stored_entry
+from meshmoe.node.table.dormant import DiskCheck, DormantModel, Share, publish_dormant, stored_entry
 from meshmoe.node.table.driver import Reserve
 from meshmoe.node.table.shared import SharedDriver, key_of
 from meshmoe.node.worker import Worker, open_worker
@@ -37,6 +36,9 @@ from meshmoe.sharing.weights.unit_server import UnitServer
 from meshmoe.state.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
+
+_DISK_CHECK_S = 2.0
+"""How often a sleeping model's files are checked."""
 
 
 class Host(Protocol):
@@ -72,6 +74,7 @@ class Attachment:
         key: Its key in the table.
         worker: Its components while it is open. The node gets them once the peers have opened it too.
         dormant: What the node had of it when it last fell asleep; None if it never has.
+        lacks_files: Whether it sleeps, and files that it needs to wake are gone.
     """
 
     def __init__(self, node: Host, network: Network, server: UnitServer, source: ModelSource, arrival: Arrival) -> None:
@@ -79,27 +82,67 @@ class Attachment:
         self.key = key_of(source)
         self.worker: Worker | None = None
         self.dormant: DormantModel | None = None
+        self.lacks_files = False
         self._node = node
         self._network = network
         self._server = server
         self._source = source
         self._arrival = arrival
-        self._read_stamp = partial(small_files_stamp, source.path if source.store is None else None)
-        self._stamp: object = None
-        """The state of the model's small files, which each load reads again, when the model was opened."""
+        self._disk = DiskCheck(source, node.settings.cache_dir)
+        self._withdrawn: Stored | None = None
+        """What the node had published before it lacked files."""
 
     async def look_at_disk(self) -> None:
         """Note the state of the model's files, and publish them if the node begins asleep."""
-        self._stamp = await trio.to_thread.run_sync(self._read_stamp, abandon_on_cancel=True)
+        self._disk.opened_stamp = await trio.to_thread.run_sync(self._disk.read_stamp, abandon_on_cancel=True)
         if self._node.shared.is_asleep:
             self.dormant = await publish_dormant(self._node.settings, self._network, self._source)
             self._source.source.keep_open(False)
+
+    async def watch_disk(self) -> None:
+        """Whenever the model sleeps, keep the mesh informed of files that are deleted or restored, until cancelled."""
+        shared = self._node.shared
+        while True:
+            await shared.table.until(lambda: shared.is_closed)
+            problem = await trio.to_thread.run_sync(self._disk.problem, abandon_on_cancel=True)
+            if shared.is_closed and self.dormant is not None:
+                self._publish_disk(self.dormant, problem)
+            await trio.sleep(_DISK_CHECK_S)
+
+    def _publish_disk(self, dormant: DormantModel, problem: str) -> None:
+        """Publish what is left of a sleeping model. A node that cannot open it offers neither experts nor capacity."""
+        node = self._node
+        store = self._source.store
+        on_disk = dormant.on_disk if store is None else store.stored_experts()
+        if on_disk == dormant.on_disk and bool(problem) == self.lacks_files:
+            return
+        if problem and not self.lacks_files:
+            logger.error("%s cannot wake on this node: %s", self.key.name, problem)
+        self.dormant = replace(dormant, on_disk=on_disk)
+        self.lacks_files = bool(problem)
+        self._set_whole(not problem and len(on_disk) == dormant.availability.expert_count)
+        stored = self._withdrawn or self._network.gossip.view.nodes[node.settings.node].stored
+        self._withdrawn = stored if problem else None
+        if problem:
+            self._network.gossip.publish(Stored((), 0))
+        elif stored is not None:
+            with suppress(ValueError):  # See `stored_entry`.
+                self._network.gossip.publish(msgspec.structs.replace(stored, experts=layer_bitmaps(on_disk)))
+        node.announce()
+        node.shared.update()
+
+    def _set_whole(self, whole: bool) -> None:
+        if self._source.whole != whole:
+            self._source = replace(self._source, whole=whole)
+            self._node.model_source = self._source
 
     @asynccontextmanager
     async def open(self, reserve: Reserve) -> AsyncIterator[Worker]:
         """Load the model, and serve it for the duration of the block. Leaving it fails the requests that remain."""
         node = self._node
         if self.dormant is not None:
+            if problem := await trio.to_thread.run_sync(self._disk.problem, abandon_on_cancel=True):
+                raise CheckpointError(problem)
             await self._follow_updated_files()
         async with AsyncExitStack() as stack:
             stack.callback(self._detach)
@@ -126,11 +169,11 @@ class Attachment:
         """If the user has updated the model's files while it slept, switch to those."""
         source = self._source
         switcher = self._node.switcher
-        stamp = await trio.to_thread.run_sync(self._read_stamp, abandon_on_cancel=True)
-        if source.path is not None and stamp != self._stamp:
+        stamp = await trio.to_thread.run_sync(self._disk.read_stamp, abandon_on_cancel=True)
+        if source.path is not None and stamp != self._disk.opened_stamp:
             logger.info("the files of %s have changed", source.name)
             await switcher.use(source.path, may_sleep=switcher.ledger.may_sleep, asked=source.ollama_name)
-            self._stamp = stamp
+            self._disk.opened_stamp = stamp
 
     async def _open_worker(self, reserve: Reserve, nursery: trio.Nursery, stack: AsyncExitStack) -> Worker:
         node = self._node
@@ -202,9 +245,7 @@ class Attachment:
         stored: tuple[Stored, ...] = ()
         if self.dormant is not None and share is not None:
             stored = stored_entry(self.dormant.on_disk, share)
-            if self._source.whole != (whole := len(self.dormant.on_disk) == self.dormant.availability.expert_count):
-                self._source = replace(self._source, whole=whole)
-                node.model_source = self._source
+            self._set_whole(len(self.dormant.on_disk) == self.dormant.availability.expert_count)
         elif (before := self._network.gossip.view.nodes[node.settings.node].stored) is not None:
             stored = (before,)
         self._server.mtp = None

@@ -132,9 +132,10 @@ class Follower:
         await model.look_at_disk()
         self.phase = None
         shared.attach(model)
-        await shared.table.until(lambda: shared.is_asleep and not shared.table.machine.has_shared_memory)
+        await shared.table.until(lambda: shared.is_closed)
         node.ready.set()
         await node.memory.measure_gpus()
+        await model.watch_disk()
 
     async def drop_model(self, network: Network, server: UnitServer, *, is_connected: bool) -> None:
         """Close the current model, and open the files of the next. If it ``is_connected``, the network stays."""

@@ -162,8 +162,7 @@ class Node(MeshModel):
             return Phase.SERVING
         if self._follower.phase is not None:
             return self._follower.phase
-        is_closed = self.shared.is_asleep and not self.shared.table.machine.has_shared_memory
-        return Phase.ASLEEP if is_closed else Phase.LOADING
+        return Phase.ASLEEP if self.shared.is_closed else Phase.LOADING
 
     @property
     def model_changes(self) -> int:

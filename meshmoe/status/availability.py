@@ -96,6 +96,16 @@ class Availability:
         Once the mesh has served, the experts of a failed node need not be loaded yet, provided that they have a source.
         A request then waits for those that it calls.
         """
+        problem = self._problem(views, own, now_s)
+        if isinstance(problem, ExpertUnavailableError | CapacityError):
+            emptied = sorted(node for node, view in views.items() if _lacks_files(view))
+            if emptied:
+                return ExpertUnavailableError(
+                    f"the model's files are gone from {in_words(emptied)}: restore them, or restart meshmoe there"
+                )
+        return problem
+
+    def _problem(self, views: Views, own: OwnState, now_s: float) -> MeshmoeError | None:
         lacking = self._lacking(views)
         if not lacking:
             return None
@@ -319,10 +329,14 @@ def _is_available(view: NodeView) -> bool:
     return is_serving(view) or is_dormant(view)
 
 
+def _lacks_files(view: NodeView) -> bool:
+    return view.sleep is not None and view.sleep.lacks_files
+
+
 def _may_have_more(view: NodeView) -> bool:
     """Return whether a node may have experts on its disk that it has not reported."""
     if view.info is None or view.info.state == "starting":
-        return True
+        return not _lacks_files(view)
     return view.stored is None and view.load is not None and view.load.loading_bytes > 0
 
 

@@ -443,6 +443,7 @@ class SharedModelStatus(msgspec.Struct, kw_only=True):
         size_bytes: The memory that its weights take.
         is_current: Whether it is its turn, so that it is loaded or asleep.
         is_default: Whether ``default`` means it.
+        may_sleep: Whether it is its turn, and it sleeps when it is idle.
     """
 
     name: str
@@ -450,6 +451,7 @@ class SharedModelStatus(msgspec.Struct, kw_only=True):
     size_bytes: int
     is_current: bool
     is_default: bool
+    may_sleep: bool = False
 
 
 class NodeStatus(msgspec.Struct, kw_only=True):

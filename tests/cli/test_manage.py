@@ -19,7 +19,7 @@ from meshmoe.model.files.ollama import ollama_dirs, ollama_models
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.node.local.catalog import Catalog
 from meshmoe.state.paths import model_name, own_state, state_dir
-from meshmoe.status.schema import LocalModelStatus
+from meshmoe.status.schema import LocalModelStatus, SharedModelStatus
 from tests.model.store.stores import small_gguf
 
 
@@ -121,6 +121,16 @@ def test_list_and_ps_include_the_models_of_other_nodes(served, invoke, monkeypat
     _, mesh, local = invoke("ps").stdout.splitlines()
     assert (mesh.split()[0], local.split()[:5]) == ("edge-12m", ["Org/Busy", "2.00", "KiB", "4096", "b"])
     assert "is the mesh's model" in invoke("stop", "edge-12m").stderr
+
+
+def test_a_shared_model_that_may_sleep_is_not_said_to_stay_loaded(served, invoke, monkeypatch):
+    shared = SharedModelStatus(name="edge-12m", digest="", size_bytes=9, is_current=True, is_default=True)
+    status = replace(served.service.status(), shared_models=[replace(shared, may_sleep=True)])
+    monkeypatch.setattr(served.service, "status", lambda: status)
+    assert "edge-12m is answering requests" in invoke("stop", "edge-12m").stderr
+    assert "`meshmoe stop`" in invoke("ps").stdout
+    status.shared_models = [replace(shared, is_current=False)]
+    assert invoke("stop", "edge-12m").exit_code == 0
 
 
 def test_rm_deletes_several_models(invoke):

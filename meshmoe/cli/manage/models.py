@@ -113,7 +113,7 @@ def ps(socket_path: Path) -> None:
         path = Path(served.path).resolve()
         name = next((copy.pulled_as for copy in pulled if copy.path in (path, path.parent)), served.name)
         nodes = [peer.node for peer in status.peers if peer.state == "alive" and (peer.experts_held or peer.is_self)]
-        until = _shared_until(socket_path) if status.serving.ready else "not serving yet"
+        until = _shared_until(socket_path, status) if status.serving.ready else "not serving yet"
         rows.append(_running(name, status.model_bytes, served.context_tokens, nodes or [status.node], until))
     for local in status.local_models:
         if local.memory_bytes:
@@ -133,11 +133,17 @@ def _running(name: str, size_bytes: int, tokens: int, nodes: list[str], until: s
     return {"NAME": name, "SIZE": size, "CONTEXT": str(tokens), "NODES": ", ".join(nodes), "UNTIL": until}
 
 
-def _shared_until(socket_path: Path) -> str:
+def _may_sleep(status: NodeStatus) -> bool:
+    return any(model.may_sleep for model in status.shared_models)
+
+
+def _shared_until(socket_path: Path, status: NodeStatus) -> str:
     """Say until when the shared model, which ``/api/ps`` lists first, stays loaded."""
+    if not _may_sleep(status):
+        return "`meshmoe model use`"
     loaded = msgspec.json.decode(NodeClient(socket_path).get("/api/ps"))["models"]
     expiry = datetime.fromisoformat(loaded[0]["expires_at"]) if loaded else None
-    return "`meshmoe model use`" if expiry is None or expiry.year == MAXYEAR else _until(int(expiry.timestamp()))
+    return _until(None if expiry is None or expiry.year == MAXYEAR else int(expiry.timestamp()))
 
 
 def _until(expires_s: int | None) -> str:
@@ -157,12 +163,15 @@ def stop(name: str, socket_path: Path) -> None:
     """
     model, is_shared = _unload(NodeClient(socket_path), name)
     status = _status(socket_path)
-    if is_shared and status.coverage is not None:
+    is_waiting = any(one.name == model and not one.is_current for one in status.shared_models)
+    is_awake = is_shared and not is_waiting and status.coverage is not None
+    if is_awake and not _may_sleep(status):
         raise ConfigError(
             f"{model} is the mesh's model, which stays loaded: replace it with `meshmoe model use NAME`, let it sleep "
             "with `meshmoe settings set shared-keep-alive 5m` and a restart, or stop the node with `meshmoe leave`"
         )
-    if any(one.memory_bytes for one in status.local_models if (one.name, one.node) == (model, status.node)):
+    own = (one for one in status.local_models if (one.name, one.node) == (model, status.node))
+    if is_awake or any(one.memory_bytes for one in own):
         raise MeshmoeError(f"{model} is answering requests: try again when they have finished")
 
 

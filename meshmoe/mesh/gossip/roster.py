@@ -76,7 +76,7 @@ def sleep_reports(views: Views, me: NodeId, digest: str | None) -> dict[NodeId, 
             continue
         has_other_model = digest is not None and view.info.model_digest not in (None, digest)
         if view.info.state != "leaving" or not (has_other_model or view.sleep.stage == "asleep"):
-            reports[node] = replace(view.sleep, stage="waking") if has_other_model else view.sleep
+            reports[node] = replace(view.sleep, stage="waking", lacks_files=False) if has_other_model else view.sleep
     return reports
 
 

@@ -162,6 +162,7 @@ class MeshState:
         is_running: Whether the model generates for a program that has not come through the table.
         is_settling: Whether weights are moving.
         may_sleep: Whether the model was shared on the terms that it sleeps when it is idle.
+        lacks_files: Whether files that this node needs to open the attached model are gone.
     """
 
     models: tuple[SharedModel, ...] = ()
@@ -176,6 +177,7 @@ class MeshState:
     is_running: bool = False
     is_settling: bool = False
     may_sleep: bool = False
+    lacks_files: bool = False
 
 
 @dataclass(frozen=True, slots=True)

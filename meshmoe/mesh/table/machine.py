@@ -100,7 +100,16 @@ class ModelTable:
     def report(self) -> SleepReport:
         """What the node publishes."""
         next_turn = self._next_turn()
-        return replace(self.sleep.report, turns_waited=0 if next_turn is None else 1 + next_turn.turns_missed)
+        turns_waited = 0 if next_turn is None else 1 + next_turn.turns_missed
+        return replace(self.sleep.report, turns_waited=turns_waited, lacks_files=self.mesh.lacks_files)
+
+    @property
+    def wake_problem(self) -> MeshmoeError | None:
+        """Why this node cannot wake the shared model, or None if it can try."""
+        if self.mesh.lacks_files and self.mesh.attached == self.mesh.current:
+            # This names no path, because /health shows it to clients without an API key.
+            return NotReadyError("the model's files are gone from this node: restore them, or restart it to fetch them")
+        return self.wake_failure
 
     @property
     def may_sleep(self) -> bool:
@@ -137,8 +146,8 @@ class ModelTable:
             once_woken: Judges the nodes by their disks and their capacities.
             now_open: Judges them by what they hold.
         """
-        if self.wake_failure is not None:
-            return self.wake_failure
+        if (problem := self.wake_problem) is not None:
+            return problem
         if self.sleep.stage == "empty" or self.mesh.is_turn_due:
             return None
         return once_woken() if self.is_dormant and self.mesh.models else now_open()
@@ -288,8 +297,8 @@ class ModelTable:
 
     def _advance(self, entry: Entry, now: float) -> Iterator[TableEffect]:
         """Admit an entry's requests, and open, close or drop it as they require."""
-        if entry.key == self.mesh.current and self.wake_failure is not None:
-            yield from _reject_all(entry, self.wake_failure)
+        if entry.key == self.mesh.current and (problem := self.wake_problem) is not None:
+            yield from _reject_all(entry, problem)
         if entry.is_shared and entry.state == "closed" and self.mesh.is_leaving:
             yield from _reject_all(entry, NotReadyError("this node is leaving the mesh: ask another node"))
         if self._admits(entry):
@@ -385,7 +394,7 @@ class ModelTable:
     def _can_open_shared(self) -> bool:
         mesh = self.mesh
         is_at_hand = mesh.attached is not None and mesh.attached == mesh.current
-        return is_at_hand and not mesh.is_leaving and self.wake_failure is None
+        return is_at_hand and not mesh.is_leaving and self.wake_problem is None
 
     def _agree(self, now: float) -> None:
         """Take the next step toward waking the current shared model, or letting it sleep."""

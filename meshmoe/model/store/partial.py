@@ -231,7 +231,7 @@ class PartialStore(WeightSource):
         try:
             self._unsynced.sync()
         except OSError as error:
-            self._forget_missing()
+            self.forget_missing()
             raise_write_error(self.directory, error, 0)
 
     def is_safe(self, unit: UnitName) -> bool:
@@ -292,6 +292,14 @@ class PartialStore(WeightSource):
         """Return the experts that are complete on disk."""
         with self._lock:
             return frozenset(unit.expert_id for unit in self._whole if unit.kind == "expert")
+
+    def forget_missing(self) -> None:
+        """Count the units whose files have been deleted as missing. Blocks."""
+        with self._lock:
+            units = list(self._whole)
+        for unit in units:
+            if not self._has_file(unit):
+                self._lose(unit)
 
     def set_aside(self) -> dict[UnitName, str]:
         """Return the units that are set aside, each with the reason. `verify` takes one back if it can be read."""
@@ -406,7 +414,7 @@ class PartialStore(WeightSource):
         try:
             self._unsynced.prepare_rewrite(unit)
         except OSError:
-            self._forget_missing()
+            self.forget_missing()
         matrices = self._map_packed(unit, variant, self.manifest.expert_digest(expert))
         if matrices is None:
             with suppress(OSError):  # the disk is full or read-only
@@ -522,13 +530,6 @@ class PartialStore(WeightSource):
             self._whole.discard(unit)
             self._verified.discard(unit)
             self._set_aside.pop(unit, None)
-
-    def _forget_missing(self) -> None:
-        with self._lock:
-            units = list(self._whole)
-        for unit in units:
-            if not self._has_file(unit):
-                self._lose(unit)
 
     def _note_verified(self, unit: UnitName) -> None:
         with self._lock:

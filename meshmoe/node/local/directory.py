@@ -341,6 +341,7 @@ class ModelDirectory:
                 size_bytes=sizes.get(model.digest, 0),
                 is_current=model == current,
                 is_default=place == 0,
+                may_sleep=model == current and self._shared.table.machine.may_sleep,
             )
             for place, model in enumerate(self._shared_models())
         ]

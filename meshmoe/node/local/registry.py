@@ -187,9 +187,9 @@ class ModelRegistry(ModelSelector):
 
     @property
     def shared_expires_s(self) -> int | None:
-        """The Unix time at which this node lets the idle shared model sleep; None for never."""
+        """The Unix time at which the idle shared model sleeps; None for never."""
         key = self._key_of(Selection(""))
-        return None if key is None else self.table.expires_s(key)
+        return None if key is None or self._shared is None else self._shared.expires_s(key)
 
     async def unload(self, selection: Selection) -> None:
         """Unload a model of this node as soon as it is idle, unless it is the shared one and must stay loaded."""

@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import time
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import NamedTuple
 
 import trio
 
-from meshmoe.core.errors import CapacityError, MeshmoeError
+from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError
 from meshmoe.core.ids import ExpertId
 from meshmoe.library.needs import needs_of
 from meshmoe.mesh.gossip.messages import pack
 from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
 from meshmoe.mesh.memory.division import holdable_bytes
 from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.files.local import weight_files
 from meshmoe.model.store.forms import may_write_files
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.network import Network
+from meshmoe.node.local.catalog import small_files_stamp
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import idle_offer
@@ -58,6 +65,69 @@ class DormantModel:
         """Return why a request would be refused after waking the model, or None if it would be served."""
         own = OwnState(self.on_disk, is_dormant=True)
         return self.availability.problem(self.network.gossip.view.nodes, own, time.time())
+
+
+class DiskCheck:
+    """Finds out whether a closed model could be opened again. While nothing changes, it only looks at time stamps.
+
+    Attributes:
+        opened_stamp: The result of `read_stamp` when the model was opened.
+    """
+
+    def __init__(self, source: ModelSource, cache_dir: Path) -> None:
+        self.opened_stamp: object = None
+        self._store = source.store
+        self._needed = [unit.path for unit in source.manifest.units() if unit.kind != "expert"]
+        self._path = source.path if source.store is None else None
+        self._cache_dir = cache_dir
+        self._checked_stamp: object = None
+        self._problem = ""
+
+    def read_stamp(self) -> object:
+        """Return the state of the user's small files, and the names of the weight files that exist. Blocks."""
+        weights: list[Path] = []
+        if self._path is not None:
+            with suppress(CheckpointError, OSError):
+                weights = [file for file in weight_files(self._path) if file.exists()]
+        return small_files_stamp(self._path), weights
+
+    def problem(self) -> str:
+        """Return why the model cannot be opened, or nothing. A store forgets the experts that were deleted. Blocks."""
+        if self._store is not None:
+            return self._check_store(self._store)
+        stamp = self.read_stamp()
+        if self._path is None or stamp == self.opened_stamp:
+            return ""
+        stamp = stamp, _modified_ns(self._path)
+        if stamp != self._checked_stamp:
+            self._problem = self._try_update(self._path)
+            self._checked_stamp = stamp
+        return self._problem
+
+    def _check_store(self, store: PartialStore) -> str:
+        for name in self._needed:
+            if _modified_ns(store.directory / name) is None:
+                return f"{store.directory / name} is missing"
+        stamp = _modified_ns(store.directory / "experts") or 0
+        if stamp != self._checked_stamp:
+            store.forget_missing()
+            self._checked_stamp = stamp
+        return ""
+
+    def _try_update(self, path: Path) -> str:
+        try:
+            with closing(Checkpoint.open(path, cache_dir=self._cache_dir)) as checkpoint:
+                load_tokenizer(checkpoint.directory)
+        except (CheckpointError, OSError) as error:
+            return str(error)
+        return ""
+
+
+def _modified_ns(path: Path) -> int | None:
+    try:
+        return path.stat().st_mtime_ns
+    except OSError:
+        return None
 
 
 def stored_entry(on_disk: frozenset[ExpertId], share: Share) -> tuple[Stored, ...]:

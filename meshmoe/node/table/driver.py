@@ -233,6 +233,8 @@ class TableDriver:
     def expires_s(self, key: ModelKey) -> int | None:
         """Return the Unix time at which this node closes a model if it stays idle; None for never."""
         entry = self.machine.entries.get(key) or Entry(key)
+        if entry.users:  # Its keep-alive time has yet to begin. Ollama's clients show a past time as "Stopping...".
+            entry = replace(entry, used_s=trio.current_time())
         left_s = max(0.0, self.machine.expires_s(entry) - trio.current_time())
         return None if left_s == math.inf else round(time.time() + left_s)
 

@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, Exit
 from dataclasses import replace
 from typing import Protocol
 
+import msgspec
 import trio
 
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
@@ -37,6 +38,9 @@ _PEERS_LOAD_S_MAX = 120.0
 
 _PLAN_S_MAX = 20.0
 """How long after that a request waits if capacity seems to lack. Custody counts the peers' only once it has a plan."""
+
+_EXPIRY_STEP_S = 5
+"""The published end of the keep-alive time is rounded up to this, so that not every request causes gossip."""
 
 _CLAIMS_STILL_S = 3.0
 """Custody has settled when no claim has changed for this long."""
@@ -72,6 +76,7 @@ class Attached(Protocol):
     key: SharedModel
     worker: Worker | None
     dormant: DormantModel | None
+    lacks_files: bool
 
     def open(self, reserve: Reserve) -> AbstractAsyncContextManager[object]:
         """See `meshmoe.node.table.driver.Sharing`."""
@@ -107,6 +112,11 @@ class SharedDriver:
     def is_asleep(self) -> bool:
         """Whether the model sleeps, or is closing so that it can."""
         return self._machine.sleep.stage == "asleep"
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the model sleeps, and its memory is free."""
+        return self.is_asleep and not self._machine.has_shared_memory
 
     @property
     def is_dormant(self) -> bool:
@@ -182,6 +192,7 @@ class SharedDriver:
             is_running=worker is None or not switcher.gate.is_idle,
             is_settling=is_moving,
             may_sleep=ledger.may_sleep,
+            lacks_files=self._attached is not None and self._attached.lacks_files,
         )
         self.table.feed(mesh)
 
@@ -235,9 +246,24 @@ class SharedDriver:
     def publish(self) -> None:
         """See `Sharing`."""
         network = self._node.network
-        report = self._machine.report
+        report = msgspec.structs.replace(self._machine.report, expires_s=self._published_expiry_s())
         if network is not None and network.gossip.view.nodes[self._node.settings.node].sleep != report:
             network.gossip.publish(report)
+
+    def _published_expiry_s(self) -> int | None:
+        key = self._machine.mesh.current
+        entry = None if key is None else self._machine.entries.get(key)
+        if entry is None or entry.state != "open":
+            return 0
+        if not entry.requests and self._machine.expires_s(entry) <= trio.current_time():
+            return 0
+        expires_s = self.table.expires_s(entry.key)
+        return None if expires_s is None else math.ceil(expires_s / _EXPIRY_STEP_S) * _EXPIRY_STEP_S
+
+    def expires_s(self, key: SharedModel) -> int | None:
+        """Return the Unix time at which an idle model sleeps, which is the latest of all nodes; None for never."""
+        times = [self.table.expires_s(key), *(peer.expires_s for peer in self._reports().values())]
+        return None if None in times else max(time_s or 0 for time_s in times)
 
     def pin(self, stack: ExitStack) -> PinnedModel:
         """See `Sharing`."""

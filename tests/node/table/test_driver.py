@@ -2,6 +2,7 @@
 
 import gc
 import math
+import time
 import weakref
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -99,6 +100,14 @@ async def test_a_model_is_unloaded_when_it_has_been_idle_for_its_time(machine):
     assert machine.log == ["+a", "+b", "-a"]
     await trio.sleep(80_000)
     assert list(map(machine.models.expires_s, machine.models.loaded)) == [None]
+
+
+@simulated
+async def test_a_model_in_use_is_not_reported_as_expired(machine):
+    machine.nursery.start_soon(machine.ask, A, None, 1000)
+    await trio.sleep(900)
+    earliest_s = time.time() + 299
+    assert machine.models.expires_s(A) >= earliest_s
 
 
 @simulated

@@ -1,5 +1,7 @@
 """The shared model sleeps and wakes on real nodes."""
 
+import shutil
+import time
 import weakref
 
 import pytest
@@ -10,6 +12,7 @@ from meshmoe.core.resources import Memory
 from meshmoe.node import attachment
 from meshmoe.node.table import driver
 from meshmoe.node.worker import Worker
+from tests.model.store.stores import small_gguf
 from tests.node.local.serving_support import loaded, until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import open_test_mesh
@@ -142,6 +145,96 @@ async def test_the_shared_model_and_another_take_turns_in_memory_that_holds_one(
             for _ in range(3):
                 nursery.start_soon(ask, "small", small)
                 nursery.start_soon(ask, "default", shared)
+
+
+async def until_health(status, *clients):
+    """Wait until all nodes report this status."""
+    with trio.fail_after(60):
+        for client in clients:
+            while (await client.get("/health")).status_code != status:
+                await trio.sleep(0.05)
+
+
+@pytest.mark.parametrize("lost", ["own files", "own tokenizer", "gguf", "trunk"])
+@in_trio
+async def test_the_status_follows_files_that_vanish_and_return_during_a_sleep(tiny, tmp_path, monkeypatch, lost):
+    monkeypatch.setattr(attachment, "_DISK_CHECK_S", 0.05)
+    files = small_gguf(tmp_path / "m.gguf", "Q4_0") if lost == "gguf" else shutil.copytree(tiny(), tmp_path / "mine")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", files, 0.6, shared_keep_alive_s=3600.0)
+        b = await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        clients = [await client_of(node, mesh) for node in (a, b)]
+        expected = tokens_of(await complete(clients[0], "default"))
+        await put_to_sleep(clients[0], a, b)
+        store = b.model_source.source.directory
+        path = {"own tokenizer": files / "tokenizer.json", "trunk": store / "trunk.bin"}.get(lost, files)
+        aside = path.rename(tmp_path / "aside")
+        await until_health(503, *clients)
+        assert (a.phase, b.phase) == ("asleep", "asleep")
+        for client in clients:
+            refused = await complete(client, "default")
+            assert (refused.status_code, "files are gone from" in refused.text) == (503, True), refused.text
+
+        aside.rename(path)
+        await until_health(200, *clients)
+        for client in clients:
+            assert tokens_of(await complete(client, "default")) == expected
+
+
+@in_trio
+async def test_a_node_that_has_all_experts_wakes_without_a_peer_that_lacks_files(tiny, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.node.table.shared._PEERS_LOAD_S_MAX", 3600.0)
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0, shared_keep_alive_s=3600.0)
+        b = await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        here = await client_of(a, mesh)
+        expected = tokens_of(await complete(here, "default"))
+        await put_to_sleep(here, a, b)
+        shutil.rmtree(b.model_source.source.directory)
+        await until(lambda: not b.status().serving.ready)
+        assert a.status().serving.ready
+        assert tokens_of(await complete(here, "default")) == expected
+        await put_to_sleep(here, a, b)
+
+
+@in_trio
+async def test_experts_that_are_deleted_during_a_sleep_are_fetched_or_reported(tiny, tmp_path):
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0, shared_keep_alive_s=3600.0)
+        b = await mesh.add("b", None, 1.0)
+        await mesh.settle()
+        client = await client_of(b, mesh)
+        expected = tokens_of(await complete(client, "default"))
+        store = b.model_source.source
+        await put_to_sleep(client, a, b)
+        shutil.rmtree(store.directory / "experts")
+        assert tokens_of(await complete(client, "default")) == expected
+
+        await until(lambda: store.stored_experts() == frozenset(store.experts()))
+        await put_to_sleep(client, a, b)
+        await mesh.remove(a)
+        await until(lambda: "a" not in b.network.gossip.view.nodes)
+        assert b.status().serving.ready
+        shutil.rmtree(store.directory / "experts")
+        await until_health(503, client)
+        assert "start a" in b.status().serving.reason
+        assert "start a" in (await complete(client, "default")).text
+
+
+@in_trio
+async def test_every_node_reports_the_latest_keep_alive_time(tiny, tmp_path):
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 0.6, shared_keep_alive_s=600.0)
+        b = await mesh.add("b", None, 0.6)
+        await mesh.settle()
+        client = await client_of(a, mesh)
+        await client.post("/api/generate", json={"model": "default", "keep_alive": "10h"})
+        await until(lambda: b.models.shared_expires_s > time.time() + 9 * 3600)
+        await client.post("/api/generate", json={"model": "default", "keep_alive": -1})
+        await until(lambda: b.models.shared_expires_s is None)
+        assert [model.may_sleep for model in b.status().shared_models] == [True]
 
 
 @pytest.mark.soak
