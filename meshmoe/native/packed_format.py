@@ -39,6 +39,9 @@ _LENGTH_BYTES = 8
 _TAIL_BYTES = 4096
 """One read of this much nearly always has the whole index."""
 
+_WRITE_BYTES = 8 << 20
+"""Linux caches a file in pages that are no larger than its writes, and an expert is read faster from a huge page."""
+
 _LAYOUT_IN_VARIANT = re.compile(r"-(\d+)\b")
 
 
@@ -158,7 +161,7 @@ def write_matrices(
     if os.fstat(descriptor).st_size:  # ext4 writes a truncated file out when it is closed, which delays every sync
         os.ftruncate(descriptor, 0)
     checksum = new_checksum()
-    with os.fdopen(os.dup(descriptor), "wb") as file:
+    with os.fdopen(os.dup(descriptor), "wb", _WRITE_BYTES) as file:
 
         def write(content: bytes | memoryview) -> None:
             checksum.update(content)

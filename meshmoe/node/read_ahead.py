@@ -85,7 +85,7 @@ def _chunks(paths: Sequence[Path], limit_bytes: int) -> Iterator[tuple[Path, int
 
 def _read(chunks: deque[tuple[Path, int, int]]) -> None:
     """Read chunks until none is left, or one cannot be read."""
-    with suppress(IndexError, OSError):
+    with suppress(IndexError, OSError, ValueError):  # A file that has shrunk cannot be mapped.
         while True:
             path, offset_bytes, size_bytes = chunks.popleft()
             descriptor = system.open_to_read(path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from types import SimpleNamespace
 
 import pytest
@@ -74,3 +75,10 @@ def test_weights_from_peers_are_found_in_storage(tmp_path, read_bytes, monkeypat
 
 def test_missing_files_are_left_for_the_node_to_report(tmp_path, read_bytes):
     assert read_bytes(None) == read_bytes(tmp_path / "gone") == read_bytes(tmp_path / "gone.gguf") == 0
+
+
+def test_a_file_that_has_shrunk_ends_the_reading_without_an_error(tmp_path):
+    (tmp_path / "m.gguf").write_bytes(bytes(100))
+    chunks = deque([(tmp_path / "m.gguf", 0, 1 << 20)])
+    read_ahead._read(chunks)
+    assert not chunks

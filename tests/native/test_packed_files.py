@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 import threading
 import time
 from ctypes import string_at
 from hashlib import blake2b
+from pathlib import Path
 
 import pytest
 import torch
@@ -16,6 +18,7 @@ from meshmoe.native import packed_files
 from meshmoe.native.library import Kind
 from meshmoe.native.matrix import LAYOUT, Matrix, Scheme, StoredMatrix, pack, plain_matrix
 from meshmoe.native.packed_files import PackedFiles, free_disk_space, packed_models
+from meshmoe.native.packed_format import write_matrices
 
 SIZE = 1 << 20
 X = torch.randn(2, 512, generator=torch.Generator().manual_seed(1))
@@ -209,3 +212,15 @@ def test_the_trunk_is_verified_ahead_and_only_its_damaged_files_are_made_anew(pl
     assert torch.equal(products(place.load("trunk-damaged", SIZE, make)), products(make()))
     place.remove_unused_trunk()
     assert sorted(path.name for path in tmp_path.rglob("trunk-*")) == ["trunk-damaged", "trunk-whole"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts a thread's writes, and needs them large")
+def test_an_expert_is_written_at_once_so_that_it_can_be_cached_in_a_huge_page(tmp_path):
+    def writes():
+        return int(Path("/proc/thread-self/io").read_text().partition("syscw:")[2].split()[0])
+
+    matrices = {name: pack(plain_matrix(torch.zeros(768, 2048)), None, Kind.Q4_0) for name in ("gate", "up", "down")}
+    with (tmp_path / "expert").open("wb") as file:
+        before = writes()
+        write_matrices(file.fileno(), matrices)
+        assert writes() == before + 1

@@ -47,6 +47,9 @@ _ZFS_TYPE = 0x2FC12FC1
 
 _PR_SET_PDEATHSIG = 1
 
+_MADV_POPULATE_READ = 22
+"""Reads a mapping's pages, and returns an error for a bad sector instead of a signal. It needs Linux 5.14."""
+
 _MPOL_INTERLEAVE = 3
 _MEMPOLICY_CALLS = {"x86_64": (239, 238), "aarch64": (236, 237)}
 """The numbers of the system calls get_mempolicy and set_mempolicy, which the C library does not wrap."""
@@ -94,8 +97,12 @@ class Linux(Posix):
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_DIRECT, 0o600)
 
     def prefetch(self, descriptor: int, offset_bytes: int, size_bytes: int) -> None:
-        with open(os.devnull, "wb") as nowhere:  # noqa: PTH123
-            os.sendfile(nowhere.fileno(), descriptor, offset_bytes, size_bytes)  # copies nothing
+        # Only a mapping can ask for huge pages in the page cache, from which the weights are computed faster.
+        skipped_bytes = offset_bytes % mmap.ALLOCATIONGRANULARITY
+        with self.map_file(descriptor, skipped_bytes + size_bytes, offset_bytes - skipped_bytes, copy=True) as mapping:
+            address = ctypes.addressof(ctypes.c_char.from_buffer(mapping))
+            for advice in (mmap.MADV_HUGEPAGE, _MADV_POPULATE_READ):  # The mapping's own method would hold the GIL.
+                self._libc.madvise(ctypes.c_void_p(address), ctypes.c_size_t(len(mapping)), advice)
 
     def evict(self, descriptor: int, offset_bytes: int, size_bytes: int) -> None:
         with suppress(OSError):
