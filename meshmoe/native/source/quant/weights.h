@@ -76,7 +76,8 @@ typedef struct {
 } Q8Block;
 
 enum { BLOCK = 32 };
-enum { AHEAD = 2048 }; /* how far ahead weights are prefetched, in bytes */
+/* How far ahead weights are prefetched, in bytes. It covers the latency of memory that other cores are using too. */
+enum { AHEAD = 6144 };
 /* How a block's codes are stored. BITS have 1 bit, PAIRS have 2, NIBBLES have 4, and BYTES have 8. The suffixes _1 and _2 add 1 or
  * 2 high bits, stored after the low ones. In the other forms, a code is an index into a row of NUMBERS, and its highest
  * bit is the sign. */
