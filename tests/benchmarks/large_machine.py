@@ -7,7 +7,7 @@ models that it needs. The part ``files`` writes them all, and may run in a secon
 
     tests, racecheck   the GPU tests, alone and under NVIDIA's race detector
     encoders           a screenshot and two embedding models on the GPU
-    cores              four nodes of four cores against one
+    cores              four nodes of four cores against one, as a pipeline and with default flags
     shared-gpu         two nodes on one GPU against one
     offload            Gemma 4 with 12 GB of VRAM
     starts             Gemma 4's time until the first token
@@ -34,7 +34,7 @@ GPU_TESTS = (
 )
 RACECHECK = ("compute-sanitizer", "--error-exitcode", "1", "--tool", "racecheck")
 
-RATIOS = (("four nodes", "one node"), ("four nodes without groups", "one node"), ("two GPU nodes", "one GPU node"))
+RATIOS = (("four nodes", "one node"), ("four nodes in a pipeline", "one node"), ("two GPU nodes", "one GPU node"))
 """The steps whose speeds the summary divides by those of another."""
 
 
@@ -62,14 +62,16 @@ class Plan:
     def cores(self):
         model = yield from self._qwen()
         nodes, cores = ("2", "1") if self.is_small else ("4", "4")
-        rows = "--cores", cores, "--row", "prefill", "--row", "decode", "--row", "burst"
-        yield self._http("one node", model, "--device cpu", *rows, "--streams", "8")
-        yield self._http("four nodes", model, "--device cpu", *rows, "--nodes", nodes, "--streams", "32")
-        yield self._http("four nodes without groups", model, "--device cpu --groups off", *rows, "--nodes", nodes)
+        rows = "--cores", cores, "--row", "prefill", "--row", "decode", "--row", "concurrent"
+        rows += () if self.is_small else ("--tokens", "8192", "--streams", "32", "--max-tokens", "64")
+        mesh = "--nodes", nodes, "--capacity", "60%" if self.is_small else "30%"
+        yield self._http("one node", model, "--device cpu", *rows)
+        yield self._http("four nodes in a pipeline", model, "--device cpu --groups off", *rows, *mesh)
+        yield self._http("four nodes", model, "--device cpu", *rows, *mesh)
 
     def shared_gpu(self):
         model = yield from self._qwen()
-        rows = "--cores", "1" if self.is_small else "4", "--row", "prefill", "--row", "decode"
+        rows = "--cores", "1" if self.is_small else "4", "--row", "prefill", "--row", "decode", "--row", "burst"
         yield self._http("one GPU node", model, self._device, *rows)
         yield self._http("two GPU nodes", model, f"{self._device} --capacity 55%", *rows, "--nodes", "2")
 
@@ -131,10 +133,10 @@ def remaining(plan, parts, report):
 
 def ratios(text):
     """Yield a line for each speed that a report has for both steps of a pair. A step's last run counts."""
-    found = re.findall(r"\] ([^:]+): \| (prefill|decode|burst)[^|]*\|[^|]*\| ([\d,.]+) \|", text)
+    found = re.findall(r"\] ([^:]+): \| (?:\d+ )?(prefill|decode|burst|responses)[^|]*\|[^|]*\| ([\d,.]+) \|", text)
     speeds = {(step, row): float(figure.replace(",", "")) for step, row, figure in found}
     for step, baseline in RATIOS:
-        for row in ("prefill", "decode", "burst"):
+        for row in ("prefill", "decode", "burst", "responses"):
             if speeds.get((step, row)) and speeds.get((baseline, row)):
                 yield f"{step} against {baseline}, {row}: {speeds[step, row] / speeds[baseline, row]:.2f}×"
 

@@ -30,5 +30,10 @@ def test_a_ratio_takes_the_last_run_of_each_step():
 [    1 s] one node: | prefill of 4,096, tokens/s | meshmoe, 1 node | 400.0 |
 [    2 s] one node: | decode, tokens/s | meshmoe, 1 node | 40.0 |
 [    3 s] four nodes: | prefill of 4,096, tokens/s | meshmoe, 4 nodes on loopback | 1,200.0 |
+[    4 s] one node: | 32 responses, tokens/s | meshmoe, 1 node | 100.0 |
+[    5 s] four nodes: | 32 responses, tokens/s | meshmoe, 4 nodes on loopback | 250.0 |
 """
-    assert list(ratios(text)) == ["four nodes against one node, prefill: 3.00×"]
+    assert list(ratios(text)) == [
+        "four nodes against one node, prefill: 3.00×",
+        "four nodes against one node, responses: 2.50×",
+    ]
