@@ -38,9 +38,14 @@ class TwoMachines:
         for number, name in enumerate(self.names, 1):
             ip("-n", name, "addr", "add", f"{network}.{number}/24", "dev", device)
             ip("-n", name, "link", "set", device, "up")
-            if rate:
-                limit = ("tbf", "rate", rate, "burst", "128kb", "latency", "50ms")
-                ip("netns", "exec", name, "tc", "qdisc", "add", "dev", device, "root", *limit)
+        if rate:
+            self.limit(device, rate)
+
+    def limit(self, device: str, rate: str, burst: str = "128kb") -> None:
+        """Set the bandwidth of a link in both directions."""
+        for name in self.names:
+            limit = ("tbf", "rate", rate, "burst", burst, "latency", "50ms")
+            ip("netns", "exec", name, "tc", "qdisc", "replace", "dev", device, "root", *limit)
 
     def place(self, *nodes: LocalNode) -> None:
         """Have two nodes start on the two machines."""
