@@ -66,6 +66,9 @@ from meshmoe.state.settings import NodeSettings
 _DECODING_S = 0.5
 """Moving weights yield for this long after a decode step for a peer."""
 
+_SHARING_BYTES = 32 << 20
+"""What a shared model takes beyond a local one: custody, placement, speed measurements and the servers for peers."""
+
 
 @dataclass(slots=True)
 class Worker:
@@ -228,7 +231,7 @@ class Worker:
         is_in_ram = not self.maps_experts or form_of(0, self.custody.reloader.conditions) is not Form.MAPPED
         expert_bytes = self.pool.used_bytes if is_in_ram else min(self.pool.used_bytes, system.mapped_bytes())
         held_bytes = expert_bytes + engine_ram_bytes(self.model, self.engine.backend, self.trunk_bytes)
-        return held_bytes + self.serving.booking.size_bytes
+        return held_bytes + self.serving.booking.size_bytes + _SHARING_BYTES
 
     @property
     def kv_ram_bytes(self) -> int:
