@@ -49,6 +49,7 @@ from meshmoe.native.gpu_sources import PROBE_SOURCE, source_of, sources_of_shape
 from meshmoe.native.library import Kind, LayerTable, ModelTable, ThreadPool
 from meshmoe.native.matrix import Matrix, packed_kind
 from meshmoe.native.packed_files import SIZE_BYTES_MIN, DeferredFiles, PackedFiles
+from meshmoe.native.packed_format import MappedFile
 from meshmoe.native.vulkan import device as vulkan
 
 _log = logging.getLogger(__name__)
@@ -183,6 +184,8 @@ class LoadedModel:
         is_compact = size_bytes < self.expert_bytes[expert.layer]
         pack = partial(_pack_expert, source, expert, self.dtype, self.rounded, compact=is_compact)
         found = pack() if in_ram or is_compact else open_expert_store(source, self.files).map(expert, size_bytes, pack)
+        if (file := MappedFile.of(found["up"])) is not None:
+            source.mapped_experts.add(file)
         loaded = Expert(found.get("gate"), found["up"], found["down"])
         loaded.table.up.limit = limit_of(self.layers[expert.layer].module)
         return loaded

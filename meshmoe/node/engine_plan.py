@@ -120,7 +120,7 @@ class EnginePlan:
         if isinstance(backend, NativeBackend) and backend.gpu is not None:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(backend.leave_gpus())
-        unmap_weights(self.model, self.pool)
+        unmap_weights(self.model)
 
     async def _load_ahead(self, nursery: trio.Nursery) -> ExpertsAhead | None:
         """Map all experts while a GPU's engine starts, on a node that will hold all of them."""

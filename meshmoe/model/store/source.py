@@ -23,6 +23,7 @@ from meshmoe.model.formats.tensors import TensorSpec, aligned_buffer, bytes_of
 from meshmoe.model.layout import Layout, MoeLayer, is_table, trunk_weight_count
 from meshmoe.model.shape import ModelShape
 from meshmoe.model.store.unit_names import UnitName
+from meshmoe.native.packed_format import MappedFile
 
 _OF_LAYER = re.compile(r"\.\d+\.")
 """Matches the keys of tensors that belong to a layer."""
@@ -50,6 +51,11 @@ class WeightSource(ABC):
         """Those of the trunk's tensors that have been mapped instead of read."""
         return WeakSet()
 
+    @cached_property
+    def mapped_experts(self) -> WeakSet[MappedFile]:
+        """The files that its loaded experts lie in, whether they have reached a pool or not."""
+        return WeakSet()
+
     def close(self) -> None:
         """Release its files and locks. What it knows about the model stays readable, but its weights do not."""
         self.closing.close()
@@ -59,9 +65,11 @@ class WeightSource(ABC):
         """Choose whether files stay open between their uses, as they do at first. True may block."""
 
     def unmap_tensors(self) -> None:
-        """Unmap what `read_trunk_tensor` has mapped. Nothing may touch those tensors afterwards."""
+        """Unmap what `read_trunk_tensor` has mapped, and `mapped_experts`. Nothing may touch them afterwards."""
         for mapping in list(self._mappings):
             mapping.close()
+        for file in list(self.mapped_experts):
+            file.close()
 
     @property
     @abstractmethod

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.library.removal import release_in_use
 from meshmoe.model.store.source import WeightSource
-from meshmoe.native.packed_format import MappedFile
 
 
 def close_weights(weights: WeightSource) -> None:
@@ -36,11 +34,8 @@ def close_loaded(model: LoadedModel) -> None:
         model.draft_model.source.close()
 
 
-def unmap_weights(model: LoadedModel, pool: ExpertPool) -> None:
+def unmap_weights(model: LoadedModel) -> None:
     """Unmap a model and its drafters once its engine has stopped. Touching their weights afterwards would crash."""
-    received = (MappedFile.of(expert.up) for expert in pool.weights().values())
-    for file in filter(None, received):
-        file.close()
     if model.files is not None:
         model.files.unmap()
     if model.draft_model is not None:

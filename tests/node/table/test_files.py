@@ -17,6 +17,7 @@ from meshmoe.core.system import system
 from meshmoe.engine.encoder_gpus import EncoderGpus
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.model.store.unit_names import UnitName
+from meshmoe.native.packed_format import MappedFile
 from tests.encoders.embedding_files.embedding_models import make_model
 from tests.encoders.vision.mmproj_support import SMOLVLM
 from tests.node.local.serving_support import until
@@ -172,6 +173,8 @@ async def test_a_shared_model_holds_no_weights_while_it_sleeps_and_nothing_after
         store = b.model_source.source.directory
         assert held(tmp_path / "cache") and held(store / "experts")
         assert held(day)
+        stray = b.worker.model.load_expert(b.model_source.source, next(iter(b.worker.pool.experts())))
+        assert MappedFile.of(stray.up), "like an expert that is loading, or that has just been evicted"
         await client.post("/api/generate", json={"model": "day", "keep_alive": 0})
         await until(lambda: a.phase == b.phase == "asleep")
         assert held(day, tmp_path / "cache", store / "experts") == []
