@@ -89,8 +89,6 @@ class Attachment:
         self._source = source
         self._arrival = arrival
         self._disk = DiskCheck(source, node.settings.cache_dir)
-        self._withdrawn: Stored | None = None
-        """What the node had published before it lacked files."""
 
     async def look_at_disk(self) -> None:
         """Note the state of the model's files, and publish them if the node begins asleep."""
@@ -110,7 +108,7 @@ class Attachment:
             await trio.sleep(_DISK_CHECK_S)
 
     def _publish_disk(self, dormant: DormantModel, problem: str) -> None:
-        """Publish what is left of a sleeping model. A node that cannot open it offers neither experts nor capacity."""
+        """Publish what is left of a sleeping model. ``problem`` says why it cannot be opened, if it cannot."""
         node = self._node
         store = self._source.store
         on_disk = dormant.on_disk if store is None else store.stored_experts()
@@ -121,11 +119,7 @@ class Attachment:
         self.dormant = replace(dormant, on_disk=on_disk)
         self.lacks_files = bool(problem)
         self._set_whole(not problem and len(on_disk) == dormant.availability.expert_count)
-        stored = self._withdrawn or self._network.gossip.view.nodes[node.settings.node].stored
-        self._withdrawn = stored if problem else None
-        if problem:
-            self._network.gossip.publish(Stored((), 0))
-        elif stored is not None:
+        if (stored := self._network.gossip.view.nodes[node.settings.node].stored) is not None:
             with suppress(ValueError):  # See `stored_entry`.
                 self._network.gossip.publish(msgspec.structs.replace(stored, experts=layer_bitmaps(on_disk)))
         node.announce()

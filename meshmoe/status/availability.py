@@ -19,6 +19,7 @@ from meshmoe.mesh.gossip.roster import (
     Roster,
     Views,
     can_page,
+    cannot_wake,
     capacity_of,
     held_bitmaps,
     is_dormant,
@@ -98,10 +99,10 @@ class Availability:
         """
         problem = self._problem(views, own, now_s)
         if isinstance(problem, ExpertUnavailableError | CapacityError):
-            emptied = sorted(node for node, view in views.items() if _lacks_files(view))
-            if emptied:
+            failing = sorted(node for node, view in views.items() if cannot_wake(view))
+            if failing:
                 return ExpertUnavailableError(
-                    f"the model's files are gone from {in_words(emptied)}: restore them, or restart meshmoe there"
+                    f"the model cannot be loaded on {in_words(failing)}: see `meshmoe status` there"
                 )
         return problem
 
@@ -329,14 +330,10 @@ def _is_available(view: NodeView) -> bool:
     return is_serving(view) or is_dormant(view)
 
 
-def _lacks_files(view: NodeView) -> bool:
-    return view.sleep is not None and view.sleep.lacks_files
-
-
 def _may_have_more(view: NodeView) -> bool:
     """Return whether a node may have experts on its disk that it has not reported."""
     if view.info is None or view.info.state == "starting":
-        return not _lacks_files(view)
+        return not cannot_wake(view)
     return view.stored is None and view.load is not None and view.load.loading_bytes > 0
 
 

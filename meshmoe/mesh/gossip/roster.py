@@ -37,6 +37,8 @@ def held_bitmaps(view: NodeView) -> LayerBitmaps:
 
 def stored_bitmaps(view: NodeView) -> LayerBitmaps:
     """Return the experts on a node's disk. Until it has published them, only the resident ones are known."""
+    if cannot_wake(view):
+        return ()
     return held_bitmaps(view) if view.stored is None else view.stored.experts
 
 
@@ -46,22 +48,27 @@ def is_serving(view: NodeView) -> bool:
 
 
 def is_dormant(view: NodeView) -> bool:
-    """Return whether a node's model sleeps or is waking, and the node can be relied on to load it."""
+    """Return whether a node's model sleeps or is waking, and the node has reported what it would offer."""
     has_slept = view.stored is not None and view.stored.capacity_bytes is not None
     return has_slept and view.info is not None and view.info.state == "starting" and not view.suspect
+
+
+def cannot_wake(view: NodeView) -> bool:
+    """Return whether a sleeping node is unable to load the model, so that it offers neither experts nor capacity."""
+    return view.sleep is not None and view.sleep.cannot_wake
 
 
 def capacity_of(view: NodeView) -> int:
     """Return how much of the experts a node can hold, at their full size, now or once it has woken."""
     if view.stored is not None and is_dormant(view):
-        return view.stored.capacity_bytes or 0
+        return 0 if cannot_wake(view) else view.stored.capacity_bytes or 0
     return 0 if view.info is None else view.info.capacity_bytes * 100 // view.info.compact_percent
 
 
 def can_page(view: NodeView) -> bool:
     """Return whether a node loads experts from its disk as they are needed, now or once it has woken."""
     if view.stored is not None and is_dormant(view):
-        return view.stored.can_page
+        return view.stored.can_page and not cannot_wake(view)
     return view.info is not None and view.info.maps
 
 
@@ -76,7 +83,7 @@ def sleep_reports(views: Views, me: NodeId, digest: str | None) -> dict[NodeId, 
             continue
         has_other_model = digest is not None and view.info.model_digest not in (None, digest)
         if view.info.state != "leaving" or not (has_other_model or view.sleep.stage == "asleep"):
-            reports[node] = replace(view.sleep, stage="waking", lacks_files=False) if has_other_model else view.sleep
+            reports[node] = replace(view.sleep, stage="waking", cannot_wake=False) if has_other_model else view.sleep
     return reports
 
 

@@ -46,7 +46,7 @@ class SleepReport(msgspec.Struct, frozen=True, array_like=True):
         round: The attempt to fall asleep that its stage belongs to.
         turns_waited: 0 unless its requests wait for another shared model, and one more for each turn that passes them.
         slept_round: The round in which it last fell asleep. It may have woken again before a peer sees that.
-        lacks_files: Whether it sleeps and cannot wake, because the model's files are gone. No peer waits for it.
+        cannot_wake: Whether its files are gone, or it has just failed to load them. No peer waits for it.
         expires_s: The Unix time at which its own keep-alive time ends; 0 if that has passed, and None for never.
     """
 
@@ -57,7 +57,7 @@ class SleepReport(msgspec.Struct, frozen=True, array_like=True):
     round: Generation = 0
     turns_waited: Generation = 0
     slept_round: Generation | None = None
-    lacks_files: bool = False
+    cannot_wake: bool = False
     expires_s: Annotated[int, Meta(ge=0, lt=1 << 37)] | None = 0
 
 
@@ -116,7 +116,7 @@ class SleepMachine:
         """Return whether all peers have woken. A node that ran custody before that would fetch their experts."""
         slept_round = -1 if self._slept_round is None else self._slept_round
         are_falling = any(peer.stage in ("idle", "drained") and peer.round <= slept_round for peer in peers)
-        return not are_falling and all(peer.lacks_files or peer.stage not in ("asleep", "waking") for peer in peers)
+        return not are_falling and all(peer.cannot_wake or peer.stage not in ("asleep", "waking") for peer in peers)
 
     def enter(self, stage: SleepStage) -> None:
         """Follow the progress of the model."""

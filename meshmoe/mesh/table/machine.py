@@ -101,7 +101,7 @@ class ModelTable:
         """What the node publishes."""
         next_turn = self._next_turn()
         turns_waited = 0 if next_turn is None else 1 + next_turn.turns_missed
-        return replace(self.sleep.report, turns_waited=turns_waited, lacks_files=self.mesh.lacks_files)
+        return replace(self.sleep.report, turns_waited=turns_waited, cannot_wake=self.wake_problem is not None)
 
     @property
     def wake_problem(self) -> MeshmoeError | None:

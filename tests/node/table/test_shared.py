@@ -1,5 +1,6 @@
 """The shared model sleeps and wakes on real nodes."""
 
+import re
 import shutil
 import time
 import weakref
@@ -174,7 +175,8 @@ async def test_the_status_follows_files_that_vanish_and_return_during_a_sleep(ti
         assert (a.phase, b.phase) == ("asleep", "asleep")
         for client in clients:
             refused = await complete(client, "default")
-            assert (refused.status_code, "files are gone from" in refused.text) == (503, True), refused.text
+            assert refused.status_code == 503
+            assert re.search("files are gone from this node|cannot be loaded on [ab]: see", refused.text), refused.text
 
         aside.rename(path)
         await until_health(200, *clients)
@@ -197,6 +199,38 @@ async def test_a_node_that_has_all_experts_wakes_without_a_peer_that_lacks_files
         assert a.status().serving.ready
         assert tokens_of(await complete(here, "default")) == expected
         await put_to_sleep(here, a, b)
+
+
+@pytest.mark.parametrize("failing", "ab")
+@pytest.mark.parametrize("capacity", [0.6, 1.0])
+@in_trio
+async def test_no_request_waits_for_a_peer_that_has_failed_to_wake(tiny, tmp_path, monkeypatch, failing, capacity):
+    monkeypatch.setattr("meshmoe.node.table.shared._PEERS_LOAD_S_MAX", 3600.0)
+    monkeypatch.setattr("meshmoe.mesh.table.machine.RETRY_S", 3600.0)
+    load = attachment.load_for_node
+
+    def load_unless_failing(settings, source):
+        if settings.node == failing:
+            raise CapacityError("there is no memory for it")
+        return load(settings, source)
+
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), capacity, shared_keep_alive_s=3600.0)
+        b = await mesh.add("b", None, capacity)
+        await mesh.settle()
+        healthy = b if failing == "a" else a
+        client = await client_of(healthy, mesh)
+        expected = tokens_of(await complete(client, "default"))
+        await until(lambda: capacity < 1 or b.model_source.store.stored_experts() == set(b.worker.model.experts))
+        await put_to_sleep(client, a, b)
+        monkeypatch.setattr(attachment, "load_for_node", load_unless_failing)
+        with trio.fail_after(60):
+            response = await complete(client, "default")
+        assert healthy.status().serving.ready == (capacity == 1)
+        if capacity == 1:
+            assert tokens_of(response) == expected
+        else:
+            assert (response.status_code, f"cannot be loaded on {failing}" in response.text) == (503, True)
 
 
 @in_trio
