@@ -107,11 +107,11 @@ def test_a_restarted_gpu_has_the_scores_of_its_last_run_and_peers_see_its_hits(t
                 while not any(peer.gpu_served_share == 1 for peer in plain.status().peers):
                     await written(node, PROMPT, GREEDY)
             assert node.status().gpu.served_share == 1
-            backend = node.worker.engine.backend
+            residents = node.worker.engine.backend.residents
             await mesh.remove(plain)
             await mesh.remove(node)
             node = await mesh.add("card", directory, 1.0, device=EmulatedGpu(), kv_cache_bytes=16 << 20)
-            return backend.expert_scores, node.worker.engine.backend.expert_scores
+            return residents.expert_scores, node.worker.engine.backend.expert_scores
 
     before, after = trio.run(main)
     assert np.corrcoef(before.ravel(), after.ravel())[0, 1] > 0.99
