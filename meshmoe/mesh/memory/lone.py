@@ -31,18 +31,18 @@ def wanted_ram_bytes(offer: MemoryOffer, needs: ModelNeeds) -> int:
     return _STEP_BYTES * bisect_left(range(_STEPS_MAX), True, key=lambda steps: outcome(steps) == best)
 
 
-def with_resident_weights(offer: MemoryOffer, needs: ModelNeeds, *, can_page: bool) -> MemoryOffer:
+def with_resident_weights(offer: MemoryOffer, needs: ModelNeeds, *, can_page: bool, kept_bytes: int) -> MemoryOffer:
     """Limit the KV cache in RAM of a model that is not shared to what its weights leave, or to the least context.
 
     No further machine will relieve it, so only experts that it ``can_page`` give way to the default context.
+    ``kept_bytes`` stay free for what its requests will book.
     """
     if offer.gpu_bytes is not None:
         return offer
     (own,) = divide_memory(needs, [offer]).nodes
     expert_bytes = min(own.expert_bytes, needs.expert_bytes) if can_page else needs.expert_bytes
-    left_bytes = max(
-        _least_cache_bytes(needs, offer.context_tokens), offer.free_bytes - needs.trunk_bytes - expert_bytes
-    )
+    unused_bytes = offer.free_bytes - needs.trunk_bytes - expert_bytes - kept_bytes
+    left_bytes = max(_least_cache_bytes(needs, offer.context_tokens), unused_bytes)
     return replace(offer, kv_bytes_max=left_bytes) if left_bytes < own.kv_bytes else offer
 
 

@@ -41,7 +41,7 @@ from meshmoe.node.local.catalog import CatalogEntry, modelfile_of
 from meshmoe.node.local.first_use import FirstUse, answers_first
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.served_model import ServedModel, fingerprint_of
-from meshmoe.node.serving.booking import Booking, kv_ram, overhead_bytes
+from meshmoe.node.serving.booking import Booking, grammar_bytes, kv_ram, overhead_bytes
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.table.driver import Reserve
 from meshmoe.sharing.drivers.memory import release_pinned_memory, release_workspaces
@@ -234,7 +234,9 @@ async def _settle_memory(
     """
     needs = plan.needs
     can_page = plan.maps and not has_budget and not plan.source.is_provisional
-    plan.offer = with_resident_weights(plan.offer, needs, can_page=can_page)
+    # Without paged experts to give way, an empty KV cache would otherwise make the first schema or tool call fail.
+    kept_bytes = 0 if can_page else grammar_bytes(plan.model.vocabulary_size)
+    plan.offer = with_resident_weights(plan.offer, needs, can_page=can_page, kept_bytes=kept_bytes)
     sizing = await plan.size_kv_cache(engine)
     if (problem := sizing.context_problem()) is not None:
         raise CapacityError(f"{plan.source.name} cannot be loaded: {problem}")

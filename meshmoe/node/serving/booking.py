@@ -42,6 +42,11 @@ def overhead_bytes(vocabulary_size: int = 0) -> int:
     return _WORKING_BYTES + _TOKENIZER_BYTES * vocabulary_size
 
 
+def grammar_bytes(vocabulary_size: int) -> int:
+    """Return what is booked for a model from its first schema or tool call on."""
+    return _GRAMMAR_BYTES * vocabulary_size
+
+
 class KvRam(NamedTuple):
     """The RAM for the KV caches of a model and its drafters: their budget, and the part that holds nothing."""
 
@@ -153,7 +158,7 @@ class Booking:
                 self.held_bytes += min(0, left_tokens) * token_bytes
 
     async def _book_grammar(self) -> None:
-        size_bytes = _GRAMMAR_BYTES * self._vocabulary_size
+        size_bytes = grammar_bytes(self._vocabulary_size)
         async with self._asking:
             if not self._grammar_bytes:
                 await self._ask(size_bytes)

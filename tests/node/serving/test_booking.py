@@ -1,6 +1,8 @@
 """A model books what its requests take, whether it is shared or not, and holds its ``--context`` or refuses it."""
 
 import io
+import json
+import shutil
 from contextlib import asynccontextmanager
 
 import pytest
@@ -14,6 +16,7 @@ from meshmoe.encoders.vision.images import decoding_bytes
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.speculative import OFF
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.node.local import loading
 from meshmoe.node.serving import booking
 from meshmoe.node.serving.booking import Booking, overhead_bytes
 from meshmoe.sharing.weights.source import drafter_bytes_for
@@ -153,6 +156,18 @@ async def test_a_stream_needs_no_memory_for_the_alternatives_that_it_has_sent(ti
         body = {"model": name, "prompt": "a", "max_tokens": 20, "logprobs": 20}
         assert (await client.post("/v1/completions", json=body)).status_code == 503
         assert (await client.post("/v1/completions", json=body | {"stream": True})).status_code == 200
+
+
+@in_trio
+async def test_an_empty_kv_cache_leaves_memory_for_a_schema(tiny, tmp_path, monkeypatch):
+    monkeypatch.setattr(booking, "grammar_bytes", lambda _: 115 * MIB)
+    monkeypatch.setattr(loading, "grammar_bytes", booking.grammar_bytes)
+    model = shutil.copytree(tiny(), tmp_path / "long")
+    config = json.loads((model / "config.json").read_bytes())
+    (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 1 << 20}))
+    async with serving(tmp_path, model, False, local_memory_bytes=200 * MIB) as (_, client, name):
+        response = await complete(client, name, ignore_eos=False, **SCHEMA)
+        assert response.status_code == 200, response.text
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
