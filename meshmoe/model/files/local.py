@@ -355,3 +355,19 @@ def finish_commit(directory: Path) -> None:
     except OSError as error:
         raise CheckpointError(f"cannot finish the update of {directory}: {error.strerror}") from error
     shutil.rmtree(staging, ignore_errors=True)
+
+
+def small_files_stamp(path: Path | None) -> list[tuple[str, int, int]]:
+    """Return a value that changes with a model's configuration and tokenizer. Empty if there are none. Blocks."""
+    try:
+        stats = [] if path is None else [(file.name, file.stat()) for file in other_files(path)]
+    except OSError:
+        return []
+    return [(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats]
+
+
+def other_files(path: Path) -> list[Path]:
+    """List the files besides the weights that determine a model's answers, such as its tokenizer and chat template."""
+    patterns = "*.json", "*.jinja", "*.txt", "*.model", "*mmproj*.gguf", "additional_chat_templates/*", "[0-9]_*/*"
+    found = path.parent.glob("*mmproj*.gguf") if path.is_file() else (one for p in patterns for one in path.glob(p))
+    return sorted(file for file in found if file.is_file() and not file.name.startswith("."))

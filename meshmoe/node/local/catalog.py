@@ -23,7 +23,7 @@ from meshmoe.library.created import CreatedModel, read_created
 from meshmoe.library.finding import Copy
 from meshmoe.library.matching import NAME_CHARS_MAX, is_taken
 from meshmoe.library.places import copies_in
-from meshmoe.model.files.local import weight_files
+from meshmoe.model.files.local import other_files, weight_files
 from meshmoe.model.files.ollama import manifests_in, modelfile_beside, read_modelfile
 from meshmoe.model.kinds import ModelKind
 from meshmoe.model.store.unit_names import MANIFEST_NAME
@@ -199,7 +199,7 @@ class Catalog:
         stats = [file.stat() for file in weight_files(path)]
         if not stats:
             return None
-        stamped = [*stats, *(file.stat() for file in _other_files(path))]
+        stamped = [*stats, *(file.stat() for file in other_files(path))]
         stamp = _stamp(name, modelfile, *((stat.st_size, stat.st_mtime_ns) for stat in stamped))
         known = self._known.get(name)
         if known is not None and (known.stamp, known.path) == (stamp, path):
@@ -245,20 +245,4 @@ def _is_language_model(entry: CatalogEntry) -> bool:
 
 def model_files(path: Path) -> tuple[list[Path], list[Path]]:
     """List a model's weight files, and the other files that determine its answers."""
-    return weight_files(path), _other_files(path)
-
-
-def small_files_stamp(path: Path | None) -> list[tuple[str, int, int]]:
-    """Return a value that changes with a model's configuration and tokenizer. Empty if there are none. Blocks."""
-    try:
-        stats = [] if path is None else [(file.name, file.stat()) for file in _other_files(path)]
-    except OSError:
-        return []
-    return [(name, stat.st_size, stat.st_mtime_ns) for name, stat in stats]
-
-
-def _other_files(path: Path) -> list[Path]:
-    """List the files besides the weights that determine a model's answers, such as its tokenizer and chat template."""
-    patterns = "*.json", "*.jinja", "*.txt", "*.model", "*mmproj*.gguf", "additional_chat_templates/*", "[0-9]_*/*"
-    found = path.parent.glob("*mmproj*.gguf") if path.is_file() else (one for p in patterns for one in path.glob(p))
-    return sorted(file for file in found if file.is_file() and not file.name.startswith("."))
+    return weight_files(path), other_files(path)

@@ -18,13 +18,12 @@ from meshmoe.mesh.gossip.whereabouts import Stored, layer_bitmaps
 from meshmoe.mesh.memory.division import holdable_bytes
 from meshmoe.mesh.memory.needs import ModelNeeds
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.files.local import weight_files
+from meshmoe.model.files.local import small_files_stamp, weight_files
 from meshmoe.model.store.forms import may_write_files
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.network.network import Network
-from meshmoe.node.local.catalog import small_files_stamp
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import idle_offer
