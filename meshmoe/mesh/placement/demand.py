@@ -5,6 +5,10 @@ changes, old counts would produce a plan for a mixture that never occurs. Each b
 with the earlier ones. If three consecutive blocks differ, the older counts are discarded. Workloads that keep taking
 turns are one mixture after all, so each further change must last twice as long.
 
+Prompts call other experts than responses do, and usually have more tokens. But a generated token waits for a remote
+expert on its own, whereas the rows of a chunk share that wait. In the division of a node's calls among the experts, a
+chunk therefore counts only as many tokens as the square root of its rows. The sum of the rates counts every row.
+
 A plan that is fitted to a short history would look far better on that history than it is. The published rates
 therefore spread a share of the calls evenly over all experts (`unseen_share` and `held_out_share`). As the history
 grows, that share falls, and `DemandKeeper.version` asks for another planning pass whenever the history has doubled.
@@ -109,26 +113,28 @@ def smoothed(rates: Floats, unseen: float) -> Floats:
 
 @dataclass
 class _Block:
-    """Consecutive tokens: when they began, the calls of all and of the generated ones, and how many there are."""
+    """Consecutive tokens: when they began, and their number and counts. See `DemandCounts` for the latter."""
 
     began_s: float
     counts: Floats
     decode_counts: Floats
     rows: int = 0
     decode_rows: int = 0
+    calls: float = 0.0
 
 
 class DemandCounts(msgspec.Struct, frozen=True):
     """The counts of a `DemandKeeper`, for the node's next process. Arrays are ``[layers, experts]`` float64.
 
     Attributes:
-        counts, decode_counts: The decayed calls of all tokens, and of the generated ones.
+        counts, decode_counts: The decayed calls of all tokens, with less weight for prompts, and of the generated ones.
         folds: The calls in consecutive parts of the history, for `held_out_share`.
         history_s: How long ago the counts begin.
         rows: The number of prefill rows and of decode rows.
         history_blocks, version_blocks: The blocks in the history, and those that ``version`` stands for.
         peak_calls: The highest sum of ``counts`` in that history.
         version: See `OwnUse.version`.
+        calls: The sum of ``counts`` if prompts had their full weight.
     """
 
     counts: bytes
@@ -140,6 +146,7 @@ class DemandCounts(msgspec.Struct, frozen=True):
     version_blocks: int
     peak_calls: float
     version: int
+    calls: float = 0.0
 
 
 class DemandKeeper:
@@ -154,6 +161,7 @@ class DemandKeeper:
         self._shape = (layers, experts)
         self._half_life_s = half_life_s
         self._decay = math.log(2) / half_life_s
+        self._calls = 0.0
         self._counts: Floats = np.zeros(self._shape)
         self._decode_counts: Floats = np.zeros(self._shape)
         """The part of the counts that blocks are compared with. Prompts call other experts than responses do."""
@@ -186,14 +194,19 @@ class DemandKeeper:
 
     def add(self, sets: NDArray[np.int16], at_s: float, *, decode: bool) -> None:
         """Record a forward pass. ``sets`` is ``[tokens, layers, k]``, with -1 where a token called no expert."""
-        if sets.shape[1] != self._shape[0]:
+        if sets.shape[1] != self._shape[0] or not len(sets):
             return
         self._fade(at_s)
         self._first_s = min(self._first_s, at_s)
         counts = self._count(sets)
+        calls = float(counts.sum())
+        if not decode:
+            counts /= math.sqrt(len(sets))
+        self._calls += calls
         self._counts += counts
         self._rows[decode] += len(sets)
         block = self._block = self._block or _Block(at_s, np.zeros(self._shape), np.zeros(self._shape))
+        block.calls += calls
         block.counts += counts
         block.rows += len(sets)
         if decode:
@@ -207,9 +220,11 @@ class DemandKeeper:
     def rates(self, now: float) -> Floats:
         """Return each expert's rate in calls/s, as ``[layers, experts]``."""
         self._fade(now)
+        if not self._counts.any():
+            return np.zeros(self._shape)
         # Correct for a history that is shorter than a few half-lives.
-        seen = -math.expm1(-self._decay * max(1.0, now - self._first_s)) if self._counts.any() else 1.0
-        rates: Floats = self._counts * self._decay / seen
+        seen = -math.expm1(-self._decay * max(1.0, now - self._first_s))
+        rates: Floats = self._counts / self._counts.sum() * self._calls * self._decay / seen
         return rates
 
     def use(self, now: float) -> OwnUse:
@@ -259,6 +274,7 @@ class DemandKeeper:
             version_blocks=self._version_blocks,
             peak_calls=self._peak_calls,
             version=self.version + bool(self._layers_to_publish),
+            calls=self._calls,
         )
 
     def restore(self, saved: DemandCounts, saved_s: float) -> None:
@@ -268,6 +284,7 @@ class DemandKeeper:
             return np.frombuffer(counts, np.float64).reshape(self._shape).copy()
 
         self._counts = decoded(saved.counts)
+        self._calls = max(saved.calls, float(self._counts.sum()))
         self._decode_counts = decoded(saved.decode_counts)
         self._blocks.extend(_Block(saved_s, decoded(fold), np.zeros(self._shape)) for fold in saved.folds)
         self._held_out = None
@@ -282,6 +299,7 @@ class DemandKeeper:
     def _fade(self, now: float) -> None:
         if now > self._counted_s:
             kept = math.exp(-self._decay * (now - self._counted_s))
+            self._calls *= kept
             self._counts *= kept
             self._decode_counts *= kept
             self._counted_s = now
@@ -333,6 +351,7 @@ class DemandKeeper:
 
     def _keep_only(self, blocks: Sequence[_Block]) -> None:
         """Discard all history before the latest blocks."""
+        self._calls = sum(block.calls for block in blocks)
         self._counts = np.sum([block.counts for block in blocks], axis=0)
         self._decode_counts = np.zeros(self._shape)
         self._first_s = blocks[0].began_s

@@ -28,6 +28,17 @@ def test_rates_are_those_of_the_stream():
     assert kept.rates(300.0 + 600.0).sum() < 0.01 * 45 * 4 * 4
 
 
+@pytest.mark.parametrize("prompt_tokens", [20, 500, 2000])
+def test_prompts_do_not_hide_the_experts_that_responses_call(prompt_tokens):
+    kept = keeper()
+    for second in range(10):
+        kept.add(np.broadcast_to(np.arange(4), (prompt_tokens, 4, 4)), float(second), decode=False)
+        kept.add(np.broadcast_to(np.arange(4, 8), (64, 4, 4)), float(second), decode=True)
+    rates = kept.rates(10.0)
+    assert 0 < rates[0, 0] < rates[0, 4]
+    assert rates.sum() == pytest.approx((prompt_tokens + 64) * 4 * 4, rel=0.1)
+
+
 def test_tokens_without_experts_of_the_mesh_ask_for_nothing():
     kept, sets = keeper(), spoken(0, 0, 50)
     sets[:, 1] = -1

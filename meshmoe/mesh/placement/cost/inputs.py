@@ -495,7 +495,7 @@ class MeshCosts:
         """``[homes, layers, experts]``, how often a row of a prompt calls each expert; one home if all are alike.
 
         Prompts call other experts than responses do, and a sample of tokens misses the rare ones that a chunk calls.
-        So this comes from the published rates, which count all rows.
+        So this comes from the published rates, which count prompts too.
         """
         everyone = (self.call_counts + 0.5) * self.model.exists
         rates = everyone[None]
