@@ -2,8 +2,9 @@
 
 A token then stays on its home node, and waits for the network only in layers where it calls a rare expert. That beats
 layer ranges if the nodes' workloads differ and each fits its node's memory, so the planner considers both. The idea is
-DanceMoE's (`meshmoe.planning.dancemoe`), which divides a node's memory among the layers by entropy. Here, the calls
-that leave their home node are minimized directly.
+DanceMoE's (`meshmoe.planning.dancemoe`), which divides a node's memory among the layers by entropy. Here, the round
+trips are minimized directly. A layer's remote calls share one, so an expert is worth less in a layer that often waits
+anyway.
 
 Every expert needs holders, even one that no node calls. Each node therefore has a price for its memory, which is the
 value of the best expert that it has to leave out. An expert is worth its calls to a node, plus what another node would
@@ -38,9 +39,11 @@ def local_placement(mesh: MeshCosts, demand: Floats, copies: int, current: Mask)
     exists = mesh.model.exists
     sizes = mesh.model.expert_bytes[exists]
     calls = mesh.model.layer_top_k[:, None] * demand / np.maximum(demand.sum(axis=2, keepdims=True), 1e-300)
+    layer = np.nonzero(exists)[0]
     calls = calls[:, exists]
     calls = calls + _TIE_BREAK * calls.mean() * np.random.default_rng(0).random(calls.shape)
-    value = calls * np.where(current[:, exists], _STAYS, 1.0) / sizes
+    plain_value = calls * np.where(current[:, exists], _STAYS, 1.0) / sizes
+    value = plain_value.copy()
     prices = np.zeros(len(value))
     chosen = np.zeros(value.shape, bool)
     for node in _ROUNDS * list(range(len(value))):
@@ -51,11 +54,25 @@ def local_placement(mesh: MeshCosts, demand: Floats, copies: int, current: Mask)
         chosen[node] = False
         chosen[node, order[:count]] = True
         prices[node] = worth[order[max(0, count - 1) : count + 1]].mean() if count < len(order) else 0.0
+        remote_calls = np.bincount(layer, calls[node] * ~chosen[node])
+        value[node] = plain_value[node] * _round_trips_per_call(mesh, remote_calls)[layer]
     for least in range(1, copies + 1):
         _add_holders(mesh, chosen, value, least)
     held = np.zeros_like(current)
     held[:, exists] = chosen
     return held
+
+
+def _round_trips_per_call(mesh: MeshCosts, remote_calls: Floats) -> Floats:
+    """Return what a further remote call adds to each layer's round trips, given its remote calls per token.
+
+    It adds one only to a step without other remote calls, and a prompt is one step of many tokens.
+    """
+    added: Floats = np.exp(-remote_calls)
+    if mesh.prefill is not None:
+        prompt_tokens = mesh.prefill.prompt_tokens
+        added += prompt_tokens / mesh.prefill.response_tokens * np.exp(-prompt_tokens * remote_calls)
+    return added
 
 
 def _loss_without_holder(others: Floats, copies: int) -> Floats:

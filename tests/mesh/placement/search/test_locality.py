@@ -127,13 +127,37 @@ def test_more_counts_of_the_same_workloads_move_few_experts():
     assert (held & ~before).sum() < 0.05 * held.sum()
 
 
-def test_fewer_calls_leave_their_home_than_with_dancemoe():
+def round_trips(held, calls, rows=1):
+    """Count the layers in which the nodes' steps of so many rows call a remote expert."""
+    total = 0
+    for own, sets in zip(held, calls, strict=True):
+        steps = sets[: len(sets) // rows * rows].reshape(-1, rows, *sets.shape[1:])
+        total += (~own[np.arange(len(own))[:, None], steps]).any(axis=(1, 3)).sum()
+    return total
+
+
+def recorded_mesh(capacity, prompt_tokens):
     windows = load_recorded("edge-12m").windows
     model = ModelBytes(np.full((8, 32), 1000), 1000, 100, 4)
-    mesh = mesh_of(model, graph_of(model, "pi pi pi", [0.8] * 3, 5.0))
-    demand = np.stack([count_calls(model, np.concatenate(windows[kind])) for kind in ("prose", "arithmetic", "c")])
+    graph = graph_of(model, "pi pi pi", [capacity] * 3, 5.0)
+    mesh = mesh_of(model, graph, prompt_rows=prompt_tokens / 32, response_tokens=32)
+    calls = [np.concatenate(windows[kind]) for kind in ("prose", "arithmetic", "c")]
+    return mesh, calls, np.stack([count_calls(model, own) for own in calls])
+
+
+@pytest.mark.parametrize("capacity", [0.45, 0.8, 0.9])
+def test_tokens_make_fewer_round_trips_than_with_dancemoe(capacity):
+    mesh, calls, demand = recorded_mesh(capacity, prompt_tokens=0)
     ours = local_placement(mesh, demand, 1, np.zeros(demand.shape, bool))
-    assert demand[~ours].sum() < 0.95 * demand[~dancemoe_placement(mesh, demand)].sum()
+    assert round_trips(ours, calls) < 0.95 * round_trips(dancemoe_placement(mesh, demand), calls)
+
+
+def test_short_prompts_wait_in_few_layers():
+    found = []
+    for prompt_tokens in (0, 20):
+        mesh, calls, demand = recorded_mesh(0.9, prompt_tokens)
+        found.append(round_trips(local_placement(mesh, demand, 2, np.zeros(demand.shape, bool)), calls, rows=20))
+    assert found[1] < 0.95 * found[0]
 
 
 def test_a_drift_away_from_the_plan_causes_a_planning_pass():
