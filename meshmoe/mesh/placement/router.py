@@ -22,7 +22,7 @@ from meshmoe.mesh.gossip.messages import Grouping
 from meshmoe.mesh.placement.balance import RouteSpeed
 from meshmoe.mesh.placement.cost.chunks import ChunkPace, PromptCosts, best_pace, stage_order
 from meshmoe.mesh.placement.cost.groups import Group, exchanges_s
-from meshmoe.mesh.placement.cost.inputs import CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.inputs import CALLS_SLOWER, CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
 from meshmoe.mesh.placement.cost.paging import miss_times
 from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.mesh.placement.cost.routing import choose_route, time_of
@@ -294,11 +294,15 @@ class Router:
         return StagePrices(mesh, home, prices.layers, prices.layer_s, prices.prompt, self._layers)
 
     def _cuts(self, mesh: MeshCosts, usual: _Prices, route: Ints) -> dict[tuple[NodeId, ...], float]:
-        """Return the cuts for bursts. The present ones stay while they are possible, because requests are on them."""
+        """Return the cuts for bursts. The present ones stay while they are possible, because requests are on them.
+
+        The previous usual route becomes one, so that measured times can undo a change for a slowdown that has ended.
+        """
         prices = self._stage_prices(mesh, usual)
         _, *spares = self.speeds
         taken = {mesh.nodes.index(node) for nodes in spares for node in nodes}
-        present = [self._places(mesh, nodes) for nodes in self.cuts if set(nodes) <= set(mesh.nodes)]
+        before = (self.routes.decode, *self.cuts)
+        present = [self._places(mesh, nodes) for nodes in before if nodes and set(nodes) <= set(mesh.nodes)]
         cuts = prices.burst_cuts(route, present, taken, self._begins)
         return {tuple(mesh.nodes[node] for node in cut): prices.copy_s(route, cut) for cut in cuts}
 
@@ -404,7 +408,7 @@ class Router:
         def prompt_token_s(route: Ints) -> float:
             at = route[self._is_moe]
             decode_at = at if prices is usual and self._decodes_as_fast(mesh, usual, route) else usual_at
-            return prompt.on(home, at).copying_s(home, at, decode_at, tokens) * _group_factor(costs, at) / tokens
+            return prompt.on(home, at).copying_s(home, at, decode_at, tokens) * _caution(costs, home, at) / tokens
 
         routes = []
         for chunks in prompt.extremes():
@@ -419,7 +423,7 @@ class Router:
             route = route if SETTINGS.is_faster(prompt_token_s(route), prompt_token_s(now)) else now
         token_s = prompt_token_s(route)
         usual_token_s = usual.prompt.on(home, usual_at).prefill_s(home, usual_at, tokens) / tokens
-        usual_token_s *= _group_factor(usual.layers, usual_at)
+        usual_token_s *= _caution(usual.layers, home, usual_at)
         # A route that came and went at the same gain would follow noise. Each prompt must still save the margin on it.
         stays = present is not None and token_s < usual_token_s
         # A route of its own makes a prompt move its KV cache:
@@ -462,6 +466,16 @@ def _group_factor(costs: LayerCosts, at: Ints) -> float:
     """Return how much longer than predicted a prompt takes on a route, given the node of each MoE layer."""
     grouped = sum(int((at[layers] == members[0]).sum()) for members, layers in costs.groups)
     return 1 + (_GROUP_PREFILL_SLOWER - 1) * grouped / len(at)
+
+
+def _caution(costs: LayerCosts, home: int, at: Ints) -> float:
+    """Return the factor on a prompt's predicted time when routes compete, given the node of each MoE layer."""
+    # One layer that waits for remote experts holds up all chunks, and measured times cannot move its cut:
+    # test_a_slowed_node_gives_away_no_layer_whose_experts_it_would_still_compute.
+    asks = costs.choices.asks[home][at, np.arange(len(at))]
+    for members, layers in costs.groups:
+        asks[layers] *= at[layers] != members[0]
+    return _group_factor(costs, at) * (1 + (CALLS_SLOWER - 1) * float(asks.max()))
 
 
 def _remote_head_rows(mesh: MeshCosts, home: NodeId, last: NodeId) -> int:

@@ -329,6 +329,28 @@ def test_long_prompts_get_their_own_route_only_for_a_clear_gain():
     assert min(gains) >= 0.05
 
 
+OVERLAPPING = timed.holding(range(5), range(3, 8))
+
+
+def slowed_pair(factor):
+    return timed.mesh_with(timed.machine(0.7, 10e9 / factor), timed.machine(0.7), rate_bytes_per_s=2e9)
+
+
+@pytest.mark.parametrize("factor", [2.3, 4.0, 8.0])
+def test_a_slowed_node_gives_away_no_layer_whose_experts_it_would_still_compute(factor):
+    routes = Router("a", range(8)).update(slowed_pair(factor), OVERLAPPING, [])
+    assert "".join(routes.decode) == "aaabbbbb"
+    assert routes.prefill is None
+
+
+def test_the_cut_from_before_a_slowdown_stays_on_offer():
+    router = Router("a", range(8))
+    before = router.update(slowed_pair(1.0), OVERLAPPING, []).decode
+    for _ in range(3):
+        assert router.update(slowed_pair(2.9), OVERLAPPING, []).decode != before
+        assert before in router.cuts
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_model_outlives_the_only_node_that_stores_it(seed):
