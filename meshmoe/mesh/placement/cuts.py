@@ -19,16 +19,21 @@ from meshmoe.mesh.placement.cost.routing import balanced_routes
 from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
 from meshmoe.mesh.placement.cost.token_time import LayerCosts
 
-_BALANCED_STEPS = ((2, 1.0), (8, 1.0), (8, 0.0))
-"""Cuts are balanced for steps of so many rows, of which this share needs the output head. The last is for prompts."""
+_BALANCED_STEPS = ((2, 1.0, False), (8, 1.0, False), (8, 0.0, False), (8, 0.0, True))
+"""Cuts are balanced for steps of so many rows, of which this share needs the output head. The last two are for prompts.
+The very last takes all nodes to be alike, because the steps' own times may show that a slow probe was an accident."""
 
-_CUTS_MAX = 4
+_CUTS_MAX = 5
 
 _UNFIT_FACTOR = 100
 """Makes a layer so slow on a node that cannot compute it alone that no balanced route has it there."""
 
 _SHARE_MIN = 0.05
 """The least share of a small step's time that is predicted to be fixed, and of a large one's to depend on its rows."""
+
+_UNPACK_SHARE = 0.7
+"""A CPU unpacks a layer's experts once per chunk, which takes at least this share of the time to read them. A lower
+value makes a pipeline try chunks of a few dozen rows, which take twice as long per row."""
 
 
 class StagePrices:
@@ -83,10 +88,13 @@ class StagePrices:
         small_s = self._by_node(at, small.layer_s[self._home])
         large_s = self._by_node(at, large.layer_s[self._home])
         row_s = (large_s - small_s) / (large.rows - small.rows)
+        mesh = self._mesh
+        read_s = np.outer(mesh.expert_s * ~mesh.has_gpu, mesh.model.exists.sum(axis=1) * mesh.model.expert_scale)
+        row_s = np.minimum(row_s, (small_s - _UNPACK_SHARE * self._by_node(at, read_s)) / small.rows)
         row_s = np.clip(row_s, _SHARE_MIN * small_s / large.rows, (1 - _SHARE_MIN) * small_s / small.rows)
         fixed_s = small_s - small.rows * row_s
         row_s /= 1 + self._prompt.tokens / 2 / attention_tokens  # The prices are those in the middle of a prompt.
-        returns_rows = self._mesh.nodes[self._home] in self._mesh.mtp_readers
+        returns_rows = mesh.nodes[self._home] in mesh.mtp_readers
         return self._stages(route, fixed_s, row_s, returns_rows=returns_rows)
 
     def _by_node(self, route: Ints, layer_s: Floats) -> Floats:
@@ -133,8 +141,10 @@ class StagePrices:
         is_fit[list(taken)] = False
         is_fit[usual, np.arange(len(usual))] = True
         found = list[Ints]()
-        for rows, head_share in _BALANCED_STEPS:
+        for rows, head_share, are_alike in _BALANCED_STEPS:
             layer_s = self._layer_s + (rows - 1) * self._row_s
+            if are_alike:
+                layer_s = np.full_like(layer_s, layer_s[usual, np.arange(len(usual))].mean())
             head_s = np.zeros(len(layer_s))
             head_s[home] = head_share * (self._head_s + (rows - 1) * self._head_row_s)
             unfit_s = _UNFIT_FACTOR * (self._by_node(usual, layer_s) + head_s).sum()

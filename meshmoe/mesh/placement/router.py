@@ -22,7 +22,16 @@ from meshmoe.mesh.gossip.messages import Grouping
 from meshmoe.mesh.placement.balance import RouteSpeed
 from meshmoe.mesh.placement.cost.chunks import ChunkPace, PromptCosts, best_pace, stage_order
 from meshmoe.mesh.placement.cost.groups import Group, exchanges_s
-from meshmoe.mesh.placement.cost.inputs import CALLS_SLOWER, CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
+from meshmoe.mesh.placement.cost.inputs import (
+    CALLS_SLOWER,
+    CHUNK_ROWS,
+    CPU_CHUNK_ROWS_MAX,
+    LONG_CHUNK_ROWS,
+    Floats,
+    Ints,
+    Mask,
+    MeshCosts,
+)
 from meshmoe.mesh.placement.cost.paging import miss_times
 from meshmoe.mesh.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.mesh.placement.cost.routing import choose_route, time_of
@@ -273,15 +282,15 @@ class Router:
         self.cuts = self._cuts(mesh, usual, route)
         prices |= dict.fromkeys([*speeds, *self.cuts], usual)
         self.chunks = {nodes: self._chunks(mesh, own.prompt, nodes) for nodes, own in prices.items()}
-        self.costs = {
-            nodes: self._stage_prices(mesh, own).pipeline_costs(self._places(mesh, nodes), self.chunks[nodes].rows_max)
-            for nodes, own in prices.items()
-            if set(nodes) != {self._node}
-        }
         self.compute_bound = {
             nodes
             for nodes, own in prices.items()
             if own.prompt.is_compute_bound(home, self._places(mesh, nodes)[self._is_moe])
+        }
+        self.costs = {
+            nodes: self._stage_prices(mesh, own).pipeline_costs(self._places(mesh, nodes), self._rows_max(mesh, nodes))
+            for nodes, own in prices.items()
+            if set(nodes) != {self._node}
         }
         _, *spares = speeds | self.ungrouped_speeds
         self.remote_head_rows = {nodes: _remote_head_rows(mesh, self._node, nodes[-1]) for nodes in spares}
@@ -289,20 +298,22 @@ class Router:
         there_s = self._token_s(mesh, for_prompt, self._places(mesh, for_prompts))
         self.prefill_decodes_slowly = there_s > _DECODES_SLOWLY * self._token_s(mesh, usual, route)
 
+    def _rows_max(self, mesh: MeshCosts, nodes: tuple[NodeId, ...]) -> int:
+        """Return a pipeline's largest chunk. On CPUs, the engine decides by measured times how long one may take."""
+        if nodes not in self.compute_bound:
+            return self.chunks[nodes].rows_max
+        return min(CPU_CHUNK_ROWS_MAX, int(mesh.rows_max[self._places(mesh, [self._node, *nodes])].min()))
+
     def _stage_prices(self, mesh: MeshCosts, prices: _Prices) -> StagePrices:
         home = mesh.nodes.index(self._node)
         return StagePrices(mesh, home, prices.layers, prices.layer_s, prices.prompt, self._layers)
 
     def _cuts(self, mesh: MeshCosts, usual: _Prices, route: Ints) -> dict[tuple[NodeId, ...], float]:
-        """Return the cuts for bursts. The present ones stay while they are possible, because requests are on them.
-
-        The previous usual route becomes one, so that measured times can undo a change for a slowdown that has ended.
-        """
+        """Return the cuts for bursts. The present ones stay while they are possible, because requests are on them."""
         prices = self._stage_prices(mesh, usual)
         _, *spares = self.speeds
         taken = {mesh.nodes.index(node) for nodes in spares for node in nodes}
-        before = (self.routes.decode, *self.cuts)
-        present = [self._places(mesh, nodes) for nodes in before if nodes and set(nodes) <= set(mesh.nodes)]
+        present = [self._places(mesh, nodes) for nodes in self.cuts if set(nodes) <= set(mesh.nodes)]
         cuts = prices.burst_cuts(route, present, taken, self._begins)
         return {tuple(mesh.nodes[node] for node in cut): prices.copy_s(route, cut) for cut in cuts}
 

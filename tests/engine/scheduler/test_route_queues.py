@@ -16,6 +16,7 @@ from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEv
 from meshmoe.engine.runtime import job as job_module
 from meshmoe.engine.scheduler import kv_transfers, route_queues, step_planner
 from meshmoe.engine.scheduler.scheduler import Scheduler
+from meshmoe.mesh.placement.cost.inputs import CHUNK_LAYER_S
 from meshmoe.sharing.drivers.routes import pipelines_of
 from meshmoe.sharing.remote.kv.exchange import KvExchange
 from meshmoe.sharing.remote.server import Server
@@ -467,7 +468,7 @@ def test_a_peers_own_tokens_wait_for_one_layer_of_a_large_chunk(on_a_mesh):
             await send_a_large_chunk_to_the_peer(engine, nursery)
         return max(later - earlier for earlier, later in pairwise(times_s))
 
-    assert on_a_mesh(case, [1, 1], FAST_CPU) < 0.4
+    assert on_a_mesh(case, [1, 1], FAST_CPU) < 1.1 * CHUNK_LAYER_S
 
 
 def decode_batches(monkeypatch):

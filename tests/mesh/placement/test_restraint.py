@@ -343,12 +343,11 @@ def test_a_slowed_node_gives_away_no_layer_whose_experts_it_would_still_compute(
     assert routes.prefill is None
 
 
-def test_the_cut_from_before_a_slowdown_stays_on_offer():
+@pytest.mark.parametrize("factor", [0.4, 2.9])
+def test_the_even_cut_is_offered_although_a_node_seems_slow(factor):
     router = Router("a", range(8))
-    before = router.update(slowed_pair(1.0), OVERLAPPING, []).decode
-    for _ in range(3):
-        assert router.update(slowed_pair(2.9), OVERLAPPING, []).decode != before
-        assert before in router.cuts
+    assert router.update(slowed_pair(factor), OVERLAPPING, []).decode != tuple("aaaabbbb")
+    assert tuple("aaaabbbb") in router.cuts
 
 
 @pytest.mark.slow
