@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, ROWS_MAX
 from meshmoe.engine.kvcache.remote import Route
-from meshmoe.engine.pipeline.plan import decode_plan
+from meshmoe.engine.pipeline.plan import decode_plan, efficient_rows
 from meshmoe.mesh.placement.cost.stages import PipelineCosts, Stage
 
 _GAIN_SHARE = 0.02
@@ -69,6 +69,8 @@ def choose_cut(cuts: Mapping[Route, Cut], present: Route, measured: PipelineCost
     cached_tokens = sum(one.cached_tokens for one in work)
     gain_share = min(_GAIN_SHARE_MAX, _GAIN_SHARE * (1 + sum(one.cached_tokens > 0 for one in work)))
     recomputed_s = sum(one.cached_tokens % BLOCK_TOKENS for one in work) * _prefill_row_s(measured)
+    # A prompt that has not begun would fill the new cut at once.
+    drained_s = _refill_s(measured, min((one.cached_tokens for one in work if one.prompt_tokens), default=0))
 
     def time_s(route: Route) -> float:
         costs, copy_s = cuts[route]
@@ -78,7 +80,7 @@ def choose_cut(cuts: Mapping[Route, Cut], present: Route, measured: PipelineCost
         if route == present:
             return (1 - gain_share) * work_s
         copied_s = cached_tokens * max(copy_s, cuts[present].copy_s) if cached_tokens else 0.0
-        return work_s + 2 * (recomputed_s + copied_s + _APART_S * bool(cached_tokens))
+        return work_s + 2 * (drained_s + recomputed_s + copied_s + _APART_S * bool(cached_tokens))
 
     return min([present, *cuts], key=time_s)
 
@@ -93,6 +95,15 @@ def _work_s(costs: PipelineCosts, work: Sequence[Work]) -> float:
 
 def _prefill_row_s(costs: PipelineCosts) -> float:
     return max((stage.time_s(ROWS_MAX) for stage in costs.prefill), default=0.0) / ROWS_MAX
+
+
+def _refill_s(costs: PipelineCosts, sent_tokens: int) -> float:
+    """Return what a prompt loses if the chunks that it has sent must end before the next one begins."""
+    if not costs.prefill or not sent_tokens:
+        return 0.0
+    rows = min(ROWS_MAX, efficient_rows(costs), sent_tokens / costs.in_flight_max)
+    times_s = [stage.time_s(rows) for stage in costs.prefill]
+    return sum(times_s) - max(times_s)
 
 
 def _corrected(

@@ -108,7 +108,11 @@ def chunk_plan(
     rows[0] = np.diff(np.minimum(tokens, rows_max * np.arange(most + 1)))  # Rounding may make all others too large.
     before = np.broadcast_to(np.array(in_flight, float), (len(rows), len(in_flight)))
     ends_s = _ends_s(costs, np.hstack([before, rows]), position - sum(in_flight))
-    ends_s = np.where(rows.max(axis=1) <= rows_max, ends_s * (1 + _UNEVEN_GAIN * is_uneven), np.inf)
+    is_allowed = rows.max(axis=1) <= rows_max
+    if in_flight:
+        # Each plan would put off the growth again: test_planning_anew_for_each_chunk_loses_little.
+        is_allowed &= (rows[:, 0] > in_flight[-1]) | (rows[:, 0] + CHUNK_ROWS_MIN >= rows.max(axis=1))
+    ends_s = np.where(is_allowed, ends_s * (1 + _UNEVEN_GAIN * is_uneven), np.inf)
     return [int(size) for size in rows[ends_s.argmin()] if size]
 
 

@@ -22,7 +22,9 @@ _KNEES = 2.0 ** np.arange(-4, 14, 0.25)
 """The candidates for a stage's *knee*: the number of rows that take as long as the fixed part of a step."""
 
 _KNEE_INERTIA = 0.15
-"""To change a knee by a factor of e, the samples' relative errors must fall by this much in all."""
+_KNEE_NOISE_SHARE = 0.5
+"""To change a knee by a factor of e, the samples' relative errors must fall by so much in all, and by this share of the
+errors that no knee explains. Otherwise a machine whose speed varies would seem to have no fixed part at times."""
 
 _FEW_ROWS = 32
 
@@ -57,6 +59,16 @@ class MeasuredStages:
         self._samples.append((rows, times_s))
         self._unused += 1
 
+    def carried_over(self, own: Sequence[Stage], other: Sequence[Stage]) -> MeasuredStages:
+        """Return what these samples mean for another cut, given the predicted stages of both."""
+        carried = MeasuredStages()
+        for rows, times_s in self._samples:
+            expected_s = {stage.node: stage.time_s(rows) for stage in own}
+            factors = {node: took_s / expected_s[node] for node, took_s in times_s.items() if expected_s.get(node)}
+            nodes = ((stage.node, stage) for stage in other if stage.node is not None)
+            carried.add(rows, {node: factors.get(node, 1.0) * stage.time_s(rows) for node, stage in nodes})
+        return carried
+
     def correct(self, predicted: Sequence[Stage]) -> tuple[Stage, ...]:
         """Return the stages with the measured times of their nodes."""
         if self._unused >= _REFIT_SAMPLES or (self._unused and len(self._samples) <= _REFIT_SAMPLES):
@@ -72,8 +84,9 @@ class MeasuredStages:
         scales = np.sort(np.log(np.maximum(times_s, 1e-7) / (_KNEES[:, None] + rows)), axis=1)
         medians = scales[:, (len(rows) - 1) // 2]
         knee_before = max(before.fixed_s, 1e-9) / max(before.row_s, 1e-12)
-        errors = np.abs(scales - medians[:, None]).sum(axis=1) + _KNEE_INERTIA * np.abs(np.log(_KNEES / knee_before))
-        best = errors.argmin()
+        errors = np.abs(scales - medians[:, None])
+        inertia = max(_KNEE_INERTIA, _KNEE_NOISE_SHARE * len(rows) * np.median(errors, axis=1).min())
+        best = (errors.sum(axis=1) + inertia * np.abs(np.log(_KNEES / knee_before))).argmin()
         row_s = float(np.exp(medians[best]))
         return before._replace(fixed_s=float(_KNEES[best]) * row_s, row_s=row_s)
 
@@ -105,6 +118,10 @@ class PipelineTimes:
             self._decode.add(rows, times_s)
         else:
             self._prefill.add(work, times_s)
+
+    def take_over(self, before: PipelineTimes, predicted_before: PipelineCosts, predicted: PipelineCosts) -> None:
+        """Continue from another cut's prefill times. Chunks are too few to replace this cut's older times soon."""
+        self._prefill = before._prefill.carried_over(predicted_before.prefill, predicted.prefill)
 
     def correct(self, predicted: PipelineCosts) -> PipelineCosts:
         """Return the route's costs with what has been measured."""

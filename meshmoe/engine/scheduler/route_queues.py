@@ -277,6 +277,9 @@ class RouteQueues:
             return  # The last change is still under way.
         chosen = choose_cut(cuts, present, self.costs(present), list(map(self._work, requests)))
         if chosen != present:
+            # Older times would send the requests back: test_a_cut_begins_with_the_latest_times.
+            times = self.pipeline_times(chosen)
+            times.take_over(self.pipeline_times(present), table.costs[present], table.costs[chosen])
             self._cut = None if chosen == table.usual else chosen
             self._is_due = True
 

@@ -2,14 +2,15 @@
 
 import math
 from collections import deque
+from random import Random
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from meshmoe.engine.pipeline.cuts import Cut, Work, choose_cut
-from meshmoe.engine.pipeline.plan import chunk_plan, decode_plan, efficient_rows, rows_within
-from meshmoe.engine.pipeline.times import MeasuredStages
+from meshmoe.engine.pipeline.plan import chunk_plan, chunk_work, decode_plan, efficient_rows, rows_within
+from meshmoe.engine.pipeline.times import MeasuredStages, PipelineTimes
 from meshmoe.mesh.placement.cost.stages import HOME, PipelineCosts, Stage
 
 
@@ -84,6 +85,40 @@ def test_chunks_take_the_shape_that_the_stages_call_for():
     assert with_attention[0] > 2 * with_attention[-1]
 
 
+def end_s(costs, sizes):
+    free_s = [0.0] * len(costs.prefill)
+    for index, rows in enumerate(sizes):
+        work = chunk_work(costs, sum(sizes[:index]), rows)
+        left_s = 0.0
+        for at, stage in enumerate(costs.prefill):
+            left_s = max(left_s, free_s[at]) + stage.time_s(work)
+            free_s[at] = left_s
+    return free_s[-1]
+
+
+@settings(max_examples=20, deadline=None)
+@given(knee=st.integers(5, 60), slower=st.floats(0.5, 2))
+@example(knee=12, slower=1.5)
+def test_planning_anew_for_each_chunk_loses_little(knee, slower):
+    costs = costs_of((0.004 * knee, 0.004), (0.004 * knee * slower, 0.004 * slower), attention_tokens=7000)
+    sizes = []
+    while sum(sizes) < 2048:
+        sizes.append(chunk_plan(costs, 2048 - sum(sizes), 256, sum(sizes), sizes[-3:])[0])
+    assert end_s(costs, sizes) < 1.05 * end_s(costs, chunk_plan(costs, 2048, 256))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_varying_speed_does_not_hide_the_fixed_part_of_a_step(seed):
+    rng = Random(seed)
+    true = Stage("peer", 0.12, 0.004)
+    times = MeasuredStages()
+    for _ in range(200):
+        rows = rng.randrange(96, 256)
+        times.add(rows, {"peer": true.time_s(rows) * rng.uniform(0.7, 1.4)})
+        (peer,) = times.correct([true])
+        assert 10 < peer.fixed_s / peer.row_s < 90
+
+
 def test_measured_times_replace_predicted_ones_and_ignore_a_stall():
     predicted = (Stage("peer", 0.001, 0.01, 6), Stage(None, 0.0, 1e-4))
     times = MeasuredStages()
@@ -118,11 +153,32 @@ def cut_at(layers, copy_s=1e-5):
         (6, [Work(64, 0, 256)] * 4, math.inf, 6),
         (6, [Work(0, 4, 256)] * 4, math.inf, 7),
         (7, [], 1e-5, 7),
+        (7, [Work(512, 1536, 0)], 1e-5, 7),  # The pipeline would run empty for the change.
+        (7, [Work(512, 8000, 0)], 1e-5, 6),
     ],
 )
 def test_the_cut_changes_only_for_work_that_repays_it(present, work, copy_s, chosen):
     cuts = {6: cut_at(6, 0.0), 7: cut_at(7, copy_s)}
     assert choose_cut(cuts, present, cuts[present].costs, work) == chosen
+
+
+@given(st.floats(0.3, 3), st.sampled_from([5, 6, 7]))
+@example(2.0, 5)
+def test_a_cut_begins_with_the_latest_times(slower, present):
+    cuts = {layers: cut_at(layers) for layers in (5, 6, 7)}
+    work = [Work(0, 8000, 0)]
+    times = PipelineTimes()
+    peer, home = cuts[present].costs.prefill
+    for _ in range(8):
+        times.prefilled(256, 256, {"peer": slower * peer.time_s(256), HOME: home.time_s(256)})
+    chosen = choose_cut(cuts, present, times.correct(cuts[present].costs), work)
+    predicted = cuts[chosen].costs
+    later = PipelineTimes()
+    later.prefilled(256, 256, {"peer": 9.0, HOME: 0.1})
+    later.take_over(times, cuts[present].costs, predicted)
+    carried = later.correct(predicted)
+    assert carried.prefill[0].time_s(256) == pytest.approx(slower * predicted.prefill[0].time_s(256))
+    assert choose_cut(cuts, chosen, carried, work) == chosen
 
 
 def test_a_peer_that_measures_slower_than_predicted_gets_no_further_layer():
