@@ -80,6 +80,7 @@ CASES = {
     "membership": ("1", {"LAN_SIZES": (3,), "WAN_SIZES": (3,)}),
     "mtp": ("{directory}/model 1", {"LAYERS": 4, "TURNS": 3, "HIDDEN": 256, "VOCABULARY": 512, "EXPERTS": 8}),
     "one_way": ("--rate 200mbit", {"ROUNDS": 1}),
+    "pipeline_limit": ("{bundled} --turns 1", {"ROWS": {"2 responses": (4, 2, 2)}}),
     "placement_over_time": ("3", {}),
     "planning": ("--mesh two-gpu-pcs --candidates 4", {"TOLERANCE": float("inf")}),
     "predicted": ("{pair}", {"TEXTS": 1, "TOKENS": 8, "LOOKS_S": 0.0}),
