@@ -59,14 +59,22 @@ class MeasuredStages:
         self._samples.append((rows, times_s))
         self._unused += 1
 
-    def carried_over(self, own: Sequence[Stage], other: Sequence[Stage]) -> MeasuredStages:
-        """Return what these samples mean for another cut, given the predicted stages of both."""
+    def carried_over(self, own: Sequence[Stage], other: Sequence[Stage]) -> MeasuredStages | None:
+        """Return what these samples mean for another cut, given the predicted stages of both.
+
+        Returns None unless they say something about each of its nodes.
+        """
+        before = {stage.node: stage for stage in own if stage.time_s(1) > 0}
+        after = {stage.node: stage for stage in other if stage.node is not None}
+        if not self._samples or not after.keys() <= before.keys():
+            return None
         carried = MeasuredStages()
         for rows, times_s in self._samples:
-            expected_s = {stage.node: stage.time_s(rows) for stage in own}
-            factors = {node: took_s / expected_s[node] for node, took_s in times_s.items() if expected_s.get(node)}
-            nodes = ((stage.node, stage) for stage in other if stage.node is not None)
-            carried.add(rows, {node: factors.get(node, 1.0) * stage.time_s(rows) for node, stage in nodes})
+            factors = {node: stage.time_s(rows) / before[node].time_s(rows) for node, stage in after.items()}
+            carried.add(rows, {node: factor * times_s.get(node, 0.0) for node, factor in factors.items()})
+        # The next fit keeps these knees, unless the samples show others.
+        known = (stage for stage in self._fitted.values() if stage.node in after)
+        carried._fitted = {stage.node: stage._replace(layers=after[stage.node or HOME].layers) for stage in known}
         return carried
 
     def correct(self, predicted: Sequence[Stage]) -> tuple[Stage, ...]:
@@ -121,7 +129,7 @@ class PipelineTimes:
 
     def take_over(self, before: PipelineTimes, predicted_before: PipelineCosts, predicted: PipelineCosts) -> None:
         """Continue from another cut's prefill times. Chunks are too few to replace this cut's older times soon."""
-        self._prefill = before._prefill.carried_over(predicted_before.prefill, predicted.prefill)
+        self._prefill = before._prefill.carried_over(predicted_before.prefill, predicted.prefill) or self._prefill
 
     def correct(self, predicted: PipelineCosts) -> PipelineCosts:
         """Return the route's costs with what has been measured."""

@@ -88,11 +88,10 @@ class StagePrices:
         small_s = self._by_node(at, small.layer_s[self._home])
         large_s = self._by_node(at, large.layer_s[self._home])
         row_s = (large_s - small_s) / (large.rows - small.rows)
+        row_s = np.clip(row_s, _SHARE_MIN * small_s / large.rows, (1 - _SHARE_MIN) * small_s / small.rows)
         mesh = self._mesh
         read_s = np.outer(mesh.expert_s * ~mesh.has_gpu, mesh.model.exists.sum(axis=1) * mesh.model.expert_scale)
-        row_s = np.minimum(row_s, (small_s - _UNPACK_SHARE * self._by_node(at, read_s)) / small.rows)
-        row_s = np.clip(row_s, _SHARE_MIN * small_s / large.rows, (1 - _SHARE_MIN) * small_s / small.rows)
-        fixed_s = small_s - small.rows * row_s
+        fixed_s = np.maximum(small_s - small.rows * row_s, _UNPACK_SHARE * self._by_node(at, read_s))
         row_s /= 1 + self._prompt.tokens / 2 / attention_tokens  # The prices are those in the middle of a prompt.
         returns_rows = mesh.nodes[self._home] in mesh.mtp_readers
         return self._stages(route, fixed_s, row_s, returns_rows=returns_rows)

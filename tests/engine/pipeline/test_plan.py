@@ -181,6 +181,29 @@ def test_a_cut_begins_with_the_latest_times(slower, present):
     assert choose_cut(cuts, chosen, carried, work) == chosen
 
 
+def test_a_cut_keeps_its_own_times_if_the_previous_one_has_not_measured_its_nodes():
+    two = costs_of(STAGE, STAGE)
+    three = costs_of(STAGE, STAGE, STAGE)
+    measured = PipelineTimes()
+    measured.prefilled(256, 256, {"n0": 1.0, "n1": 1.0})
+    times = PipelineTimes()
+    times.prefilled(256, 256, {"n0": 1.0, "n1": 1.0, "n2": 8.0})
+    times.take_over(measured, two, three)
+    times.take_over(PipelineTimes(), three, three)
+    assert times.correct(three).prefill[2].time_s(256) == pytest.approx(8.0)
+
+
+def test_a_cut_takes_over_the_fixed_part_that_earlier_chunks_have_shown():
+    costs = costs_of(STAGE)
+    before = PipelineTimes()
+    for rows in [64, 512] * 12 + [256] * 24:
+        before.prefilled(rows, rows, {"n0": 1 + 0.004 * rows})
+        before.correct(costs)
+    times = PipelineTimes()
+    times.take_over(before, costs, costs)
+    assert times.correct(costs).prefill[0].fixed_s == pytest.approx(1.0, rel=0.15)
+
+
 def test_a_peer_that_measures_slower_than_predicted_gets_no_further_layer():
     cuts = {6: cut_at(6, 0.0), 7: cut_at(7)}
     peer, home = cuts[6].costs.decode
