@@ -54,7 +54,7 @@ def local_placement(mesh: MeshCosts, demand: Floats, copies: int, current: Mask)
         chosen[node] = False
         chosen[node, order[:count]] = True
         prices[node] = worth[order[max(0, count - 1) : count + 1]].mean() if count < len(order) else 0.0
-        remote_calls = np.bincount(layer, calls[node] * ~chosen[node])
+        remote_calls = np.bincount(layer, calls[node] * ~chosen[node]).astype(np.float64)
         value[node] = plain_value[node] * _round_trips_per_call(mesh, remote_calls)[layer]
     for least in range(1, copies + 1):
         _add_holders(mesh, chosen, value, least)
