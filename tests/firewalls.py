@@ -14,7 +14,7 @@ from meshmoe.lab.emulation.wires.namespaces import exec_prefix, ip
 from meshmoe.lab.local_mesh import LocalNode
 from tests.namespaces import skip_without_namespaces
 
-Kind = Literal["open", "drop", "reject", "nat"]
+type Kind = Literal["open", "drop", "reject", "nat"]
 """An open machine accepts only the documented ports. The others have a firewall or a NAT, as WSL2 has."""
 
 _NETWORK = "10.77.0"

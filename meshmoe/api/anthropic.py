@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -207,10 +207,7 @@ class _Toolbox:
         return tool.name
 
 
-Kind = TypeVar("Kind")
-
-
-def _converted(block: Any, kind: type[Kind], where: str) -> Kind:
+def _converted[Kind](block: Any, kind: type[Kind], where: str) -> Kind:
     try:
         return msgspec.convert(block, kind)
     except msgspec.ValidationError as error:
@@ -325,7 +322,7 @@ def _plain(said: AnthropicMessage, index: int, toolbox: _Toolbox) -> list[ChatMe
     return [ChatMessage("assistant", content, calls or None, reasoning_content="\n".join(thoughts) or None), *results]
 
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 class MessagesDialect(Dialect):

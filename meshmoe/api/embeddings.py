@@ -27,7 +27,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 import torch
@@ -54,12 +54,9 @@ from meshmoe.node.local.catalog import modelfile_of
 _INPUTS_MAX = 2048
 """The most inputs or documents in one request, as in OpenAI's API."""
 
-Positive = Annotated[int, Meta(ge=1, lt=1 << 31)]
+type Positive = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
 _DOCUMENT_KINDS = ("document", "passage", "corpus")
-
-Body = TypeVar("Body", bound=msgspec.Struct)
-_Result = TypeVar("_Result", Embeddings, Scores)
 
 
 class EmbeddingsBody(msgspec.Struct, kw_only=True):
@@ -222,7 +219,7 @@ def _truncation(dropped_tokens: int) -> dict[str, Any]:
     return dropped_field(DroppedInput(tokens=dropped_tokens))
 
 
-async def _in_turn(request: Request, compute: Callable[..., Awaitable[_Result]]) -> _Result:
+async def _in_turn[Result: (Embeddings, Scores)](request: Request, compute: Callable[..., Awaitable[Result]]) -> Result:
     """Call a method of `Embedder` with the request's line, for as long as the client wants the result."""
     state = state_of(request)
     state.meter.begin()
@@ -231,7 +228,7 @@ async def _in_turn(request: Request, compute: Callable[..., Awaitable[_Result]])
     return result
 
 
-async def _read(request: Request, body_type: type[Body]) -> Body:
+async def _read[Body: msgspec.Struct](request: Request, body_type: type[Body]) -> Body:
     data = await request.body()
     refuse_unsupported(decode_json(data, dict[str, msgspec.Raw]), body_type, REFUSED_FOR_VECTORS)
     return decode_json(data, body_type)

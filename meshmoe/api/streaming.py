@@ -17,7 +17,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -59,8 +59,6 @@ _EVENTS_WAITING_MAX = 64
 
 _HELD_TOKENS_MAX = 1 << 20
 """The most tokens, counting the alternatives of ``logprobs``, that a response may hold. Each takes 200 bytes."""
-
-T = TypeVar("T")
 
 
 class ChoiceEvent(NamedTuple):
@@ -423,7 +421,7 @@ async def watching(request: Request) -> AsyncIterator[None]:
         raise reasons[0]()
 
 
-async def while_wanted(request: Request, compute: Callable[[], Awaitable[T]]) -> T:
+async def while_wanted[T](request: Request, compute: Callable[[], Awaitable[T]]) -> T:
     """Compute within `watching`, and raise any error by itself instead of in an exception group."""
     try:
         async with watching(request):

@@ -15,7 +15,7 @@ from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.fields import TOP_LOGPROBS_MAX, GenerationFields
 from meshmoe.chat.reasoning import ON, effort_of, sets_reasoning, switches_in
 
-ToolName = Annotated[str, Meta(pattern=r"^[\w.-]{1,128}$")]
+type ToolName = Annotated[str, Meta(pattern=r"^[\w.-]{1,128}$")]
 
 
 class Schema(msgspec.Struct, frozen=True):

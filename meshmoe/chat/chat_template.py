@@ -158,7 +158,7 @@ def _with_authors(messages: Messages, body: ChatBody) -> Messages:
     A model would imitate a name before its own answers, so those get one only if several assistants take part.
     """
     assistants = {original.name for original in body.messages if original.role == "assistant" and original.name}
-    named = Messages()
+    named: Messages = []
     for message, original in zip(messages, body.messages, strict=True):
         name = (original.name or "").replace(IMAGE, "")
         is_continued = body.continue_final_message and message is messages[-1]
@@ -289,7 +289,7 @@ def _with_numbered_ids(messages: Messages) -> Messages:
     """Give calls ids in Kimi's form. Its template shows ids in place of tool names, and the model imitates them."""
     numbers = itertools.count()
     new_ids = dict[str | None, str]()
-    renamed = Messages()
+    renamed: Messages = []
     for message in messages:
         calls = []
         for call in message.get("tool_calls", ()):

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from meshmoe.chat.content import IMAGE
 
-Messages = list[dict[str, Any]]
+type Messages = list[dict[str, Any]]
 """A chat in the form that templates take."""
 
 _NO_ANSWER = {"role": "assistant", "content": "(no answer)"}

@@ -17,8 +17,8 @@ from meshmoe.documents.document import Document, UnreadableFileError
 from meshmoe.documents.plain_text import read_text
 from meshmoe.documents.reader import is_document
 
-ContentPart = dict[str, Any]
-Content = str | list[ContentPart]
+type ContentPart = dict[str, Any]
+type Content = str | list[ContentPart]
 
 _TEXTS = (
     "title",

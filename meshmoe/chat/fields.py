@@ -15,14 +15,14 @@ TOP_LOGPROBS_MAX = 20
 _STOP_CHARS_MAX = 1000
 _STOP_TOKENS_MAX = 1024
 
-TokensMax = Annotated[int, Meta(ge=-1, lt=1 << 31)]
+type TokensMax = Annotated[int, Meta(ge=-1, lt=1 << 31)]
 """-1 means as many tokens as fit into the context, as in llama.cpp's server."""
 
-StopString = Annotated[str, Meta(max_length=_STOP_CHARS_MAX)]
+type StopString = Annotated[str, Meta(max_length=_STOP_CHARS_MAX)]
 
-Penalty = Annotated[float, Meta(ge=-2, le=2)]
-Bias = Annotated[float, Meta(ge=-100, le=100)]
-TokenIdText = Annotated[str, Meta(pattern="^[0-9]{1,9}$")]
+type Penalty = Annotated[float, Meta(ge=-2, le=2)]
+type Bias = Annotated[float, Meta(ge=-100, le=100)]
+type TokenIdText = Annotated[str, Meta(pattern="^[0-9]{1,9}$")]
 
 
 class StreamOptions(msgspec.Struct, frozen=True):

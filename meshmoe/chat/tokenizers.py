@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import lru_cache, wraps
 from itertools import product
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 from weakref import WeakKeyDictionary, ref
 
 from jinja2 import TemplateError, TemplateSyntaxError
 
 from meshmoe.core.errors import brief
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def template_problem(tokenizer: Any) -> str:
@@ -35,7 +32,7 @@ def template_problem(tokenizer: Any) -> str:
     return ""
 
 
-def per_tokenizer(function: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def per_tokenizer[**P, T](function: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     """Cache a function's latest results for each tokenizer, its first argument, without keeping the tokenizer alive."""
     caches = WeakKeyDictionary[Any, Callable[..., T]]()
 

@@ -9,13 +9,13 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from meshmoe.cli.options import PATH, REASONING, SAMPLING_OPTIONS, Command, option, socket_option
+from meshmoe.cli.options import PATH, REASONING, SAMPLING_OPTIONS, option, socket_option
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import NO_SETTINGS_VARIABLE, settings_path
 from meshmoe.state.settings import DEFAULT_PORT, QUEUE_MAX
 
-_Decorator = Callable[[Any], Any]
+type _Decorator = Callable[[Any], Any]
 _DRY_RUN = object()
 
 SAMPLING_DEFAULTS = (
@@ -86,18 +86,20 @@ def _load_settings(context: click.Context, _option: click.Parameter, is_ignored:
         context.default_map = checked_settings(context.command.params)
 
 
-def join_options(command: Command) -> Command:
+def join_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add all flags of ``meshmoe join`` to a command."""
     return _decorated(command, [add for group in _GROUPS.values() for add in group])
 
 
-def _decorated(command: Command, options: Sequence[_Decorator]) -> Command:
+def _decorated[Command: Callable[..., Any]](command: Command, options: Sequence[_Decorator]) -> Command:
     for add in reversed(options):
         command = add(command)
     return command
 
 
-def _choice_option(flag: str, choices: list[str], **settings: Any) -> Callable[[Command], Command]:
+def _choice_option[Command: Callable[..., Any]](
+    flag: str, choices: list[str], **settings: Any
+) -> Callable[[Command], Command]:
     """Return an option whose default is the first of its choices."""
     return option(flag, type=click.Choice(choices), default=choices[0], **settings)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -90,17 +90,15 @@ class _PathOption(click.Path):
 PATH = _PathOption(path_type=Path)
 FILE = _PathOption(path_type=Path, dir_okay=False)
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
-
-def option(*names: str, help: str, **settings: Any) -> Callable[[Command], Command]:
+def option[Command: Callable[..., Any]](*names: str, help: str, **settings: Any) -> Callable[[Command], Command]:
     """Like `click.option`, but the help shows the default, and says whether the option can be repeated."""
     text, mark, default = help.partition("  [default")
     text += " Can be repeated." if settings.get("multiple") else ""
     return click.option(*names, help=text + mark + default, show_default="default" in settings, **settings)
 
 
-def socket_option(command: Command) -> Command:
+def socket_option[Command: Callable[..., Any]](command: Command) -> Command:
     """Add ``--socket PATH`` to a command, as the parameter ``socket_path``, which is never None."""
     return click.option(
         "--socket",
@@ -174,7 +172,7 @@ SAMPLING_OPTIONS: dict[str, Callable[[Any], Any]] = {
 """The sampling flags, by the names of their request fields."""
 
 
-def sampling_options(command: Command) -> Command:
+def sampling_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the sampling flags to a command. Omitted flags are None, so that the node's defaults apply."""
     for add in reversed(SAMPLING_OPTIONS.values()):
         command = add(command)

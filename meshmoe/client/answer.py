@@ -33,7 +33,7 @@ SILENCE_S_MAX = 600.0
 NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 """An empty TLS context for Unix sockets. httpx2 would otherwise load all CA certificates, which takes 50 ms."""
 
-Where = str | Path | Sequence[str | Path] | None
+type Where = str | Path | Sequence[str | Path] | None
 """A node's socket or URL, a list of those, or None for this machine's node."""
 
 

@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import httpx2
 import msgspec
@@ -53,10 +53,8 @@ _NODE_CODES = frozenset(
 _FALLBACKS = msgspec.json.Decoder(list[fallbacks.Fallback])
 _RANDOM_SEEDS = (None, -1)
 
-Http = TypeVar("Http", httpx2.Client, httpx2.AsyncClient)
 
-
-class Connection(NamedTuple, Generic[Http]):
+class Connection[Http: (httpx2.Client, httpx2.AsyncClient)](NamedTuple):
     """A node's address, and the HTTP client for it."""
 
     place: Endpoint
@@ -82,7 +80,7 @@ def client_options(place: Endpoint, places: Sequence[Endpoint]) -> dict[str, Any
     }
 
 
-class Directory(Generic[Http]):
+class Directory[Http: (httpx2.Client, httpx2.AsyncClient)]:
     """The nodes that a client knows. Threads may share it, and it survives a fork and pickling.
 
     Args:
@@ -172,7 +170,9 @@ class Directory(Generic[Http]):
         self.home.http.timeout = client_options(self.home.place, places)["timeout"]
 
 
-def _move_to_end(connections: list[Connection[Http]], last: Connection[Http]) -> None:
+def _move_to_end[Http: (httpx2.Client, httpx2.AsyncClient)](
+    connections: list[Connection[Http]], last: Connection[Http]
+) -> None:
     connections[:] = sorted(connections, key=lambda connection: connection is last)
 
 
@@ -195,7 +195,7 @@ def _place_or_obstacle(home: Endpoint, fallback: fallbacks.Fallback) -> Endpoint
     return place
 
 
-class Attempts(Generic[Http]):
+class Attempts[Http: (httpx2.Client, httpx2.AsyncClient)]:
     """One request's way through the nodes. It tries each node once, and moves those that fail to the list's end.
 
     ``directory`` is where ``connections`` come from.

@@ -15,16 +15,16 @@ import msgspec
 from msgspec import Meta
 
 NODE_NAME = Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}\Z")
-NodeName = Annotated[str, NODE_NAME]
-Generation = Annotated[int, Meta(ge=0, lt=1 << 62)]
-CallId = Annotated[int, Meta(ge=0, lt=1 << 62)]
-LayerIndex = Annotated[int, Meta(ge=0, lt=4096)]
-ExpertIndex = Annotated[int, Meta(ge=0, lt=65536)]
-Host = Annotated[str, Meta(min_length=1, max_length=253)]
-Port = Annotated[int, Meta(ge=0, le=65535)]
-ShortText = Annotated[str, Meta(max_length=500)]
-Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")]
-ByteCount = Annotated[int, Meta(ge=0, lt=1 << 50)]
+type NodeName = Annotated[str, NODE_NAME]
+type Generation = Annotated[int, Meta(ge=0, lt=1 << 62)]
+type CallId = Annotated[int, Meta(ge=0, lt=1 << 62)]
+type LayerIndex = Annotated[int, Meta(ge=0, lt=4096)]
+type ExpertIndex = Annotated[int, Meta(ge=0, lt=65536)]
+type Host = Annotated[str, Meta(min_length=1, max_length=253)]
+type Port = Annotated[int, Meta(ge=0, le=65535)]
+type ShortText = Annotated[str, Meta(max_length=500)]
+type Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")]
+type ByteCount = Annotated[int, Meta(ge=0, lt=1 << 50)]
 
 OTHERS_MAX = 7
 

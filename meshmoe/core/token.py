@@ -24,10 +24,10 @@ _TOKEN_CHARACTERS_MAX = 4096
 _AROUND = re.compile(r"^[\s'\"`\ufeff\udc80-\udcff]+|[\s'\"`]+$")
 """Matches what gets copied along with a token: whitespace, quotes, and a byte order mark, even an undecoded one."""
 
-PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
-TokenId = Annotated[bytes, Meta(min_length=8, max_length=8)]
-WallClockS = Annotated[int, Meta(ge=0, lt=1 << 40)]
-Address = tuple[Annotated[str, Meta(min_length=1, max_length=253)], Annotated[int, Meta(ge=1, le=65535)]]
+type PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
+type TokenId = Annotated[bytes, Meta(min_length=8, max_length=8)]
+type WallClockS = Annotated[int, Meta(ge=0, lt=1 << 40)]
+type Address = tuple[Annotated[str, Meta(min_length=1, max_length=253)], Annotated[int, Meta(ge=1, le=65535)]]
 
 
 class Ticket(msgspec.Struct, frozen=True, array_like=True):

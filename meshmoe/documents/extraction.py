@@ -37,7 +37,7 @@ _REMEMBERED_CHARS_MAX = 32 << 20
 _REMEMBERED_FILES_MAX = 1024
 
 
-_Result = Document | str
+type _Result = Document | str
 """A file's content, or the reason why it is refused."""
 
 

@@ -21,7 +21,7 @@ from meshmoe.native.gpu_probe import identity_of
 _ANSWER_S = 10.0
 """An engine that takes longer to answer has refused."""
 
-_Lend = Callable[[str, int], Loan]
+type _Lend = Callable[[str, int], Loan]
 
 _lenders = list[_Lend]()
 """A function for each engine of this process that computes on a GPU."""

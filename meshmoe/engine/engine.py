@@ -71,7 +71,7 @@ from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import Matrix
 from meshmoe.transport.base import open_service_nursery
 
-ImageEncoder = Callable[[Sequence[PromptImage]], Awaitable[None]]
+type ImageEncoder = Callable[[Sequence[PromptImage]], Awaitable[None]]
 
 STATES_MIN = 4
 """The default KV cache always has capacity for this many recurrent states."""

@@ -264,4 +264,4 @@ class FinishEvent(msgspec.Struct, frozen=True, kw_only=True):
     end_token: ScoredToken | None = None
 
 
-GenerationEvent = PromptProgressEvent | TokenEvent | FinishEvent
+type GenerationEvent = PromptProgressEvent | TokenEvent | FinishEvent

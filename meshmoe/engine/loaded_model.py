@@ -57,11 +57,11 @@ _log = logging.getLogger(__name__)
 _SAMPLING_FIELDS = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")
 """Fields of generation_config.json that have the same meaning here."""
 
-Decode = Literal["auto", "lean", "generic"]
+type Decode = Literal["auto", "lean", "generic"]
 
-KvCacheType = Literal["auto", "q8_0"]
+type KvCacheType = Literal["auto", "q8_0"]
 
-Rounding = Literal["published", "8bit", "4bit"]
+type Rounding = Literal["published", "8bit", "4bit"]
 """The precision that plain weights are rounded to when loaded: ``4bit`` means 4 bits for experts and 8 for the rest."""
 
 _TRUNK_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q8_0}

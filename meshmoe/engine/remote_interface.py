@@ -29,7 +29,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.transport.messages import LayerRange, SequenceRows
 
-Pipeline = tuple[LayerRange, ...]
+type Pipeline = tuple[LayerRange, ...]
 """Adjacent layer ranges, in order. Never empty."""
 
 LOGITS_ROWS_MAX = 16

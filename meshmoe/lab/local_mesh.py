@@ -53,7 +53,7 @@ class Running(Protocol):
         """Send a signal if it still runs."""
 
 
-Launch = Callable[[Sequence[str], Sequence[str], Mapping[str, str], Path, int], Running]
+type Launch = Callable[[Sequence[str], Sequence[str], Mapping[str, str], Path, int], Running]
 """A function like `start_process`."""
 
 

@@ -29,7 +29,7 @@ from meshmoe.model.checkpoint import Checkpoint
 STEP_S_MAX = 100.0
 """How long nodes may take to start, or to notice that one has died."""
 
-Report = Callable[[str, bool, str], None]
+type Report = Callable[[str, bool, str], None]
 """Receives the subject of a check, whether it passed, and what was observed."""
 
 

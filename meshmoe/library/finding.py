@@ -36,7 +36,7 @@ from meshmoe.model.files.names import (
     stem_of,
 )
 
-Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "lm studio", "peers"]
+type Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "lm studio", "peers"]
 """Where a copy is, in falling precedence. ``served`` are the user's own files, and ``peers`` came from a mesh."""
 
 DIGEST_CHARS = 16
@@ -115,7 +115,7 @@ def _by_short_name(text: str, copies: Sequence[Copy], *, is_strict: bool = False
     """Match a name without an owner by the API's rules. A download that was pulled by Ollama's name wins over it."""
     is_ollamas = is_among(text, (copy.name for copy in copies if copy.place == "ollama"))
     groups = []
-    for place in get_args(Place):
+    for place in get_args(Place.__value__):
         here = [copy for copy in reversed(copies) if copy.place == place]
         groups.append({copy.name: copy for copy in here if "@" in text or "@" not in copy.name})
         groups.append({alias: copy for copy in here for alias in copy.aliases if not is_ollamas})

@@ -25,8 +25,8 @@ RECHECK_S = 0.2
 
 _PIECES_KEPT = 16
 
-_Share = Callable[[], float]
-_Wake = Callable[[], object]
+type _Share = Callable[[], float]
+type _Wake = Callable[[], object]
 
 
 def weights_share(*, is_needed: bool, decodes: bool, source_readers: int = 0) -> float:

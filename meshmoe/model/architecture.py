@@ -401,10 +401,10 @@ def _with_head(base: Any) -> Any:
 # A module whose routed experts' parameters have been removed is *stripped*. It stays in the model and keeps its flags,
 # activation and norms, and the backend supplies the weights.
 
-ExpertWeights = dict[str, torch.Tensor]
+type ExpertWeights = dict[str, torch.Tensor]
 """One expert's tensors by parameter name, without the expert axis, in the layout that the model computes with."""
 
-ExpertsKind = Literal["decorated", "undecorated", "dbrx", "llama4", "slices"]
+type ExpertsKind = Literal["decorated", "undecorated", "dbrx", "llama4", "slices"]
 
 _STACKED_NAMES = ("gate_up_proj", "gate_up_proj_bias", "up_proj", "up_proj_bias", "down_proj", "down_proj_bias")
 _DBRX_NAMES = ("mlp.w1", "mlp.v1", "mlp.w2")

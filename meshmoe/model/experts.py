@@ -43,7 +43,7 @@ _PLACES: WeakKeyDictionary[Architecture, dict[Any, tuple[int, ...] | None]] = We
 _ROWS: WeakKeyDictionary[Architecture, dict[Any, torch.Tensor]] = WeakKeyDictionary()
 _ROWS_MAX = 1 << 24
 
-_Allocate = Callable[[int], torch.Tensor]
+type _Allocate = Callable[[int], torch.Tensor]
 
 
 def load_expert(
@@ -339,7 +339,7 @@ def _is_turned(form: ExpertForm, layer: MoeLayer, held: Mapping[str, tuple[Piece
 
 
 def _gguf_matrices(pieces: Sequence[tuple[Piece, torch.Tensor]]) -> ExpertMatrices:
-    found: dict[str, Any] = {}
+    found: dict[str, Any] = {"gate": None}
     factors = {piece.weight: float(tensor) for piece, tensor in pieces if piece.part.endswith(FACTOR)}
     for piece, tensor in pieces:
         name = piece.part.removeprefix("ffn_").removesuffix("_exps")
@@ -351,7 +351,7 @@ def _gguf_matrices(pieces: Sequence[tuple[Piece, torch.Tensor]]) -> ExpertMatric
         both = found.pop("gate_up")
         half = both.outputs // 2
         found |= {"gate": both.rows(slice(half)), "up": both.rows(slice(half, None))}
-    return ExpertMatrices(**{"gate": None, **found})
+    return ExpertMatrices(**found)
 
 
 def _stored_rows(

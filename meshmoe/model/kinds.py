@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
@@ -12,9 +12,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_N
 from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.files import decode_text
 
-T = TypeVar("T")
-
-ModelKind = Literal["generate", "embed", "rerank"]
+type ModelKind = Literal["generate", "embed", "rerank"]
 
 KIND_NAMES: dict[ModelKind, str] = {
     "generate": "a text generation model",
@@ -24,7 +22,7 @@ KIND_NAMES: dict[ModelKind, str] = {
 
 ROUTES: dict[ModelKind, str] = {"embed": "/v1/embeddings", "rerank": "/v1/rerank"}
 
-Pooling = Literal["cls", "max", "mean", "mean_sqrt_len_tokens", "weightedmean", "lasttoken"]
+type Pooling = Literal["cls", "max", "mean", "mean_sqrt_len_tokens", "weightedmean", "lasttoken"]
 """How the hidden states of an input's tokens become one vector. The names are those of sentence-transformers."""
 
 
@@ -75,7 +73,7 @@ def is_masked_model(model_type: str) -> bool:
     return model_type in MODEL_FOR_MASKED_LM_MAPPING_NAMES
 
 
-def read_json(path: Path, kind: type[T], default: T | None = None) -> T:
+def read_json[T](path: Path, kind: type[T], default: T | None = None) -> T:
     """Parse a JSON file. Returns ``default``, if there is one, for a file that does not exist."""
     if default is not None and not path.is_file():
         return default

@@ -34,7 +34,7 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import cache_dir, write_whole
 from meshmoe.core.system import system
 
-_ModelNames = dict[frozenset[str], dict[str, set[str]]]
+type _ModelNames = dict[frozenset[str], dict[str, set[str]]]
 """The names that each of transformers' model modules defines, grouped by the packages that they need."""
 
 _ON_PLAIN_SIZES: dict[str, Callable[..., object]] = {

@@ -31,7 +31,7 @@ LIBRARIES = Path(__file__).parent / "library"
 
 REPORT_INTERVAL_S = 15.0
 
-Report = Callable[[str], None]
+type Report = Callable[[str], None]
 
 # Never -ffast-math: it reorders sums, and makes the whole process flush denormals to zero.
 _FLAGS = (

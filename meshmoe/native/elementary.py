@@ -16,7 +16,7 @@ from math import factorial, pi, sqrt
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-Doubles = NDArray[np.float64]
+type Doubles = NDArray[np.float64]
 
 # Each constant is split so that the products of its leading parts and an integer are exact (Cody and Waite 1980).
 _LN_2 = float.fromhex("0x1.62e42feep-1"), float.fromhex("0x1.a39ef35793c76p-33")

@@ -21,8 +21,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-Floats = NDArray[np.float32]
-Weights = Mapping[str, Any]
+type Floats = NDArray[np.float32]
+type Weights = Mapping[str, Any]
 
 _CHUNK = 256
 """Float32 attention sums values in chunks of this many positions, then combines the chunks in order."""

@@ -63,7 +63,7 @@ def _exact_product(a: NDArray[np.int64], b: NDArray[np.int64]) -> Floats:
     """Multiply integer matrices. Raises `OverflowError` if a float32 sum in some order could be inexact."""
     if (np.abs(a) @ np.abs(b)).max() > 2**24:
         raise OverflowError("a sum of codes exceeds 2^24")
-    return (a @ b).astype(np.float32)
+    return np.asarray(a @ b, np.float32)
 
 
 def integer_attention(

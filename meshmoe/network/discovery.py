@@ -34,7 +34,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 from zeroconf import Error as ZeroconfError
@@ -64,8 +64,6 @@ _INTERFACES_MAX = 16
 CALL_S_MAX = 5.0
 _SIGHTINGS_MAX = 64
 _TEXT_CHARS_MAX = 120
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -306,7 +304,7 @@ def _only_mesh(members: list[DiscoveredNode]) -> DiscoveredNode:
     return next(iter(by_mesh.values()))
 
 
-async def _bounded(call: Callable[[], Result]) -> Result:
+async def _bounded[Result](call: Callable[[], Result]) -> Result:
     """Run a blocking call of the library in a thread, for a limited time."""
     with trio.fail_after(CALL_S_MAX):
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)

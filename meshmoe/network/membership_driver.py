@@ -11,7 +11,7 @@ import trio
 
 from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.core.messages import Endpoints, Lane, Message
 from meshmoe.mesh.membership.config import MembershipConfig
 from meshmoe.mesh.membership.events import (
     Connect,
@@ -122,7 +122,7 @@ class MembershipDriver:
         with trio.move_on_after(timeout_s):
             await self._left.wait()
 
-    def _received(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _received(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         member = self.machine.members.get(parcel.sender)
         if member is not None and member.generation == parcel.generation:
             self._heard_s[parcel.sender] = trio.current_time()

@@ -17,7 +17,7 @@ import trio
 
 from meshmoe.core.errors import JoinError, MeshmoeError
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.core.messages import Endpoints, Lane, Message
 from meshmoe.mesh.custody.messages import CUSTODY_MESSAGES
 from meshmoe.mesh.gossip.messages import Value
 from meshmoe.mesh.gossip.reach import only_dials_out
@@ -304,7 +304,7 @@ class Network:
         else:
             logger.warning("two nodes are named %s: give one another name", conflict.node)
 
-    def _not_yet(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _not_yet(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         """Refuse at once a call that needs the model. The `Worker` replaces this handler once the model is loaded."""
         match decoded.message:
             case ExpertCall(id=call):

@@ -11,7 +11,7 @@ from statistics import median
 import trio
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Lane, Message
 from meshmoe.engine.backends.expert_pool import PoolChange
 from meshmoe.mesh.gossip.config import DEFAULT
 from meshmoe.mesh.gossip.machine import Gossip, GossipEvent, Publish, Withdraw
@@ -104,7 +104,7 @@ class GossipDriver:
         """Tick until cancelled."""
         await self._ticker.run(lambda: self.feed(Tick()))
 
-    def _received(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _received(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         self.feed(Received(parcel.sender, parcel.generation, decoded.message))
 
 

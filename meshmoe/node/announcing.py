@@ -25,7 +25,7 @@ from meshmoe.network.network import Network
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 
-State = Literal["starting", "serving", "leaving"]
+type State = Literal["starting", "serving", "leaving"]
 
 _CHANGE_SHARE_MIN = 0.15
 """A link measurement that changes by less than this fraction is noise, and not worth an update to every node."""

@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 COME_BACK_EVERY_S = 2.0
 """Interval at which a node that needs its mesh for the model checks whether a member is reachable."""
 
-BuildHello = Callable[[ModelSource | None], Hello]
+type BuildHello = Callable[[ModelSource | None], Hello]
 
 
 class TryAgainError(JoinError):

@@ -47,7 +47,7 @@ REPEAT_S = 0.5
 _BACK_TIMEOUT_S = 5.0
 """How long a returning member that has its model waits for a former peer to answer, before it continues alone."""
 
-_Reason = Literal["other_model", "name_taken", "not_admitted"]
+type _Reason = Literal["other_model", "name_taken", "not_admitted"]
 
 
 class RefusedError(JoinError):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import trio
 
@@ -22,8 +22,6 @@ from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.phase import Phase
 from meshmoe.state.settings import NodeSettings
-
-T = TypeVar("T")
 
 _INTERRUPT_S = 5.0
 """How long interrupted requests may take to leave the engine."""
@@ -68,7 +66,7 @@ class RequestGate:
                 await trio.sleep(0.01)
 
 
-class _Assignable(Generic[T]):
+class _Assignable[T]:
     """A computed attribute that, unlike a property, can be assigned. The assigned value then takes its place."""
 
     def __init__(self, compute: Callable[[Any], T]) -> None:

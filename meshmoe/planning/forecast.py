@@ -62,7 +62,7 @@ _EXCHANGE_S = PEER_S
 _REPLANNED_NODES_MAX = 3
 """Up to this many machines, the mesh is planned again without each of them. With five, that would take a minute."""
 
-Calls = NDArray[np.int16]
+type Calls = NDArray[np.int16]
 
 
 class SpeedsForecast(msgspec.Struct, frozen=True):

@@ -190,7 +190,7 @@ class Uniform:
         slots = _spread_slots(mesh, mesh.capacity_bytes)
         for layer in range(len(model.expert_bytes)):
             count = int(model.exists[layer].sum())
-            ends = np.round(np.cumsum(slots[:, layer]) * count / max(1, slots[:, layer].sum())).astype(int)
+            ends = np.round(np.cumsum(slots[:, layer]) * count / max(1, int(slots[:, layer].sum()))).astype(int)
             for node, (start, end) in enumerate(zip([0, *ends[:-1]], ends, strict=True)):
                 holders[node, layer, start : min(end, start + slots[node, layer])] = True
         return _cover(mesh, holders, np.zeros(holders.shape))

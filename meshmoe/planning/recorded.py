@@ -19,7 +19,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.mesh.placement.cost.inputs import ModelBytes
 from meshmoe.mesh.placement.cost.routing_sample import uniform_calls
 
-Windows = NDArray[np.integer]
+type Windows = NDArray[np.integer]
 
 _EVEN_WINDOWS = 8
 

@@ -21,7 +21,7 @@ RECORDED_EXPERTS = {"gemma-4-26b": 128, "qwen3-30b": 128, "gpt-oss-120b": 128, "
 
 _DIRECTORY = Path(__file__).parent / "data" / "responses"
 
-Routing = NDArray[np.int32]
+type Routing = NDArray[np.int32]
 """``[tokens, MoE layers, k]``, the experts that the routers chose, with -1 for none."""
 
 

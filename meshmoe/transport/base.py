@@ -77,7 +77,7 @@ class QueueFullError(PeerError):
     """The bounded queue to the peer is full, because the peer reads more slowly than this node sends."""
 
 
-LossListener = Callable[[NodeId, Lane], None]
+type LossListener = Callable[[NodeId, Lane], None]
 """Called with the peer and lane of a broken connection. Runs on the trio thread and must return at once."""
 
 
@@ -176,7 +176,7 @@ class ThreadedTransport(Transport, Protocol):
         """Let a relay filter its messages out of the data lane. Call after `hand_data`; see `InboundLane.wait`."""
 
 
-SendParcel = Callable[[Sequence[Frame]], Awaitable[None]]
+type SendParcel = Callable[[Sequence[Frame]], Awaitable[None]]
 """Sends a parcel on one connection, like `Transport.send`."""
 
 
@@ -226,7 +226,7 @@ class EmulatedTransport(Transport, Protocol):
         """Undo `block`."""
 
 
-Emulation = Callable[[Transport, Mapping[NodeId, LinkShape], int], AbstractAsyncContextManager[EmulatedTransport]]
+type Emulation = Callable[[Transport, Mapping[NodeId, LinkShape], int], AbstractAsyncContextManager[EmulatedTransport]]
 """Wraps a transport in emulated links of the given shapes; the integer seeds their jitter and loss."""
 
 

@@ -18,12 +18,11 @@ from __future__ import annotations
 import struct
 import threading
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, Generic, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgpack
 import msgspec
 from msgspec import Meta
-from typing_extensions import TypeVar
 
 from meshmoe.core.errors import WireError
 from meshmoe.core.messages import Message
@@ -51,7 +50,7 @@ _ITEMS_MAX = CALL_ROWS_MAX
 # bytes stay bytes (msgspec would otherwise write base64), and keys of maps are always text.
 _BUILTIN_TYPES = (bytes,)
 
-Frame = bytes | bytearray | memoryview
+type Frame = bytes | bytearray | memoryview
 """One contiguous run of bytes. A memoryview has format ``B`` and one dimension, so that its ``len`` is its size."""
 
 HEADER_BYTES_MAX = 256 << 10
@@ -63,7 +62,7 @@ FRAMES_MAX = 16
 PARCEL_BYTES_MAX = (64 << 20) + HEADER_BYTES_MAX
 """Maximum size of a parcel: 8192 rows of 4096 bf16 values are 64 MiB. Larger data must be split."""
 
-TensorDtype = Literal["f32", "f16", "bf16"]
+type TensorDtype = Literal["f32", "f16", "bf16"]
 
 ITEM_BYTES: dict[TensorDtype, int] = {"f32": 4, "f16": 2, "bf16": 2}
 
@@ -107,10 +106,7 @@ class VersionError(WireError):
         return f"{peer} speaks protocol version {self.theirs}, this node speaks {self.ours}: upgrade meshmoe on {older}"
 
 
-MessageT_co = TypeVar("MessageT_co", bound=Message, default=Message, covariant=True)
-
-
-class Decoded(NamedTuple, Generic[MessageT_co]):
+class Decoded[M: Message](msgspec.Struct, frozen=True):
     """A decoded parcel.
 
     Attributes:
@@ -119,7 +115,7 @@ class Decoded(NamedTuple, Generic[MessageT_co]):
         tensor: The tensor's description and its bytes, whose sizes match; None if the parcel has no tensor.
     """
 
-    message: MessageT_co
+    message: M
     payload: list[Frame]
     tensor: TensorFrame | None
 
@@ -174,7 +170,7 @@ class Codec:
         _check_bounds(frames)
         return frames
 
-    def decode(self, frames: Sequence[Frame]) -> Decoded:
+    def decode(self, frames: Sequence[Frame]) -> Decoded[Message]:
         """Decode and validate a parcel.
 
         Raises:

@@ -23,12 +23,12 @@ KV_READ_BLOCKS_MAX = 256
 KV_RUNS_MAX = 1024
 """Maximum number of runs in each list of a `KvHeld`."""
 
-BlockCount = Annotated[int, Meta(ge=0, le=KV_BLOCKS_MAX)]
+type BlockCount = Annotated[int, Meta(ge=0, le=KV_BLOCKS_MAX)]
 
-LayerBitmap = Annotated[bytes, Meta(max_length=64)]
+type LayerBitmap = Annotated[bytes, Meta(max_length=64)]
 """A set of layers: bit i of this little-endian number stands for layer i."""
 
-KvProblem = Literal["", "full", "closed", "slow", "failed"]
+type KvProblem = Literal["", "full", "closed", "slow", "failed"]
 """Why a pull stopped early: the cache is full, the node does not receive, prefill is faster, or the sources failed."""
 
 

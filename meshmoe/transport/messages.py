@@ -53,9 +53,9 @@ STEP_ROWS_MAX = 256
 PROGRESS_CALLS_MAX = 256
 """Maximum number of calls in one `PipelineProgress`."""
 
-Rows = Annotated[list[Annotated[int, Meta(ge=0, lt=CALL_ROWS_MAX)]], Meta(max_length=CALL_ROWS_MAX)]
+type Rows = Annotated[list[Annotated[int, Meta(ge=0, lt=CALL_ROWS_MAX)]], Meta(max_length=CALL_ROWS_MAX)]
 
-BasisDigest = Annotated[bytes, Meta(max_length=8)]
+type BasisDigest = Annotated[bytes, Meta(max_length=8)]
 """A digest of the caller's weights and arithmetic (`meshmoe.network.compatibility`).
 
 A receiver with another digest refuses the call. An empty digest is not checked.
@@ -224,7 +224,7 @@ class SequenceRows(msgspec.Struct, array_like=True, frozen=True):
     then the second and the third. If the positions are consecutive, only the first row's are sent."""
 
 
-StageMicroseconds = Annotated[tuple[Annotated[int, Meta(ge=0, lt=1 << 40)], ...], Meta(max_length=256)]
+type StageMicroseconds = Annotated[tuple[Annotated[int, Meta(ge=0, lt=1 << 40)], ...], Meta(max_length=256)]
 
 
 class PipelineCall(CallMessage, frozen=True, tag="span", rename={"ranges": "hops", "sequences": "texts"}):
@@ -409,7 +409,7 @@ class ResponseHead(msgspec.Struct, array_like=True, frozen=True):
     """The copy that has answered as the reference, or is too small for the request."""
 
 
-ExchangeId = Annotated[int, Meta(ge=0, lt=1 << 62)]
+type ExchangeId = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
 
 class ForwardCall(CallMessage, frozen=True, tag="forward"):

@@ -13,7 +13,7 @@ import logging
 import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -22,14 +22,13 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.core.token_bucket import TokenBucket
 from meshmoe.transport.base import Parcel, QueueFullError, ThreadedTransport, Transport, UnreachableError, run_soon
-from meshmoe.transport.codec import CODEC, Decoded, Frame, MessageT_co, TensorFrame, VersionError
+from meshmoe.transport.codec import CODEC, Decoded, Frame, TensorFrame, VersionError
 
 logger = logging.getLogger(__name__)
 
-Handler = Callable[[Parcel, Decoded[MessageT_co]], None]
+type Handler[M: Message] = Callable[[Parcel, Decoded[M]], None]
 """Called with the parcel and its decoded message, by default on the trio thread. Must return at once."""
 
-_M = TypeVar("_M", bound=Message)
 
 _BATCH_MAX = 64
 """Messages handled before other tasks get a turn: a flood on one lane must not starve the node."""
@@ -62,8 +61,8 @@ class Messenger:
         self.on_version_error: list[Callable[[Parcel, VersionError], None]] = []
         """Called for each message of another protocol version on the control lane."""
 
-    def on(
-        self, message_type: type[_M], handler: Handler[_M], *, from_guests: bool = False, anywhere: bool = False
+    def on[M: Message](
+        self, message_type: type[M], handler: Handler[M], *, from_guests: bool = False, anywhere: bool = False
     ) -> None:
         """Register the handler for a message type, replacing any earlier one.
 
@@ -212,7 +211,7 @@ class Messenger:
             return
         self._handle(parcel, decoded)
 
-    def _handle(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _handle(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         handler = self._handlers.get(type(decoded.message))
         if handler is None:
             self._fault("unexpected_message", parcel, type(decoded.message).__name__)
@@ -230,7 +229,7 @@ class Messenger:
     def _has_parted(self, parcel: Parcel) -> bool:
         return parcel.generation <= self.parted.get(parcel.sender, -1)
 
-    def _failed(self, parcel: Parcel, decoded: Decoded, error: Exception) -> None:
+    def _failed(self, parcel: Parcel, decoded: Decoded[Message], error: Exception) -> None:
         if isinstance(error, PeerError):  # the handler found that the message does not fit the model or the mesh
             self._fault("bad_message", parcel, error)
         else:  # a bug in this node, which must not let a message crash it

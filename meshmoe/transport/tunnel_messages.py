@@ -11,7 +11,7 @@ from meshmoe.mesh.gossip.reach import PATH_NODES_MAX
 
 SECRET_BYTES = 32
 
-_Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
+type _Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 
 
 class CallBack(Message, frozen=True, tag="call_back"):

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx2
 import pytest
@@ -21,8 +21,6 @@ from meshmoe.api.http import server
 from meshmoe.api.http.server import ApiAddresses, serve_api
 from meshmoe.client.answer import NO_TLS
 from meshmoe.core.errors import cause
-
-Result = TypeVar("Result")
 
 
 class Served:
@@ -101,7 +99,7 @@ class Served:
             patch.setattr(server, "STOP_GRACE_S", 50.0)
             return self.stop() < 40
 
-    def call(self, function: Callable[[], Result]) -> Result:
+    def call[Result](self, function: Callable[[], Result]) -> Result:
         """Run ``function`` in the server's thread."""
         return trio.from_thread.run_sync(function, trio_token=self._token)
 

@@ -26,7 +26,7 @@ from tests.api.chatting import ChattingService
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
-Opened = Callable[..., Page]
+type Opened = Callable[..., Page]
 
 _EXCHANGE = ExchangeStatus(
     at_s=0.0,

@@ -12,7 +12,7 @@ from meshmoe.status.schema import LeaveProgress
 from tests.api.serving import Served
 from tests.cli.conftest import start
 
-Invoke = Callable[..., Result]
+type Invoke = Callable[..., Result]
 
 
 def test_reports_its_progress(served: Served, invoke: Invoke) -> None:

@@ -23,7 +23,7 @@ from meshmoe.core.errors import CapacityError, ConfigError
 from tests.cli.conftest import start
 from tests.variants import slow_except
 
-Invoke = Callable[..., Result]
+type Invoke = Callable[..., Result]
 
 
 def test_help_shows_how(invoke: Invoke) -> None:

@@ -26,7 +26,7 @@ from tests.cli.conftest import start
 from tests.cli.terminal import Terminal
 from tests.documents.writing import pdf_of, scan, text_at
 
-Invoke = Callable[..., Result]
+type Invoke = Callable[..., Result]
 
 
 def text_of(tokens: int) -> str:

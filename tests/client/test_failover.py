@@ -35,7 +35,7 @@ from tests.api.scripted import TEXT, ScriptedService, tokenizer
 from tests.api.serving import Served
 
 TOKENS = tokenizer().encode(TEXT)[:8]
-Pair = tuple[Served, Served]
+type Pair = tuple[Served, Served]
 
 
 @pytest.fixture(autouse=True)

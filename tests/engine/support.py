@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -28,8 +28,6 @@ from meshmoe.mesh.placement.demand import Routed
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.source import WeightSource
 from meshmoe.network.transfers.calls import rows_to_send, unpack_tensor
-
-T = TypeVar("T")
 
 EDGE_12M = Path(meshmoe.model.bundled.__file__).parent / "edge-12m"
 
@@ -62,7 +60,7 @@ def subset(pool: ExpertPool, experts: Iterable[ExpertId]) -> ExpertPool:
     return other
 
 
-def on_trio(job: Job, fn: Callable[..., Awaitable[T]], *args: object) -> Call[T]:
+def on_trio[T](job: Job, fn: Callable[..., Awaitable[T]], *args: object) -> Call[T]:
     """Have ``await fn(*args)`` done while the job goes on."""
     return job.ask(lambda _: fn(*args), None)
 

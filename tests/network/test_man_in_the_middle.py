@@ -27,7 +27,7 @@ from meshmoe.transport.zmq.transport import open_zmq_transport
 from tests.network.admission_support import present, refused, unanswered, until
 from tests.node.support import open_test_mesh
 
-Change = Callable[[bytearray, int], None]
+type Change = Callable[[bytearray, int], None]
 """Changes a piece of the stream in place; is told how much of it has passed before."""
 
 # CurveZMQ's steps, by how many bytes have passed in their direction: a greeting of 64, HELLO of 200 and two of

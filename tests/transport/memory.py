@@ -36,7 +36,7 @@ from meshmoe.transport.codec import Frame
 _HOST = "memory"
 _FIRST_PORT = 1024
 
-_Address = tuple[str, int]
+type _Address = tuple[str, int]
 
 
 class MemoryHub:

@@ -33,7 +33,7 @@ from meshmoe.status.schema import ModelStatus, NodeStatus
 
 _OUTLINES_MAX = 256
 
-_State = Literal["served", "downloaded", "interrupted", "copied", "missing"]
+type _State = Literal["served", "downloaded", "interrupted", "copied", "missing"]
 
 
 class ModelChoice(msgspec.Struct, kw_only=True):

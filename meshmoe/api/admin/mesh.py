@@ -22,7 +22,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 import numpy as np
@@ -181,8 +181,6 @@ def _departure(depart: Callable[[], AbstractAsyncContextManager[AsyncIterator[Le
 
 _LIFETIME_S_MAX = 10 * 365 * 24 * 3600
 
-Body = TypeVar("Body")
-
 
 class NewTokenBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``POST /mesh/tokens``. A lifetime of 0 means that the token never expires."""
@@ -340,7 +338,7 @@ def _keeper(request: Request) -> AdmissionDriver:
     return keeper
 
 
-async def _body(request: Request, kind: type[Body]) -> Body:
+async def _body[Body](request: Request, kind: type[Body]) -> Body:
     try:
         return msgspec.json.decode(await request.body() or b"{}", type=kind)
     except msgspec.MsgspecError as error:

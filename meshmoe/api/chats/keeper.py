@@ -7,7 +7,7 @@ from collections.abc import Callable
 from copy import copy
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -23,7 +23,6 @@ from meshmoe.core.errors import NotReadyError, RequestError
 _SAVE_S = 1.0
 """How often a growing answer is stored, and so the most of it that a crash of the node can lose."""
 
-Result = TypeVar("Result")
 
 log = logging.getLogger(__name__)
 
@@ -84,12 +83,14 @@ class ChatKeeper:
                 async with self._lock:
                     self._store.close()
 
-    async def with_account(self, account: str, use: Callable[[Account], Result]) -> Result:
+    async def with_account[Result](self, account: str, use: Callable[[Account], Result]) -> Result:
         """Call ``use`` in a transaction, in a thread."""
         async with self._lock:
             return await self._transact(account, use)
 
-    async def with_chat(self, key: ChatKey, use: Callable[[StoredChat], Result], *, if_idle: bool = False) -> Result:
+    async def with_chat[Result](
+        self, key: ChatKey, use: Callable[[StoredChat], Result], *, if_idle: bool = False
+    ) -> Result:
         """Like `with_account`, for one chat. With ``if_idle``, it is refused while the chat is being answered."""
         async with self._lock:
             if if_idle:
@@ -187,10 +188,10 @@ class ChatKeeper:
                     except RequestError:
                         return  # the end of the answer reports it
 
-    async def _transact_chat(self, key: ChatKey, use: Callable[[StoredChat], Result]) -> Result:
+    async def _transact_chat[Result](self, key: ChatKey, use: Callable[[StoredChat], Result]) -> Result:
         return await self._transact(key.account, lambda account: use(account.chat(key.id)))
 
-    async def _transact(self, account: str, use: Callable[[Account], Result]) -> Result:
+    async def _transact[Result](self, account: str, use: Callable[[Account], Result]) -> Result:
         def transact() -> Result:
             with self._store.transaction(account) as opened:
                 return use(opened)

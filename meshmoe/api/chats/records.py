@@ -12,11 +12,11 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-Mode = Literal["chat", "continue"]
-Name = Annotated[str, Meta(max_length=1024)]
-Text = Annotated[str, Meta(max_length=4 << 20)]
-SettingName = Literal["system", "reasoning", "max_tokens", "temperature", "top_p", "top_k", "min_p", "seed"]
-Settings = dict[SettingName, Text]
+type Mode = Literal["chat", "continue"]
+type Name = Annotated[str, Meta(max_length=1024)]
+type Text = Annotated[str, Meta(max_length=4 << 20)]
+type SettingName = Literal["system", "reasoning", "max_tokens", "temperature", "top_p", "top_k", "min_p", "seed"]
+type Settings = dict[SettingName, Text]
 """The values of the page's form. An empty one means the model's default."""
 
 _TITLE_CHARS = 60

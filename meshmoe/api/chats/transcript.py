@@ -8,8 +8,8 @@ from typing import Any
 
 from meshmoe.api.chats.records import FileContent, Settings, Turn
 
-Json = dict[str, Any]
-ReadFile = Callable[[int], FileContent]
+type Json = dict[str, Any]
+type ReadFile = Callable[[int], FileContent]
 
 CONTINUED_TOKENS = 32
 """Unlike an answer, a completion does not end by itself, and a small model soon repeats itself."""

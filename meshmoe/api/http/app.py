@@ -199,8 +199,16 @@ class _File(NamedTuple):
 def _files() -> dict[str, _File]:
     """Return all files of the web page by name. They are read once, and nothing else is served.
 
-    The page needs no build step and loads nothing from other hosts. ``vendor/`` holds Cytoscape.js, highlight.js,
-    marked, marked-cjk-friendly and Temml with their licenses, unchanged from their npm packages.
+    The page needs no build step and loads nothing from other hosts. ``vendor/`` holds these files with their
+    licenses, unchanged from their npm packages:
+
+    - ``cytoscape`` 3.35.1: ``dist/cytoscape.min.js``
+    - ``@highlightjs/cdn-assets`` 11.13.1: ``es/highlight.min.js``
+    - ``marked`` 18.4.6: ``lib/marked.esm.js``
+    - ``marked-cjk-friendly`` 0.1.3: ``dist/index.js``, renamed to ``marked-cjk-friendly.js``
+    - ``temml`` 0.14.0: ``dist/temml.min.js``, ``dist/Temml-Local.css`` and ``dist/Temml.woff2``
+
+    The origin of the font ``stretching-signs.woff2`` is in its license file.
     """
     found: dict[str, _File] = {}
 

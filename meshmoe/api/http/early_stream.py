@@ -22,7 +22,7 @@ from meshmoe.api.ollama_models import format_time
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, error_event
 from meshmoe.core.errors import cause
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 class Preamble:

@@ -44,7 +44,7 @@ class _Event(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     progress: PromptProgressEvent | None = None
 
 
-_Call = list[_Event] | None
+type _Call = list[_Event] | None
 """The argument of one call of `Dialect.stream`, or None for `Dialect.still`."""
 
 

@@ -22,7 +22,7 @@ from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.loading import ModelCard
 
-Handler = Callable[[Request], Awaitable[ASGIApp]]
+type Handler = Callable[[Request], Awaitable[ASGIApp]]
 
 _DELAY_S = 8.0
 """A model that loads within this time checks the request itself, which spares reading its tokenizer twice."""

@@ -66,7 +66,7 @@ from meshmoe.node.served_model import ServedModel
 _MAX_TOKENS_DEFAULT = 16
 """OpenAI's default for this endpoint."""
 
-AnyChoice = CompletionChoice | ChatChoice | ChunkChoice
+type AnyChoice = CompletionChoice | ChatChoice | ChunkChoice
 
 
 class CompletionBody(GenerationFields, kw_only=True):

@@ -22,7 +22,7 @@ from meshmoe.chat.tools.model_formats import MessageReader, Part, ToolCall
 from meshmoe.chat.tools.partial_calls import PartialCall, arguments_object, is_valid, withdrawn_keys
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationStats, TokenEvent
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 _TEXTS: dict[str, tuple[str, Json, Json]] = {

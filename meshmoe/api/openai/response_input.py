@@ -33,7 +33,7 @@ from meshmoe.chat.errors import unsupported, wrong
 from meshmoe.chat.fields import JsonObjectFormat, JsonSchema, JsonSchemaFormat, TextFormat, TokensMax
 from meshmoe.chat.reasoning import effort_of
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 
 class Item(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -25,7 +25,7 @@ from meshmoe.api.request_state import state_of
 from meshmoe.api.streaming import respond
 from meshmoe.node.served_model import ServedModel
 
-_Json = dict[str, Any]
+type _Json = dict[str, Any]
 
 
 async def responses(request: Request) -> ASGIApp:

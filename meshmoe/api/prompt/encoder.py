@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import trio
@@ -19,8 +19,6 @@ from meshmoe.chat.fields import GenerationFields
 from meshmoe.chat.settings import Settings, resolve_settings
 from meshmoe.core.errors import RequestError
 from meshmoe.node.served_model import ServedModel
-
-T = TypeVar("T")
 
 _TEXT_INLINE_CHARS_MAX = 4_000
 """Shorter prompts are tokenized on the event loop, which takes a millisecond. Longer ones use a thread, because the
@@ -105,7 +103,7 @@ class PromptEncoder:
             self._require_fit(ids, param)
         return ids
 
-    async def tokenizing(self, function: Callable[[], T], length_chars: int) -> T:
+    async def tokenizing[T](self, function: Callable[[], T], length_chars: int) -> T:
         """Call a function that tokenizes this much text, while no other request uses the tokenizer."""
         if length_chars > _TEXT_INLINE_CHARS_MAX:
             # Abandoned on cancellation so that a stopping node need not wait. The limiter stays held until it ends.

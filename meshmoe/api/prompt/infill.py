@@ -14,9 +14,9 @@ import msgspec
 from transformers.utils.chat_template_utils import mark_control_tokens
 
 from meshmoe.api.prompt.encoder import PromptEncoder
-from meshmoe.api.prompt.request_body import Body
 from meshmoe.chat.control_tokens import encode_escaped
 from meshmoe.chat.errors import context_exceeded, unsupported
+from meshmoe.chat.fields import GenerationFields
 from meshmoe.node.served_model import ServedModel
 
 
@@ -68,7 +68,7 @@ def can_infill(tokenizer: Any) -> bool:
     return _format_of(_markers(tokenizer)) is not None
 
 
-def with_stop_tokens(body: Body, token_ids: Sequence[int]) -> Body:
+def with_stop_tokens[Body: GenerationFields](body: Body, token_ids: Sequence[int]) -> Body:
     """Return a copy of a request that also stops at the given tokens."""
     return msgspec.structs.replace(body, stop_token_ids=[*(body.stop_token_ids or ()), *token_ids])
 

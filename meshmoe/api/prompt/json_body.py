@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TypeVar
 
 import msgspec
 
 from meshmoe.chat.errors import wrong
 from meshmoe.core.errors import RequestError
-
-Decoded = TypeVar("Decoded")
 
 _AT_FIELD = re.compile(r"(?P<what>.*) - at (?:`key` in )?`\$\.?(?P<path>.*)`\Z", re.DOTALL)
 _NO_NUMBER = re.compile(r'"\s*[+-]?(?:nan|inf(?:inity)?)\s*"', re.IGNORECASE)
@@ -19,7 +16,7 @@ _HALF = re.compile("[\ud800-\udfff]")
 _MISSING = re.compile(r"Object missing required field `(?P<field>\w+)`")
 
 
-def decode_json(data: bytes, body_type: type[Decoded]) -> Decoded:
+def decode_json[Decoded](data: bytes, body_type: type[Decoded]) -> Decoded:
     """Parse a JSON body, ignoring the fields that ``body_type`` lacks. Raises `RequestError`."""
     encoding = json.detect_encoding(data)
     try:
@@ -35,7 +32,7 @@ def decode_json(data: bytes, body_type: type[Decoded]) -> Decoded:
         raise RequestError("the body is not usable JSON: it is nested too deeply", code="invalid_json") from None
 
 
-def _decode(text: bytes | str, body_type: type[Decoded]) -> Decoded:
+def _decode[Decoded](text: bytes | str, body_type: type[Decoded]) -> Decoded:
     """Decode JSON into a struct, with lenient numbers.
 
     8.0 is accepted as an integer, because some languages have no integer type. "0.5" is accepted as a number in fields

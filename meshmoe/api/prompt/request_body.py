@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from starlette.requests import Request
@@ -30,10 +30,8 @@ from meshmoe.engine.speculative import DraftMode, parse_draft_mode
 from meshmoe.library.matching import best_match, is_default, not_found
 from meshmoe.node.served_model import ServedModel
 
-Body = TypeVar("Body", bound=GenerationFields)
 
-
-async def read_request(request: Request, body_type: type[Body]) -> Body:
+async def read_request[Body: GenerationFields](request: Request, body_type: type[Body]) -> Body:
     """Parse a request's body, and fill in the node's reasoning effort.
 
     On a route that has not selected a model, the request must name the mesh's.
@@ -68,7 +66,7 @@ def require_model(service: ServedModel, name: str | None) -> None:
         raise not_found(name, service.model_name)
 
 
-def decode_body(data: bytes, body_type: type[Body]) -> Body:
+def decode_body[Body: GenerationFields](data: bytes, body_type: type[Body]) -> Body:
     """Parse a request's JSON body.
 
     Raises:

@@ -7,7 +7,7 @@ import json
 import logging
 import re
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -19,8 +19,6 @@ from meshmoe.chat.formats.go_templates import RESULTS_FROM_USER, arrangement_of,
 from meshmoe.chat.formats.renderers import renderer_template
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.request_limits import STOP_STRINGS_MAX
-
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -43,8 +41,8 @@ _ABILITIES = {
 
 _CONTROL_TOKEN = re.compile(r"<[^<>]+>|\[[^\[\]]+\]")
 
-_Share = Annotated[float, Meta(ge=0, le=1)]
-_Penalty = Annotated[float, Meta(ge=-2, le=2)]
+type _Share = Annotated[float, Meta(ge=0, le=1)]
+type _Penalty = Annotated[float, Meta(ge=-2, le=2)]
 
 
 class _Parameters(msgspec.Struct, rename={"repetition_penalty": "repeat_penalty", "max_tokens": "num_predict"}):
@@ -300,7 +298,7 @@ def _files_template(tokenizer: Any) -> str:
     return "" if is_own_template(template) else template
 
 
-def _decode(modelfile: Modelfile, layer: str, kind: type[T], empty: str = "{}") -> T:
+def _decode[T](modelfile: Modelfile, layer: str, kind: type[T], empty: str = "{}") -> T:
     try:
         return msgspec.json.decode(getattr(modelfile, layer) or empty, type=kind)
     except msgspec.DecodeError as error:

@@ -39,8 +39,8 @@ _DEPTH_MAX = 16
 _STEPS_MAX = 30_000
 """Limits the work for one tool, because combining a recursive schema with itself may never end."""
 
-_Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
-_Schema = dict[str, Any]
+type _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
+type _Schema = dict[str, Any]
 
 
 class _Shape(msgspec.Struct, rename="camel"):

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from meshmoe.chat.tools.fitting import value_or_text
 from meshmoe.chat.tools.schemas import item_schema, member_schema, possible_types, read_value, simple_schemas
 
-Ending = Literal["tag", "stop", "length"]
+type Ending = Literal["tag", "stop", "length"]
 """What ended the text of a call: its end tag, or else the end of the output, with this finish reason."""
 
 _FIRST_TAG = re.compile(r"<[^<>]*>?|\[[A-Z_]+\]")

@@ -21,7 +21,7 @@ from meshmoe.chat.tools.partial_calls import (
 from meshmoe.chat.tools.python_calls import python_calls, python_value
 from meshmoe.chat.tools.xml_calls import PartialXmlCall
 
-Calls = list[tuple[str, str]]
+type Calls = list[tuple[str, str]]
 """The name and the JSON arguments of each call."""
 
 _ABOUT = r'"(?:type|tool_call_id|call_id|id|index)"\s*:\s*(?:"[^"]*"|\d+)\s*'

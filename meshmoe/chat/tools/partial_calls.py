@@ -16,12 +16,11 @@ import math
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Generator
-from typing import Any, TypeVar
+from typing import Any
 
 from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, LENIENT_JSON, Ending
 
-_T = TypeVar("_T")
-Parsing = Generator[None, None, _T]
+type Parsing[_T] = Generator[None, None, _T]
 """A step of a parser. It yields when it needs more text."""
 
 _SURROGATE = re.compile("[\ud800-\udfff]")

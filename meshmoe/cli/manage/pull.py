@@ -79,7 +79,7 @@ if TYPE_CHECKING:
     from meshmoe.model.layout import Layout
     from meshmoe.model.store.manifest import Manifest
 
-_Choose = Callable[["Layout"], Collection[ExpertId]]
+type _Choose = Callable[["Layout"], Collection[ExpertId]]
 
 _LINE_S = 10.0
 _LINE_S_MAX = 300.0

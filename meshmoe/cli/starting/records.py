@@ -17,7 +17,7 @@ FLAGS_FILE = "flags.json"
 ANSWER_FILE = "first-run"
 """Exists once the user has answered the first start's question: the address of the API that was opened, or nothing."""
 
-Flags = dict[str, list[str]]
+type Flags = dict[str, list[str]]
 """The values of flags by their keys, both as ``meshmoe settings set`` takes them."""
 
 

@@ -68,8 +68,8 @@ class Label(NamedTuple):
     bold: bool
 
 
-Shape = Stroke | Disc | Label
-Drawing = list[Shape]
+type Shape = Stroke | Disc | Label
+type Drawing = list[Shape]
 
 
 def save_graph(graph: nx.Graph[str], path: Path, title: str) -> None:

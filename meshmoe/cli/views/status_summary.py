@@ -48,7 +48,7 @@ _SWITCH_OFF = {
 
 _RESTING = {"idle": "models are loaded on request", "asleep": "the shared model sleeps until a request needs it"}
 
-Row = dict[str, Text]
+type Row = dict[str, Text]
 """The cells of one table row, by column heading."""
 
 _LABEL_CHARS = 10

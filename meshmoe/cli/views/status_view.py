@@ -62,7 +62,7 @@ _PIPE_WIDTH_CHARS = 240
 _ENDED_SHOWN_MAX = 6
 """Number of recent migrations, and of recent plan changes, that ``-v`` lists."""
 
-_Detail = tuple[str, str, str]
+type _Detail = tuple[str, str, str]
 """The label, text and style of one entry of ``-v``."""
 
 

@@ -16,8 +16,8 @@ from enum import IntEnum
 from pathlib import Path
 from typing import IO, Literal, NamedTuple, NoReturn
 
-UserDir = Literal["state", "cache", "data", "config"]
-Advice = Literal["random", "willneed", "dontneed"]
+type UserDir = Literal["state", "cache", "data", "config"]
+type Advice = Literal["random", "willneed", "dontneed"]
 
 BACKGROUND_VARIABLE = "MESHMOE_BACKGROUND"
 """Tells a node that nobody watches its output. The login items and the systemd unit set it."""

@@ -11,7 +11,7 @@ from operator import itemgetter
 from meshmoe.documents.document import Run, marked
 from meshmoe.documents.pdf.geometry import Word
 
-Line = list[Word]
+type Line = list[Word]
 """Words from left to right."""
 
 SPACE_MIN = 0.15

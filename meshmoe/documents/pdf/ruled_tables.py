@@ -29,7 +29,7 @@ _COMB_WIDTH_MAX = 2.1
 _FIGURE = re.compile(r"\W*(?:[A-Z]{3} ?)?\d[\d\W]*(?:[^\W\d]{1,4}\W*)?")
 """A number, perhaps with its currency or unit."""
 
-_Cell = tuple[int, int]
+type _Cell = tuple[int, int]
 """A row and a column."""
 
 

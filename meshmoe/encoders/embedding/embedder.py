@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 import trio
@@ -44,8 +44,6 @@ _REQUESTS_MAX = 256
 """More concurrent requests for one model are refused."""
 
 _UNLOADED = "the model was unloaded: send the request again"
-
-T = TypeVar("T")
 
 
 class Embeddings(NamedTuple):
@@ -268,7 +266,7 @@ class Embedder:
             return inputs * longest <= BATCH_TOKENS
         return tokens <= BATCH_TOKENS * (_GPU_BATCH_FACTOR if network.gpu_name else 1)
 
-    async def _tokenize(self, function: Callable[[], T], line: Line) -> T:
+    async def _tokenize[T](self, function: Callable[[], T], line: Line) -> T:
         """Run a function on the tokenizer's thread, when it is the line's turn."""
         async with self._tokenizer_turn.take(line):
             return await self._run_on(self._tokenizer, function)
@@ -285,7 +283,7 @@ class Embedder:
         finally:
             cancelled.set()
 
-    async def _run_on(self, thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
+    async def _run_on[T](self, thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
         if self._network is None:
             raise NotReadyError(_UNLOADED)
         try:

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-Line = tuple[Hashable, ...]
+type Line = tuple[Hashable, ...]
 """The path of a line."""
 
 

@@ -80,7 +80,7 @@ class Columns(NamedTuple):
     ahead: Sequence[int] = ()
 
 
-Run = tuple[KvSequence, int, int, int]
+type Run = tuple[KvSequence, int, int, int]
 """Consecutive rows of one sequence: the sequence, the first row, one past the last row, and the first position."""
 
 
@@ -498,7 +498,7 @@ class ModelSizes(Protocol):
         """Dtype of hidden states."""
 
 
-RelayKey = tuple[NodeId, int, int, int]
+type RelayKey = tuple[NodeId, int, int, int]
 """A peer's sequence: its home node, its id there, and the layers computed here as a half-open range."""
 
 

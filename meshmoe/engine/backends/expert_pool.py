@@ -47,7 +47,7 @@ class PoolChange(NamedTuple):
     resident: bool
 
 
-Listener = Callable[[PoolChange], None]
+type Listener = Callable[[PoolChange], None]
 
 
 class ExpertPool:

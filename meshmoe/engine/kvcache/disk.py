@@ -168,7 +168,7 @@ class KvFiles:
 
     def read(self, name: bytes, layers: int, *, state: bool) -> Pages:
         """See `BlockArchive.read`. A damaged file is deleted."""
-        found = Pages()
+        found: Pages = {}
         for mask in self._masks.get((name, state), ()):
             if mask & layers:
                 pages = self._read(name, mask, state)

@@ -47,7 +47,7 @@ _WINDOWS_PER_CHECKPOINT = 8
 _EMPTY_BLOCK_BYTES = 4096
 """What a block without pages counts as, so that their number has a limit."""
 
-Pages = dict[int, memoryview]
+type Pages = dict[int, memoryview]
 """The bytes of some layers of one block, by layer."""
 
 

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BlockLayout, layer_mask, layers_in
 from meshmoe.engine.kvcache.memory import Memory
 
-Table = NDArray[np.int64]
+type Table = NDArray[np.int64]
 
 _SLAB_PAGES_MAX = 16
 """The largest slab, in pages of the largest size. A larger one may divide more evenly into the other sizes."""
@@ -268,7 +268,7 @@ class PageStore:
 
     def _addresses(self, memory: Memory, places: Sequence[int]) -> Table:
         if not self.tables:  # GPUs translate the addresses of whole blocks themselves.
-            return np.array(places) + memory.address
+            return np.array(places, np.int64) + memory.address
         # Block tables are signed, and AMD's addresses are high.
         return np.fromiter(map(memory.address_of, places), np.uint64, len(places)).view(np.int64)
 

@@ -38,7 +38,7 @@ from meshmoe.engine.kvcache.state import NoBlocksError, State
 _RECENT_MAX = 32
 """The number of long sequences that a pool remembers, so that a leaving node can hand them over."""
 
-Devices = Callable[[int, int], Memory] | Sequence[Region]
+type Devices = Callable[[int, int], Memory] | Sequence[Region]
 """Where a pool's memory is: a function that allocates so many pieces of a size, or one for each device's layers."""
 
 
@@ -271,7 +271,7 @@ class BlockPool:
         """Return a copy of those of the layers that the block published under ``digest`` holds."""
         layers &= self.held(digest)
         content = self.content(digest, layers)
-        found = Pages()
+        found: Pages = {}
         begin = 0
         if content is not None:
             data = content.numpy().data

@@ -75,7 +75,7 @@ class RecordFormat:
         if len(data) != self.size_bytes(layers):
             raise BadRecordError(f"it has {len(data)} bytes instead of {self.size_bytes(layers)}")
         key = self._key(name)
-        pages = Pages()
+        pages: Pages = {}
         at = 0
         for layer in layers_in(layers):
             begin = at + _HEADER.size

@@ -12,7 +12,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix, layer_mask
 from meshmoe.transport.messages import LayerRange
 
-Route = tuple[tuple[LayerRange, ...], ...]
+type Route = tuple[tuple[LayerRange, ...], ...]
 """A request's pipelines, in layer order. Its home node computes all other layers."""
 
 

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable
 from enum import IntEnum
 from queue import SimpleQueue
 from time import perf_counter
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import greenlet
 import numpy as np
@@ -30,9 +30,6 @@ import outcome
 import trio
 
 from meshmoe.transport.base import run_soon
-
-T = TypeVar("T")
-A = TypeVar("A")
 
 _SHARE_MIN = 0.25
 """The smallest fraction of higher priorities' run time that a waiting priority earns as credit."""
@@ -70,7 +67,7 @@ def earned_share(lower: Priority, higher: Priority) -> float:
     return 1.0 if is_even else _SHARE_MIN
 
 
-class RunQueue(Generic[T]):
+class RunQueue[T]:
     """A priority queue that is first come, first served within each class. It reads no clock itself.
 
     To prevent starvation, a waiting class earns `_SHARE_MIN` of the time that higher classes run, and gets a turn once
@@ -142,7 +139,7 @@ class CallAbandonedError(Exception):
     """The call that a job waits for was abandoned."""
 
 
-class Call(Generic[T]):
+class Call[T]:
     """A future for an asynchronous operation that a job has started."""
 
     def __init__(self, job: Job) -> None:
@@ -185,13 +182,13 @@ class Call(Generic[T]):
         self._outcome = result
         self._job._wake(self)
 
-    def _go_on(self, fn: Callable[[A], Awaitable[T]], argument: A) -> None:
+    def _go_on[A](self, fn: Callable[[A], Awaitable[T]], argument: A) -> None:
         """Run ``await fn(argument)`` on the trio thread as this call."""
         assert self._job._nursery is not None, "a job without a nursery makes no calls"
         self._scope = trio.CancelScope()
         self._job.post(self._job._nursery.start_soon, self._serve, self._scope, fn, argument)
 
-    async def _serve(self, scope: trio.CancelScope, fn: Callable[[A], Awaitable[T]], argument: A) -> None:
+    async def _serve[A](self, scope: trio.CancelScope, fn: Callable[[A], Awaitable[T]], argument: A) -> None:
         with scope:
             try:
                 self._outcome = outcome.Value(await fn(argument))
@@ -306,7 +303,7 @@ class Job:
         call._give_up = fn(*args, call._settle)
         return call
 
-    def ask(self, fn: Callable[[A], Awaitable[T]], argument: A) -> Call[T]:
+    def ask[A, T](self, fn: Callable[[A], Awaitable[T]], argument: A) -> Call[T]:
         """Start ``await fn(argument)`` on the trio thread, in the job's nursery."""
         call: Call[T] = Call(self)
         call._go_on(fn, argument)
@@ -383,7 +380,7 @@ class IdleTask(Protocol):
         """Make the current or the next `wait` return. Safe on any thread."""
 
 
-Message = tuple[Callable[[Any], None], Any]
+type Message = tuple[Callable[[Any], None], Any]
 """A function to call on the compute thread, and its argument."""
 
 
@@ -506,7 +503,7 @@ class JobLoop:
         """Whether anything else waits for the thread."""
         return self.stop_flag.is_set or bool(self._unwinding or self._queue)
 
-    def defer(self, fn: Callable[[A], object], argument: A) -> None:
+    def defer[A](self, fn: Callable[[A], object], argument: A) -> None:
         """Like `post`, but delayed until the job's next checkpoint or the end of its slice.
 
         A checkpoint comes right before the C library computes and releases the GIL. If the trio thread woke earlier,

@@ -18,7 +18,7 @@ import contextlib
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import trio
@@ -26,8 +26,6 @@ import trio
 from meshmoe.core.errors import MeshmoeError, OverloadedError
 from meshmoe.engine.runtime.job import Job, JobLoop, Priority
 from meshmoe.native.library import ThreadPool
-
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -57,7 +55,9 @@ class ComputeThread:
         """The number of submitted jobs that have not ended."""
         return len(self._live)
 
-    async def run(self, priority: Priority, fn: Callable[..., T], *args: Any, nursery: trio.Nursery | None = None) -> T:
+    async def run[T](
+        self, priority: Priority, fn: Callable[..., T], *args: Any, nursery: trio.Nursery | None = None
+    ) -> T:
         """Run ``fn(job, *args)`` on the compute thread, and return its result.
 
         `Job.ask` is unavailable without a ``nursery``, which must outlive this call.

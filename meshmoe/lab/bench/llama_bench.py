@@ -19,7 +19,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.llama_builds import IK_LLAMA, LLAMA, LlamaBuild
 from meshmoe.lab.bench.turns import Progress
 
-RowName = tuple[str, int, int]
+type RowName = tuple[str, int, int]
 """A case's kind, such as ``read`` (prefill) or ``write`` (decode), its concurrent requests, and their length."""
 
 _GPU_RUN_S_MAX = 600.0

@@ -75,7 +75,7 @@ class LoadFigure(msgspec.Struct, frozen=True, kw_only=True):
         rounds_per_token: Layers per decoded token that waited for a peer. None for other servers.
         hit_ratio: The share of expert calls served by the node that got the request. None for other servers.
         accepted: The share of draft tokens that were accepted. None for other servers and without drafts.
-        tokens_per_pass: Decoded tokens per forward pass. None for other servers.
+        tokens_per_pass: Decoded[Message] tokens per forward pass. None for other servers.
         remote_wait_ms: The idle time spent waiting for peers per decoded token, including its share of the prefill.
         processor_ms: The servers' CPU time per token, including prefill. None if their processes are unknown.
         wire_bytes: Bytes on the links per token, counting whole packets and including prompts, gossip and

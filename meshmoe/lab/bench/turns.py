@@ -9,15 +9,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from itertools import count
 from statistics import median
-from typing import TypeVar
 
-Key = TypeVar("Key")
-
-Progress = Callable[[str], None]
+type Progress = Callable[[str], None]
 """A callback that receives progress messages."""
 
 
-def in_turns(candidates: Mapping[Key, Callable[[], float]], turns: int) -> dict[Key, float]:
+def in_turns[Key](candidates: Mapping[Key, Callable[[], float]], turns: int) -> dict[Key, float]:
     """Measure every candidate ``turns`` times, one after the other.
 
     Args:

@@ -13,7 +13,7 @@ from meshmoe.lab.local_mesh import LocalNode, NodeFailedError
 _SILENT_S = 40.0
 """How long a silent connection is held open, unless the node closes it first."""
 
-Act = Callable[[LocalNode, Random], Awaitable[None]]
+type Act = Callable[[LocalNode, Random], Awaitable[None]]
 
 
 async def _post(node: LocalNode, path: str, body: dict[str, object]) -> None:

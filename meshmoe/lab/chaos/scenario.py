@@ -20,7 +20,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
 
-Layout = Literal["default", "groups", "run-ahead"]
+type Layout = Literal["default", "groups", "run-ahead"]
 
 LAYOUT_RTT_MS: dict[Layout, float] = {"default": 1.2, "groups": 0.3, "run-ahead": 20.0}
 """The round trip of a healthy link. Running ahead pays only where a round takes much longer than a draft token."""

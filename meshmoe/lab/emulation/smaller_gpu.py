@@ -17,7 +17,7 @@ from meshmoe.native import cuda
 from meshmoe.native.gpu import Device
 from meshmoe.native.vulkan import device as vulkan
 
-_Open = Callable[..., Sequence[Device]]
+type _Open = Callable[..., Sequence[Device]]
 
 
 def _shrink(gpu: Device, limit_bytes: int) -> None:

@@ -16,7 +16,7 @@ from torch import Tensor
 GROUP = 16
 E2M1 = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0.0, -0.5, -1, -1.5, -2, -3, -4, -6])
 
-Packed = tuple[dict[str, Tensor], Tensor]
+type Packed = tuple[dict[str, Tensor], Tensor]
 """The stored tensors by name suffix, and the dequantized weights ``[outputs, inputs]`` that they represent."""
 
 

@@ -45,7 +45,7 @@ Quantized products round their inputs to 8 bits, which can change a router's cho
 _NUMBERS_MAX = 10_000_000
 """The most parameters that a generated checkpoint may have."""
 
-_Pack = Callable[[Tensor], packers.Packed]
+type _Pack = Callable[[Tensor], packers.Packed]
 
 
 class Outcome(NamedTuple):

@@ -54,7 +54,7 @@ Each entry has the scale's byte offset, the weights' standard deviation for a sc
 scale to the first that makes the weights' mean 0 (0 if the format has no second scale).
 """
 
-Tensors = dict[str, tuple[int, ...]]
+type Tensors = dict[str, tuple[int, ...]]
 
 
 @dataclass(frozen=True)

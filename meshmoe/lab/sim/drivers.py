@@ -9,7 +9,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
@@ -29,8 +29,6 @@ from meshmoe.sharing.drivers.routes import PipelineRoutes
 from meshmoe.sharing.remote.group_links import BusyError
 
 _STEPS_PER_S = 32
-
-_T = TypeVar("_T")
 
 
 class _Host(Protocol):
@@ -141,7 +139,7 @@ class _Unlimited(PassBudget):
     def allows_routine(self) -> bool:
         return True
 
-    async def run(self, function: Callable[..., _T], *arguments: object) -> _T:
+    async def run[T](self, function: Callable[..., T], *arguments: object) -> T:
         return function(*arguments)
 
 

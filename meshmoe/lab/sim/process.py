@@ -10,7 +10,7 @@ from random import Random
 from meshmoe.core.ids import NodeId
 from meshmoe.core.virtual_clock import NEVER_S, Clock
 
-Link = tuple[NodeId, NodeId]
+type Link = tuple[NodeId, NodeId]
 """A directed link: the sender and the receiver."""
 
 

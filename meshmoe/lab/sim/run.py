@@ -7,13 +7,10 @@ import time
 from collections.abc import Callable, Generator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
-from typing import TypeVar
 
 import click
 
 from meshmoe.lab.sim import InvariantError, Outcome, run_seed
-
-_T = TypeVar("_T")
 
 
 def run_sim(seed: int, count: int, jobs: int, verbose: bool, lifecycle: bool = False) -> None:
@@ -53,7 +50,7 @@ def run_sim(seed: int, count: int, jobs: int, verbose: bool, lifecycle: bool = F
         sys.exit(1)
 
 
-def seed_results(run: Callable[..., _T], seeds: range, jobs: int, *, verbose: bool) -> Generator[_T | str, None, None]:
+def seed_results[T](run: Callable[..., T], seeds: range, jobs: int, *, verbose: bool) -> Generator[T | str, None, None]:
     """Yield each seed's outcome, or its error message, in order. With ``verbose``, a single seed prints its events."""
     if jobs == 1:
         for seed in seeds:
@@ -66,7 +63,7 @@ def seed_results(run: Callable[..., _T], seeds: range, jobs: int, *, verbose: bo
         pool.shutdown(cancel_futures=True)
 
 
-def _run(run: Callable[..., _T], seed: int, *, verbose: bool = False) -> _T | str:
+def _run[T](run: Callable[..., T], seed: int, *, verbose: bool = False) -> T | str:
     try:
         return run(seed, say=click.echo if verbose else None)
     except InvariantError as error:

@@ -47,7 +47,7 @@ REPORT_S = 1.0
 _LAG_PROBE_S = 0.5
 
 
-_Phase = Literal["joining", "serving", "leaving", "parting", "gone"]
+type _Phase = Literal["joining", "serving", "leaving", "parting", "gone"]
 
 
 class Machine(NamedTuple):

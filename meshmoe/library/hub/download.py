@@ -68,10 +68,10 @@ from meshmoe.native.packed_cache import free_disk_space
 
 logger = logging.getLogger(__name__)
 
-Progress = Callable[[str, int, int], None]
+type Progress = Callable[[str, int, int], None]
 """Receives the current activity, the bytes done and the total bytes. May be called on any thread."""
 
-_OnWeights = Callable[[dict[HubFile, Path]], None]
+type _OnWeights = Callable[[dict[HubFile, Path]], None]
 
 _SPARE_BYTES = 256 << 20
 """Disk space that is left free, so that a download does not bring the machine to a halt."""

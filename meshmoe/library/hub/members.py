@@ -17,7 +17,7 @@ from meshmoe.library.offers import RANGE_BYTES_MAX, Offer
 from meshmoe.model.files import local
 from meshmoe.model.files.names import is_mmproj, parse_hub_name, shards_of
 
-ReadRange = Callable[[str, int, int], bytes]
+type ReadRange = Callable[[str, int, int], bytes]
 """Returns a part of a member's file, given its name, an offset and a length in bytes. Raises `MeshmoeError`."""
 
 

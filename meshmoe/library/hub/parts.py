@@ -32,7 +32,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from meshmoe.core.checksums import Blake2b
 from meshmoe.core.config import Capacity
@@ -58,8 +58,6 @@ from meshmoe.model.store.manifest import Manifest, check_layout, make_manifest
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName, new_digest
 
-T = TypeVar("T")
-
 CHUNK_BYTES = 8 << 20
 WORKERS = 8
 """The number of concurrent range requests. For an expert's matrix of 3 MiB, most of the time is latency."""
@@ -69,7 +67,7 @@ MARK_BYTES = 64 << 20
 
 _LINE = re.compile(r"(\S{1,64}) (\d{1,15}) ([0-9a-f]{40})\Z")
 
-Advance = Callable[[int], None]
+type Advance = Callable[[int], None]
 """Receives the number of bytes downloaded or found on disk since the last call. May be called on any thread."""
 
 _PARTS_MAX = 1024
@@ -239,7 +237,7 @@ def _pieces(
         advance(len(piece))
 
 
-def _map_concurrently(work: Callable[[UnitName], T], units: Iterable[UnitName], stop: threading.Event) -> list[T]:
+def _map_concurrently[T](work: Callable[[UnitName], T], units: Iterable[UnitName], stop: threading.Event) -> list[T]:
     """Call a function on several units concurrently. The first failure stops all of them."""
     pool = ThreadPoolExecutor(WORKERS, thread_name_prefix="meshmoe-fetch")
     try:

@@ -33,7 +33,7 @@ from meshmoe.model.files.ollama import (
 _DEFAULT_URL = "https://registry.ollama.ai"
 _MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
 
-_Digest = Annotated[str, Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
+type _Digest = Annotated[str, Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
 
 
 class _Layer(msgspec.Struct, rename="camel"):

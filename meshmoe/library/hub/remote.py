@@ -27,7 +27,7 @@ from meshmoe.model.formats.tensors import TensorFiles, aligned_buffer, bytes_of
 from meshmoe.model.gguf.files import GgufFiles
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES
 
-ReadRange = Callable[[str, int, memoryview], None]
+type ReadRange = Callable[[str, int, memoryview], None]
 """Fills a buffer from a model's file, given the file's name and an offset in bytes."""
 
 HEAD_BYTES = 32 << 20

@@ -33,7 +33,7 @@ _NAME = r"^[\w][\w.@-]{0,31}\Z"
 _RESERVED_NAMES = ("owner", "api-key", "anonymous")
 """The names of the callers that have no such key."""
 
-KeyName = Annotated[str, Meta(pattern=_NAME)]
+type KeyName = Annotated[str, Meta(pattern=_NAME)]
 
 
 class KeyRecord(msgspec.Struct, frozen=True, array_like=True):

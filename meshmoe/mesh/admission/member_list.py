@@ -58,9 +58,9 @@ _RECORDS_PER_MESSAGE = 256
 STANDING_LABEL = "join command"
 """Labels the token that a node creates by itself, for the join command in its status."""
 
-WallClockMs = Annotated[int, Meta(ge=0, lt=1 << 50)]
-Epoch = Annotated[int, Meta(ge=1, lt=1 << 50)]
-Digest32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
+type WallClockMs = Annotated[int, Meta(ge=0, lt=1 << 50)]
+type Epoch = Annotated[int, Meta(ge=1, lt=1 << 50)]
+type Digest32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class MeshSecret(msgspec.Struct, frozen=True, array_like=True):

@@ -38,7 +38,7 @@ from meshmoe.mesh.custody.messages import BATCH_MAX, ClaimAnswers, ClaimQuestion
 from meshmoe.mesh.custody.rule import AskId, Claim
 from meshmoe.mesh.gossip.messages import STRANDED_MAX
 
-Claims = list[tuple[int, Claim]]
+type Claims = list[tuple[int, Claim]]
 """The claims on one expert, with their slots."""
 
 LOOK_S = 1.0

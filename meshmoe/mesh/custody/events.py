@@ -131,7 +131,7 @@ class HandOver(msgspec.Struct, frozen=True):
     """This node leaves: hand over everything that would be missed; ends with `HandOverEnded`."""
 
 
-CustodyEvent = (
+type CustodyEvent = (
     Tick
     | Received
     | ViewChanged
@@ -236,4 +236,4 @@ class HandOverEnded(msgspec.Struct, frozen=True):
     kept: tuple[tuple[ExpertId, str], ...] = ()
 
 
-CustodyEffect = Persist | PublishClaims | Send | ExpertEffect | HandOverProgress | HandOverEnded
+type CustodyEffect = Persist | PublishClaims | Send | ExpertEffect | HandOverProgress | HandOverEnded

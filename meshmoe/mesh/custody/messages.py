@@ -16,7 +16,7 @@ from meshmoe.mesh.custody.rule import Epoch, Slot
 BATCH_MAX = 256
 """Maximum number of queries or answers in one message, which is about 3 kB."""
 
-AskNumber = Annotated[int, Meta(ge=1, lt=1 << 53)]
+type AskNumber = Annotated[int, Meta(ge=1, lt=1 << 53)]
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):

@@ -22,20 +22,17 @@ so that the check can be handed broken ones.
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
 from meshmoe.core.ids import NodeId
 
-_T = TypeVar("_T")
-
-
 SLOTS_MAX = 2
 """Slots of an expert, where capacity allows: with two, one crash in a repair window is survived."""
 
-Slot = Annotated[int, Meta(ge=0, lt=SLOTS_MAX)]
-Epoch = Annotated[int, Meta(ge=1, lt=1 << 53)]
+type Slot = Annotated[int, Meta(ge=0, lt=SLOTS_MAX)]
+type Epoch = Annotated[int, Meta(ge=1, lt=1 << 53)]
 
 
 class Claim(NamedTuple):
@@ -216,5 +213,5 @@ class CustodyRule:
         return Custody(minted=custody.minted) if disk else Custody()
 
 
-def _put(values: tuple[_T, ...], index: int, value: _T) -> tuple[_T, ...]:
+def _put[T](values: tuple[T, ...], index: int, value: T) -> tuple[T, ...]:
     return (*values[:index], value, *values[index + 1 :])

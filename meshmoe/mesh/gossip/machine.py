@@ -83,7 +83,7 @@ class Withdraw(msgspec.Struct, frozen=True):
     values: tuple[Value, ...] = ()
 
 
-GossipEvent = Tick | Received | MemberChange | Publish | Withdraw
+type GossipEvent = Tick | Received | MemberChange | Publish | Withdraw
 
 
 class _Backlog:

@@ -49,10 +49,10 @@ TRUSTED_NETWORKS_MAX = 16
 MISS_PERCENT_MAX = 10_000
 """The most that is reported for the cost of paging or the misses of a GPU, in percent of the cost model's estimate."""
 
-Micros = Annotated[int, Meta(ge=0, lt=1 << 40)]
-PerSecond = Annotated[int, Meta(ge=0, lt=1 << 50)]
-UnixS = Annotated[int, Meta(ge=0, lt=1 << 37)]
-Bitmap = Annotated[bytes, Meta(max_length=8192)]
+type Micros = Annotated[int, Meta(ge=0, lt=1 << 40)]
+type PerSecond = Annotated[int, Meta(ge=0, lt=1 << 50)]
+type UnixS = Annotated[int, Meta(ge=0, lt=1 << 37)]
+type Bitmap = Annotated[bytes, Meta(max_length=8192)]
 
 
 class Hardware(msgspec.Struct, frozen=True, array_like=True):
@@ -404,7 +404,7 @@ class Grouping(msgspec.Struct, frozen=True, array_like=True):
     """Whether it runs with ``--groups always``."""
 
 
-Value = (
+type Value = (
     NodeInfo
     | Load
     | Links
@@ -587,9 +587,9 @@ ENTRIES_MAX = 4096
 NODES_MAX = 512
 """Maximum number of owners in one message. Digests of larger meshes are split into ranges of names."""
 
-Key = Annotated[str, Meta(pattern=r"^[a-z]{1,16}(/[0-9]{1,5})?\Z", max_length=_KEY_MAX)]
-Version = Annotated[int, Meta(ge=0, lt=1 << 53)]
-PositiveVersion = Annotated[int, Meta(ge=1, lt=1 << 53)]
+type Key = Annotated[str, Meta(pattern=r"^[a-z]{1,16}(/[0-9]{1,5})?\Z", max_length=_KEY_MAX)]
+type Version = Annotated[int, Meta(ge=0, lt=1 << 53)]
+type PositiveVersion = Annotated[int, Meta(ge=1, lt=1 << 53)]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -636,8 +636,8 @@ class NodeDigest(msgspec.Struct, frozen=True, array_like=True):
     upto: Version
 
 
-Deltas = Annotated[list[NodeDelta], Meta(max_length=NODES_MAX)]
-Digests = Annotated[list[NodeDigest], Meta(max_length=NODES_MAX)]
+type Deltas = Annotated[list[NodeDelta], Meta(max_length=NODES_MAX)]
+type Digests = Annotated[list[NodeDigest], Meta(max_length=NODES_MAX)]
 
 
 class GossipPush(Message, frozen=True, tag="gossip"):

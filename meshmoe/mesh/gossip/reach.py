@@ -23,7 +23,7 @@ _NAMES_MAX = 256
 _NAMES_BYTES_MAX = 8000
 """Leaves room for the lists' headers within the size limit of a gossip entry."""
 
-_Names = Annotated[tuple[NodeName, ...], Meta(max_length=_NAMES_MAX)]
+type _Names = Annotated[tuple[NodeName, ...], Meta(max_length=_NAMES_MAX)]
 
 
 class Reach(msgspec.Struct, frozen=True, array_like=True):
@@ -50,7 +50,7 @@ class Reach(msgspec.Struct, frozen=True, array_like=True):
         return cls(called_back=tuple(kept[0]), indirect=tuple(kept[1]), dialed=tuple(kept[2]))
 
 
-Reaches = Mapping[NodeId, Reach | None]
+type Reaches = Mapping[NodeId, Reach | None]
 """The entries of the running nodes."""
 
 

@@ -27,7 +27,7 @@ FORGET_AFTER_S = 30 * 24 * 3600
 _RECORDS_MAX = 1024
 """Beyond this number, the records that were seen longest ago are dropped."""
 
-Views = Mapping[NodeId, NodeView]
+type Views = Mapping[NodeId, NodeView]
 
 
 def held_bitmaps(view: NodeView) -> LayerBitmaps:

@@ -19,7 +19,7 @@ import hashlib
 from bisect import bisect_right, insort
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -58,8 +58,6 @@ from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
 from meshmoe.mesh.switching.records import Ledger, SwitchReport
 from meshmoe.mesh.switching.sleep import SleepReport
-
-V = TypeVar("V")
 
 
 class _Presence(msgspec.Struct, frozen=True):
@@ -704,7 +702,7 @@ def _within(experts_by_layer: Sequence[int], value: Value | None) -> Value | Non
             return Demand(value.layer, value.rates[:count])
 
 
-def _with(mapping: Mapping[int, V], layer: int, value: V | None) -> Mapping[int, V]:
+def _with[V](mapping: Mapping[int, V], layer: int, value: V | None) -> Mapping[int, V]:
     changed = dict(mapping)
     if value is None:
         changed.pop(layer, None)

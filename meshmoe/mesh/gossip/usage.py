@@ -12,8 +12,8 @@ from meshmoe.mesh.admission.api_keys import KeyName
 KEYS_SHOWN_MAX = 48
 """The most keys in an entry. So many fit even with the longest names."""
 
-_Requests = Annotated[int, Meta(ge=0, lt=1 << 32)]
-_Total = Annotated[int, Meta(ge=0, lt=1 << 53)]
+type _Requests = Annotated[int, Meta(ge=0, lt=1 << 32)]
+type _Total = Annotated[int, Meta(ge=0, lt=1 << 53)]
 
 
 class KeyUsage(msgspec.Struct, array_like=True):

@@ -13,7 +13,7 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.core.messages import ByteCount, Digest, Generation, NodeName, ShortText
 from meshmoe.mesh.switching.records import EXPERTS_MAX
 
-LayerBitmaps = Annotated[tuple[Annotated[bytes, Meta(max_length=8192)], ...], Meta(max_length=4096)]
+type LayerBitmaps = Annotated[tuple[Annotated[bytes, Meta(max_length=8192)], ...], Meta(max_length=4096)]
 """A set of experts, as one bitmap for each layer up to the last one that has any."""
 
 

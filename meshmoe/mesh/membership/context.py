@@ -7,15 +7,13 @@ import math
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from random import Random
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints
 from meshmoe.mesh.membership.config import MembershipConfig
 from meshmoe.mesh.membership.events import MembershipEffect
 from meshmoe.mesh.membership.messages import UPDATES_MAX, MemberState, MemberUpdate, update_bytes
-
-K = TypeVar("K")
 
 
 class TimerKind(IntEnum):
@@ -98,7 +96,7 @@ class Awareness:
         self._probe = min(self._config.health_max - 1, self._probe + max(0, points))
 
 
-class Timers(Generic[K]):
+class Timers[K]:
     """Deadlines by name, on the machine's clock. Setting a name again moves it.
 
     Cancelled and moved entries stay in the heap until they surface: cheaper than finding them.

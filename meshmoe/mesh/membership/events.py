@@ -69,7 +69,7 @@ class Farewell(msgspec.Struct, frozen=True):
     """Notify all members that this node is leaving. The machine returns `FarewellFinished` when it has."""
 
 
-MembershipEvent = Tick | Received | Learned | Moved | Doubted | Parted | Reunited | LocalHealth | Farewell
+type MembershipEvent = Tick | Received | Learned | Moved | Doubted | Parted | Reunited | LocalHealth | Farewell
 
 
 class Connect(msgspec.Struct, frozen=True):
@@ -138,4 +138,4 @@ class FarewellFinished(msgspec.Struct, frozen=True):
     """All members have been notified, and the process may end."""
 
 
-MembershipEffect = Connect | Disconnect | Send | MemberChange | NameConflict | FarewellFinished
+type MembershipEffect = Connect | Disconnect | Send | MemberChange | NameConflict | FarewellFinished

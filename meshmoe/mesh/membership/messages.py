@@ -24,9 +24,9 @@ SYNC_MEMBERS_MAX = 256
 ACCUSERS_MAX = 8
 """Maximum number of accusers in a suspicion. It exceeds the number of confirmations that any node waits for."""
 
-Incarnation = Annotated[int, Meta(ge=0, lt=1 << 32)]
-ProbeId = Annotated[int, Meta(ge=0, lt=1 << 32)]
-Attempt = Annotated[int, Meta(ge=0, lt=256)]
+type Incarnation = Annotated[int, Meta(ge=0, lt=1 << 32)]
+type ProbeId = Annotated[int, Meta(ge=0, lt=1 << 32)]
+type Attempt = Annotated[int, Meta(ge=0, lt=256)]
 
 
 class MemberUpdate(msgspec.Struct, frozen=True, array_like=True):
@@ -54,7 +54,7 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True):
             raise ValueError("an alive member needs endpoints")
 
 
-Updates = Annotated[list[MemberUpdate], Meta(max_length=UPDATES_MAX)]
+type Updates = Annotated[list[MemberUpdate], Meta(max_length=UPDATES_MAX)]
 
 
 class Probe(Message, frozen=True, tag="probe"):

@@ -18,7 +18,7 @@ STATES_MIN = 4
 STATES_MAX = 16
 """Between these numbers of recurrent states, they get as much memory as the context's tokens."""
 
-TokenCount = Annotated[int, Meta(ge=0, lt=1 << 32)]
+type TokenCount = Annotated[int, Meta(ge=0, lt=1 << 32)]
 
 
 class ContextNeeds(msgspec.Struct, frozen=True):

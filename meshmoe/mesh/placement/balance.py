@@ -13,11 +13,9 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Hashable, Mapping, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshmoe.mesh.placement.settings import SETTINGS
-
-_Route = TypeVar("_Route", bound=Hashable)
 
 _BLOCKS_MAX = 16384
 """The most KV blocks that are remembered for each route. A route's nodes may have dropped some of them."""
@@ -64,30 +62,30 @@ class RouteOffer(NamedTuple):
         return prefill_s + response_tokens * (speed.token_s + (others.requests + own.requests) * speed.further_s)
 
 
-class RouteChoice(NamedTuple, Generic[_Route]):
+class RouteChoice[Route: Hashable](NamedTuple):
     """A request's route, and the tokens of its prompt that it is not expected to prefill there."""
 
-    route: _Route
+    route: Route
     cached_tokens: int
 
 
-class Balancer(Generic[_Route]):
+class Balancer[Route: Hashable]:
     """Assigns one node's requests to routes."""
 
     def __init__(self, block_tokens: int) -> None:
         """``block_tokens`` is the number of tokens in a KV block."""
         self._block_tokens = block_tokens
-        self._sent: dict[_Route, OrderedDict[bytes, bool]] = {}
+        self._sent: dict[Route, OrderedDict[bytes, bool]] = {}
         """The digests of each route's blocks, least recently used first, each with whether it has been computed yet."""
 
     def choose(
         self,
-        offers: Mapping[_Route, RouteOffer],
-        loads: Mapping[_Route, RouteLoad],
+        offers: Mapping[Route, RouteOffer],
+        loads: Mapping[Route, RouteLoad],
         digests: Sequence[bytes],
         prompt_tokens: int,
         response_tokens: float,
-    ) -> RouteChoice[_Route]:
+    ) -> RouteChoice[Route]:
         """Choose the route for a new request.
 
         Args:
@@ -102,7 +100,7 @@ class Balancer(Generic[_Route]):
         most_cached = max(cached.values())
         computed = max(self.cached_tokens(route, digests, only_computed=True) for route in offers)
 
-        def time_s(choice: RouteChoice[_Route]) -> float:
+        def time_s(choice: RouteChoice[Route]) -> float:
             offer = offers[choice.route]
             copied = choice.cached_tokens - cached[choice.route]
             copy_s = copied * offer.speed.copy_s + SETTINGS.route_change_s if copied else 0.0
@@ -118,14 +116,14 @@ class Balancer(Generic[_Route]):
             return best  # No cache is lost, and a margin would give the first route more than its part of a burst.
         return best if SETTINGS.is_faster(time_s(best), time_s(kept)) else kept
 
-    def cached_tokens(self, route: _Route, digests: Sequence[bytes], *, only_computed: bool = False) -> int:
+    def cached_tokens(self, route: Route, digests: Sequence[bytes], *, only_computed: bool = False) -> int:
         """Return the length of the longest prefix that a route has been given, or that it has already computed."""
         sent = self._sent.get(route, OrderedDict())
         has = sent.get if only_computed else sent.__contains__
         blocks = next((at for at, digest in enumerate(digests) if not has(digest)), len(digests))
         return blocks * self._block_tokens
 
-    def remember(self, route: _Route, digests: Sequence[bytes], *, is_computed: bool = False) -> None:
+    def remember(self, route: Route, digests: Sequence[bytes], *, is_computed: bool = False) -> None:
         """Record that a route has a prefix, or is about to compute it."""
         sent = self._sent.setdefault(route, OrderedDict())
         for digest in reversed(digests):  # A prefix is forgotten from its end.
@@ -133,10 +131,10 @@ class Balancer(Generic[_Route]):
         while len(sent) > _BLOCKS_MAX:
             sent.popitem(last=False)
 
-    def forget(self, route: _Route) -> None:
+    def forget(self, route: Route) -> None:
         """Forget the prefixes of a route that has lost its cache."""
         self._sent.pop(route, None)
 
-    def keep_only(self, routes: Mapping[_Route, object]) -> None:
+    def keep_only(self, routes: Mapping[Route, object]) -> None:
         """Forget the prefixes of all other routes."""
         self._sent = {route: sent for route, sent in self._sent.items() if route in routes}

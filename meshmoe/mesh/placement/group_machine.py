@@ -108,8 +108,8 @@ class ForgetSpeed:
     """An effect: discard what the group has measured so far."""
 
 
-GroupEvent = Placed | Observed | Lead | Dissolve
-GroupEffect = Lead | Dissolve | Withdraw | ForgetSpeed
+type GroupEvent = Placed | Observed | Lead | Dissolve
+type GroupEffect = Lead | Dissolve | Withdraw | ForgetSpeed
 
 
 def next_wait_s(least_s: float, last_wait_s: float, last_until_s: float, now: float) -> float:

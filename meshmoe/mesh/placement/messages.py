@@ -12,11 +12,11 @@ from msgspec import Meta
 from meshmoe.core.messages import CallMessage, NodeName
 from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
 
-Held = Annotated[bytes, Meta(max_length=16_384)]
+type Held = Annotated[bytes, Meta(max_length=16_384)]
 """See `pack_held`."""
 
 
-Answer = Literal["yes", "busy", "old", "loss"]
+type Answer = Literal["yes", "busy", "old", "loss"]
 
 
 class PlanRow(msgspec.Struct, frozen=True, array_like=True):

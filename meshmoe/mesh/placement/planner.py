@@ -114,8 +114,8 @@ class Follow:
     holders: Mapping[ExpertId, tuple[NodeId, ...]]
 
 
-PlannerEvent = PlannerView | MessageReceived | Wake | PeerRestarting
-PlannerEffect = Send | PublishPlan | Changed | Follow
+type PlannerEvent = PlannerView | MessageReceived | Wake | PeerRestarting
+type PlannerEffect = Send | PublishPlan | Changed | Follow
 
 
 @dataclass

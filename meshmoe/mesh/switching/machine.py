@@ -157,7 +157,7 @@ class Wake:
     """The time from `SwitchMachine.next_deadline` has come."""
 
 
-SwitchEvent = (Propose | Relist | LedgerReceived | PeersChanged | ModelDropped | ModelChosen) | (
+type SwitchEvent = (Propose | Relist | LedgerReceived | PeersChanged | ModelDropped | ModelChosen) | (
     Prepared | Failed | Drained | Coverage | Wake
 )
 
@@ -199,7 +199,7 @@ class ChangeModel:
     """Close this node's model, failing any requests that remain, report `ModelDropped`, and open the ledger's."""
 
 
-SwitchEffect = Share | Prepare | Fetch | Admit | ChangeModel
+type SwitchEffect = Share | Prepare | Fetch | Admit | ChangeModel
 
 
 class _Timer:

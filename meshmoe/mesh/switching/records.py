@@ -21,10 +21,10 @@ NAME_CHARS_MAX = 128
 TEXT_CHARS_MAX = 200
 """The limits on names and on reasons, which keep a ledger within one gossip entry."""
 
-Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
-Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
+type Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
+type Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 
-Stage = Literal["preparing", "refused", "loading", "reverted", "held"]
+type Stage = Literal["preparing", "refused", "loading", "reverted", "held"]
 
 _STAGES: tuple[Stage, ...] = ("preparing", "refused", "loading", "reverted", "held")
 """Of two records of one switch, the later stage wins. ``held`` beats ``reverted``, because the previous model may be
@@ -73,7 +73,7 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
 NO_MODEL = ModelRef("0" * 40, "no model", "", 0, None, 0, 1, 1, 1)
 """Stands for the model of a mesh that shares none: in handshakes, in reports, and as `Switch.previous`."""
 
-SwitchId = tuple[Generation, NodeName]
+type SwitchId = tuple[Generation, NodeName]
 """A switch's number and the node that proposed it. The greater id is the later switch."""
 
 

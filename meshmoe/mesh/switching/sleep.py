@@ -28,7 +28,7 @@ from msgspec import Meta
 
 from meshmoe.core.messages import Generation
 
-SleepStage = Literal["starting", "empty", "waking", "awake", "idle", "drained", "asleep"]
+type SleepStage = Literal["starting", "empty", "waking", "awake", "idle", "drained", "asleep"]
 """A node is ``starting`` while it looks for its mesh or fetches the trunk, and ``empty`` without a shared model."""
 
 DRAINED_S_MAX = 10.0

@@ -200,7 +200,7 @@ class Tick:
     """The time from `ModelTable.next_deadline` has come."""
 
 
-TableEvent = (
+type TableEvent = (
     (Asked | Ended | Stopped)
     | (Needs | NeedsVram | Measured | Booked | Opened | Closing | Closed)
     | (MeshState | Entered | TurnEnded | Tick)
@@ -267,4 +267,4 @@ class TakeTurn:
     key: SharedModel
 
 
-TableEffect = Admit | Reject | Open | Close | Measure | Grant | Refuse | TakeTurn
+type TableEffect = Admit | Reject | Open | Close | Measure | Grant | Refuse | TakeTurn

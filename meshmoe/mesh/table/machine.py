@@ -58,7 +58,7 @@ STOP_S = 2.0
 _MEASURE_S = 0.5
 """How often the memory is measured while a model waits for it, because other programs may free some."""
 
-Problem = Callable[[], MeshmoeError | None]
+type Problem = Callable[[], MeshmoeError | None]
 
 
 class ModelTable:

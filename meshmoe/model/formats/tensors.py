@@ -281,7 +281,7 @@ class TensorPlace(NamedTuple):
     spec: TensorSpec
 
 
-_Scan = Callable[[Path, int], Iterator[tuple[str, TensorPlace]]]
+type _Scan = Callable[[Path, int], Iterator[tuple[str, TensorPlace]]]
 """Reads a file's header, given its path and descriptor, and yields each tensor's key and location."""
 
 

@@ -16,7 +16,7 @@ import msgspec
 from tokenizers import Tokenizer
 from tokenizers.models import BPE
 
-Merges = list[tuple[str, str]]
+type Merges = list[tuple[str, str]]
 """Pairs of tokens, the first to be merged first."""
 
 _NO_MERGES = b'"merges": []'

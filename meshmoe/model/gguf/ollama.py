@@ -18,7 +18,7 @@ from typing import Any
 
 from meshmoe.core.errors import CheckpointError
 
-Shapes = Mapping[str, tuple[int, ...]]
+type Shapes = Mapping[str, tuple[int, ...]]
 """The shapes of a file's tensors, by their stored names."""
 
 _OTHER_ARCHITECTURES = {
@@ -156,7 +156,7 @@ def translate_metadata(metadata: Mapping[str, Any], origin: str, shapes: Shapes 
 
 # Each of the following functions changes the keys of the architecture (``own``, without their prefix), and the others.
 
-_Entries = dict[str, Any]
+type _Entries = dict[str, Any]
 
 
 def _gemma3(own: _Entries, others: _Entries, shapes: Shapes) -> None:

@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 _COMPACT = "-compact"
 """Ends the names of the files that earlier releases wrote for compact experts. They are deleted."""
 
-_Pack = Callable[[], Mapping[str, Matrix]]
+type _Pack = Callable[[], Mapping[str, Matrix]]
 """Reads an expert and packs its matrices into RAM."""
 
 

@@ -64,11 +64,11 @@ _WORKERS_PER_CORE = 2
 
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,511}\Z", re.ASCII)
 
-Digest = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
-Text = Annotated[str, Meta(min_length=1, max_length=512)]
-Axis = Annotated[int, Meta(ge=0, lt=1 << 40)]
-Shape = Annotated[tuple[Axis, ...], Meta(max_length=8)]
-Size = Annotated[int, Meta(ge=0, le=_UNIT_BYTES_MAX)]
+type Digest = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
+type Text = Annotated[str, Meta(min_length=1, max_length=512)]
+type Axis = Annotated[int, Meta(ge=0, lt=1 << 40)]
+type Shape = Annotated[tuple[Axis, ...], Meta(max_length=8)]
+type Size = Annotated[int, Meta(ge=0, le=_UNIT_BYTES_MAX)]
 
 
 class _Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -28,7 +28,7 @@ from meshmoe.native.packed_format import MappedFile
 _OF_LAYER = re.compile(r"\.\d+\.")
 """Matches the keys of tensors that belong to a layer."""
 
-Progress = Callable[[int], None]
+type Progress = Callable[[int], None]
 """Receives the number of bytes done so far, at intervals, on a worker thread."""
 
 

@@ -17,7 +17,7 @@ from meshmoe.core.ids import ExpertId
 
 DIGEST_BYTES = 20
 
-UnitKind = Literal["manifest", "file", "trunk", "expert", "tower", "mtp"]
+type UnitKind = Literal["manifest", "file", "trunk", "expert", "tower", "mtp"]
 
 MODEL_FILES = frozenset(
     {

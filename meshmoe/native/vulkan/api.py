@@ -11,13 +11,11 @@ from contextlib import suppress
 from ctypes import Structure, addressof, byref, c_char, c_char_p, c_float, c_uint32, c_uint64, c_void_p
 from functools import cache
 from itertools import pairwise
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from meshmoe.core.system import system
 from meshmoe.native.gpu import NO_GPU, GpuError
 from meshmoe.native.vulkan.matrices import Factors, Shape, choose_shapes
-
-_T = TypeVar("_T", bound=Structure)
 
 _WARP = 32
 AMD = 0x1002
@@ -143,7 +141,7 @@ _OPTIONAL = {
 }
 _FEATURES = _REQUIRED | _OPTIONAL
 
-_AdapterKind = Literal["discrete", "integrated", "software"]
+type _AdapterKind = Literal["discrete", "integrated", "software"]
 
 
 @cache
@@ -155,7 +153,7 @@ def loader() -> ctypes.CDLL:
     raise GpuError("there is no Vulkan driver on this machine", NO_GPU)
 
 
-def _chain(structs: Sequence[_T]) -> _T:
+def _chain[T: Structure](structs: Sequence[T]) -> T:
     """Link structs, and return the first. The caller must keep them all alive."""
     for one, following in pairwise(structs):
         one.next = addressof(following)

@@ -32,7 +32,7 @@ from meshmoe.native.vulkan.matrices import GPU_SHAPES, Shape, with_matrices
 from meshmoe.native.vulkan.translator.kernel import Kernel
 from meshmoe.native.vulkan.translator.package import unpack
 
-Variant = Literal["PORTABLE", "EMULATED_WARPS"]
+type Variant = Literal["PORTABLE", "EMULATED_WARPS"]
 """A macro of ``kernels/vulkan/platform.h``. Packages hold only the first, which suits every real GPU."""
 
 INSTALLED = LIBRARIES / "vulkan"

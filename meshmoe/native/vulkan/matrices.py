@@ -13,7 +13,7 @@ from meshmoe.native.library import Kind
 
 MATRICES_VARIABLE = "MESHMOE_VULKAN_MATRICES"
 
-Factors = Literal["int8", "float16"]
+type Factors = Literal["int8", "float16"]
 
 
 class Shape(NamedTuple):

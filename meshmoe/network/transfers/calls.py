@@ -28,6 +28,7 @@ from torch import Tensor
 
 from meshmoe.core.errors import OverloadedError, PeerError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.messages import Message
 from meshmoe.engine.backends.native.relay import RelayAnswer
 from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.network.transfers.holder_choice import choose_holders
@@ -93,7 +94,7 @@ def rows_to_send(hidden: Tensor, rows: Mapping[int, Sequence[int]]) -> tuple[Ten
     return pack_tensor(hidden[torch.tensor(distinct)]), wanted
 
 
-def read_outputs(decoded: Decoded, peer: NodeId, counts: Sequence[int], hidden: Tensor) -> list[Tensor]:
+def read_outputs(decoded: Decoded[Message], peer: NodeId, counts: Sequence[int], hidden: Tensor) -> list[Tensor]:
     """Validate an `ExpertReply` to a call with input ``[T, H]``, and split it into each expert's ``counts`` rows.
 
     Raises:
@@ -233,7 +234,7 @@ class CallTimeouts:
     backoff_s: float = 0.1
 
 
-Holders = Mapping[int, Sequence[NodeId]]
+type Holders = Mapping[int, Sequence[NodeId]]
 """For each expert that this node lacks in a layer, the peers that may be asked for it; at least one."""
 
 
@@ -295,13 +296,13 @@ class PendingCall:
         self._trio = trio.lowlevel.current_trio_token()
         self._clock = trio.lowlevel.current_clock()
         self._arrived = trio.Event()
-        self._result: Decoded | PeerError | None = None
+        self._result: Decoded[Message] | PeerError | None = None
         self.peer = peer
         self.sent_s = trio.current_time()
         self.answered_s = math.inf
         self.id = calls.begin(Question([peer], math.inf, self._settle, what, self.sent_s))
 
-    async def answer(self) -> Decoded:
+    async def answer(self) -> Decoded[Message]:
         """Wait for the answer; the caller bounds the wait.
 
         Raises:
@@ -313,7 +314,7 @@ class PendingCall:
             raise self._result
         return self._result
 
-    def _settle(self, _: NodeId, result: Decoded | PeerError) -> None:
+    def _settle(self, _: NodeId, result: Decoded[Message] | PeerError) -> None:
         self._result = result
         self.answered_s = self._clock.current_time()
         run_soon(self._trio, self._arrived.set)
@@ -368,7 +369,7 @@ class CallTable:
         """Remove a call, and return whether it was still pending. A late answer to it is then ignored."""
         return self._questions.pop(number, None) is not None
 
-    def settle(self, number: int, sender: NodeId, outcome: Decoded | RelayAnswer | PeerError) -> bool:
+    def settle(self, number: int, sender: NodeId, outcome: Decoded[Message] | RelayAnswer | PeerError) -> bool:
         """Deliver the outcome of a call.
 
         Returns:

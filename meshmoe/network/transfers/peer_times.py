@@ -107,7 +107,7 @@ _SPOT_CHECK_S_MAX = 10.0
 _CLOSE = 0.02
 """The difference, relative to the largest value, that other kernels or another dtype's rounding can explain."""
 
-Recompute = Callable[[NodeId, ExpertId, Tensor], Awaitable[Tensor]]
+type Recompute = Callable[[NodeId, ExpertId, Tensor], Awaitable[Tensor]]
 """Ask a peer for one expert's outputs of some rows."""
 
 

@@ -12,13 +12,13 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import trio
 
 from meshmoe.core.errors import MeshmoeError, PeerError, WireError
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Lane, Message
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.side_unit import SIDE_UNIT_BYTES_MAX
 from meshmoe.model.store.source import WeightSource
@@ -33,11 +33,10 @@ from meshmoe.transport.messenger import Messenger
 
 logger = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
-_Peers = Callable[[], Sequence[NodeId]]
+type _Peers = Callable[[], Sequence[NodeId]]
 
-_Piece = tuple[Frame, int]
+type _Piece = tuple[Frame, int]
 """A piece, and the size in bytes that its sender reports for the whole unit."""
 
 _UNLISTED = ("manifest", "tower", "mtp")
@@ -270,7 +269,9 @@ class UnitClient:
             raise problems[0]
 
 
-async def from_any_peer(unit: UnitName, peers: _Peers, fetch: Callable[[NodeId], Awaitable[_T]], outage_s: float) -> _T:
+async def from_any_peer[T](
+    unit: UnitName, peers: _Peers, fetch: Callable[[NodeId], Awaitable[T]], outage_s: float
+) -> T:
     """Return the result of ``fetch`` for the first peer with which it succeeds.
 
     Args:
@@ -304,7 +305,7 @@ async def from_any_peer(unit: UnitName, peers: _Peers, fetch: Callable[[NodeId],
     raise PeerError(f"{unit} could not be fetched from any peer: {problem}")
 
 
-def _check(answer: Decoded, peer: NodeId, unit: UnitName, at: int, total_bytes: int | None) -> _Piece:
+def _check(answer: Decoded[Message], peer: NodeId, unit: UnitName, at: int, total_bytes: int | None) -> _Piece:
     """Return the piece in a reply, after checking that it is the requested one."""
     message = answer.message
     if isinstance(message, UnitLacking):

@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 import trio
 
@@ -31,7 +30,6 @@ from meshmoe.state.settings import NodeSettings
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _MODEL_BYTES_MIN = 128 << 20
 """A smaller model is hashed and written in a fraction of a second."""
@@ -100,7 +98,7 @@ class FirstUse:
         if self._is_stopped:
             raise CheckpointError("the node is stopping")
 
-    async def _in_background(self, work: Callable[[], T]) -> T:
+    async def _in_background[T](self, work: Callable[[], T]) -> T:
         """Run a function on a thread of its own, whose low priority the threads that it starts inherit."""
         pool = ThreadPoolExecutor(1, "meshmoe-first-use", system.lower_thread_priority)
         try:

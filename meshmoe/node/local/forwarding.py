@@ -61,8 +61,8 @@ class Output(NamedTuple):
     more: bool
 
 
-Write = Callable[[Output], Awaitable[None]]
-Handler = Callable[[RequestHead, bytes, Write], Awaitable[None]]
+type Write = Callable[[Output], Awaitable[None]]
+type Handler = Callable[[RequestHead, bytes, Write], Awaitable[None]]
 """Answers a forwarded request, given its head and body."""
 
 

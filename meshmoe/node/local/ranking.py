@@ -101,9 +101,9 @@ class Attempt(NamedTuple):
     context_tokens_min: int = 0
 
 
-Failures = Mapping[Attempt, Failure]
+type Failures = Mapping[Attempt, Failure]
 
-Chooser = Callable[[Holder, Sequence[Holder]], NodeId]
+type Chooser = Callable[[Holder, Sequence[Holder]], NodeId]
 """Given the reference and its equal copies, all with offers, returns the node that would finish first."""
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -16,7 +15,6 @@ from meshmoe.node.local.ranking import Reference
 
 logger = logging.getLogger(__name__)
 
-_Value = TypeVar("_Value")
 
 _NAMES_MAX = 1024
 """Beyond this number, the names that were used longest ago are dropped."""
@@ -73,7 +71,7 @@ class References:
         if asked != model or asked in self._stored.full_names:
             self._put(self._stored.full_names, asked, model)
 
-    def _put(self, table: dict[str, _Value], name: str, value: _Value) -> None:
+    def _put[Value](self, table: dict[str, Value], name: str, value: Value) -> None:
         known = table.pop(name, None)
         table[name] = value
         if len(table) > _NAMES_MAX:

@@ -81,7 +81,7 @@ _CHECK_S = 10.0
 _TIMED_IMAGES = 4
 """The speed is that of so many recent images."""
 
-_EncodeElsewhere = Callable[[PreparedImage, int], Awaitable[tuple[NodeId, torch.Tensor] | None]]
+type _EncodeElsewhere = Callable[[PreparedImage, int], Awaitable[tuple[NodeId, torch.Tensor] | None]]
 
 
 class VisionService:

@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 FREE_BYTES_MIN = 256 << 20
 """Memory that local models leave to the rest of the machine."""
 
-Opener = Callable[[Any, "Reserve", Meters], AbstractAsyncContextManager[Any]]
+type Opener = Callable[[Any, "Reserve", Meters], AbstractAsyncContextManager[Any]]
 """Loads the local model with some key for the duration of a block."""
 
 

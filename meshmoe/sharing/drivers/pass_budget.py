@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
 
@@ -21,8 +20,6 @@ _CPU_SHARE = 0.005
 
 _POSTPONED_S_MAX = 60.0
 """The longest pause between two of them, so that a node that is always busy still follows a drift."""
-
-T = TypeVar("T")
 
 
 class PassBudget:
@@ -44,7 +41,7 @@ class PassBudget:
         self._state = state
         return is_routine and not self.allows_routine()
 
-    async def run(self, function: Callable[..., T], *arguments: object) -> T:
+    async def run[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Call a function in a worker thread. Its CPU time counts if the node computes meanwhile."""
 
         def timed() -> tuple[T, float]:

@@ -15,7 +15,7 @@ import numpy as np
 import trio
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Lane, Message
 from meshmoe.core.units import format_duration
 from meshmoe.mesh.custody.rule import NodeRun
 from meshmoe.mesh.membership.events import Send
@@ -259,7 +259,7 @@ class PlacementDriver:
             self._woken.set()
             await trio.sleep(_VIEW_S)
 
-    def _received(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _received(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         if self.peers.has_other_model(parcel.sender):
             return
         if len(self._inbox) >= _INBOX_MAX:

@@ -31,7 +31,7 @@ from torch import Tensor
 
 from meshmoe.core.errors import ExpertUnavailableError, PeerError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Lane, Message
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import LayerCall, PassRows, Pipeline, PipelineError, RangeOutput
@@ -152,7 +152,7 @@ class Client:
     def _on_progress(self, parcel: Parcel, decoded: Decoded[PipelineProgress]) -> None:
         self._watch.reported(parcel.sender, decoded.message.calls)
 
-    def _settle(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _settle(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         """On any thread."""
         message = decoded.message
         assert isinstance(message, ExpertReply | ExpertMoved | CallFailed | PipelineReply | PipelineFailed)
@@ -329,11 +329,13 @@ class Client:
         except PeerError as error:
             return str(error)
 
-    def _observe(self, asked: PendingCall, decoded: Decoded) -> None:
+    def _observe(self, asked: PendingCall, decoded: Decoded[Message]) -> None:
         if isinstance(decoded.message, ExpertReply):
             self._mesh.observe_call(asked.peer, asked.answered_s - asked.sent_s - decoded.message.compute_us / 1e6)
 
-    def _take(self, decoded: Decoded, peer: NodeId, experts: list[int], call: LayerCall, search: _Search) -> str:
+    def _take(
+        self, decoded: Decoded[Message], peer: NodeId, experts: list[int], call: LayerCall, search: _Search
+    ) -> str:
         """Apply an answer. Returns a description of the problem, or an empty string."""
         message = decoded.message
         if isinstance(message, CallFailed):
@@ -455,7 +457,7 @@ class Client:
         rows: PassRows,
         done: Callable[[RangeOutput | Exception], None],
         peer: NodeId,
-        outcome: Decoded | PeerError,
+        outcome: Decoded[Message] | PeerError,
     ) -> None:
         """On any thread."""
         try:
@@ -479,7 +481,7 @@ class Client:
             at = end
         return done(found)
 
-    def _read_reply(self, pipeline: Pipeline, rows: PassRows, decoded: Decoded, peer: NodeId) -> RangeOutput:
+    def _read_reply(self, pipeline: Pipeline, rows: PassRows, decoded: Decoded[Message], peer: NodeId) -> RangeOutput:
         """Validate a pipeline's reply and return its output. Raises `PipelineError` or `WireError`."""
         assert self._model is not None
         message = decoded.message

@@ -45,7 +45,7 @@ _PAUSE_STEPS_MAX = 1024
 _KEPT_MAX = 1024
 """Maximum number of pipelines to remember, and of sequences per pipeline."""
 
-Outcome = tuple[NodeId, RelayAnswer | PeerError]
+type Outcome = tuple[NodeId, RelayAnswer | PeerError]
 """An answer and its sender, or an error and the node that caused it."""
 
 

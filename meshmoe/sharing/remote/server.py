@@ -99,7 +99,7 @@ class Server:
 
     # -- single experts ----------------------------------------------------------------------------------------------
 
-    def _accept(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _accept(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         """On any thread."""
         call = decoded.message
         peer = parcel.sender
@@ -194,7 +194,7 @@ class Server:
 
     # -- layer ranges ------------------------------------------------------------------------------------------------
 
-    def _accept_range(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _accept_range(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         """On any thread."""
         call = decoded.message
         assert isinstance(call, PipelineCall)
@@ -306,7 +306,7 @@ class Server:
             logger.info("layers for %s: %s: %s", call.home, type(why).__name__, why)
         self._send_step(NodeId(call.home), call, PipelineFailed(id=call.id, reason=reason), None)
 
-    def _check(self, call: PipelineCall, rows: PassRows, decoded: Decoded, engine: Engine) -> None:
+    def _check(self, call: PipelineCall, rows: PassRows, decoded: Decoded[Message], engine: Engine) -> None:
         """Validate a pipeline call against the model. Raises `WireError` if it is invalid."""
         here = call.ranges[0]
         tensor = decoded.tensor

@@ -54,7 +54,7 @@ _OUTAGE_S = 60.0
 """How long a node that has no model yet waits for an absent peer. One that is loading a large model on a busy machine
 can be silent for long enough to be declared dead."""
 
-Progress = Callable[[str, int, int], None]
+type Progress = Callable[[str, int, int], None]
 """Receives the current activity, the bytes done and the total bytes."""
 
 

@@ -35,7 +35,7 @@ from meshmoe.transport.codec import Frame
 
 logger = logging.getLogger(__name__)
 
-Step = Callable[[], Awaitable[None]]
+type Step = Callable[[], Awaitable[None]]
 
 _BATCH_S = 0.5
 """While experts keep arriving, they are synced, and can be claimed, at this interval."""

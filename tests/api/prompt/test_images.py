@@ -35,7 +35,7 @@ from tests.documents.writing import scan
 from tests.engine.support import pool_of
 from tests.vision_models import continued, noise, prompted, seeing
 
-Ask = Callable[..., list[int]]
+type Ask = Callable[..., list[int]]
 SEE, COUNT = "See?", 8
 MORE = {"meshmoe": {"token_ids": True}, "ignore_eos": True, "temperature": 0, "max_tokens": COUNT}
 

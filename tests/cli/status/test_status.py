@@ -32,7 +32,7 @@ from meshmoe.status.weights import RequestRoutes, RouteStatus
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
-Invoke = Callable[..., Result]
+type Invoke = Callable[..., Result]
 
 
 def test_json_is_the_schema_as_it_is(served: Served, invoke: Invoke) -> None:

@@ -19,7 +19,7 @@ from meshmoe.status.weights import PlacementStatus
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
-Invoke = Callable[..., Result]
+type Invoke = Callable[..., Result]
 
 
 def test_svg(served: Served, invoke: Invoke, tmp_path: Path) -> None:

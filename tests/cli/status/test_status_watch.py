@@ -22,7 +22,7 @@ from meshmoe.status.schema import NodeStatus
 from tests.api.serving import Served
 from tests.cli.conftest import start
 
-Invoke = Callable[..., Result]
+type Invoke = Callable[..., Result]
 
 
 @pytest.fixture(autouse=True)

@@ -23,7 +23,7 @@ from tests.library.hub.hub_user import published as published
 from tests.library.hub.hub_user import user as user
 from tests.variants import slow_except
 
-NewUser = Callable[[str], User]
+type NewUser = Callable[[str], User]
 
 KINDS = ["gguf", "safetensors"]
 

@@ -34,7 +34,7 @@ def test_a_request_does_not_wait_for_ever_for_a_peer_that_never_drains():
     assert machine.stage == "awake"
 
 
-@pytest.mark.parametrize("stage", get_args(SleepStage))
+@pytest.mark.parametrize("stage", get_args(SleepStage.__value__))
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_requests_are_held_back_only_while_that_brings_sleep_nearer(stage, is_pinned):
     machine = awake(3600.0)

@@ -26,7 +26,7 @@ BOUND_S = 90.0
 """For any of these commands to end; on an idle machine each takes less than a second."""
 
 
-Fails = Callable[..., str]
+type Fails = Callable[..., str]
 
 
 @dataclass

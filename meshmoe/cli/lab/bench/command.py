@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -20,7 +20,6 @@ from meshmoe.cli.options import option
 if TYPE_CHECKING:
     from meshmoe.lab.bench.placement.compare import Gap, Score
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 _JSON = "Print all results as JSON."
 _JOIN = "Extra `meshmoe join` flags for the nodes."
@@ -29,7 +28,7 @@ _MAX_TOKENS = "Tokens to generate per request."
 _TOPOLOGY = "The nodes and links: a topology file, or a name such as three-rooms."
 
 
-def _contest_options(command: Command) -> Command:
+def _contest_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options that choose the contestants of ``mesh``."""
     for add in reversed(
         (

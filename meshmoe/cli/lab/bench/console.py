@@ -5,10 +5,11 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import click
 
-from meshmoe.cli.options import Command, option
+from meshmoe.cli.options import option
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.llama_builds import LlamaBuild, find_build
 
@@ -17,7 +18,7 @@ EXISTING = click.Path(exists=True, path_type=Path)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
 
 
-def turns_option(default: int = 5) -> Callable[[Command], Command]:
+def turns_option[Command: Callable[..., Any]](default: int = 5) -> Callable[[Command], Command]:
     """Return the option ``--turns``."""
     return option(
         "--turns", type=click.IntRange(1), default=default, help="Number of repetitions. The median is reported."

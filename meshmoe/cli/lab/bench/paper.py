@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import click
 import msgspec
@@ -16,8 +15,6 @@ from meshmoe.lab.bench.placement.paper_grid import grid_table, run_grid
 from meshmoe.lab.bench.placement.paper_shift import run_shift, shift_charts, shift_table
 from meshmoe.lab.bench.placement.plot import Chart, charts_svg
 from meshmoe.lab.bench.placement.tables import paper_table
-
-Result = TypeVar("Result", bound=msgspec.Struct)
 
 
 def run_experiment(requests: int, as_json: bool, sweep: bool, shift: bool, grid: bool, plot: Path | None) -> None:
@@ -66,7 +63,7 @@ def sweep_charts(scores: Sequence[PaperScore]) -> list[Chart]:
     return charts
 
 
-def _collected(results: Iterable[Result]) -> list[Result]:
+def _collected[Result: msgspec.Struct](results: Iterable[Result]) -> list[Result]:
     """Gather results, and report each one's first fields as progress."""
     found = []
     for result in results:

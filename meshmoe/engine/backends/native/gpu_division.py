@@ -38,10 +38,10 @@ Passes then have fewer rows, which costs less speed than moving weights off the 
 _KV_SHARE_MIN = 0.5
 """The least that remains of an automatic KV cache for the sake of a GPU with many of the layers with full attention."""
 
-_KvShare = Callable[[range], Fraction]
+type _KvShare = Callable[[range], Fraction]
 """Returns the share of the KV cache's size that a GPU with these layers needs; see `NativeModel.kv_share`."""
 
-KvSizing = Callable[..., NodeMemory]
+type KvSizing = Callable[..., NodeMemory]
 """Returns how a node would divide its memory if it used some GPUs. Raises `GpuError` if it should not.
 
 If the GPUs cannot hold that KV cache in equal shares, it is called again with the keyword ``kv_bytes_max``.

@@ -52,7 +52,7 @@ _GAIN_STEPS = 256
 _OWNED_ROWS_MIN = 16
 """The rows per member from which a prefill is divided by rows. Each member then reads the whole trunk."""
 
-_Work = Annotated[int, Meta(ge=0, lt=1 << 32)]
+type _Work = Annotated[int, Meta(ge=0, lt=1 << 32)]
 
 
 class GroupPass(msgspec.Struct, array_like=True, frozen=True):

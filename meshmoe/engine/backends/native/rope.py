@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from meshmoe.native.elementary import cos_sin, log, power
 
-Floats = NDArray[np.float32]
+type Floats = NDArray[np.float32]
 
 
 class Rotation(NamedTuple):

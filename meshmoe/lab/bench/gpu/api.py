@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from meshmoe.engine.engine import Engine
     from meshmoe.node.node import Node
 
-Write = Callable[[list[list[int]], int], Awaitable[list[list[float]]]]
+type Write = Callable[[list[list[int]], int], Awaitable[list[list[float]]]]
 """Generates a number of tokens for several prompts concurrently. Returns each token's arrival time in seconds."""
 
 

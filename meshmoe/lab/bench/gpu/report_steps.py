@@ -40,7 +40,7 @@ _MAIN_ROWS = ("bits", "decode:64", "replayed:64", "prefill:4096", "decode:4096",
 
 _PROMPTS = ("The quick brown fox", "def fibonacci(n):\n    return n if n < 2 else " * 6)
 
-Outcome = Literal["passed", "FAILED", "TIMED OUT", "not run"]
+type Outcome = Literal["passed", "FAILED", "TIMED OUT", "not run"]
 
 
 class Step(NamedTuple):

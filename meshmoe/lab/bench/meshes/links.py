@@ -10,7 +10,6 @@ from __future__ import annotations
 import struct
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import click
 import msgspec
@@ -35,7 +34,6 @@ _CONNECT_S_MAX = 5.0
 _ECHO = b"e"
 _TAKE = b"t"
 _GIVE = b"g"
-Result = TypeVar("Result")
 
 _COUNT = struct.Struct("!Q")
 
@@ -118,7 +116,7 @@ async def measure_link(host: str, port: int) -> LinkFigures:
     return LinkFigures(host, median, late, (high - low) / 2, out, back)
 
 
-async def _connected(host: str, port: int, work: Callable[[trio.SocketStream], Awaitable[Result]]) -> Result:
+async def _connected[Result](host: str, port: int, work: Callable[[trio.SocketStream], Awaitable[Result]]) -> Result:
     with trio.fail_after(_CONNECT_S_MAX):
         stream = await trio.open_tcp_stream(host, port)
     async with stream:

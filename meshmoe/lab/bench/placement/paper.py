@@ -111,7 +111,7 @@ class Servers(msgspec.Struct, frozen=True):
         return [_SHARES[i % len(_SHARES)] for i in range(self.servers)]
 
 
-Task = Callable[[np.random.Generator, int], NDArray[np.intp]]
+type Task = Callable[[np.random.Generator, int], NDArray[np.intp]]
 """Gives routing sets ``[tokens, layers, top_k]``."""
 
 

@@ -26,7 +26,7 @@ _BURST_PROMPT_TOKENS = 128
 _WARM_UP_TOKENS = (64, 32)
 _SLOWED_CORES = 0.2
 
-Readings = dict[tuple[str, str], float]
+type Readings = dict[tuple[str, str], float]
 """The results of one turn, by their name and unit."""
 
 

@@ -45,7 +45,7 @@ class Results(NamedTuple):
     other_tokens: list[str]
 
 
-_Samples = dict[tuple[str, str], dict[Server, list[float]]]
+type _Samples = dict[tuple[str, str], dict[Server, list[float]]]
 
 
 async def measure(servers: Sequence[Server], workload: Workload, *, alternates: bool = False) -> Results:

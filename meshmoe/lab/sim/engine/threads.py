@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import greenlet
@@ -25,8 +25,6 @@ from trio.testing import MockClock
 
 from meshmoe.engine.runtime.job import JobLoop, Message
 from meshmoe.engine.runtime.thread import ComputeThread
-
-T = TypeVar("T")
 
 _READS_MAX = 200
 """A thread gives way at least once per this many readings of the clock, so that a busy loop cannot stop time."""
@@ -58,7 +56,7 @@ class Simulation:
             self.running.reads_clock()
         return self.clock.current_time()
 
-    def run(self, main: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, main: Callable[[], Awaitable[T]]) -> T:
         """Run ``main`` with the virtual clock, without worker threads, and with every random choice seeded."""
         with ExitStack() as stack:
             for name, module in list(sys.modules.items()):
@@ -76,7 +74,7 @@ class Simulation:
             return trio.run(main, clock=self.clock)
 
 
-async def _run_inline(function: Callable[..., T], *arguments: Any, **_options: Any) -> T:
+async def _run_inline[T](function: Callable[..., T], *arguments: Any, **_options: Any) -> T:
     await trio.lowlevel.checkpoint()
     return function(*arguments)
 

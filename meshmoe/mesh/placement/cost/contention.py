@@ -99,7 +99,7 @@ class _Visits(NamedTuple):
     """For each home node's route: its time without queues, and its number of layers and its work on each node."""
 
     token_s: Floats
-    layers: Floats
+    layers: Ints
     work_s: Floats
 
     @classmethod

@@ -14,7 +14,7 @@ from functools import cache
 
 import numpy as np
 
-from meshmoe.mesh.placement.cost.inputs import Floats, Mask, MeshCosts, ModelBytes
+from meshmoe.mesh.placement.cost.inputs import Floats, Ints, Mask, MeshCosts, ModelBytes
 from meshmoe.mesh.placement.cost.paging import paged_shares
 from meshmoe.mesh.placement.cost.prefill import row_times
 from meshmoe.mesh.placement.cost.routing import fastest_routes
@@ -81,7 +81,7 @@ def gpu_shares(mesh: MeshCosts, held: Mask, current: Floats | None = None) -> Fl
 
 
 def _pooled(
-    mesh: MeshCosts, layer_bytes: Floats, paged: Floats, even: Floats, pool: Sequence[int], *, covers: bool
+    mesh: MeshCosts, layer_bytes: Ints, paged: Floats, even: Floats, pool: Sequence[int], *, covers: bool
 ) -> Floats:
     """Let the nodes of a pool take turns choosing, of the layers in their memory, those that few others have.
 
@@ -90,7 +90,7 @@ def _pooled(
     """
     assert mesh.gpus is not None
     memory_bytes = mesh.gpus.memory_bytes
-    scale = mesh.model.total_bytes / max(1, memory_bytes[pool].sum()) if covers else 1.0
+    scale = mesh.model.total_bytes / max(1, int(memory_bytes[pool].sum())) if covers else 1.0
     parts = layer_bytes / mesh.model.expert_bytes.sum(axis=1)
     layers = np.arange(parts.shape[1])
     shares = even.copy()

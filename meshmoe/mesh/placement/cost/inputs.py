@@ -21,9 +21,9 @@ from meshmoe.core.ids import NodeId
 from meshmoe.mesh.gossip.messages import CHUNK_ROWS_MAX
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
 
-Floats = NDArray[np.float64]
-Ints = NDArray[np.int64]
-Mask = NDArray[np.bool_]
+type Floats = NDArray[np.float64]
+type Ints = NDArray[np.int64]
+type Mask = NDArray[np.bool_]
 """Which experts are held. A whole placement, usually called ``held``, has the shape ``[nodes, layers, experts]``, and
 one node's part of it has the shape ``[layers, experts]``."""
 
@@ -74,7 +74,7 @@ CALLS = 64
 OWN_CALLS_MIN = 8
 """A node with fewer tokens than this in a routing sample is represented by the whole sample."""
 
-Link = tuple[float, float]
+type Link = tuple[float, float]
 """A link's round trip in seconds, and its bandwidth in bytes/s."""
 
 UNKNOWN: Link = 0.05, 12.5e6

@@ -48,7 +48,7 @@ _GENERATIONS = 3
 SIZES = ((1, 1), (2, 2), (1, 3), (3, 3), (1, 4))
 """The minimum and maximum team size of successive starts."""
 
-Team = tuple[int, ...]
+type Team = tuple[int, ...]
 
 
 class SearchResult(NamedTuple):
@@ -275,7 +275,7 @@ class _Search:
         """Return the member that leads a team, and a layer's times: the trunk's, and the slowest member's experts'."""
         mesh = self._mesh
         some = np.array(team)
-        parts = np.cumsum(mesh.capacity_bytes[some]) / max(1, mesh.capacity_bytes[some].sum())
+        parts = np.cumsum(mesh.capacity_bytes[some]) / max(1, int(mesh.capacity_bytes[some].sum()))
         who = np.searchsorted(parts[:-1], np.random.default_rng(0).random((64, max(1, round(mesh.model.mean_reads)))))
         count = (who[:, :, None] == np.arange(len(some))).sum(axis=1)  # [token, member]
         asked_s = mesh.ask_s[np.ix_(some, some)][:, None] + count * mesh.expert_s[some]

@@ -377,7 +377,7 @@ def _divide(mesh: MeshCosts, current: Mask, held: Mask, team: Ints, some: Mask) 
     often = np.where(some[layers], both.diagonal(axis1=1, axis2=2), -1.0)
     company = both + 1e-2 * often.clip(0)[:, None] + 1e-3
     # Round each layer's quotas to whole experts, so that the totals stay proportional to the members' capacities.
-    until = np.concatenate([[0.0], np.cumsum(mesh.capacity_bytes[team] / max(1, mesh.capacity_bytes[team].sum()))])
+    until = np.concatenate([[0.0], np.cumsum(mesh.capacity_bytes[team] / max(1, int(mesh.capacity_bytes[team].sum())))])
     quota = np.diff(np.floor(until * some[layers].sum(axis=1)[:, None] + (0.618 * at % 1)[:, None]), axis=1)
     meets = np.zeros((len(layers), len(team), some.shape[1]))
     # Another sample of the same workload would otherwise shuffle a team's experts:

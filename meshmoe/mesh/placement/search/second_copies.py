@@ -22,7 +22,7 @@ def displaced_layers(mesh: MeshCosts, held: Mask) -> float:
     single = held.sum(axis=0) == 1
     free_bytes = np.maximum(0, mesh.capacity_bytes - mesh.held_bytes(held))
     usable_bytes = np.minimum(free_bytes, mesh.held_bytes(single & ~held)).sum()
-    return float(max(0, sizes[single].sum() - usable_bytes) / sizes.sum(axis=1).max())
+    return max(0, int(sizes[single].sum() - usable_bytes)) / int(sizes.sum(axis=1).max())
 
 
 def with_second_copies(mesh: MeshCosts, held: Mask, nodes: Iterable[int]) -> Mask:

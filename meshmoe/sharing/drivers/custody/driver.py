@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 import trio
 
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Lane, Message
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
@@ -281,7 +281,7 @@ class CustodyDriver(CustodyInputs):
             case Adopted() | Released() | Lost() | Found():
                 self.history.record(effect)
 
-    def _received(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _received(self, parcel: Parcel, decoded: Decoded[Message]) -> None:
         if self._network.peers.has_other_model(parcel.sender):
             return
         if len(self._inbox) >= _INBOX_MAX:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
@@ -23,8 +23,6 @@ from meshmoe.transport.pacer import BackgroundPacer
 
 STALL_S = 5.0
 """How long a peer may take to answer one message. After that, another source is tried or the tokens are recomputed."""
-
-Reply = TypeVar("Reply", KvData, KvHeld, KvPulled)
 
 
 class KvPeers(Protocol):
@@ -105,7 +103,7 @@ class KvLink:
             self._nursery.start_soon(fn, *args)
         return self._nursery is not None
 
-    async def call(
+    async def call[Reply: (KvData, KvHeld, KvPulled)](
         self,
         peer: NodeId,
         lane: Lane,

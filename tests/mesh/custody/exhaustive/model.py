@@ -28,7 +28,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
 from functools import cache
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshmoe.core.ids import NodeId
 from meshmoe.mesh.custody.rule import NO_CLAIM, AskId, Claim, Custody, CustodyRule, NodeRun
@@ -111,17 +111,14 @@ class ViolationError(Exception):
     """A transition that breaks an invariant by itself."""
 
 
-_T = TypeVar("_T", bound=Hashable)
-
-
-class Index(Generic[_T]):
+class Index[T: Hashable]:
     """Small integers for values, in both directions."""
 
     def __init__(self) -> None:
-        self.values: list[_T] = []
-        self._number_of: dict[_T, int] = {}
+        self.values: list[T] = []
+        self._number_of: dict[T, int] = {}
 
-    def number(self, value: _T) -> int:
+    def number(self, value: T) -> int:
         """The integer that stands for ``value``."""
         number = self._number_of.setdefault(value, len(self.values))
         if number == len(self.values):

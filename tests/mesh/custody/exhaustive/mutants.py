@@ -13,7 +13,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.mesh.custody.rule import Ask, AskId, Claim, Custody, CustodyRule, NodeRun
 from tests.mesh.custody.exhaustive.model import Bounds
 
-Published = frozenset[tuple[int, Claim]]
+type Published = frozenset[tuple[int, Claim]]
 
 
 class MintBeforeLoad(CustodyRule):

@@ -53,7 +53,7 @@ from meshmoe.native.library import (
 from meshmoe.native.matrix import PANEL, Matrix, pack, packed_bytes, plain_matrix
 from meshmoe.native.packed_files import PackedFiles, pack_trunk
 
-Floats = NDArray[np.float32]
+type Floats = NDArray[np.float32]
 
 
 MEMORY_SHARE_MAX = 1 / 8

@@ -137,7 +137,7 @@ class VramExperts:
             self._outside[expert.layer, expert.index] = False
         for expert in kept.keys() - self._kept.keys():
             self._outside[expert.layer, expert.index] = True
-            self._layer_bytes[expert.layer] = max(self._layer_bytes[expert.layer], kept[expert].size_bytes)
+            self._layer_bytes[expert.layer] = max(int(self._layer_bytes[expert.layer]), kept[expert].size_bytes)
         self._kept = kept
         self.plan_filling()
         if stale:
