@@ -38,6 +38,9 @@ VERBATIM = [
     "2 *3* 4 and 2**-1 * 3**-2",
     "(a+b)*(c+d)*(e+f), a.*b.*c, x*=2, y*=3",
     "长*宽*高",
+    "先写 SELECT *，再写 SELECT *。",
+    "参数 *args 和 **kwargs，以及 *（星号）",
+    "从 ~~1 到 ~~十",
     "100*100/400*56",
     "Pixel *p = img->arr + img->width * i; char* q",
     "Vec<String> -> Option<&T>",
@@ -76,6 +79,7 @@ EMPHASIZED = {
     r"2 \* 3 costs \$6": ("2 * 3 costs $6", []),
     "24[1](https://example.org)": ("24[1]", []),
     "这是**3**个, **bold**는": ("这是3个, bold는", ["3", "bold"]),
+    "见 **「网」**和 *中*。": ("见 「网」和 中。", ["「网」", "中"]),
 }
 
 OPERANDS = [

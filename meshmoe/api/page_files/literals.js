@@ -21,6 +21,9 @@ const LITERAL_MARKS = new RegExp([
   String.raw`(?<=\b(?:char|int|void|float|double))${ONE_STAR}`, // char* name
 ].join("|"), "gu");
 
+/** Marks after a space close nothing, but marked-cjk-friendly lets them if a CJK character follows. So that is masked. */
+const AFTER_OPENING_MARKS = /(?<=\s[*~]{1,3})[^\s\p{ASCII}]/gu;
+
 const SIGNED_NUMBER = /^ *[-+*] +[\d($][\d\s.,$%()+*/×=-]*$/;
 const COMPARISON_OR_PROMPT = /^ *>(?:=|>> | ?(?!\d+[.)] )[-+$€£]?\.?\d)/;
 const ENVIRONMENT = /^ *\\begin\{([a-zA-Z]+\*?)\}[^]*?(?:\\end\{\1\}|$)/;
@@ -28,6 +31,7 @@ const ESCAPED_MARK = /^\\[*_$|#`~[\]<>]/;
 const PATH_OR_PATTERN = /\\[\w\\.]\S*$|\b[A-Z]:$/;
 
 const text = (raw) => ({ type: "text", raw, text: raw });
+const asLetters = (found) => "a".repeat(found.length);
 
 /** TeX outside dollar signs or brackets is source code, which keeps its backslashes and line breaks. */
 function environment(source) {
@@ -72,7 +76,7 @@ export const LITERALS = {
     { name: "backslash", level: "inline", tokenizer: backslash },
   ],
   hooks: {
-    emStrongMask: (source) => source.replace(LITERAL_MARKS, (marks) => "a".repeat(marks.length)),
+    emStrongMask: (source) => source.replace(LITERAL_MARKS, asLetters).replace(AFTER_OPENING_MARKS, asLetters),
   },
   tokenizer: {
     emStrong: (source, masked) => (masked.at(-source.length) === "*" ? false : undefined),
