@@ -31,7 +31,6 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 import httpx2
-import socksio
 from huggingface_hub import (
     constants,
     errors,
@@ -68,7 +67,7 @@ _TRIES_MAX = 5
 """The number of failed attempts at one range. Each attempt requests only the bytes that are still missing."""
 
 _TIMEOUT_S = 30.0
-"""A connection is abandoned after this long without data."""
+"""A connection is abandoned after this long without data, and so is an attempt to connect."""
 
 FIRST_BYTE_S_MAX = 600.0
 """The longest wait for a response's first byte. A caching proxy may download a large file before it sends any of it.
@@ -110,6 +109,8 @@ class PatientClient(httpx2.Client):
         Raises:
             CheckpointError: ``stop`` was set, or the server never answered.
         """
+        # $HF_HUB_ETAG_TIMEOUT may be years, which overflows the system call that waits for a connection.
+        request.extensions["timeout"] = {**request.extensions.get("timeout", {}), "connect": _TIMEOUT_S}
         waited_s = 0.0
         tries = 0
         while True:
@@ -119,8 +120,6 @@ class PatientClient(httpx2.Client):
             except httpx2.ReadTimeout:
                 self._wait_longer(request)
                 continue
-            except socksio.ProtocolError as error:  # the only error that httpx2 does not wrap
-                raise httpx2.ProxyError(f"the proxy does not speak SOCKS 5 ({error})") from None
             if answer.status_code not in _PASSING:
                 return answer
             delay_s = _retry_after_s(answer)
@@ -231,7 +230,9 @@ def translate_errors(name: str) -> Iterator[None]:
         wait_s = _retry_after_s(answer) if answer is not None else None
         if wait_s is not None:
             reason = f"the hub asks to come back in {wait_s / 60:.0f} minutes"
-        elif isinstance(error, httpx2.ConnectError):
+        elif isinstance(error, httpx2.ProxyError):
+            reason = f"the proxy in $HTTPS_PROXY or $ALL_PROXY has failed ({error})"
+        elif isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout):
             server = "Ollama's registry" if name.startswith(f"{LIBRARY_HOST}/") else constants.ENDPOINT
             reason = f"{server} cannot be reached ({error})"
         else:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import threading
+
 import pytest
 
+from meshmoe.library.hub.client import use_patient_client
 from tests.library.hub.hub_support import Hub
 
 
@@ -12,3 +15,4 @@ def in_this_process(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HUGGINGFACE_CO_URL_TEMPLATE", template)
     # As the commands do. With telemetry on, the library makes a request to the real hub.
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
+    use_patient_client(threading.Event())

@@ -102,7 +102,7 @@ class Web(socketserver.BaseRequestHandler):
     ("scheme", "told"),
     [
         ("gopher", "the environment names a proxy that cannot be used"),
-        ("socks5", "the proxy does not speak SOCKS 5"),
+        ("socks5", "the proxy in $HTTPS_PROXY or $ALL_PROXY has failed"),
     ],
 )
 def test_a_proxy_that_is_none(
@@ -304,6 +304,14 @@ def test_a_hub_that_never_answers_is_given_up(hub: Hub, monkeypatch: pytest.Monk
     hub.silent_s = [60.0, 60.0]
     with PatientClient(threading.Event()) as client, pytest.raises(CheckpointError, match="has not answered"):
         client.get(f"{hub.url}/api/models/{REPO}", timeout=0.1)
+
+
+@pytest.mark.parametrize("timeout_s", [1_500_000_000, None])
+def test_any_timeout_of_the_hubs_library_connects_within_a_bound(hub: Hub, timeout_s: float | None) -> None:
+    with PatientClient(threading.Event()) as client:
+        answer = client.get(f"{hub.url}/api/models/{REPO}", timeout=timeout_s)
+    timeouts = answer.request.extensions["timeout"]
+    assert (answer.status_code, timeouts["connect"], timeouts["read"]) == (200, 30, timeout_s)
 
 
 def test_no_answer_is_longer_than_what_hubs_send_at_once(
