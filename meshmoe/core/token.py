@@ -98,8 +98,8 @@ def decode_token(text: str) -> JoinToken:
     try:
         if not text.startswith(PREFIX) or len(text) > _TOKEN_CHARACTERS_MAX:
             raise ValueError
-        data = text.removeprefix(PREFIX)
-        return msgspec.msgpack.decode(base64.b64decode(data + "=" * (-len(data) % 4), b"-_", True), type=JoinToken)
+        data = text.removeprefix(PREFIX).replace("-", "+").replace("_", "/")
+        return msgspec.msgpack.decode(base64.b64decode(data + "=" * (-len(data) % 4), validate=True), type=JoinToken)
     except (msgspec.MsgspecError, ValueError, binascii.Error):
         # Show only the beginning, because this may be a truncated real token.
         raise ConfigError(

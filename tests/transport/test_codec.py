@@ -61,7 +61,7 @@ def test_a_tensor_travels_between_message_and_payload(dtype, rows, columns, more
     data = bytes(range(256)) * 8
     tensor = TensorFrame(header, data[: header.size_bytes])
     decoded = decode(encode(CALL, more, tensor=tensor))
-    assert decoded == (CALL, [more], tensor)
+    assert (decoded.message, decoded.payload, decoded.tensor) == (CALL, [more], tensor)
 
 
 def test_bytes_and_whole_keys_survive():

@@ -121,7 +121,7 @@ def _shapes(least: int, most: int) -> tuple[Floats, Mask]:
 
     A shape with fewer chunks ends in zeros. The first one is there twice, so that the caller can replace it.
     """
-    counts = np.append(least, np.unique(np.geomspace(least, most, _COUNTS).round()))[:, None]
+    counts = np.append([least], np.unique(np.geomspace(least, most, _COUNTS).round()))[:, None]
     index = np.arange(most)
     shapes = []
     for up, down in product(_GROWTH, repeat=2):

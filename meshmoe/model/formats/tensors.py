@@ -151,9 +151,7 @@ def _buffer_of_huge_pages(size_bytes: int, page_bytes: int) -> torch.Tensor:
 
 def bytes_of(buffer: torch.Tensor) -> memoryview:
     """The bytes of a contiguous CPU tensor as a writable view, without a copy."""
-    # Any, because numpy arrays declare the buffer protocol only from Python 3.12 on.
-    array: Any = buffer.reshape(-1).view(torch.uint8).numpy()
-    return memoryview(array)
+    return memoryview(buffer.reshape(-1).view(torch.uint8).numpy())
 
 
 def tensor_of(content: memoryview) -> torch.Tensor:

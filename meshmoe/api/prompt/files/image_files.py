@@ -85,7 +85,8 @@ def image_file(image: ContentPart, places: Sequence[str] = ()) -> bytes:
             raise RequestError(f"an image's URL is not valid: {_SEND}") from None
     try:
         # The padding may be missing, and the alphabet may be the URL-safe one.
-        return base64.urlsafe_b64decode(unquote(found.rpartition(",")[2]) + "==")
+        standard = unquote(found.rpartition(",")[2]).replace("-", "+").replace("_", "/")
+        return base64.b64decode(standard + "==")
     except ValueError:
         raise RequestError(f"an image is not valid base64: {_SEND}") from None
 
