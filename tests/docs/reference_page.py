@@ -150,8 +150,9 @@ def unsupported_fields() -> Iterator[str]:
     yield (
         "These do not change the output: `user`, `metadata`, `verbosity`, `service_tier`, `prediction`, `include` "
         "(except logprobs), `context_management`, `prompt_cache_key`, `prompt_cache_options`, "
-        "`prompt_cache_retention`, `safety_identifier`, `access_programs`, `background_options`, `image` (the options "
-        "of `/v1/responses`), `cache_prompt`, `priority`, an image's `detail`, and a reasoning budget other than 0."
+        "`prompt_cache_retention`, `safety_identifier`, `access_programs`, `background_options`, `storage_routing`, "
+        "`image` (the options of `/v1/responses`), `cache_prompt`, `priority`, an image's `detail`, and a reasoning "
+        "budget other than 0."
     )
     yield "## Reasoning switches"
     yield (
