@@ -34,6 +34,18 @@ def test_no_file_imports_a_test_file():
                 assert not imported & test_files, f"{path}: move what it needs into a helper module"
 
 
+def test_every_lazy_module_is_imported_at_the_top_of_its_file():
+    """Python ignores any other name, so a module that was renamed would silently slow down every start."""
+    sources = [path.read_bytes() for path in Path(meshmoe.__file__).parent.rglob("*.py")]
+    bodies = [ast.parse(source).body for source in sources if b"\n__lazy_modules__ = " in source]
+    assert bodies
+    for body in bodies:
+        lazy = ast.literal_eval(next(node for node in body if isinstance(node, ast.Assign)).value)
+        imported = {node.module for node in body if isinstance(node, ast.ImportFrom)}
+        imported |= {alias.name for node in body if isinstance(node, ast.Import) for alias in node.names}
+        assert set(lazy) <= imported
+
+
 def test_no_modules_import_each_other_in_a_cycle():
     imports = grimp.build_graph("meshmoe", cache_dir=None)
     graph = nx.DiGraph({module: list(imports.find_modules_directly_imported_by(module)) for module in imports.modules})

@@ -7,14 +7,18 @@ Messages of all packages put such commands in backticks, and `addressed` adapts 
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.cli.starting.own_mesh", "meshmoe.state.paths"]
+
 import re
 from contextlib import suppress
 from pathlib import Path
 
+from meshmoe.cli.starting.own_mesh import other_members
 from meshmoe.cli.starting.terminal import is_watched, node_runs
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import default_socket_path
 from meshmoe.core.system import system
+from meshmoe.state.paths import state_dirs
 
 _STARTING_ONE = ("run", "open", "launch")
 """The commands that start a node for a user at a terminal."""
@@ -104,9 +108,6 @@ def _steps(wanted: str, socket_path: Path) -> list[str]:
 
 def is_in_mesh() -> bool:
     """Return whether a node of this user remembers other members of its mesh."""
-    from meshmoe.cli.starting.own_mesh import other_members  # too slow to import for every command
-    from meshmoe.state.paths import state_dirs
-
     return any(map(other_members, state_dirs()))
 
 

@@ -6,22 +6,23 @@ thirds of the run time of ``meshmoe status``.
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.client.answer", "meshmoe.client.failover"]
+
 import http.client
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
+from meshmoe.client.answer import places_of
+from meshmoe.client.failover import Nodes
 from meshmoe.core import local_socket
 from meshmoe.core.errors import NoNodeError, raise_for, raise_if_error
 from meshmoe.core.files import check_length
 from meshmoe.core.starting import crash_log, no_node_error
-
-if TYPE_CHECKING:
-    from meshmoe.client.failover import Nodes
 
 _CONNECT_S_MAX = 5.0
 STATUS_S_MAX = 15.0
@@ -175,9 +176,6 @@ class FailoverClient(NodeClient):
 
     def _find_nodes(self) -> Nodes | None:
         if self._nodes is None and super().get("/mesh/fallbacks") != b"[]":
-            from meshmoe.client.answer import places_of
-            from meshmoe.client.failover import Nodes
-
             self._nodes = Nodes(places_of(self._path, None), learns=True)
         return self._nodes
 

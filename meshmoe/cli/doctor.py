@@ -6,6 +6,8 @@ or a request would fail, which `meshmoe.cli.starting.checks` and the running nod
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.cli.starting.checks", "trio"]
+
 import os
 import platform
 import shutil
@@ -20,6 +22,7 @@ from typing import Literal
 import click
 import msgspec
 import psutil
+import trio
 from rich.console import Console
 
 from meshmoe import __version__
@@ -28,6 +31,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.join_options import join_parameters
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.settings.schema import checked_settings
+from meshmoe.cli.starting.checks import check_start
 from meshmoe.cli.starting.upgrades import RESTART_ADVICE
 from meshmoe.cli.views.status_summary import resting_note
 from meshmoe.core.errors import ConfigError, MeshmoeError
@@ -135,8 +139,6 @@ def _self_test(add: Callable[[Finding], None]) -> None:
     for finding in (*anonymous_machine_findings(), _files()):
         add(finding)
 
-    import trio
-
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
     from meshmoe.lab.self_test import self_test
 
@@ -212,8 +214,6 @@ def _mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
 
 
 def _start(socket_path: Path, *, has_node: bool, ports: bool) -> Finding:
-    from meshmoe.cli.starting.checks import check_start
-
     try:
         check_start(socket_path, has_node=has_node, ports=ports)
     except (MeshmoeError, click.ClickException, OSError) as error:

@@ -5,6 +5,20 @@ Slow imports come after the flags are validated, so that ``--help`` and a misspe
 
 from __future__ import annotations
 
+__lazy_modules__ = [
+    "meshmoe.cli.logs",
+    "meshmoe.cli.manage.pull",
+    "meshmoe.cli.starting.last_start",
+    "meshmoe.library.places",
+    "meshmoe.network.returning",
+    "meshmoe.node.new_mesh",
+    "meshmoe.planning.topology",
+    "meshmoe.state.security",
+    "rich.console",
+    "trio",
+    "zmq",
+]
+
 import dataclasses
 import ipaddress
 import logging
@@ -15,9 +29,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+import trio
+import zmq
+from rich.console import Console
 
 from meshmoe.api.http.lan import load_tls, parse_network
 from meshmoe.api.http.listeners import (
@@ -29,9 +46,12 @@ from meshmoe.api.http.listeners import (
 )
 from meshmoe.chat.defaults import RequestDefaults
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
+from meshmoe.cli.logs import Log
+from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.cli.starting.api_key import keep_api_key, kept_api_key, kept_key_path
 from meshmoe.cli.starting.crashes import recording_crashes
+from meshmoe.cli.starting.last_start import dropped_flags
 from meshmoe.cli.starting.own_mesh import (
     leaving_warnings,
     note_chosen_state,
@@ -56,8 +76,12 @@ from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.library.finding import Flags, Start, choose_model
 from meshmoe.library.history import absolute_path, log_following, log_using_peers, read_history
 from meshmoe.library.lm_studio import lm_studio_dirs
+from meshmoe.library.places import list_copies
 from meshmoe.model.files.ollama import ollama_dirs
 from meshmoe.network.addresses import LOOPBACK, everywhere, is_here_only
+from meshmoe.network.returning import is_returning, knows_members
+from meshmoe.node.new_mesh import set_mesh_aside
+from meshmoe.planning.topology import emulated_links
 from meshmoe.state.paths import (
     data_dir,
     is_absent,
@@ -69,10 +93,8 @@ from meshmoe.state.paths import (
     state_dirs,
     was_member,
 )
+from meshmoe.state.security import has_api_keys, has_invited, member_keys, name_in_mesh, own_key_pair
 from meshmoe.state.settings import NodeSettings, auto_threads, auto_threads_max, capacity_of, default_node_name
-
-if TYPE_CHECKING:
-    from rich.console import Console
 
 _HELP = """Start a node on this machine.
 
@@ -230,14 +252,7 @@ def join(  # noqa: D103 - the help text stands above
     _require_own_socket(socket_path, model)
     check_places(settings)
 
-    import trio
-
-    from meshmoe.cli.logs import Log
-    from meshmoe.cli.manage.pull import fetched
     from meshmoe.cli.serve import live
-    from meshmoe.cli.starting.last_start import dropped_flags
-    from meshmoe.node.new_mesh import set_mesh_aside
-    from meshmoe.state.security import own_key_pair
 
     log = Log(log_format, verbose=verbose, node=node)
     invocation = click.get_current_context(silent=True)
@@ -289,8 +304,6 @@ def _stays_private(settings: NodeSettings) -> bool:
     """Return whether a node runs in the background, and nothing suggests that another machine will join it."""
     if BACKGROUND_VARIABLE not in os.environ or settings.peers or settings.insecure or settings.advertise:
         return False
-    from meshmoe.state.security import has_invited  # too slow to import for every start
-
     return not has_invited(settings.state_dir)
 
 
@@ -299,8 +312,6 @@ def _http_address(text: str, state: Path, *, keyed: bool) -> tuple[str, int]:
     parse_http_address(text, keyed=True)  # A malformed address fails before the slow import.
     with suppress(ConfigError):
         return parse_http_address(text, keyed=keyed)
-    from meshmoe.state.security import has_api_keys  # too slow to import for every start
-
     return parse_http_address(text, keyed=any(map(has_api_keys, (state, *state_dirs()))))
 
 
@@ -328,10 +339,6 @@ def _start(model: str, settings: NodeSettings, *, new_mesh: bool) -> Start:
     history = read_history(settings.state_dir)
     if not history.models:
         return Start(model)
-    from meshmoe.library.places import list_copies
-    from meshmoe.network.returning import is_returning, knows_members
-    from meshmoe.state.security import member_keys
-
     if not settings.peers and len(member_keys(settings.state_dir)) <= 1:  # it returns to the model that the user chose
         history = history.with_choice_restored()
     path = absolute_path(model)
@@ -344,8 +351,6 @@ def _with_model_if_available(
     settings: NodeSettings, text: str, console: Console, note: Callable[[str], None]
 ) -> NodeSettings:
     """Find or download a ``--model`` that the node could also get from its peers."""
-    from meshmoe.cli.manage.pull import fetched
-
     try:
         return dataclasses.replace(settings, model=fetched(MODEL_OR_NAME.convert(text, None, None), console, note))
     except (MeshmoeError, OSError) as error:
@@ -355,8 +360,6 @@ def _with_model_if_available(
 
 def _with_draft_model(settings: NodeSettings, text: str, console: Console, note: Callable[[str], None]) -> NodeSettings:
     """Find or download the ``--draft-model``. A node generates the same tokens without it, so a failure only warns."""
-    from meshmoe.cli.manage.pull import fetched
-
     try:
         return dataclasses.replace(
             settings, draft_model=fetched(MODEL_OR_NAME.convert(text, None, None), console, note)
@@ -390,8 +393,6 @@ def _kept_name(state: Path | None) -> NodeId | None:
     """Return the name that the node already has in its mesh, even if the host name has changed since."""
     if state is None or not was_member(state):
         return None
-    from meshmoe.state.security import name_in_mesh
-
     return name_in_mesh(state)
 
 
@@ -428,8 +429,6 @@ def check_places(settings: NodeSettings) -> None:
 
 def check_ports(http: tuple[str, int] | None, listen: tuple[str, int | None]) -> None:
     """Bind and release the ports of ``--http`` and ``--listen``. Raises `ConfigError`."""
-    import zmq
-
     from meshmoe.transport.zmq.options import DEFAULT_KNOBS, bind_lanes
 
     if http is not None:
@@ -445,8 +444,6 @@ def check_ports(http: tuple[str, int] | None, listen: tuple[str, int | None]) ->
 
 
 def _on_emulated_links(settings: NodeSettings, topology: str) -> NodeSettings:
-    from meshmoe.planning.topology import emulated_links
-
     links = emulated_links(topology, settings.node)
     from meshmoe.transport.emulation.links import open_impaired_transport  # slow, so validate the topology first
 

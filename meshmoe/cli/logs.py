@@ -7,6 +7,8 @@ process run, once the node has started), and any fields that the caller adds: ``
 
 from __future__ import annotations
 
+__lazy_modules__ = ["rich.logging"]
+
 import io
 import json
 import logging
@@ -17,6 +19,7 @@ from contextlib import suppress
 from typing import IO, Any, cast
 
 from rich.console import Console
+from rich.logging import RichHandler
 
 from meshmoe.cli.failures import make_nonblocking
 
@@ -67,8 +70,6 @@ class Log:
             handler = logging.StreamHandler()
             handler.setFormatter(_JsonFormatter(self._bound))
         elif sys.stderr.isatty():
-            from rich.logging import RichHandler
-
             handler = RichHandler(console=self._people, show_path=False, log_time_format="%H:%M:%S")
             handler.setFormatter(logging.Formatter("%(message)s"))
         else:

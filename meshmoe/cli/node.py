@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["rich.console", "rich.progress", "rich.table"]
+
 import sys
 import time
 from contextlib import suppress
@@ -11,6 +13,9 @@ from urllib.parse import quote
 
 import click
 import msgspec
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TextColumn
+from rich.table import Table
 
 from meshmoe.cli.advice import addressed
 from meshmoe.cli.client import NodeClient
@@ -29,9 +34,6 @@ _STOPPING_S_MAX = 30.0
 @click.option("--force", is_flag=True, help="Do not ask if the mesh needs this node. Only a terminal is ever asked.")
 def leave(socket_path: Path, force: bool = False) -> None:
     """Hand the weights that only this node holds over to other nodes, then stop it."""
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn
-
     if not force:
         _confirm_loss(socket_path, None, "Leave anyway?")
     console = Console()
@@ -113,9 +115,6 @@ def list_tokens(socket_path: Path, as_json: bool) -> None:
     if as_json:
         click.echo(msgspec.json.encode(answer))
         return
-    from rich.console import Console
-    from rich.table import Table
-
     table = Table(box=None, pad_edge=False)
     for heading in ("token", "label", "created on", "valid"):
         table.add_column(heading, overflow="fold")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.library.places"]
+
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,7 @@ import click
 from meshmoe.cli.advice import note_socket
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import SOCKET_VARIABLE, at_home, default_socket_path, gguf_files, is_gguf, require_whole
+from meshmoe.library.places import find_model, name_to_download
 
 
 class _Model(click.ParamType[Path]):
@@ -36,8 +39,6 @@ class _Model(click.ParamType[Path]):
 
 
 def _path_of(text: str) -> Path:
-    from meshmoe.library.places import find_model  # too slow to import for commands without a model
-
     if not text.strip():
         raise CheckpointError("the model's name is empty: give a path, or OWNER/NAME on Hugging Face")
     return find_model(text)
@@ -70,8 +71,6 @@ class _ModelOrName(click.ParamType[Path | str]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path | str:
         """Return the model's path, or its name on the hub if it is not complete on this machine."""
-        from meshmoe.library.places import name_to_download
-
         name = value.strip() if isinstance(value, str) else ""
         return (name and name_to_download(name)) or MODEL.convert(name or value, param, ctx)
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.state.settings", "rich.progress", "trio"]
+
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
+import trio
 from rich.console import Console
+from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from meshmoe.cli.advice import addressed, command
 from meshmoe.core.files import read_settings
@@ -16,12 +20,12 @@ from meshmoe.core.system import system
 from meshmoe.core.units import format_size, format_time_left
 from meshmoe.library.recommended import RECOMMENDED
 from meshmoe.network.addresses import is_here_only
+from meshmoe.state.settings import NodeSettings
 from meshmoe.status.schema import NodeStatus
 
 if TYPE_CHECKING:
     from meshmoe.mesh.custody.budget import LoadingProgress
     from meshmoe.node.node import Node
-    from meshmoe.state.settings import NodeSettings
 
 _PHASES = {
     "starting": "starting",
@@ -98,8 +102,6 @@ def steps(status: NodeStatus) -> list[Step]:
 
 async def show_progress(node: Node, console: Console) -> None:
     """Show the node's progress until cancelled."""
-    import trio
-
     with showing(console) as show:
         while True:
             status = node.status()
@@ -112,8 +114,6 @@ async def show_loading(node: Node, console: Console) -> None:
 
     The first batch of a node that lacks experts is always shown, because the user may be waiting for a complete copy.
     """
-    import trio
-
     if (worker := node.worker) is None:
         return
     loading = worker.custody.loading
@@ -147,8 +147,6 @@ def _held_bytes(node: Node) -> int | None:
 
 async def _show_batch(node: Node, console: Console, loading: LoadingProgress) -> None:
     """Show the progress until the node has been loading nothing for a while."""
-    import trio
-
     what = f"loading {node.status().part}s"
     console.print(f"{what}; requests are served meanwhile", soft_wrap=True)
     began_bytes = loading.done_bytes
@@ -187,8 +185,6 @@ def _holdings_note(status: NodeStatus) -> str:
 @contextmanager
 def showing(console: Console) -> Iterator[Callable[[list[Step]], None]]:
     """Yield a function that shows the current steps, in place of the earlier ones."""
-    from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-
     columns = (
         SpinnerColumn(),
         TextColumn("{task.description}", markup=False),
@@ -221,8 +217,6 @@ def showing(console: Console) -> Iterator[Callable[[list[Step]], None]]:
 
 async def wait_until_served(node: Node, console: Console) -> None:
     """Wait until the node can serve. If that needs another node, print the join command at once."""
-    import trio
-
     printed = False
     while not (status := node.status()).serving.ready:
         if not printed and status.coverage is not None and status.coverage.missing_bytes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["httpx2", "meshmoe.client.answer", "meshmoe.client.failover"]
+
 import base64
 import mimetypes
 import os
@@ -13,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import httpx2
 
 from meshmoe.cli.advice import note_remote_nodes
 from meshmoe.cli.chat.attachments import Attachment, decoded_text, is_attachment, open_attachment, with_attachments
@@ -42,6 +45,8 @@ from meshmoe.cli.client import FailoverClient
 from meshmoe.cli.options import FILE, REASONING, sampling_options, socket_option
 from meshmoe.cli.starting.terminal import can_ask, is_watched, lacks_node
 from meshmoe.cli.starting.upgrades import check_running_node
+from meshmoe.client.answer import places_of
+from meshmoe.client.failover import Nodes
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.system import system
 from meshmoe.library.matching import is_default
@@ -267,9 +272,6 @@ def _leading_model(client: Client, first: str, flag: str | None, socket_path: Pa
 
 def _connect(nodes: tuple[str, ...]) -> Client:
     """Return a client of the nodes of ``--node``. An address like ``desktop:11434`` means HTTP."""
-    from meshmoe.client.answer import places_of  # httpx2 takes long to import
-    from meshmoe.client.failover import Nodes
-
     note_remote_nodes()
     addresses = [_address(one) for node in nodes for one in _listed(node)]
     client = Nodes(places_of(addresses, os.environ.get("MESHMOE_API_KEY")))
@@ -284,8 +286,6 @@ def _listed(text: str) -> list[str]:
 
 def _address(text: str) -> str:
     """Return a URL or a socket's path. Raises `ConfigError` for an invalid URL."""
-    import httpx2
-
     address = f"http://{text}" if re.fullmatch(r"[^/\\]+:[0-9]+", text) else text
     if "://" not in address:
         return address

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.native.cuda", "meshmoe.planning.topology"]
+
 import dataclasses
 import gc
 import logging
@@ -42,12 +44,14 @@ from meshmoe.core.system import system
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.core.units import format_size
 from meshmoe.mesh.switching.records import NO_MODEL
+from meshmoe.native.cuda import start_driver
 from meshmoe.network.addresses import WILDCARDS, endpoints_now, everywhere, has_network, is_of_link, local_addresses
 from meshmoe.network.discovery import Beacon, open_beacon, places_now
 from meshmoe.network.reachability import check_peers, name_taken
 from meshmoe.network.returning import is_returning
 from meshmoe.network.stay_awake import stay_awake
 from meshmoe.node.read_ahead import reading_ahead
+from meshmoe.planning.topology import emulated_links
 from meshmoe.state.paths import was_member
 from meshmoe.state.saved_prompts import keep_expiring
 from meshmoe.state.settings import DEFAULT_PORT, NodeSettings
@@ -128,8 +132,6 @@ async def _live_announced(
             raise JoinError(f"{other.address}: {name_taken(settings.node)}")
         import_torch()
         if settings.device in ("auto", "cuda"):
-            from meshmoe.native.cuda import start_driver
-
             start_driver()
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
         from meshmoe.api.http.owner import OwnerAccess
@@ -335,8 +337,6 @@ def _mesh_id(node: Node) -> str:
 
 async def _reload_links_on_hangup(node: Node, topology: str, hangup: signal.Signals) -> None:
     """Reload the file of ``--links`` on every SIGHUP. A link that is no longer in the file is blocked."""
-    from meshmoe.planning.topology import emulated_links
-
     with trio.open_signal_receiver(hangup) as signals:
         async for _ in signals:
             try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.cli.views.drawing", "meshmoe.cli.views.status_view"]
+
 import sys
 from pathlib import Path
 
@@ -11,6 +13,8 @@ import msgspec
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import FILE, socket_option
 from meshmoe.cli.starting.upgrades import warn_about_node
+from meshmoe.cli.views.drawing import save_graph
+from meshmoe.cli.views.status_view import show_status, status_graph, watch_status
 from meshmoe.core.errors import ConfigError
 from meshmoe.status.schema import NodeStatus, without_join_token
 
@@ -44,8 +48,6 @@ def status(verbose: bool, watch: bool, experts: bool, graph: Path | None, as_jso
         raise ConfigError("--json already lists the holders of every expert: leave out --experts")
     client = NodeClient(socket_path)
     if watch:
-        from meshmoe.cli.views.status_view import watch_status
-
         watch_status(client, experts=experts, as_json=as_json, verbose=verbose)
         return
     body = client.get("/mesh/status")
@@ -60,11 +62,6 @@ def status(verbose: bool, watch: bool, experts: bool, graph: Path | None, as_jso
         click.echo(msgspec.json.format(msgspec.json.encode(fields), indent=2 if on_screen else -1).decode())
         return
     if graph is not None:
-        from meshmoe.cli.views.drawing import save_graph
-        from meshmoe.cli.views.status_view import status_graph
-
         save_graph(status_graph(decoded), graph, f"The mesh as {decoded.node} sees it")
         return
-    from meshmoe.cli.views.status_view import show_status
-
     show_status(decoded, experts=experts, verbose=verbose)

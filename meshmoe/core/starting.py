@@ -6,6 +6,8 @@ keeps a second note until it stops in good order, because nobody would see it cr
 
 from __future__ import annotations
 
+__lazy_modules__ = ["psutil"]
+
 import os
 import re
 from collections.abc import Callable, Iterator
@@ -13,6 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
+import psutil
 
 from meshmoe.core.errors import NoNodeError, cause
 from meshmoe.core.system import system
@@ -32,8 +35,6 @@ class _Note(msgspec.Struct):
 @contextmanager
 def starting_note(socket_path: Path) -> Iterator[Callable[[str], None]]:
     """Keep a note for the duration of the block. Yields a function that sets the activity in it. Never fails."""
-    import psutil
-
     started_s = psutil.Process().create_time()
     path = _path_of(socket_path)
     part = path.with_name(f"{path.name}.part")
@@ -80,8 +81,6 @@ def no_node_error(socket_path: Path) -> NoNodeError:
 @contextmanager
 def background_note(socket_path: Path, log: Path) -> Iterator[None]:
     """Keep a note with a node's log, which only an error or the death of the process leaves behind. Never fails."""
-    import psutil
-
     note = _Note(os.getpid(), psutil.Process().create_time(), "", str(log))
     with suppress(OSError, UnicodeError):
         _background_path_of(socket_path).write_bytes(msgspec.json.encode(note))
@@ -104,8 +103,6 @@ def crash_log(socket_path: Path) -> Path | None:
     """Return the log of the background node at a socket if that has crashed since the machine's boot."""
     with suppress(OSError, msgspec.MsgspecError):
         note = msgspec.json.decode(_background_path_of(socket_path).read_bytes(), type=_Note)
-        import psutil
-
         if note.started_s > psutil.boot_time() and not _is_running(note):
             return Path(note.log)
     return None
@@ -132,8 +129,6 @@ def _background_path_of(socket_path: Path) -> Path:
 
 
 def _is_running(note: _Note) -> bool:
-    import psutil
-
     try:
         process = psutil.Process(note.pid)
         return abs(process.create_time() - note.started_s) < 2 and process.status() != psutil.STATUS_ZOMBIE

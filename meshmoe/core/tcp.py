@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["psutil"]
+
 import errno
 import socket
 from contextlib import suppress
+
+import psutil
 
 PROBE_S = 0.05
 """A listener on this machine accepts at once, but Windows retries a closed port for two seconds."""
@@ -18,8 +22,6 @@ def has_listener(host: str, port: int) -> bool:
     Binding does not show that. macOS and Windows let a wildcard and a specific address share a port, and give the
     connections to the specific one. Nothing is sent to an address of another machine.
     """
-    import psutil
-
     hosts = [host] if port else []
     if port and host in _WILDCARDS:
         own = (address for addresses in psutil.net_if_addrs().values() for address in addresses)

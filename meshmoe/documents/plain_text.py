@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["charset_normalizer"]
+
 import math
+
+from charset_normalizer import from_bytes
 
 from meshmoe.core.files import with_newlines
 from meshmoe.documents.document import Document, UnreadableFileError, with_notes
@@ -39,8 +43,6 @@ _NOT_TEXT = "is not plain text, a PDF or a Word file: save it as one of these, o
 
 def read_text(data: bytes) -> Document:
     """Decode a text file. If its encoding is a guess, a note names it. Raises `UnreadableFileError`."""
-    from charset_normalizer import from_bytes  # too slow to import for every command
-
     candidates = [name for name in _ENCODINGS if b"\0" not in data or name in _WIDE]
     # With its default threshold, the library discards UTF-8 for a text of many symbols, such as "5 €".
     matches = from_bytes(data, threshold=math.inf, cp_isolation=candidates, preemptive_behaviour=False)

@@ -9,6 +9,8 @@ has started is only a launcher. It then writes an empty line for each page of a 
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.documents.word.text"]
+
 import faulthandler
 import json
 import os
@@ -17,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 
 from meshmoe.documents.document import DAMAGED, ENCRYPTED, Document, UnreadableFileError
+from meshmoe.documents.word.text import read_word
 
 REFUSED = 3
 
@@ -42,8 +45,6 @@ def parse_document(data: bytes, images_max: int = 0, on_page: Callable[[], None]
         is_encrypted = "EncryptedPackage".encode("utf-16-le") in data
         raise UnreadableFileError(ENCRYPTED if is_encrypted else "has an old Office format: save it as .docx or PDF")
     if data.startswith(b"PK"):
-        from meshmoe.documents.word.text import read_word
-
         return read_word(data, images_max)
     from meshmoe.documents.pdf.text import read_pdf  # PDFium and NumPy take long to import
 

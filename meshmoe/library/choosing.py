@@ -6,6 +6,13 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = [
+    "meshmoe.mesh.placement.cost.from_graph",
+    "meshmoe.mesh.placement.cost.request_time",
+    "meshmoe.mesh.placement.search.plan",
+    "networkx",
+]
+
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -15,6 +22,7 @@ from itertools import combinations, groupby
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+import networkx as nx
 import numpy as np
 
 from meshmoe.core.errors import CapacityError
@@ -23,7 +31,10 @@ from meshmoe.library.mesh_fit import MeshFit, machine_fit, offers_of, running_fi
 from meshmoe.library.recommended import RECOMMENDED, RecommendedModel
 from meshmoe.mesh.memory.division import holdable_bytes, usable_offer
 from meshmoe.mesh.memory.needs import MemoryOffer, ModelNeeds
+from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, READ_BYTES_PER_S, UNKNOWN, Machine, ModelBytes
+from meshmoe.mesh.placement.cost.request_time import request_times
+from meshmoe.mesh.placement.search.plan import best_plan, own_choice
 from meshmoe.status.schema import NodeStatus, PeerStatus
 
 if TYPE_CHECKING:
@@ -146,12 +157,6 @@ def predicted_tokens_per_s(status: NodeStatus, outline: ModelOutline) -> float |
     It uses the planner and its cost model, and leaves out groups and speculative decoding. It blocks for a planning
     pass. Returns None if the model does not fit in memory, or if this node has not measured its speed yet.
     """
-    import networkx as nx  # these take long to import, and the commands that list names do not need them
-
-    from meshmoe.mesh.placement.cost.from_graph import mesh_of
-    from meshmoe.mesh.placement.cost.request_time import request_times
-    from meshmoe.mesh.placement.search.plan import best_plan, own_choice
-
     offers = offers_of(status)
     if not offers or not offers[0][0].is_self or not offers[0][0].read_bytes_per_s:
         return None

@@ -7,11 +7,14 @@ and ``.no_exist/COMMIT`` some that it does not have. This module does not import
 
 from __future__ import annotations
 
+__lazy_modules__ = ["huggingface_hub"]
+
 import re
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from huggingface_hub import constants
 
 from meshmoe.model.files import local
 from meshmoe.model.files.names import USUAL, is_mmproj, quantization_of
@@ -26,15 +29,11 @@ class _Tree(msgspec.Struct):
 
 def folders() -> list[Path]:
     """List the folders of all cached repositories."""
-    from huggingface_hub import constants
-
     return sorted(Path(constants.HF_HUB_CACHE).glob("models--*--*"))
 
 
 def is_offline() -> bool:
     """Return whether the user has turned the hub off."""
-    from huggingface_hub import constants
-
     return constants.is_offline_mode()
 
 

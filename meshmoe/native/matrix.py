@@ -21,6 +21,8 @@ The low nibble of a byte comes first. The last group of a row may be partial.
 
 from __future__ import annotations
 
+__lazy_modules__ = ["gguf"]
+
 import mmap
 from concurrent.futures import ThreadPoolExecutor
 from ctypes import addressof, byref
@@ -29,6 +31,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+import gguf
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -256,8 +259,6 @@ def _gguf_weights(scheme: Scheme, codes: NDArray[np.uint8]) -> Any:
         indices = (blocks[:, 2:, None] >> shifts) % len(levels)
         scales = blocks[:, :2].copy().view(np.float16).astype(np.float32)
         return (levels[indices] * scales[:, None]).reshape(len(codes), -1)
-    import gguf  # Imported lazily, because it takes a third of a second.
-
     return gguf.quants.dequantize(codes, gguf.GGMLQuantizationType[scheme.removeprefix("GGUF_")])
 
 

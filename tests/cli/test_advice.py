@@ -141,7 +141,7 @@ def test_every_advised_command_can_be_typed(invoke, tmp_path, monkeypatch, situa
     monkeypatch.setattr("meshmoe.cli.starting.background.start_node", start_node)
     monkeypatch.setattr("meshmoe.cli.advice.is_in_mesh", lambda: "member" in situation)
     monkeypatch.setattr("meshmoe.cli.doctor.machine_findings", lambda *_, **__: [])
-    monkeypatch.setattr("meshmoe.cli.starting.checks.check_start", lambda *_, **__: None)
+    monkeypatch.setattr("meshmoe.cli.doctor.check_start", lambda *_, **__: None)
     note_socket(None)
     has_node = situation == "a node runs"
     with ExitStack() as node:

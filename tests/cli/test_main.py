@@ -172,7 +172,9 @@ def test_a_closed_pipe_is_quiet() -> None:
         assert process.stderr.read() == b""
 
 
-HEAVY = ("torch", "transformers", "trio", "numpy", "zmq", "httpx2", "starlette")
+HEAVY = ("torch", "transformers", "numpy")
+if sys.version_info >= (3, 15):  # Earlier versions ignore `__lazy_modules__`.
+    HEAVY += ("trio", "zmq", "httpx2", "starlette")
 
 
 @pytest.mark.parametrize(
@@ -198,7 +200,7 @@ def test_nothing_heavy_is_imported(module: str) -> None:
 )
 def test_join_names_a_wrong_flag_before_it_imports_torch(flags: tuple[str, ...], tmp_path: Path) -> None:
     code = f"import sys; from meshmoe.cli.main import cli; sys.argv[1:] = {['join', *flags]!r}\ntry: cli()\n"
-    code += "finally: print([m for m in ('torch', 'trio') if m in sys.modules])"
+    code += f"finally: print([m for m in ('torch', 'trio') if m in sys.modules and m in {HEAVY}])"
     environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
     done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
     assert (done.returncode in (2, 3), done.stdout) == (True, "[]\n")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.documents.extraction", "trio"]
+
 import base64
 import os
 import re
@@ -9,10 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import trio
+
 from meshmoe.cli.chat.models import Client, describe
 from meshmoe.cli.chat.output import warn
 from meshmoe.core.errors import ConfigError
 from meshmoe.documents.document import PAGE_IMAGES_MAX, Document, UnreadableFileError, page_images_max
+from meshmoe.documents.extraction import read_document
 from meshmoe.documents.plain_text import read_text
 from meshmoe.documents.reader import is_document
 
@@ -99,10 +104,6 @@ def _decoded(name: str, data: bytes) -> str:
 
 
 def _read_document(client: Client, model: str | None, name: str, data: bytes) -> tuple[str, list[str]]:
-    import trio  # too slow to import for every prompt
-
-    from meshmoe.documents.extraction import read_document
-
     details = describe(client, model).get("meshmoe", {})
     images_max = page_images_max(details["context_tokens"]) if details.get("context_tokens") else PAGE_IMAGES_MAX
     try:

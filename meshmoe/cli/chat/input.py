@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = [
+    "meshmoe.cli.chat.history",
+    "prompt_toolkit",
+    "prompt_toolkit.key_binding",
+    "prompt_toolkit.keys",
+    "prompt_toolkit.output",
+    "prompt_toolkit.output.vt100",
+]
+
 import io
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
+from prompt_toolkit import PromptSession
+from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
+from prompt_toolkit.keys import Keys
+from prompt_toolkit.output import create_output
+from prompt_toolkit.output.vt100 import Vt100_Output
 
+from meshmoe.cli.chat.history import InputHistory
 from meshmoe.cli.chat.output import hint, is_dumb_terminal, warn
 from meshmoe.cli.options import REASONING, sampling_options
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import text_lines
 from meshmoe.core.system import system
-
-if TYPE_CHECKING:
-    from prompt_toolkit.key_binding import KeyPressEvent
 
 _QUOTES = '"""'
 """Encloses a text of several lines."""
@@ -113,14 +125,6 @@ class _Editor:
     """Reads messages with prompt_toolkit. A paste never sends anything, and quotes within it are only text."""
 
     def __init__(self, keeps_history: Callable[[], bool]) -> None:
-        from prompt_toolkit import PromptSession  # too slow to import for other uses of `meshmoe run`
-        from prompt_toolkit.key_binding import KeyBindings
-        from prompt_toolkit.keys import Keys
-        from prompt_toolkit.output import create_output
-        from prompt_toolkit.output.vt100 import Vt100_Output
-
-        from meshmoe.cli.chat.history import InputHistory
-
         keys = KeyBindings()
         keys.add(Keys.BracketedPaste)(self._paste)
         keys.add("enter")(self._enter)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.cli.progress", "meshmoe.library.places", "meshmoe.status.schema"]
+
 import os
 import re
 from collections.abc import Iterator
@@ -16,14 +18,17 @@ from meshmoe.cli.advice import is_in_mesh
 from meshmoe.cli.chat.output import hint
 from meshmoe.cli.chat.placing import files_of, place_model
 from meshmoe.cli.client import NodeClient
+from meshmoe.cli.progress import better_model
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, NotReadyError, RequestError, UnknownModelError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
 from meshmoe.library.matching import DEFAULT_NAME, NAME_CHARS_MAX, is_default
+from meshmoe.library.places import find_named
 from meshmoe.library.recommended import name_to_pull, recommended_model
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.files.names import library_name
+from meshmoe.status.schema import NodeStatus
 
 _FAMILIES = (
     "all-minilm|bge|codegemma|codellama|codestral|deepseek|devstral|dolphin|embeddinggemma|gemma|glm|gpt|granite|"
@@ -112,8 +117,6 @@ def available_name(client: Client, text: str) -> str | None:
             return text  # the request itself waits for the node, or reports why it cannot
     else:
         return text
-    from meshmoe.library.places import find_named
-
     found = find_named(text)
     return available_name(client, found.name) if found is not None and found.name != text else None
 
@@ -183,7 +186,6 @@ def require_model(client: Client, name: str, socket_path: Path | None, otherwise
         raise NoNodeError(str(error).replace("`meshmoe join`", f"`meshmoe join --model {word}`")) from None
     from meshmoe.cli.starting.model_offers import offer_download  # these are too slow to import for every prompt
     from meshmoe.library.choosing import what_fits
-    from meshmoe.status.schema import NodeStatus
 
     status = None
     if socket_path is not None:
@@ -251,8 +253,6 @@ def chosen_model(client: Client, prompt: str) -> str | None:
         return None
     if (name := available_name(client, prompt)) is not None:
         return placed(client, name)
-    from meshmoe.library.places import find_named
-
     if find_named(prompt) is not None:
         raise ConfigError(f"the mesh does not serve {prompt}: switch to it with `meshmoe model use {prompt}`")
     return None
@@ -270,7 +270,5 @@ def introduce(about: dict[str, Any]) -> None:
 
 def hint_at_base_model(name: str) -> None:
     """Say that a model without a chat template will not answer questions."""
-    from meshmoe.cli.progress import better_model
-
     better = better_model(name)
     hint(f"{name} was trained to continue text, not to answer{f'; {better}' if better else '.'}")

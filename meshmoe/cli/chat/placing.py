@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.cli.model", "meshmoe.cli.options", "meshmoe.library.places"]
+
 import os
 from pathlib import Path
 
@@ -10,10 +12,13 @@ import msgspec
 
 from meshmoe.cli.chat.output import warn
 from meshmoe.cli.client import NodeClient
+from meshmoe.cli.model import switch_on_demand
+from meshmoe.cli.options import MODEL
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, NotReadyError
 from meshmoe.core.files import at_home
 from meshmoe.core.system import system
+from meshmoe.library.places import find_named
 
 
 class Place(msgspec.Struct):
@@ -30,9 +35,6 @@ def files_of(name: str) -> Path | None:
     Raises:
         CheckpointError: It is a path, but not a model's.
     """
-    from meshmoe.cli.options import MODEL
-    from meshmoe.library.places import find_named  # too slow to import for every prompt
-
     if os.path.lexists(at_home(name)):
         return MODEL.convert(at_home(name), None, None).absolute()
     found = find_named(name)
@@ -70,6 +72,4 @@ def place_model(socket_path: Path, model: str | Path, *, is_agreed: bool = False
         return found.model
     if not (is_agreed or (can_ask() and click.confirm(f"{found.text}. Switch the mesh to it?", err=True))):
         raise ConfigError(f"{found.text}: `meshmoe model use {system.shell_word(str(model))}` switches to it")
-    from meshmoe.cli.model import switch_on_demand
-
     return switch_on_demand(socket_path, model if isinstance(model, Path) else found.model)

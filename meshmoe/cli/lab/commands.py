@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.cli.manage.pull", "meshmoe.planning.topology"]
+
 import math
 from pathlib import Path
 from typing import Any
@@ -9,10 +11,12 @@ from typing import Any
 import click
 from rich.console import Console
 
+from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME, PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.system import system
 from meshmoe.lab.chaos.plan import KINDS
+from meshmoe.planning.topology import parse_duration
 
 
 @click.command()
@@ -37,7 +41,6 @@ def demo(model: Path | str | None, **options: Any) -> None:
     and shows which node holds which experts. It then keeps the nodes busy until placement has settled, repeats the
     prompts, and compares every token with the output of a single node.
     """
-    from meshmoe.cli.manage.pull import fetched
     from meshmoe.lab.demo import run_demo
 
     run_demo(model=fetched(model, Console(stderr=True, highlight=False)), **options)
@@ -107,7 +110,6 @@ def sim(engine: bool = False, limit: str | None = None, lifecycle: bool = False,
         raise click.UsageError("--engine and --lifecycle are different simulations: choose one")
     if engine:
         from meshmoe.lab.sim.engine.run import run_engine_sim
-        from meshmoe.planning.topology import parse_duration
 
         run_engine_sim(**options, limit_s=math.inf if limit is None else parse_duration(limit))
     elif limit is not None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.model.files.local"]
+
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -9,6 +11,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from meshmoe.core.files import cache_dir
+from meshmoe.model.files.local import download_dir
 
 if TYPE_CHECKING:
     from meshmoe.library.hub.remote import HubModel
@@ -32,7 +35,6 @@ def on_hub(name: str) -> Iterator[WeightSource]:
 def looked_up(name: str) -> Iterator[tuple[HubModel, Path]]:
     """Yield the files of a model on the hub, and a temporary directory for its headers. Raises as `on_hub`."""
     from meshmoe.library.hub.download import look_up
-    from meshmoe.model.files.local import download_dir
 
     cache_dir().mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".info-", dir=cache_dir(), ignore_cleanup_errors=True) as directory:

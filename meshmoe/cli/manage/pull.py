@@ -37,7 +37,7 @@ from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.config import Capacity, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, UnknownModelError, WireError
-from meshmoe.core.files import cache_dir, require_intact_blob
+from meshmoe.core.files import cache_dir, lock_directory, require_intact_blob
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
@@ -67,7 +67,7 @@ from meshmoe.library.places import (
     warn_unsure,
 )
 from meshmoe.library.recommended import name_to_pull, recommended_model
-from meshmoe.model.files.local import is_unfinished, origin_of
+from meshmoe.model.files.local import has_safetensors, is_store, is_unfinished, origin_of
 from meshmoe.model.files.names import AmbiguousModelError, HubName, library_name, parse_hub_name
 from meshmoe.model.files.ownership import adopt, require_ours
 from meshmoe.model.store.unit_names import ORIGIN_FILE, STORE_FILES
@@ -152,8 +152,6 @@ def pull(
     elif manifest_file is not None:
         raise ConfigError("--manifest is for --part, --capacity, --profile or --trunk-only: a whole model needs none")
     else:
-        from meshmoe.core.files import lock_directory
-
         _make_directory(directory)
         progress = _JsonLines(console) if as_json else ProgressBars(console)
         lock_directory(directory, progress)
@@ -301,8 +299,6 @@ def _fetch_or_update(
     name: str, revision: str | None, directory: Path, progress: ProgressBars, *, may_move: bool
 ) -> Path:
     """Do what `_fetch_whole` does, and say how to serve an update. With ``may_move``, it goes beside needed files."""
-    from meshmoe.core.files import lock_directory
-
     use = f"`meshmoe model use {system.shell_word(name)}`"
     before = origin_of(directory) if notes_in(directory) else None
     try:
@@ -436,8 +432,6 @@ def fetched(
     Raises:
         CheckpointError: The model is not supported, or cannot be downloaded now.
     """
-    from meshmoe.core.files import lock_directory
-
     if not isinstance(model, str):
         return model
     require_mounted(model)
@@ -465,11 +459,9 @@ def fetched(
 def _fetch_parts(
     name: str, revision: str | None, directory: Path, choose: _Choose, manifest_file: Path | None, console: Console
 ) -> None:
-    from meshmoe.core.files import lock_directory
     from meshmoe.library.hub.download import look_up
     from meshmoe.library.hub.parts import fetch_headers, fetch_parts, work_dir
     from meshmoe.model.checkpoint import Checkpoint
-    from meshmoe.model.files.local import has_safetensors, is_store
     from meshmoe.model.store.partial import PartialStore
 
     if has_safetensors(directory) or not (is_store(directory) or is_unfinished(directory)):

@@ -27,6 +27,7 @@ from meshmoe.library.mesh_fit import MeshFit, machine_fit, running_fit, shared_o
 from meshmoe.library.places import needs_download
 from meshmoe.library.recommended import name_to_pull
 from meshmoe.mesh.memory.needs import ModelNeeds
+from meshmoe.model.store.unit_names import UnitName
 from meshmoe.state.paths import model_name, name_of_store, read_data_file, shipped_names
 from meshmoe.status.schema import NodeStatus
 
@@ -186,7 +187,6 @@ def _show_encoder(name: str, found: EncoderSummary, *, as_json: bool) -> None:
 def _describe(checkpoint: WeightSource, needs: ModelNeeds | None = None) -> ModelInfo:
     """Collect the output of ``show``, without reading any weights. ``needs`` defaults to that with default options."""
     from meshmoe.library.needs import needs_of
-    from meshmoe.model.store.unit_names import UnitName
 
     here = [expert for expert in checkpoint.experts() if checkpoint.has_expert(expert)]
     layers = checkpoint.layout.layers

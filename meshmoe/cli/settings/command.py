@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.cli.join", "meshmoe.cli.starting.own_mesh"]
+
 import json
 import os
 import re
@@ -14,6 +16,7 @@ import click
 
 from meshmoe.api.http.page_address import stay_on_own_port
 from meshmoe.cli.advice import addressed
+from meshmoe.cli.join import join
 from meshmoe.cli.join_options import dry_run, join_parameters
 from meshmoe.cli.options import PATH
 from meshmoe.cli.settings.schema import (
@@ -24,6 +27,7 @@ from meshmoe.cli.settings.schema import (
     option_for,
     options_by_key,
 )
+from meshmoe.cli.starting.own_mesh import leaving_warnings
 from meshmoe.core.config import parse_settings, setting_key
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import (
@@ -143,8 +147,6 @@ def _warn_of_left_chats(earlier_http: object) -> None:
 
 def _warn_of_left_mesh() -> None:
     """Warn now, because nobody reads the warning of a node that starts at login."""
-    from meshmoe.cli.starting.own_mesh import leaving_warnings
-
     with suppress(MeshmoeError):  # other settings are invalid, which has been reported
         state = path_setting("state") or state_dir(str(stored_value("name")))
         for warning in leaving_warnings(state, default_socket_path()):
@@ -170,8 +172,6 @@ def _require_start(key: str, value: Any) -> None:
 
 def _start_problem(given: dict[str, Any]) -> str | None:
     """Return the error with which ``meshmoe join`` would refuse these settings. Invalid keys are left out."""
-    from meshmoe.cli.join import join  # too slow to import for showing the settings
-
     options = options_by_key(join.params)
     values = {}
     for key in given.keys() - set(PLACES):

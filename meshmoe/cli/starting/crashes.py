@@ -6,6 +6,8 @@ report waits in a file beside the socket until a command shows it.
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.cli.logs"]
+
 import logging
 import os
 from collections.abc import Iterator
@@ -16,6 +18,7 @@ from typing import TextIO
 import click
 
 from meshmoe.cli.advice import addressed
+from meshmoe.cli.logs import LogCopy
 from meshmoe.core.errors import cause
 from meshmoe.core.starting import background_note, crash_log, describe_crash, remove_background_note
 from meshmoe.core.system import system
@@ -79,8 +82,6 @@ def _logging_to_file(socket_path: Path, state: Path) -> Iterator[None]:
     if file is None:
         yield
         return
-    from meshmoe.cli.logs import LogCopy  # too slow to import for every command
-
     handler = LogCopy(file)
     logging.getLogger().addHandler(handler)
     try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.cli.settings.command", "meshmoe.cli.setup"]
+
 import sys
 from contextlib import suppress
 
@@ -9,6 +11,8 @@ import click
 
 from meshmoe.api.http.listeners import listen_http
 from meshmoe.cli.advice import addressed
+from meshmoe.cli.settings.command import store
+from meshmoe.cli.setup import enable_at_login, starts_at_login
 from meshmoe.cli.starting.records import ANSWER_FILE
 from meshmoe.cli.starting.terminal import can_ask
 from meshmoe.core.errors import ConfigError, MeshmoeError
@@ -29,8 +33,6 @@ def offer_autostart(settings: NodeSettings, variables: dict[str, str]) -> None:
 
     What cannot be done is a warning. ``variables`` are those that the node needs at login too.
     """
-    from meshmoe.cli.setup import starts_at_login
-
     answer_file = settings.state_dir / ANSWER_FILE
     if not can_ask() or answer_file.exists():
         return
@@ -79,8 +81,6 @@ def _ask(question: str) -> bool | None:
 
 
 def _start_at_login(variables: dict[str, str]) -> None:
-    from meshmoe.cli.setup import enable_at_login
-
     try:
         enable_at_login(variables)
     except MeshmoeError as error:
@@ -90,8 +90,6 @@ def _start_at_login(variables: dict[str, str]) -> None:
 
 
 def _open_api(address: str) -> None:
-    from meshmoe.cli.settings.command import store
-
     try:
         store("http", address)
     except MeshmoeError as error:

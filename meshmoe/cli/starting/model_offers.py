@@ -5,16 +5,18 @@ Scripts and services are never asked anything.
 
 from __future__ import annotations
 
+__lazy_modules__ = ["trio"]
+
 import shutil
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
+import trio
 from rich.console import Console
 
 from meshmoe.cli.advice import addressed, command
@@ -32,13 +34,11 @@ from meshmoe.library.history import read_history
 from meshmoe.library.mesh_fit import machine_fit, offers_of
 from meshmoe.library.places import needs_download
 from meshmoe.library.recommended import RECOMMENDED, RecommendedModel, name_to_pull, recommended_model
+from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.state.paths import CUSTODY_FILE, download_dirs, was_member
 from meshmoe.state.settings import NodeSettings
 from meshmoe.status.schema import NodeStatus
-
-if TYPE_CHECKING:
-    from meshmoe.mesh.memory.needs import MemoryOffer
 
 _ANSWER_S = 120.0
 """How long a first start waits for a choice. Nobody may be at the terminal, as in a container that was given one."""
@@ -215,8 +215,6 @@ async def suggest_after_joins(read_status: Callable[[], NodeStatus], console: Co
 
     ``flags`` ends the command that switches to it.
     """
-    import trio
-
     nodes_before = 1
     named = set[RecommendedModel]()
     while True:

@@ -6,6 +6,8 @@ last time, a start would take another directory, and begin a new mesh there.
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.mesh.admission.member_list", "meshmoe.mesh.gossip.whereabouts", "meshmoe.state.security"]
+
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -19,15 +21,14 @@ from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import default_socket_path, user_dir, write_whole
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
+from meshmoe.mesh.admission.member_list import MemberListState
+from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
 from meshmoe.state.paths import MESH_FILE, ROSTER_FILE, is_running, state_dirs, was_member
+from meshmoe.state.security import name_in_mesh
 
 
 def other_members(state: Path) -> set[str]:
     """Return the names of the other members that a state directory's node remembers."""
-    from meshmoe.mesh.admission.member_list import MemberListState  # these would delay the report of a misspelled flag
-    from meshmoe.mesh.gossip.whereabouts import MemberRecord, Standing
-    from meshmoe.state.security import name_in_mesh
-
     with suppress(OSError, msgspec.MsgspecError, ValueError):
         if "insecure" in recorded_flags(state) or not was_member(state):
             roster = msgspec.msgpack.decode((state / ROSTER_FILE).read_bytes(), type=list[MemberRecord])

@@ -10,6 +10,8 @@ list. The input is a networkx graph with these attributes, so that a live mesh a
 
 from __future__ import annotations
 
+__lazy_modules__ = ["PIL"]
+
 import json
 import math
 from collections.abc import Callable
@@ -18,6 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import networkx as nx
+from PIL import Image, ImageDraw, ImageFont
 
 from meshmoe.core.errors import ConfigError
 
@@ -201,8 +204,6 @@ _FINER = 3
 
 
 def _png(graph: nx.Graph[str], path: Path, _title: str) -> None:
-    from PIL import Image, ImageDraw, ImageFont
-
     image = Image.new("RGB", (_WIDTH_PX * _FINER, _HEIGHT_PX * _FINER), _PAPER)
     draw = ImageDraw.Draw(image)
     fonts: dict[int, Any] = {px: ImageFont.load_default(px * _FINER) for px in (_FONT_PX, _SMALL_PX)}

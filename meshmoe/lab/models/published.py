@@ -29,9 +29,10 @@ from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEv
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models import packers
 from meshmoe.lab.models.tiny import byte_tokenizer, randomize
-from meshmoe.model.architecture import find_experts_modules, quiet_transformers
+from meshmoe.model.architecture import Architecture, find_experts_modules, quiet_transformers
 from meshmoe.model.building import BUILD_LOCK
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.config_file import load_config
 from meshmoe.model.experts import dequantized_weights, plain_matrices
 from meshmoe.native.matrix import dequantize, plain_matrix
 
@@ -106,9 +107,6 @@ def _packer(described: dict[str, Any], named: str | None) -> tuple[str, _Pack | 
 
 def _make(directory: Path, config: dict[str, Any], pack: _Pack | None) -> nn.Module:
     """Write a random checkpoint. Returns the reference model, which has the dequantized weights."""
-    from meshmoe.model.architecture import Architecture
-    from meshmoe.model.config_file import load_config
-
     (directory / "config.json").write_text(json.dumps(config))
     byte_tokenizer().save_pretrained(directory)
     architecture = Architecture(load_config(directory), str(directory))

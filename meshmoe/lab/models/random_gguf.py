@@ -6,6 +6,8 @@ memory use are those of the real file. llama.cpp can load these files too.
 
 from __future__ import annotations
 
+__lazy_modules__ = ["gguf", "tokenizers.pre_tokenizers"]
+
 import os
 import shutil
 from collections.abc import Mapping
@@ -16,8 +18,10 @@ from math import log2, prod
 from pathlib import Path
 from typing import Any
 
+import gguf
 import numpy as np
 from numpy.typing import NDArray
+from tokenizers.pre_tokenizers import ByteLevel
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import cores
@@ -410,8 +414,6 @@ def _aligned(size_bytes: int) -> int:
 
 
 def _write_header(path: Path, metadata: Mapping[str, Any], tensors: Mapping[str, RandomTensor]) -> None:
-    import gguf
-
     kinds = gguf.GGUFValueType
     integers = {int: kinds.UINT32, np.uint16: kinds.UINT16, np.int32: kinds.INT32}
     writer = gguf.GGUFWriter(path, "")
@@ -429,8 +431,6 @@ def _write_header(path: Path, metadata: Mapping[str, Any], tensors: Mapping[str,
 
 def byte_vocabulary(size: int) -> dict[str, Any]:
     """Return the metadata of a tokenizer with one token per byte, padded to that size with unused tokens."""
-    from tokenizers.pre_tokenizers import ByteLevel
-
     tokens = ["<pad>", "<s>", "</s>", *sorted(ByteLevel.alphabet()), "th", "the"]
     tokens += [f"<{number}>" for number in range(size - len(tokens))]
     return {

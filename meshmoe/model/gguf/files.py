@@ -6,6 +6,8 @@ checkpoint has. The rest of the program, and peers, read them from there.
 
 from __future__ import annotations
 
+__lazy_modules__ = ["gguf"]
+
 import json
 import os
 import re
@@ -18,6 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, BinaryIO
 
+import gguf
 import transformers
 
 from meshmoe.chat.defaults import Modelfile
@@ -303,8 +306,6 @@ def _other_layout(path: Path, dtype: str, finding: str) -> CheckpointError:
 
 
 def _kind_name(kind: int) -> str:
-    import gguf
-
     names: dict[int, str] = defaultdict(lambda: f"type {kind}", {int(k): k.name for k in gguf.GGMLQuantizationType})
     return names[kind]
 

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["gguf", "meshmoe.model.architecture"]
+
 import functools
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import gguf
 import torch
 from torch import Tensor
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.model.architecture import Architecture
 from meshmoe.model.gguf import dense, inkling
 from meshmoe.model.gguf.families import EXPERT_PARTS, FAMILIES
 from meshmoe.model.gguf.matrices import ACTIVATION_SCALES
 from meshmoe.native.elementary import log
 from meshmoe.native.matrix import GGUF_BLOCKS, StoredMatrix
-
-if TYPE_CHECKING:
-    from meshmoe.model.architecture import Architecture
 
 _BLOCK = re.compile(r"blk\.(\d+)\.")
 
@@ -321,8 +322,6 @@ class GgufNames:
 
 def _usual_parameters(architecture: Architecture) -> dict[str, str]:
     """Return parameters by tensor name, as the gguf library maps them."""
-    import gguf
-
     families = dense.FAMILIES if architecture.dense else FAMILIES
     name = next(name for name, family in families.items() if architecture.family in family.model_types)
     by_name = {known: kind for kind, known in gguf.MODEL_ARCH_NAMES.items()}

@@ -7,6 +7,8 @@ With peers on a 50 Mbit/s link and a fast hub, a node had a model of 0.4 GB thre
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.library.hub.download", "meshmoe.library.hub.parts"]
+
 import logging
 import shutil
 import threading
@@ -17,6 +19,8 @@ from functools import partial
 import trio
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
+from meshmoe.library.hub.download import look_up
+from meshmoe.library.hub.parts import fetch_headers, work_dir
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
@@ -89,9 +93,6 @@ def open_hub_units(origin: str, store: PartialStore) -> HubUnits:
     Raises:
         MeshmoeError: The hub is unreachable or does not have this model.
     """
-    from meshmoe.library.hub.download import look_up
-    from meshmoe.library.hub.parts import fetch_headers, work_dir
-
     name, _, commit = origin.rpartition("@")
     work = work_dir(store.directory, commit)
     work.mkdir(exist_ok=True)

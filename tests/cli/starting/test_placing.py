@@ -27,7 +27,7 @@ def test_a_switch_needs_both_a_reason_and_consent(monkeypatch, capsys, place, an
     monkeypatch.setattr(placing, "ask_place", lambda *_: placing.Place("org/big", place, "it lacks 3 GiB"))
     monkeypatch.setattr(placing, "can_ask", lambda: answer is not None)
     monkeypatch.setattr("click.confirm", lambda question, **_: questions.append(question) or answer)
-    monkeypatch.setattr("meshmoe.cli.model.switch_on_demand", lambda _, name: switches.append(name) or "big")
+    monkeypatch.setattr("meshmoe.cli.chat.placing.switch_on_demand", lambda _, name: switches.append(name) or "big")
     if place == "mesh" and not answer:
         with pytest.raises(ConfigError, match="it lacks 3 GiB: `meshmoe model use big`"):
             placing.place_model(Path("m.sock"), "big")

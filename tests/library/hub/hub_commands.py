@@ -18,7 +18,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     (tmp_path / "repository").mkdir()
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr("meshmoe.core.files.lock_directory", lambda *_: None)  # a lock lasts until the process ends
+    monkeypatch.setattr("meshmoe.cli.manage.pull.lock_directory", lambda *_: None)  # It would last as long as pytest.
     with open_hub(tmp_path / "repository") as made:
         monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", made.url)
         in_this_process(made, monkeypatch)

@@ -24,11 +24,14 @@ def test_a_whole_process(surroundings: Path, models: Models) -> None:
 
 def test_help_and_wrong_flags_need_no_torch(surroundings: Path, damaged: Path) -> None:
     os.truncate(damaged / "model.safetensors", (damaged / "model.safetensors").stat().st_size - 1)
+    slow = ["torch", "transformers"]
+    if sys.version_info >= (3, 15):  # Earlier versions ignore `__lazy_modules__`.
+        slow += ["zmq", "hypercorn"]
     script = (
         "import sys\nfrom meshmoe.cli.main import cli\n"
         f"for flags in ['--help'], ['--http', 'x'], ['--peer', 'x'], ['--model', '{damaged}']:\n"
         "    try:\n        cli(['join', *flags])\n    except SystemExit:\n        pass\n"
-        "print([name for name in ('torch', 'transformers', 'zmq', 'hypercorn') if name in sys.modules])"
+        f"print([name for name in {slow} if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=BOUND_S, check=True)
     assert done.stdout.splitlines()[-1] == "[]"

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.lab.bench.gpu.report_steps", "trio"]
+
 import math
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import click
+import trio
 
 from meshmoe.cli.lab.bench.console import EXISTING
 from meshmoe.cli.options import PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.resources import cores
+from meshmoe.lab.bench.gpu.report_steps import PARTS, Report, ReportPlan, check_serving, usable_devices
+from meshmoe.lab.bench.llama_builds import find_build
 
 _API = click.Choice(["cuda", "vulkan"])
 
@@ -61,11 +66,7 @@ def gpu_report(
     The most important results come first, each is saved at once, and a step that fails or hangs does not stop the
     others. The exit code is 1 unless all steps pass.
     """
-    import trio
-
     from meshmoe.lab.bench.gpu.measure import chosen_families
-    from meshmoe.lab.bench.gpu.report_steps import PARTS, Report, ReportPlan, usable_devices
-    from meshmoe.lab.bench.llama_builds import find_build
 
     selected: dict[str, Sequence[str]] = {str(path): [str(path.absolute())] for path in models}
     served = ["--model", str(models[0])] if models else []
@@ -90,10 +91,6 @@ def gpu_report(
 @click.option("--model", type=EXISTING, metavar="FILE", help="Use this model instead of the bundled one.")
 def gpu_serve(device: str, model: Path | None) -> None:
     """Check that a node on the GPU passes its self-test, and generates the same tokens as a node on the CPU."""
-    import trio
-
-    from meshmoe.lab.bench.gpu.report_steps import check_serving
-
     trio.run(check_serving, device, model, click.echo)
 
 
@@ -103,8 +100,6 @@ def gpu_serve(device: str, model: Path | None) -> None:
 @option("--tokens", type=click.IntRange(1), default=8000, metavar="N", help="The length of the prompts.")
 def gpu_split(device: str, model: Path | None, tokens: int) -> None:
     """Compare two nodes that share the GPU, each with memory for about half of the experts, with one such node."""
-    import trio
-
     from meshmoe.lab.bench.gpu.split import compare_split
 
     trio.run(compare_split, device, model, tokens, click.echo)

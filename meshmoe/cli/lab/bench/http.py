@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = [
+    "meshmoe.lab.bench.servers.llama_server",
+    "meshmoe.lab.bench.servers.machines",
+    "meshmoe.lab.bench.servers.mesh_server",
+    "meshmoe.lab.bench.servers.rows",
+    "meshmoe.lab.bench.servers.server",
+    "meshmoe.lab.bench.servers.timing",
+    "trio",
+]
+
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 import msgspec
+import trio
 
 from meshmoe.cli.lab.bench.console import EXISTING, builds_of, json_option, split_flags, turns_option
 from meshmoe.cli.options import PATH, option
@@ -17,12 +28,12 @@ from meshmoe.core.files import cache_dir, is_usable
 from meshmoe.core.units import parse_memory_size, parse_rate
 from meshmoe.lab.bench.llama_builds import LLAMA, LlamaBuild
 from meshmoe.lab.bench.output import show_figures
-
-if TYPE_CHECKING:
-    from meshmoe.lab.bench.servers.machines import Hardware
-    from meshmoe.lab.bench.servers.mesh_server import MeshOptions
-    from meshmoe.lab.bench.servers.rows import Workload
-    from meshmoe.lab.bench.servers.server import Server
+from meshmoe.lab.bench.servers.llama_server import llama_servers
+from meshmoe.lab.bench.servers.machines import Hardware, divide_cores
+from meshmoe.lab.bench.servers.mesh_server import MeshOptions, MeshServer
+from meshmoe.lab.bench.servers.rows import SCRIPT_FILE, Workload
+from meshmoe.lab.bench.servers.server import Server
+from meshmoe.lab.bench.servers.timing import measure, results_table
 
 _USUAL_ROWS = ("prefill", "decode", "burst", "restart")
 _FURTHER_ROWS = ("concurrent", "pause", "text", "image", "embed", "memory", "reload", "slowed", "join", "crash")
@@ -172,11 +183,6 @@ def start(
       first use  a node starts, and has never used it
       pull       a running node has just downloaded it from a hub on loopback
     """
-    from meshmoe.lab.bench.servers.llama_server import llama_servers
-    from meshmoe.lab.bench.servers.machines import Hardware, divide_cores
-    from meshmoe.lab.bench.servers.mesh_server import MeshOptions
-    from meshmoe.lab.bench.servers.rows import Workload
-
     workload = Workload(rows or _START_ROWS, _usable(directory), turns, restarts=turns, rest_s=rest_s)
     hardware = Hardware(1, divide_cores(1, None))
     model = model.absolute()
@@ -187,8 +193,6 @@ def start(
 
 
 def _workload(options: dict[str, Any]) -> Workload:
-    from meshmoe.lab.bench.servers.rows import Workload
-
     rows = options["rows"] or _USUAL_ROWS
     if "embed" in rows and (set(rows) - {"embed", "memory", "restart", "reload"} or max(options["counts"]) > 1):
         raise ConfigError("--row embed is for an embedding model on one node, so it goes without rows that generate")
@@ -216,8 +220,6 @@ def _usable(directory: Path | None) -> Path:
 
 
 def _mesh_options(options: dict[str, Any], workload: Workload) -> MeshOptions:
-    from meshmoe.lab.bench.servers.mesh_server import MeshOptions
-
     most = max(options["counts"])
     numbers = [options["asked"], options["owner"] or 1, *(number for number, _ in options["node_flags"])]
     if max(numbers) > most:
@@ -237,8 +239,6 @@ def _mesh_options(options: dict[str, Any], workload: Workload) -> MeshOptions:
 
 def _hardware(options: dict[str, Any], workload: Workload) -> Iterator[Hardware]:
     """Yield the machines for each number of nodes and each link. A machine has the same cores in all of them."""
-    from meshmoe.lab.bench.servers.machines import Hardware, divide_cores
-
     try:
         memory_bytes = parse_memory_size(options["memory"]) if options["memory"] else None
         disk_bytes_per_s = round(parse_rate(options["disk_rate"])) if options["disk_rate"] else None
@@ -253,7 +253,6 @@ def _hardware(options: dict[str, Any], workload: Workload) -> Iterator[Hardware]
 
 
 def _with_replay(options: MeshOptions, model: Path, workload: Workload) -> MeshOptions:
-    from meshmoe.lab.bench.servers.rows import SCRIPT_FILE
     from meshmoe.lab.emulation import replay_drafter
 
     variable = f"{replay_drafter.SCRIPT_VARIABLE}={workload.directory / SCRIPT_FILE}"
@@ -262,15 +261,11 @@ def _with_replay(options: MeshOptions, model: Path, workload: Workload) -> MeshO
 
 
 def _mesh_server(compared: str, model: Path, hardware: Hardware, options: MeshOptions) -> Server:
-    from meshmoe.lab.bench.servers.mesh_server import MeshServer
-
     program = f"meshmoe in {options.checkout.absolute().name}" if options.checkout else "meshmoe"
     return MeshServer(f"{program} {compared}".strip(), model, hardware, options)
 
 
 def _llama_servers(model: Path, hardware: Hardware, build: LlamaBuild, workload: Workload) -> list[Server]:
-    from meshmoe.lab.bench.servers.llama_server import llama_servers
-
     slots = max(workload.streams)
     if "embed" in workload.rows:
         flags = ["--embeddings", "-ub", "1024"]
@@ -284,10 +279,6 @@ def _llama_servers(model: Path, hardware: Hardware, build: LlamaBuild, workload:
 
 
 def _run(servers: Sequence[Server], workload: Workload, *, alternates: bool, as_json: bool) -> None:
-    import trio
-
-    from meshmoe.lab.bench.servers.timing import measure, results_table
-
     results = trio.run(lambda: measure(servers, workload, alternates=alternates))
     title = f"{servers[0].model.stem}, cores per node: {len(servers[0].hardware.cores[0])}"
     note = f"the logs are in {workload.directory}\n"

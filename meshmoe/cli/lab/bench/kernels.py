@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.native", "meshmoe.native.gpu", "meshmoe.native.vulkan", "meshmoe.state.settings"]
+
 import re
 import sys
 from collections.abc import Sequence
@@ -18,10 +20,13 @@ from meshmoe.core.units import parse_memory_size
 from meshmoe.lab.bench.output import show_figures, show_progress
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.native import cuda
+from meshmoe.native.gpu import Device, GpuError
+from meshmoe.native.vulkan import device as vulkan
+from meshmoe.state.settings import auto_threads
 
 if TYPE_CHECKING:
     from meshmoe.lab.bench.kernels import KernelTrial
-    from meshmoe.native.gpu import Device
 
 _USUAL_ROWS = ("prefill:512", "decode:512")
 
@@ -133,7 +138,6 @@ def _trial(models: Sequence[Path], rows: Sequence[str], options: dict[str, Any])
     from meshmoe.lab.bench.gpu.measure import chosen_families
     from meshmoe.lab.bench.kernels import PARTS, KernelTrial, parse_row
     from meshmoe.lab.models.random_gguf import GGUF_SHAPES
-    from meshmoe.state.settings import auto_threads
 
     shape = None
     if name := options["shape"]:
@@ -165,10 +169,6 @@ def _vram_bytes(text: str | None) -> int | None:
 
 
 def _open_gpus(device: str) -> list[Device]:
-    from meshmoe.native import cuda
-    from meshmoe.native.gpu import GpuError
-    from meshmoe.native.vulkan import device as vulkan
-
     try:
         return [*vulkan.open_gpus(required=True)] if device == "vulkan" else [*cuda.open_gpus()]
     except GpuError as error:

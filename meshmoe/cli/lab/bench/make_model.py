@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+__lazy_modules__ = ["meshmoe.model.bundled"]
+
 from dataclasses import replace
 from pathlib import Path
 
 import click
 
 from meshmoe.cli.options import option
+from meshmoe.model.bundled import bundled_model_dir
 
 
 @click.command("make-model")
@@ -29,7 +32,6 @@ from meshmoe.cli.options import option
 def make_model(directory: Path, name: str, experts: int | None, tokenizer: Path | None) -> None:
     """Write a model with random weights to DIRECTORY, for benchmarks."""
     from meshmoe.lab.models.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
-    from meshmoe.model.bundled import bundled_model_dir
 
     shape = BENCH_SHAPES[name]
     experts = experts or shape.experts
