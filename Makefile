@@ -1,6 +1,6 @@
 # Two commands do everything on a fresh machine: `make demo` and `make test`.
-# Both make .venv and install pinned dependencies first; nothing else is needed but Python 3.11 or newer.
-PYTHON ?= python3
+# Both make .venv and install pinned dependencies first; nothing else is needed but Python.
+# .ci/python chooses which one, and PYTHON=/path/to/python overrides that.
 BIN := .venv/bin
 # Allow bytecode caching even if the environment disables it; otherwise every test process recompiles the modules.
 export PYTHONDONTWRITEBYTECODE :=
@@ -8,7 +8,7 @@ ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 # A test that hangs prints its threads' stacks and fails.
 DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
-.PHONY: demo test test-late ablation test-replicas test-agents test-windows test-vulkan test-soak slow lint lint-page types check release-check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize sanitize-cpu gpu chaos wheels clean help
+.PHONY: demo test test-oldest-python test-late ablation test-replicas test-agents test-windows test-vulkan test-soak slow lint lint-page types check release-check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize sanitize-cpu gpu chaos wheels clean help always
 
 help:           ## Show this list
 	@grep -E '^[a-z-]+: .*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | sort
@@ -21,6 +21,10 @@ test: .venv/dev  ## Run the default test suite on all cores
 
 slow: .venv/dev  ## Run the tests that are slow or repeat others (TESTS=tests/api)
 	@$(BIN)/python -m pytest -m slow $(ALL_CORES) $(DEADLINE) $(SKIPS) $(OPTIONS) $(TESTS)
+
+test-oldest-python: .venv/3.12/dev  ## Test the engine and the node on the oldest Python, and a mesh of that and the default one
+	@.venv/3.12/bin/python -m pytest $(ALL_CORES) $(DEADLINE) $(SKIPS) $(OPTIONS) tests/engine tests/node tests/cli/test_main.py
+	@$(BIN)/python -m pytest -m soak $(DEADLINE) $(SKIPS) tests/system/test_two_pythons.py
 
 # These tests depend most on the order of events between threads and between nodes.
 ENGINE_TESTS := tests/engine/runtime tests/engine/test_engine.py \
@@ -56,7 +60,7 @@ test-agents: .venv/dev  ## Run real coding agents, which this installs, and test
 	@.ci/test-agents $(AGENTS)
 
 # The targets benchmarks and test-windows run the others.
-test-soak: .venv/dev  ## Run the tests that take minutes each
+test-soak: .venv/3.12/dev  ## Run the tests that take minutes each
 	@.ci/replica-tools
 	@$(BIN)/python -m pytest -m soak $(DEADLINE) $(SKIPS) $(OPTIONS) --ignore=tests/benchmarks --ignore=tests/system/test_mixed_mesh.py
 
@@ -64,7 +68,7 @@ lint: .venv/dev  ## Check formatting, style and import layers
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports
 	@git ls-files '*.c' '*.h' | xargs $(BIN)/clang-format --dry-run -Werror
 
-OXLINT := .venv/oxlint-1.100.0
+OXLINT := .venv/oxlint-1.101.0
 lint-page: .venv/dev  ## Lint the web page's JavaScript with oxlint, which this installs with npm
 	@test -d $(OXLINT)/node_modules/oxlint || npm install --silent --ignore-scripts --prefix $(OXLINT) oxlint@$(OXLINT:.venv/oxlint-%=%)
 	@$(OXLINT)/node_modules/.bin/oxlint --deny-warnings meshmoe/api/page_files
@@ -75,7 +79,7 @@ types: .venv/dev  ## Check types with mypy in strict mode
 check: lint types test slow  ## Check style and types, and run the default and slow tests
 
 release-check:  ## Run every test that needs no GPU, with Wine, Vulkan, the agents and the fuzzers; takes hours
-	@PYTHON=$(PYTHON) .ci/run --release
+	@.ci/run --release
 
 journeys: .venv/dev  ## List, in order, the source files that a token and a migrating expert pass through
 	@$(BIN)/python -m meshmoe.lab.journeys
@@ -98,8 +102,9 @@ failover: .venv/dev  ## Kill, pause, remove and add real nodes under ten concurr
 audit: .venv/dev  ## Check the pinned dependencies for known vulnerabilities (queries pypi.org)
 	@$(BIN)/pip install -q -c constraints.txt pip-audit && $(BIN)/python -m pip_audit -r constraints.txt --no-deps --disable-pip
 
-fuzz: .venv/cross-compiler  ## Fuzz one target with atheris, or all (TARGET=wire SECONDS=60)
-	@$(BIN)/pip install -q -c constraints.txt atheris && $(BIN)/python -m tests.fuzz $(or $(TARGET),wire) --seconds $(or $(SECONDS),60)
+fuzz: .venv/3.14/dev  ## Fuzz one target, or all, on Python 3.14, the latest that atheris supports (TARGET=wire SECONDS=60)
+	@.venv/3.14/bin/pip install -q -c constraints.txt atheris ziglang
+	@.venv/3.14/bin/python -m tests.fuzz $(or $(TARGET),wire) --seconds $(or $(SECONDS),60)
 
 SANITIZED_TESTS := tests/fuzz/test_native_targets.py tests/native/test_matrices.py tests/native/test_formats.py \
 	tests/native/test_packed_files.py tests/native/test_integer_attention.py tests/native/test_many_rows.py \
@@ -116,6 +121,7 @@ sanitize: .venv/dev  ## Run the GPU kernels on the emulated GPU, under AddressSa
 	@SHIM_RACES=1 $(ON_EMULATED_GPU) tests/native/gpu/test_gpu_attention.py tests/engine/backends/gpu/test_gpu_drafts.py
 
 ON_GPU := $(BIN)/python -m pytest -m gpu $(DEADLINE) tests/engine/backends/gpu/test_real_gpu.py
+# There is no initcheck, because kernels harmlessly copy Q8Block's uninitialized padding.
 SANITIZER := compute-sanitizer --error-exitcode 1 --tool
 
 gpu: .venv/dev  ## On an otherwise idle NVIDIA GPU, test failures and full memory during a request, and run compute-sanitizer
@@ -138,8 +144,16 @@ clean:          ## Remove the virtual environment and caches
 .venv/cross-compiler: .venv/dev
 	@$(BIN)/pip install -q -c constraints.txt ziglang uv && touch $@
 
-.venv/runtime: pyproject.toml constraints.txt
-	@PYTHON=$(PYTHON) sh .ci/install runtime
+# This file changes only when .ci/venv replaces an environment of another Python, and the stamps below are then stale.
+.venv/pyvenv.cfg: always
+	@.ci/venv .venv
 
-.venv/dev: pyproject.toml constraints.txt
-	@PYTHON=$(PYTHON) sh .ci/install dev
+.venv/runtime: .venv/pyvenv.cfg pyproject.toml constraints.txt
+	@sh .ci/install .venv && touch $@
+
+.venv/dev: .venv/pyvenv.cfg pyproject.toml constraints.txt
+	@sh .ci/install .venv dev,docs && touch .venv/runtime $@
+
+# The same for another version of Python, such as .venv/3.12/dev.
+.venv/%/dev: .venv/dev
+	@.ci/venv .venv/$* $* && sh .ci/install .venv/$* dev && touch $@

@@ -8,6 +8,7 @@ EXPECTED = (
     "the other tests import everything",
     "tests/docs/test_deploy.py runs the systemd unit",
     "the first test runs it",
+    "this Python is the oldest one",
     "runs with -m soak",
     "it only takes the screenshots",
     "keeps frames by reference while they are on the emulated link",

@@ -33,11 +33,11 @@ jobs:
     env:
       PYTHONUTF8: "1"
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
-      - uses: actions/download-artifact@v7
+          python-version-file: .python-version
+      - uses: actions/download-artifact@v8
         with:
           name: wheel-${{ matrix.machine }}
           path: dist

@@ -21,10 +21,10 @@ jobs:
       run:
         shell: bash
     steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install torch without CUDA
         if: runner.os == 'Linux'
         run: python -m pip install -c constraints.txt --extra-index-url https://download.pytorch.org/whl/cpu torch

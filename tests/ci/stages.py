@@ -62,6 +62,7 @@ def all_stages(seed, *, is_release):
         Stage("lint", "make lint"),
         Stage("lint-page", "make lint-page"),
         Stage("test", "make test", counts_tests=True),
+        Stage("oldest-python", "make test-oldest-python", counts_tests=True),
         Stage("sim-engine", f"make sim-engine SEED={seed} {simulation}"),
         Stage("chaos", f"make chaos SEED={seed} {chaos}"),
         Stage("sanitizers", f"make sanitize-cpu {sanitizers}", _COMPILE_SANITIZED, prepares_early=True),

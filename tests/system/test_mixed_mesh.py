@@ -15,6 +15,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
 from meshmoe.lab.local_mesh import LocalNode, open_local_mesh
 from meshmoe.model.bundled import bundled_model_dir
+from tests.system.comparing import FLAGS, REQUESTS, results
 
 pytestmark = [
     pytest.mark.soak,
@@ -23,12 +24,6 @@ pytestmark = [
 ]
 
 START_S_MAX = 900
-FLAGS = ("--no-discovery", "--threads", "1")
-PROMPT = "def fibonacci(n):\n    " * 12
-REQUESTS = [
-    {"model": "default", "prompt": PROMPT, "max_tokens": 48, "ignore_eos": True, "logprobs": 3, **sampling}
-    for sampling in ({"temperature": 0}, {"temperature": 0.9, "top_p": 0.95, "seed": 7})
-]
 
 
 class WindowsNode(LocalNode):
@@ -78,13 +73,6 @@ async def mixed_mesh(directory, model, *windows_flags):
         windows.start("--peer", await mesh.join_token("linux"))
         await mesh.wait_serving()
         yield mesh, linux, windows, expected
-
-
-async def results(node):
-    """Return the tokens and log probabilities of a greedy and a sampled request."""
-    choices = [(await node.complete(request))["choices"][0] for request in REQUESTS]
-    assert [len(choice["meshmoe"]["token_ids"]) for choice in choices] == [48, 48]
-    return [(choice["meshmoe"]["token_ids"], choice["logprobs"]) for choice in choices]
 
 
 def holds_everything(status):
