@@ -22,10 +22,12 @@ from meshmoe.api.ollama_models import NamedModel
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.errors import unsupported, wrong
+from meshmoe.chat.formats.go_templates import check_nesting
 from meshmoe.chat.formats.modelfile import PARAMETER_NAMES, can_translate, check_modelfile, modelfile_in, parameters_of
 from meshmoe.chat.formats.renderers import renderer_template
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.core.files import model_path
+from meshmoe.core.nesting import NestingError
 from meshmoe.library.created import CreatedModel, name_for_created, read_created, save_created
 from meshmoe.library.matching import is_among
 from meshmoe.model.files.ollama import SMALL_BYTES_MAX
@@ -86,12 +88,21 @@ async def copy(request: Request) -> Response:
     return Response()
 
 
+def _check_template(template: str) -> None:
+    try:
+        check_nesting(template)
+    except NestingError as error:
+        raise wrong("template", f"{error}: flatten it") from None
+    if not can_translate(template):
+        raise wrong("template", "it is not a Go template that meshmoe can translate: leave it out to keep the model's")
+
+
 def _check_changes(body: CreateBody, source: Modelfile) -> None:
     """Refuse the layers that could not be applied as they were written. An edited copy of the source's repeats some."""
     if len(msgspec.json.encode(body)) > SMALL_BYTES_MAX:
         raise RequestError(f"the Modelfile has more than {SMALL_BYTES_MAX} bytes: shorten it", http_status=413)
-    if body.template and body.template != source.template and not can_translate(body.template):
-        raise wrong("template", "it is not a Go template that meshmoe can translate: leave it out to keep the model's")
+    if body.template and body.template != source.template:
+        _check_template(body.template)
     if body.renderer and body.renderer != source.renderer and renderer_template(body.renderer) is None:
         raise unsupported("renderer", "leave it out to keep the model's chat format")
     for name in sorted((body.parameters or {}).keys() - {*PARAMETER_NAMES, *parameters_of(source)}):

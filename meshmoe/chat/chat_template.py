@@ -45,6 +45,7 @@ from meshmoe.chat.tokenizers import per_tokenizer, template_problem
 from meshmoe.chat.tools.model_formats import ToolCallFormat, template_of, tool_format_of
 from meshmoe.chat.tools.partial_calls import json_text
 from meshmoe.core.errors import CheckpointError, RequestError
+from meshmoe.core.nesting import NestingError, parse_lenient_json
 
 _LABELS = {"user": "User", "assistant": "Assistant"}
 _ROLES = {
@@ -511,7 +512,7 @@ def _plain(
             for call in called:
                 if call.id:
                     names[call.id] = call.called.name
-                function = {"name": call.called.name, "arguments": _arguments(call.called.arguments)}
+                function = {"name": call.called.name, "arguments": _arguments(call.called.arguments, index)}
                 calls.append({"id": call.id, "type": "function", "function": function})
     if plain["role"] == "tool":
         plain["tool_call_id"] = message.tool_call_id
@@ -520,13 +521,20 @@ def _plain(
     return plain
 
 
-def _arguments(written: str | dict[str, Any] | None) -> Any:
-    """Parse a call's arguments, since templates expect an object. Invalid JSON is returned unchanged."""
+def _arguments(written: str | dict[str, Any] | None, index: int) -> Any:
+    """Parse a call's arguments, since templates expect an object. Invalid JSON is returned unchanged.
+
+    Raises:
+        RequestError: They are an object that is nested too deeply. The error names the message at ``index``.
+    """
     if isinstance(written, dict):
         return written
     try:
-        found = json.loads(json_text(json.loads(written or "{}")))  # an escape may be half of a surrogate pair
-    except (ValueError, RecursionError):
+        found = json.loads(json_text(parse_lenient_json(written or "{}")))  # an escape may be half of a surrogate pair
+    except ValueError as error:
+        # Any other text may be a model's own output, and refusing that would block the conversation forever.
+        if isinstance(error, NestingError) and written and written.lstrip().startswith("{"):
+            raise _refusal(f"a call's JSON is not usable: {error}; flatten it", index, "tool_calls") from None
         return written
     return {} if found is None else found
 

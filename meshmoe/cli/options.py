@@ -12,8 +12,9 @@ import click
 
 from meshmoe.cli.advice import note_socket
 from meshmoe.core.errors import CheckpointError
-from meshmoe.core.files import SOCKET_VARIABLE, at_home, default_socket_path, gguf_files, is_gguf, require_whole
+from meshmoe.core.files import SOCKET_VARIABLE, at_home, default_socket_path, gguf_files, is_gguf
 from meshmoe.library.places import find_model, name_to_download
+from meshmoe.model.files.truncation import require_whole
 
 
 class _Model(click.ParamType[Path]):

@@ -10,12 +10,12 @@ import difflib
 import re
 import tomllib
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.nesting import DEPTH_MAX, NestingError, check_value
 from meshmoe.core.units import parse_machine_memory, parse_rate, parse_share, parse_size
 
 
@@ -137,6 +137,21 @@ class LinkShape(msgspec.Struct, frozen=True, kw_only=True):
 _TYPOGRAPHIC = str.maketrans({"\N{NO-BREAK SPACE}": " "} | dict.fromkeys("\u201c\u201d\u201e", '"'))
 """Undoes the typographic spaces and quotes that web pages and word processors introduce."""
 
+_DEEP_KEY = re.compile(rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{DEPTH_MAX}}}""")
+"""A dotted key with too many parts, for which Python 3.12's parser takes quadratic time and memory."""
+
+
+def _parse_toml(text: str) -> dict[str, Any]:
+    """Parse TOML. Raises `tomllib.TOMLDecodeError` or `NestingError`."""
+    if _DEEP_KEY.search(text):
+        raise NestingError
+    try:
+        data = tomllib.loads(text)
+    except RecursionError:  # tomllib has no other signal, and gives this one only far beyond the limit.
+        raise NestingError from None
+    check_value(data)
+    return data
+
 
 def read_toml(text: str, where: str, cls: type[Any]) -> Any:
     """Parse a user-written TOML file into a struct.
@@ -147,11 +162,13 @@ def read_toml(text: str, where: str, cls: type[Any]) -> Any:
         ConfigError: One line that names file, key and what to do.
     """
     try:
-        data = tomllib.loads(text)
+        data = _parse_toml(text)
+    except NestingError as error:
+        raise ConfigError(f"{where}: {error}: flatten it") from None
     except tomllib.TOMLDecodeError as error:
         try:
-            data = tomllib.loads(text.translate(_TYPOGRAPHIC))
-        except tomllib.TOMLDecodeError:
+            data = _parse_toml(text.translate(_TYPOGRAPHIC))
+        except (tomllib.TOMLDecodeError, NestingError):
             raise ConfigError(f"{where}: not valid TOML: {error}") from None
     try:
         return msgspec.convert(_as_text(data), cls, strict=False)
@@ -287,8 +304,13 @@ def _statement(lines: list[str], first: int) -> Setting:
     for end in range(first + 1, (len(lines) if may_continue else first + 1) + 1):
         source = "\n".join([f"value = {start}", *lines[first + 1 : end]])
         for spelling in (source, source.translate(_TYPOGRAPHIC)):
-            with suppress(tomllib.TOMLDecodeError):
-                return _checked(key, range(first, end), tomllib.loads(spelling)["value"], source)
+            try:
+                return _checked(key, range(first, end), _parse_toml(spelling)["value"], source)
+            except NestingError as error:
+                problem = f"cannot be read, because {error}: write the line as KEY = 'VALUE'"
+                return Setting(key, range(first, end), problem=problem)
+            except tomllib.TOMLDecodeError:
+                continue
     return Setting(key, own_line, problem="is not valid TOML: put text in single quotes, as in KEY = 'VALUE'")
 
 

@@ -386,29 +386,6 @@ def raise_write_error(path: Path, error: OSError, needed_bytes: int) -> NoReturn
     raise CheckpointError(f"{path} cannot be written: {error.strerror}") from error
 
 
-def require_whole(path: Path) -> bool:
-    """Check that a safetensors file is as long as its header says. Returns False if it has no readable header.
-
-    Raises:
-        CheckpointError: It is truncated.
-    """
-    actual_bytes = path.stat().st_size
-    try:
-        with path.open("rb") as file:
-            header_bytes = int.from_bytes(file.read(8), "little")
-            header = json.loads(file.read(min(header_bytes, 100_000_000)))
-        ends = (entry["data_offsets"][1] for key, entry in header.items() if key != "__metadata__")
-        expected_bytes = 8 + header_bytes + max(ends)
-    except (OSError, ValueError, KeyError, TypeError, IndexError, AttributeError):
-        return False
-    if actual_bytes < expected_bytes:
-        raise CheckpointError(
-            f"{path} is truncated: {actual_bytes} of {expected_bytes} bytes "
-            f"({format_size(actual_bytes)} of {format_size(expected_bytes)}); download it again"
-        )
-    return True
-
-
 def require_intact_blob(path: Path, progress: Callable[[int], None] | None = None) -> None:
     """Check a file that is named after its SHA-256 digest, as Ollama's are, by reading all of it. Others pass unread.
 

@@ -17,6 +17,7 @@ from msgspec import Meta
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId
+from meshmoe.core.nesting import check_msgpack
 
 PREFIX = "mm1-"
 _TOKEN_CHARACTERS_MAX = 4096
@@ -99,7 +100,9 @@ def decode_token(text: str) -> JoinToken:
         if not text.startswith(PREFIX) or len(text) > _TOKEN_CHARACTERS_MAX:
             raise ValueError
         data = text.removeprefix(PREFIX).replace("-", "+").replace("_", "/")
-        return msgspec.msgpack.decode(base64.b64decode(data + "=" * (-len(data) % 4), validate=True), type=JoinToken)
+        packed = base64.b64decode(data + "=" * (-len(data) % 4), validate=True)
+        check_msgpack(packed)
+        return msgspec.msgpack.decode(packed, type=JoinToken)
     except (msgspec.MsgspecError, ValueError, binascii.Error):
         # Show only the beginning, because this may be a truncated real token.
         raise ConfigError(

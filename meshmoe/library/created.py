@@ -18,6 +18,7 @@ import msgspec
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import RequestError
 from meshmoe.core.files import write_whole
+from meshmoe.core.nesting import parse_json
 from meshmoe.library.matching import is_among, is_default
 from meshmoe.model.files.names import listed
 
@@ -67,10 +68,10 @@ def read_created(models_dir: Path | None) -> list[CreatedModel]:
     found = []
     for path in sorted(_directory(models_dir).glob("*.json")) if models_dir is not None else ():
         try:
-            found.append(msgspec.json.decode(path.read_bytes(), type=CreatedModel))
+            found.append(parse_json(path.read_bytes(), CreatedModel))
         except FileNotFoundError:  # it has just been deleted
             continue
-        except (OSError, ValueError, RecursionError, msgspec.MsgspecError) as error:
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
             _warn_once(f"a created model is left out, because {path} is damaged ({error}): create it again")
     return found
 

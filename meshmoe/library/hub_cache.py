@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 from huggingface_hub import constants
 
+from meshmoe.core.nesting import parse_json
 from meshmoe.model.files import local
 from meshmoe.model.files.names import USUAL, is_mmproj, quantization_of
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES
@@ -95,9 +96,9 @@ def unsure_files(snapshot: Path) -> tuple[str, ...]:
 
 
 def _published_files(snapshot: Path) -> set[str] | None:
-    with suppress(OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
+    with suppress(OSError, msgspec.MsgspecError, UnicodeError):
         tree = snapshot.parents[1] / "trees" / f"{snapshot.name}.json"
-        return set(msgspec.json.decode(tree.read_bytes(), type=_Tree).files)
+        return set(parse_json(tree.read_bytes(), _Tree).files)
     return None
 
 

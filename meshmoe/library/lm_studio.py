@@ -14,6 +14,7 @@ import msgspec
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import at_home, decode_text
+from meshmoe.core.nesting import parse_json
 from meshmoe.model.files import local
 from meshmoe.model.files.names import NO_MODEL, HubName, gguf_models, parse_hub_name, quantization_of, stem_of
 
@@ -34,8 +35,8 @@ def lm_studio_dirs() -> tuple[Path, ...]:
         homes.insert(0, Path(decode_text(at_home(_HOME_POINTER).read_bytes()).strip()))
     found = []
     for home in homes:
-        with suppress(OSError, ValueError, RecursionError, msgspec.MsgspecError):
-            settings = msgspec.json.decode(decode_text((home / "settings.json").read_bytes()), type=_Settings)
+        with suppress(OSError, ValueError, msgspec.MsgspecError):
+            settings = parse_json(decode_text((home / "settings.json").read_bytes()), _Settings)
             found.append(at_home(settings.downloads_folder))
         found.append(home / "models")
     return tuple(dict.fromkeys(place for place in found if place.is_absolute()))

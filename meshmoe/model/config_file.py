@@ -17,6 +17,7 @@ from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
 from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.files import decode_text
+from meshmoe.core.nesting import NestingError, check_json
 from meshmoe.model.formats import mimo
 from meshmoe.model.store.unit_names import LAYERS_MAX, MODEL_FILES
 
@@ -131,17 +132,22 @@ def require_json(directory: Path) -> None:
 def _json_in(path: Path) -> Any:
     try:
         return json.loads(_text_in(path)[1])
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise CheckpointError(f"{path} is not valid JSON ({brief(error)}); download it again") from error
 
 
 def _text_in(path: Path) -> tuple[str, str]:
-    """Return a file's encoding and text."""
+    """Return a file's encoding and text. Raises `CheckpointError`, also for JSON that is nested too deeply."""
     try:
         data = path.read_bytes()
-        return json.detect_encoding(data), decode_text(data)
+        text = decode_text(data)
+        if path.suffix == ".json":
+            check_json(text)
+        return json.detect_encoding(data), text
     except OSError as error:
         raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
+    except NestingError as error:
+        raise CheckpointError(f"{path} cannot be used ({error}); download it again") from error
     except ValueError as error:
         raise CheckpointError(f"{path} cannot be read: {error}, or download it again") from error
 

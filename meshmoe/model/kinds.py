@@ -11,6 +11,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_N
 
 from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.files import decode_text
+from meshmoe.core.nesting import parse_json
 
 type ModelKind = Literal["generate", "embed", "rerank"]
 
@@ -78,10 +79,10 @@ def read_json[T](path: Path, kind: type[T], default: T | None = None) -> T:
     if default is not None and not path.is_file():
         return default
     try:
-        return msgspec.json.decode(decode_text(path.read_bytes()), type=kind)
+        return parse_json(decode_text(path.read_bytes()), kind)
     except OSError as error:
         raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
-    except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+    except (ValueError, msgspec.MsgspecError) as error:
         raise CheckpointError(f"{path} cannot be used ({brief(error)}); download it again") from error
 
 

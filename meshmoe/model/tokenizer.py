@@ -6,7 +6,6 @@ except the pre-tokenizer pattern, so the patterns of the published classes are l
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from pathlib import Path
@@ -19,6 +18,7 @@ from meshmoe.chat.formats import format_of, own_template
 from meshmoe.chat.formats.modelfile import apply_template, modelfile_in
 from meshmoe.core.errors import CheckpointError, brief
 from meshmoe.core.files import decode_text
+from meshmoe.core.nesting import parse_lenient_json
 from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.config_file import in_utf8, require_json
 from meshmoe.model.tokenizer_file import from_pretrained
@@ -86,7 +86,7 @@ def load_tokenizer(directory: Path) -> Any:
 def _generated_config(directory: Path) -> dict[str, Any] | None:
     """Return a config.json that was generated from a GGUF file. One that transformers has saved names its version."""
     try:
-        config = dict(json.loads((directory / "config.json").read_bytes()))
+        config = dict(parse_lenient_json((directory / "config.json").read_bytes()))
     except (OSError, ValueError, TypeError):
         return None
     return config if "transformers_version" not in config and (directory / "tokenizer.json").is_file() else None
@@ -141,7 +141,7 @@ def _own_split(directory: Path) -> str | None:
         with found.open("rb") as file:
             if not _TIKTOKEN_LINE.match(file.readline(1000)):
                 return None
-        config = json.loads(decode_text((directory / "tokenizer_config.json").read_bytes()))
+        config = parse_lenient_json(decode_text((directory / "tokenizer_config.json").read_bytes()))
     except (OSError, ValueError):
         return None  # transformers will report the problem
     if not isinstance(config, dict) or "auto_map" not in config:

@@ -20,6 +20,8 @@ from transformers.models.auto.tokenization_auto import (
     TOKENIZER_MAPPING_NAMES,
 )
 
+from meshmoe.core.nesting import NestingError, check_json
+
 _PLAIN_CLASSES = ("TokenizersBackend", "PreTrainedTokenizerFast")
 """The names of the class that uses the file as it is. A family's own class builds another tokenizer from its parts."""
 
@@ -61,6 +63,8 @@ def from_pretrained(directory: Path) -> Any:
     options: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
     try:
         parsed = _parsed_arguments(directory)
+    except NestingError:
+        raise
     except Exception:  # transformers reads other kinds of files, and reports damaged ones
         parsed = {}
     tokenizer = AutoTokenizer.from_pretrained(directory, **options, **parsed)
@@ -71,8 +75,10 @@ def from_pretrained(directory: Path) -> Any:
 
 def _parsed_arguments(directory: Path) -> dict[str, Any]:
     """Return the arguments with which transformers need not parse ``tokenizer.json``."""
+    content = (directory / "tokenizer.json").read_bytes()
+    check_json(content)
+    sections = _SECTIONS.decode(content)
     config = json.loads((directory / "tokenizer_config.json").read_bytes())
-    sections = _SECTIONS.decode((directory / "tokenizer.json").read_bytes())
     added = {token.pop("id"): AddedToken(**token) for token in msgspec.json.decode(sections["added_tokens"])}
     arguments = dict[str, Any]()
     if _has_plain_class(directory, config):

@@ -15,6 +15,7 @@ a header nested as deep as msgpack allows (1024) in lists that each declare `_IT
 
 from __future__ import annotations
 
+import reprlib
 import struct
 import threading
 from collections.abc import Iterable, Sequence
@@ -46,6 +47,9 @@ _TENSOR_KEY = "x"
 
 _ITEMS_MAX = CALL_ROWS_MAX
 """Maximum items of one list or map in a header. The rows of a call are the longest list in any message."""
+
+_MSGPACK_DEPTH_MAX = 1024
+"""msgpack's own limit. It does not recurse, and `msgspec.convert` goes only as deep as a message's type."""
 
 # bytes stay bytes (msgspec would otherwise write base64), and keys of maps are always text.
 _BUILTIN_TYPES = (bytes,)
@@ -241,7 +245,9 @@ def _unpack(header: Frame) -> dict[str, Any]:
             max_ext_len=0,
             ext_hook=_refuse_extension,
         )
-    except (ValueError, TypeError, RecursionError) as error:
+    except _msgpack.StackError:
+        raise WireError(f"message frame is nested more than {_MSGPACK_DEPTH_MAX} levels deep") from None
+    except (ValueError, TypeError) as error:
         raise WireError(f"message frame is not msgpack: {type(error).__name__} {_short(error)}") from None
     if type(fields) is not dict:
         raise WireError(f"message frame is not a map but {_short(fields)}")
@@ -264,7 +270,7 @@ def _tensor_frame(described: object, data: Frame) -> TensorFrame:
 
 def _short(value: object) -> str:
     """Format a value from a peer in at most 120 characters, so that a peer cannot flood the log through errors."""
-    text = str(value) if isinstance(value, Exception) else repr(value)
+    text = str(value) if isinstance(value, Exception) else reprlib.repr(value)
     return text if len(text) <= 120 else text[:117] + "..."
 
 

@@ -207,7 +207,7 @@ class LayerRange(msgspec.Struct, array_like=True, frozen=True):
     end: LayerIndex
 
 
-class SequenceRows(msgspec.Struct, array_like=True, frozen=True):
+class SequenceRows(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The rows of one sequence in a step. Only its home node and the nodes of its pipeline know its ``name``."""
 
     name: Annotated[int, Meta(ge=0, lt=1 << 62)]

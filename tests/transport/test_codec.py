@@ -120,7 +120,7 @@ def test_well_formed_maps_with_wrong_values_raise_nothing_but_wire_errors(tag, f
         ([b""], "not msgpack"),
         ([b"\xc1"], "not msgpack"),
         ([b"\xc0"], "not a map"),
-        ([b"\x91" * 3000], "not msgpack"),
+        ([b"\x91" * 3000], "nested more than 1024 levels deep"),
         ([packed() + b"\0"], "not msgpack"),
         ([b"\x81\xa1v\xd6\xff\0\0\0\0"], "not msgpack"),  # a timestamp
         ([b"\x81\xa1v\xc7\0\x05"], "not msgpack"),  # an extension of no bytes

@@ -41,6 +41,7 @@ from meshmoe.chat.fields import GenerationFields
 from meshmoe.chat.settings import resolve_settings
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.core.ids import NodeId
+from meshmoe.core.nesting import parse_json
 from meshmoe.library.dependents import Member, what_depends_on
 from meshmoe.mesh.switching.records import ModelRef
 from meshmoe.network.admission_driver import AdmissionDriver
@@ -340,7 +341,7 @@ def _keeper(request: Request) -> AdmissionDriver:
 
 async def _body[Body](request: Request, kind: type[Body]) -> Body:
     try:
-        return msgspec.json.decode(await request.body() or b"{}", type=kind)
+        return parse_json(await request.body() or b"{}", kind)
     except msgspec.MsgspecError as error:
         raise RequestError(f"the body is not valid: {error}") from None
 

@@ -17,6 +17,7 @@ from meshmoe.api.errors import error_answer
 from meshmoe.api.models import registry_of
 from meshmoe.api.request_state import STATE_KEY, RequestState
 from meshmoe.core.errors import MeshmoeError, cause
+from meshmoe.core.nesting import parse_json
 
 _INHERITED = ("type", "http_version", "scheme", "headers", "client", "server", CALLER_KEY)
 """The parts of the page's request that also describe the request for the answer."""
@@ -129,12 +130,12 @@ class Answer:
         self._pending += message["body"]
         if self._is_refused:
             if not message.get("more_body", False):
-                self._error = msgspec.json.decode(self._pending)["error"]
+                self._error = parse_json(self._pending)["error"]
             return
         *lines, self._pending = self._pending.split(b"\n")
         for line in lines:
             if line.startswith(b"data: {"):
-                self._add(msgspec.json.decode(line.removeprefix(b"data: ")))
+                self._add(parse_json(line.removeprefix(b"data: ")))
 
     def _add(self, chunk: dict[str, Any]) -> None:
         self._error = chunk.get("error") or self._error

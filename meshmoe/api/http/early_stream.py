@@ -21,6 +21,7 @@ from meshmoe.api.errors import ClientGoneError, error_body
 from meshmoe.api.ollama_models import format_time
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, error_event
 from meshmoe.core.errors import cause
+from meshmoe.core.nesting import check_json, parse_json
 
 type Json = dict[str, Any]
 
@@ -250,7 +251,7 @@ class EarlyStream:
             if self._status == 200:
                 await self._pieces.send(self._take_events(more=more), more=more)
             elif not more:
-                await self._fail(msgspec.json.decode(self._pending))
+                await self._fail(parse_json(self._pending))
 
     async def _fail(self, body: Json) -> None:
         self._pending = error_event(body, self._preamble.path)
@@ -268,6 +269,7 @@ class EarlyStream:
     def _join(self, encoded: bytes) -> bytes:
         name, _, data = encoded.partition(b"data: ")
         try:
+            check_json(data, outer_levels=1)  # An event may enclose the request's tools.
             event = msgspec.json.decode(data)
         except msgspec.DecodeError:  # the end-of-stream marker, or a comment
             return encoded + b"\n\n"

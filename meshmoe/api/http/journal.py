@@ -22,6 +22,7 @@ from xxhash import xxh3_64_intdigest
 from meshmoe.api.streaming import ChoiceEvent, Dialect
 from meshmoe.chat.origin import derived_bytes
 from meshmoe.core.errors import MeshmoeError, NotReadyError, WireError
+from meshmoe.core.nesting import check_msgpack
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, PromptProgressEvent, TokenEvent
 from meshmoe.node.served_model import ServedModel
 from meshmoe.transport.messages import ExpectedModel, ResponseOrigin
@@ -102,8 +103,10 @@ def _take(received: bytearray, kind: Any) -> list[Any]:
     """Decode and remove the complete results of `_framed`."""
     found = []
     while (end := _LENGTH_BYTES + int.from_bytes(received[:_LENGTH_BYTES], "little")) <= len(received):
+        encoded = received[_LENGTH_BYTES:end]
         try:
-            found.append(msgspec.msgpack.decode(received[_LENGTH_BYTES:end], type=kind))
+            check_msgpack(encoded)
+            found.append(msgspec.msgpack.decode(encoded, type=kind))
         except (msgspec.MsgspecError, ValueError) as error:
             raise WireError(f"the journal of a stream is invalid: {error}") from None
         del received[:end]

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Raw
 
+from meshmoe.core.nesting import parse_json
 from meshmoe.mesh.placement.cost.inputs import RESPONSE_TOKENS
 from meshmoe.node.local.assignments import BLOCK_BYTES, Prompt
 
@@ -63,8 +64,8 @@ def workload_of(path: str, body: bytes, *, is_vector: bool, follows_urls: bool) 
         follows_urls: Whether this node loads images from URLs, which a peer does not do for it.
     """
     try:
-        fields = msgspec.json.decode(body, type=_Fields)
-    except (ValueError, RecursionError):  # The handler reports it.
+        fields = parse_json(body, _Fields)
+    except ValueError:  # The handler reports it.
         return None
     contents = (fields.messages, fields.input, fields.prompt, fields.documents)
     content = next((raw for raw in contents if len(raw) > 4 or bytes(raw) not in _EMPTY), None)

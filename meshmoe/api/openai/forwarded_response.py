@@ -14,6 +14,7 @@ from meshmoe.api.openai.response_input import ResponsesBody, conversation
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import decode_body
+from meshmoe.core.nesting import check_json, parse_json
 
 RESPONSES_PATHS = ("/v1/responses", "/v1/responses/input_tokens")
 """The routes whose requests can refer to stored responses."""
@@ -52,10 +53,11 @@ class ForwardedResponse:
             if self._is_stream:
                 self._store_last_event()
             elif not message.get("more_body", False):
-                self._store.keep(msgspec.json.decode(self._received), self._items)
+                self._store.keep(parse_json(self._received), self._items)
         await self._send(message)
 
     def _store_last_event(self) -> None:
         events, _, self._received = self._received.rpartition(b"\n\n")
         if (last := _LAST_EVENT.search(events)) is not None:
+            check_json(last[1], outer_levels=1)  # The event encloses the request's tools.
             self._store.keep(msgspec.json.decode(last[1])["response"], self._items)

@@ -9,6 +9,7 @@ import msgspec
 
 from meshmoe.chat.errors import wrong
 from meshmoe.core.errors import RequestError
+from meshmoe.core.nesting import NestingError, parse_json, parse_lenient_json
 
 _AT_FIELD = re.compile(r"(?P<what>.*) - at (?:`key` in )?`\$\.?(?P<path>.*)`\Z", re.DOTALL)
 _NO_NUMBER = re.compile(r'"\s*[+-]?(?:nan|inf(?:inity)?)\s*"', re.IGNORECASE)
@@ -22,14 +23,14 @@ def decode_json[Decoded](data: bytes, body_type: type[Decoded]) -> Decoded:
     try:
         # Other encodings, and byte order marks, occur only in files saved by an editor.
         return _decode(data if encoding == "utf-8" else data.decode(encoding), body_type)
+    except NestingError as error:
+        raise RequestError(f"the body is not usable JSON: {error}; flatten it", code="invalid_json") from None
     except msgspec.ValidationError as error:
         raise _wrong_field(str(error)) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         if (whole := _whole_characters(data)) != data:
             return decode_json(whole, body_type)
         raise RequestError(f"the body is not valid JSON: {_position(data, error)}", code="invalid_json") from None
-    except RecursionError:
-        raise RequestError("the body is not usable JSON: it is nested too deeply", code="invalid_json") from None
 
 
 def _decode[Decoded](text: bytes | str, body_type: type[Decoded]) -> Decoded:
@@ -39,7 +40,7 @@ def _decode[Decoded](text: bytes | str, body_type: type[Decoded]) -> Decoded:
     that cannot be strings, because forms and templates produce such values.
     """
     try:
-        return msgspec.json.decode(text, type=body_type)
+        return parse_json(text, body_type)
     except msgspec.ValidationError:
         numbers = _NO_NUMBER.sub('""', text if isinstance(text, str) else text.decode())
         msgspec.json.decode(numbers, type=body_type, strict=False)  # raises where "nan" stands for a number
@@ -49,8 +50,8 @@ def _decode[Decoded](text: bytes | str, body_type: type[Decoded]) -> Decoded:
 def _whole_characters(data: bytes) -> bytes:
     """Replace lone surrogates, as browsers do. A client that cut a string inside a pair would resend it forever."""
     try:
-        text = json.dumps(json.loads(data), ensure_ascii=False)
-    except (ValueError, RecursionError):
+        text = json.dumps(parse_lenient_json(data), ensure_ascii=False)
+    except ValueError:
         return data
     if not _HALF.search(text):
         return data
@@ -80,12 +81,12 @@ def _position(data: bytes, error: Exception) -> str:
     if not data.strip():
         return "it is empty"
     try:
-        json.loads(data)
+        parse_lenient_json(data)
     except json.JSONDecodeError as located:
         return f"{_lower_first(located.msg)}, line {located.lineno} column {located.colno}"
     except UnicodeDecodeError as located:
         return f"it is not UTF-8, byte {located.start}"
-    except (RecursionError, ValueError):
+    except ValueError:
         pass
     # The lenient parser of the standard library takes NaN, which is not JSON text.
     return _lower_first(str(error).removeprefix("JSON is malformed: "))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import ChainMap
-from itertools import count
+from itertools import accumulate, count
 from typing import NamedTuple
 
 from meshmoe.chat.formats.go_expressions import (
@@ -21,6 +21,7 @@ from meshmoe.chat.formats.go_expressions import (
     value_macros,
     written,
 )
+from meshmoe.core.nesting import NestingError
 
 _STRING = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
 _ACTION = re.compile(
@@ -29,6 +30,10 @@ _ACTION = re.compile(
 """An action, with the whitespace that it trims. The group has its words, and is empty for a comment."""
 
 _WORD = re.compile(rf'{_STRING}|:=|[(),=|]|[^\s(),=:|"`]+|\S')
+
+_BLOCK_STEPS = {"if": 1, "with": 1, "range": 1, "end": -1}
+_DEPTH_MAX = 32
+"""It is lower than the limit for JSON, because Jinja's parser takes a dozen frames for each level."""
 
 _ROOT = {
     "System": Expression("system", "text"),
@@ -126,16 +131,28 @@ def jinja_of(template: str) -> str | None:
         root["Tools"] = Expression("(tools or [])", "tool_list")
     translator = _Translator(root)
     try:
+        check_nesting(template)
         for at, piece in enumerate(pieces):
             if at % 2 == 1:
                 translator.act(_words_of(piece))
             elif piece:
                 translator.write(literal(piece))
         body = translator.whole_chat() if "Messages" in fields else translator.exchanges()
-    except (LookupError, ValueError, RecursionError):
+    except (LookupError, ValueError):
         return None
     cleaning = _WITHOUT_OLD_REASONING * ("</think>" in template)
     return value_macros() * ("go_" in body) + cleaning + _MERGE + "{% set go = namespace() %}" + body
+
+
+def check_nesting(template: str) -> None:
+    """Raise `NestingError` if a Go template's blocks and parentheses together are nested too deeply."""
+    blocks = 0
+    for action in _ACTION.split(template)[1::2]:
+        words = _WORD.findall(action)
+        blocks += _BLOCK_STEPS.get(words[0], 0) if words else 0
+        parentheses = accumulate(((word == "(") - (word == ")") for word in words), initial=0)
+        if blocks + max(parentheses) > _DEPTH_MAX:
+            raise NestingError(_DEPTH_MAX)
 
 
 def fields_in(template: str) -> set[str]:

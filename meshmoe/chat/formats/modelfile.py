@@ -18,6 +18,7 @@ from meshmoe.chat.formats import SIGNATURE, adds_bos, format_of, is_format_of, i
 from meshmoe.chat.formats.go_templates import RESULTS_FROM_USER, arrangement_of, fields_in, jinja_of
 from meshmoe.chat.formats.renderers import renderer_template
 from meshmoe.core.errors import CheckpointError
+from meshmoe.core.nesting import parse_json
 from meshmoe.core.request_limits import STOP_STRINGS_MAX
 
 _log = logging.getLogger(__name__)
@@ -300,7 +301,7 @@ def _files_template(tokenizer: Any) -> str:
 
 def _decode[T](modelfile: Modelfile, layer: str, kind: type[T], empty: str = "{}") -> T:
     try:
-        return msgspec.json.decode(getattr(modelfile, layer) or empty, type=kind)
+        return parse_json(getattr(modelfile, layer) or empty, kind)
     except msgspec.DecodeError as error:
         raise CheckpointError(f"Ollama's {modelfile.name} has invalid {layer} ({error}): pull it again") from error
 

@@ -37,7 +37,7 @@ def value_or_text(value: Any, text: str, schema: Any, whole: dict[str, Any]) -> 
         return value
     try:
         return text if _fits(text, schema, whole) and not _fits(value, schema, whole) else value
-    except (TypeError, AttributeError, ValueError, ArithmeticError, RecursionError):  # the schema is malformed
+    except (TypeError, AttributeError, ValueError, ArithmeticError):  # the schema is malformed
         return value
 
 

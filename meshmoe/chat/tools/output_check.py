@@ -13,6 +13,7 @@ from meshmoe.chat.errors import wrong
 from meshmoe.chat.tools.alternatives import KEYWORDS, UNENFORCEABLE
 from meshmoe.chat.tools.partial_calls import is_valid
 from meshmoe.chat.tools.schemas import standalone
+from meshmoe.core.nesting import NestingError, parse_lenient_json
 
 _INEXACT = UNENFORCEABLE | {"pattern", "patternProperties", "format", "oneOf", "minProperties", "maxProperties"}
 """The keywords that some grammars enforce only in part. A schema without them needs no check."""
@@ -24,6 +25,9 @@ _MAPS = {"properties", "patternProperties", "dependentSchemas", "dependentRequir
 _STEPS_MAX = 100_000
 _EXPLAINING_STEPS_MAX = 1000
 """How many references are followed to check a value, and to find the reason. Either takes under 0.1 s."""
+
+_LARK_PARTS_MAX = 1000
+"""Bounds how deeply a grammar's rules can refer to each other. llguidance overflows an 8 MiB stack from about 1600."""
 
 _REASON_CHARS_MAX = 300
 
@@ -89,8 +93,11 @@ class OutputCheck:
         if self._schema is None or self._has_calls or reason != "stop":
             return
         try:
-            value = json.loads("".join(self._answer) + text)
-        except (ValueError, RecursionError):
+            value = parse_lenient_json("".join(self._answer) + text)
+        except NestingError as error:
+            problem = f"the answer cannot be checked against its schema: {error}"
+            raise wrong("response_format", f"{problem}; try again, or use a flatter schema") from None
+        except ValueError:
             if self._has_stops:
                 problem = "it ended the answer before the JSON was complete"
                 raise wrong("stop", f"{problem}: remove it from the request, or from the model's Modelfile") from None
@@ -100,6 +107,8 @@ class OutputCheck:
 
 def _matcher(name: str, lark: str) -> LLMatcher:
     """Compile a tool's grammar for UTF-8 bytes. Raises `RequestError` if it is invalid."""
+    if sum(map(lark.count, ":([")) > _LARK_PARTS_MAX:
+        raise wrong("tools", f"the grammar of {name} has more than {_LARK_PARTS_MAX} rules and groups: simplify it")
     matcher = LLMatcher(LLTokenizer("byte"), LLMatcher.grammar_from_lark(lark), log_level=0)
     if matcher.is_error():
         reason = matcher.get_error().partition("\n")[0][:_REASON_CHARS_MAX]
@@ -120,7 +129,7 @@ def _require_fit(value: Any, schema: dict[str, Any], field: str, what: str, *, i
         return
     try:
         problem = _problem(value, _standard(standalone(schema, schema)), checks_formats=is_strict)
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         if is_strict:
             raise wrong(field, f"{what} cannot be checked against its schema: {_line(error)}") from None
         return

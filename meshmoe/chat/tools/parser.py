@@ -32,6 +32,7 @@ from meshmoe.chat.tools.partial_calls import PartialCall, invalid_arguments, is_
 from meshmoe.chat.tools.regions import RegionParser, choose_template, has_json_calls
 from meshmoe.chat.tools.schemas import typed
 from meshmoe.chat.tools.stray_tags import StrayTagFilter
+from meshmoe.core.nesting import check_value
 
 _log = logging.getLogger(__name__)
 
@@ -282,6 +283,7 @@ class MessageReader:
         if self._parses_calls:
             calls, rest = parse_calls(raw, opening.get("name"), self._form_of(opening), self._schemas, ending)
         else:
+            check_value(closing["value"])  # transformers has decoded it
             calls = calls_in(closing["value"], None, self._schemas)
             rest = "" if calls else raw
             if calls and ending == "length":

@@ -19,6 +19,7 @@ from collections.abc import Generator
 from typing import Any
 
 from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, LENIENT_JSON, Ending
+from meshmoe.core.nesting import parse_lenient_json
 
 type Parsing[_T] = Generator[None, None, _T]
 """A step of a parser. It yields when it needs more text."""
@@ -38,8 +39,8 @@ def json_text(value: Any) -> str:
 
 def _object_in(written: str) -> dict[str, Any] | None:
     try:
-        found = json.loads(written)
-    except (ValueError, RecursionError):
+        found = parse_lenient_json(written)
+    except ValueError:
         return None
     return found if isinstance(found, dict) else None
 
@@ -192,6 +193,7 @@ def store(members: dict[str, Any], key: str, value: Any) -> None:
 
 
 _DEPTH_MAX = 64
+"""It is below the limit for requests, so that a client can send any call back inside its next request."""
 _HEX = "[0-9a-fA-F]"
 _ESCAPE = rf'\\["\\/bfnrt]|\\u(?![dD][89abAB]){_HEX}{{4}}|\\u[dD][89abAB]{_HEX}{{2}}\\u{_HEX}{{4}}'
 _CHARACTERS = re.compile(rf'(?:[^"\\]+|{_ESCAPE})*+')

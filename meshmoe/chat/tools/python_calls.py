@@ -82,7 +82,7 @@ def python_value(written: str) -> Any:
         objects = [node for node in ast.walk(tree) if isinstance(node, ast.Dict)]
         if any(len(ast.literal_eval(node)) < len(node.keys) for node in objects):
             raise UnreadableCallError
-    except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
+    except (ValueError, TypeError, SyntaxError, MemoryError, RecursionError):  # ast's signals for deep nesting
         raise UnreadableCallError from None
     return json_value(encoded)[0]
 

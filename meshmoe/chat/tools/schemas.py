@@ -16,6 +16,8 @@ from urllib.parse import unquote
 
 from llguidance import LLMatcher, LLTokenizer
 
+from meshmoe.core.nesting import parse_lenient_json
+
 _JSON_TYPES = {str: "string", bool: "boolean", int: "integer", float: "number", type(None): "null"}
 _TYPE_NAMES = {name: name for name in (*_JSON_TYPES.values(), "array", "object")}
 _TYPE_NAMES |= {"str": "string", "bool": "boolean", "int": "integer", "float": "number"}
@@ -176,8 +178,8 @@ def is_spelling_of(text: str, value: Any) -> bool:
     if text in (json.dumps(value), str(value)):
         return True
     try:
-        return isinstance(value, list | dict) and text == text.strip() and json.loads(text) == value
-    except (ValueError, RecursionError):
+        return isinstance(value, list | dict) and text == text.strip() and parse_lenient_json(text) == value
+    except ValueError:
         return False
 
 
@@ -209,7 +211,7 @@ def read_value(text: str, types: set[str]) -> Any:
     """Parse a value that the model emitted without quotes. ``types`` are its possible JSON types; empty if unknown."""
     if types and types != {"string"}:
         try:
-            value = json.loads(text)
+            value = parse_lenient_json(text)
         except ValueError:
             value = {"True": True, "False": False, "None": None}.get(text.strip(), text)
         if isinstance(value, str) or ("string" in types and not is_spelling_of(text, value)):

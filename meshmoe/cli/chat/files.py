@@ -12,6 +12,7 @@ import msgspec
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import decode_text, user_dir, write_whole
+from meshmoe.core.nesting import parse_json
 from meshmoe.core.system import system
 
 
@@ -53,7 +54,7 @@ def load_chat(name: str) -> SavedChat | None:
 def read_messages(file: Path) -> list[dict[str, Any]]:
     """Read the file of ``--conversation``, which may not exist yet. Raises `ConfigError`."""
     try:
-        return msgspec.json.decode(decode_text(file.read_bytes()) or "[]", type=list[dict[str, Any]])
+        return parse_json(decode_text(file.read_bytes()) or "[]", list[dict[str, Any]])
     except FileNotFoundError:
         return []
     except OSError as error:

@@ -18,6 +18,7 @@ from PIL import Image, ImageDraw, ImageFont
 from meshmoe.cli.check.perplexity import bundled_text, predicts_plain_text
 from meshmoe.cli.check.subject import Subject
 from meshmoe.cli.doctor import Finding
+from meshmoe.core.nesting import parse_json
 
 _REPLY_TOKENS = 64
 _REASONING_TOKENS = 512
@@ -213,7 +214,7 @@ async def json_schema(subject: Subject) -> Finding:
     else:
         text = (await subject.complete(f"{task}\n", _REPLY_TOKENS, response_format=form))["choices"][0]["text"]
     try:
-        person = msgspec.json.decode(text, type=_Person)
+        person = parse_json(text, _Person)
     except msgspec.DecodeError:
         return Finding("schema", "fail", f"the reply {_quoted(text)} does not fit the schema")
     if _has(person.name, "Maria") and person.age == 34:

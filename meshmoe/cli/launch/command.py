@@ -27,6 +27,7 @@ from meshmoe.cli.starting.terminal import can_ask, lacks_node
 from meshmoe.cli.starting.upgrades import RESTART_ADVICE, check_running_node
 from meshmoe.core.errors import ConfigError, NotReadyError
 from meshmoe.core.files import decode_text
+from meshmoe.core.nesting import parse_json
 from meshmoe.core.system import system
 from meshmoe.library.matching import is_default
 
@@ -195,7 +196,7 @@ def _with_overrides(settings: Settings, arguments: tuple[str, ...]) -> tuple[Set
             others.append(word)
     try:
         text = given if given.lstrip().startswith("{") else decode_text(Path(given).read_bytes())
-        overrides = msgspec.json.decode(text, type=dict[str, Any])
+        overrides = parse_json(text, dict[str, Any])
         overrides["env"] = msgspec.convert(overrides.get("env", {}), dict[str, Any]) | settings.environment
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise ConfigError(f"{option} cannot be read ({error}): give a JSON object, or a file that has one") from None

@@ -19,6 +19,7 @@ from xml.parsers.expat import ExpatError
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import at_home
+from meshmoe.core.nesting import parse_lenient_json
 from meshmoe.core.system import system
 
 _KEYS = {
@@ -49,7 +50,7 @@ def qwen_system_settings() -> dict[str, Any]:
     """Return Qwen Code's system settings, which must stay in force. Raises `ConfigError` if they cannot be read."""
     path = _qwen_system_file()
     try:
-        return dict(json.loads(_COMMENT.sub("", _text_of(path)).strip() or "{}"))
+        return dict(parse_lenient_json(_COMMENT.sub("", _text_of(path)).strip() or "{}"))
     except (ValueError, TypeError) as error:
         raise ConfigError(f"{path} is not a plain JSON object ({error}): correct it") from None
 

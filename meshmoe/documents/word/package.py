@@ -8,6 +8,7 @@ import zipfile
 from collections.abc import Iterable, Iterator
 from xml.etree.ElementTree import Element, fromstring
 
+from meshmoe.core.nesting import NestingError, check_tree
 from meshmoe.documents.document import DAMAGED, TOO_LONG, UnreadableFileError
 
 _XML_BYTES_MAX = 32 << 20
@@ -42,6 +43,10 @@ class Package:
         if b"<!ENTITY" in markup:
             raise UnreadableFileError(DAMAGED)
         root = fromstring(markup)  # noqa: S314 - no entities, and the process has limits
+        try:
+            check_tree([root], iter)
+        except NestingError as error:
+            raise UnreadableFileError(f"cannot be read, because {error}: save it as a PDF") from None
         for element in root.iter():
             element.tag = element.tag.rpartition("}")[2]
             if element.attrib:

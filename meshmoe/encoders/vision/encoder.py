@@ -24,6 +24,7 @@ from xxhash import xxh3_128_digest
 
 from meshmoe.chat.images import BLIND, PreparedImage
 from meshmoe.core.errors import CheckpointError, RequestError, brief
+from meshmoe.core.nesting import check_json
 from meshmoe.core.system import system
 from meshmoe.encoders.vision.images import fitting_size, open_image
 from meshmoe.encoders.vision.native import NativeVision, is_native, load_native
@@ -324,6 +325,9 @@ def _processor(family: str, directory: Path) -> Any:
     """Load the image processor, or the full processor for families whose placeholder it builds."""
     from transformers import AutoImageProcessor, AutoProcessor  # slow to import
 
+    for path in map(directory.joinpath, PROCESSOR_FILES):
+        if path.is_file():
+            check_json(path.read_bytes())
     processor: Any = AutoImageProcessor if family in _BY_PATCHES else AutoProcessor
     with quiet_transformers():
         return processor.from_pretrained(directory, local_files_only=True, trust_remote_code=False)

@@ -32,13 +32,14 @@ _PASSES_MAX = 16
 """The most passes that a leader may have open. It has one for each of its workers."""
 
 _DECODER = msgspec.msgpack.Decoder(GroupRun)
+"""Its structs forbid unknown fields, so a frame cannot nest deeper than they do, and needs no check of its own."""
 
 
 def read_run(frame: bytes, members: int, model: LoadedModel) -> GroupRun:
     """Decode a leader's frame, and check it against the model. Raises `WireError` if it is invalid."""
     try:
         run = _DECODER.decode(frame)
-    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+    except (msgspec.DecodeError, ValueError) as error:
         raise WireError(f"an invalid frame: {error}") from None
     opens = run.opens
     layers = len(model.sizes.moe)

@@ -238,6 +238,9 @@ def translate_errors(name: str) -> Iterator[None]:
         else:
             reason = " ".join(str(error).split())[:200]
         raise CheckpointError(f"{name} cannot be fetched now: {reason}: try again to resume the download") from None
+    except RecursionError:  # huggingface_hub decodes the answers itself.
+        reason = "the hub's answer is nested too deeply"
+        raise CheckpointError(f"{name} cannot be fetched now: {reason}: {PROXY_ADVICE}") from None
     except json.JSONDecodeError:
         raise CheckpointError(f"{name} cannot be fetched now: the hub's answer is not JSON: {PROXY_ADVICE}") from None
     except OSError as error:

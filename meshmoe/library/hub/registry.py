@@ -19,6 +19,7 @@ from huggingface_hub import get_session
 from msgspec import Meta
 
 from meshmoe.core.errors import CheckpointError, ConfigError, UnknownModelError
+from meshmoe.core.nesting import parse_json
 from meshmoe.library.hub.remote import HubFile, HubModel
 from meshmoe.model.files.names import LIBRARY_HOST, HubName, library_file_name, short_name_of
 from meshmoe.model.files.ollama import (
@@ -122,8 +123,8 @@ def _get(url: str, shown: str) -> bytes:
 
 def _decode(content: bytes, shown: str) -> _Manifest:
     try:
-        manifest = msgspec.json.decode(content, type=_Manifest)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        manifest = parse_json(content, _Manifest)
+    except (msgspec.MsgspecError, UnicodeError) as error:
         raise _no_manifest(shown, error) from None
     if manifest == _Manifest():  # a proxy's own JSON
         raise _no_manifest(shown, "it lists nothing")

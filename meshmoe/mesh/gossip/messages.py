@@ -32,6 +32,7 @@ from meshmoe.core.messages import (
     NodeName,
     ShortText,
 )
+from meshmoe.core.nesting import check_msgpack
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
@@ -490,6 +491,7 @@ def unpack(key: str, data: bytes) -> Value | None:
     if kind is None:
         return None
     try:
+        check_msgpack(data)
         value: Value = _DECODERS[kind].decode(data)
         if isinstance(value, Claims):
             value.epoch_of()

@@ -7,7 +7,6 @@ This module does not import torch.
 
 from __future__ import annotations
 
-import json
 import logging
 import shutil
 from collections.abc import Iterable
@@ -19,6 +18,7 @@ import msgspec
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import decode_text, gguf_files, sync_directory
+from meshmoe.core.nesting import parse_json, parse_lenient_json
 from meshmoe.core.system import system
 from meshmoe.model.files.names import (
     INDEX_FILE,
@@ -76,7 +76,7 @@ def read_index(path: Path) -> dict[str, str]:
     """
     try:
         text = path.read_bytes()
-        weight_map = msgspec.convert(json.loads(text), _Index).weight_map
+        weight_map = msgspec.convert(parse_lenient_json(text), _Index).weight_map
         if not weight_map or any(Path(name).name != name for name in set(weight_map.values())):
             raise ValueError("weight_map must map tensors to plain file names")
     except (OSError, ValueError) as error:
@@ -101,8 +101,8 @@ def weight_files(model: Path) -> list[Path]:
 def configured_weights(directory: Path) -> str:
     """Return the weight file or index that a directory's config.json names in ``transformers_weights``, or nothing."""
     try:
-        name = json.loads(decode_text((directory / "config.json").read_bytes()))["transformers_weights"]
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):  # loading the configuration reports its damage
+        name = parse_lenient_json(decode_text((directory / "config.json").read_bytes()))["transformers_weights"]
+    except (OSError, ValueError, KeyError, TypeError):  # loading the configuration reports its damage
         return ""
     is_weights = isinstance(name, str) and (name.endswith(".safetensors") or is_index(name))
     return name if is_weights and are_plain([name]) else ""
@@ -265,7 +265,7 @@ def is_download(model: Path) -> bool:
 def read_record(directory: Path) -> dict[str, list[str]]:
     """Return the downloaded files by model name. Empty for a directory without a readable `RECORD_FILE`."""
     with suppress(OSError, msgspec.MsgspecError):
-        record = msgspec.json.decode((directory / RECORD_FILE).read_bytes(), type=dict[str, list[str]])
+        record = parse_json((directory / RECORD_FILE).read_bytes(), dict[str, list[str]])
         return {name: files for name, files in record.items() if files and are_plain(files)}
     return {}
 
@@ -333,7 +333,7 @@ def finish_commit(directory: Path) -> None:
     """
     staging = directory / STAGING
     try:
-        journal = msgspec.json.decode((staging / JOURNAL_FILE).read_bytes(), type=Journal)
+        journal = parse_json((staging / JOURNAL_FILE).read_bytes(), Journal)
     except (OSError, msgspec.MsgspecError):
         return
     if not are_plain([*journal.moved, *journal.deleted, *journal.replaced]):

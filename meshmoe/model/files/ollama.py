@@ -21,6 +21,7 @@ import msgspec
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import at_home, decode_text, path_setting
+from meshmoe.core.nesting import parse_json
 from meshmoe.model.files.local import origin_of
 from meshmoe.model.files.names import HubName, short_name_of
 
@@ -43,7 +44,7 @@ SMALL_BYTES_MAX = 1 << 20
 MODELFILE_LAYERS = ("template", "system", "params", "messages")
 """The kinds of layers that `Modelfile` has, in its order."""
 
-_DAMAGED = (OSError, ValueError, RecursionError, msgspec.MsgspecError)
+_DAMAGED = (OSError, ValueError, msgspec.MsgspecError)
 """What reading a missing or damaged file raises."""
 
 _RUNNER_RANKS = {"llamacpp": 0, "ggml": 1}
@@ -133,7 +134,7 @@ def read_modelfile(name: str, weights: Path, named_files: Mapping[str, Path] | N
         texts = [_text_of(layers.get(kind), directory) for kind in MODELFILE_LAYERS]
         config = _Config()
         with suppress(FileNotFoundError):
-            config = msgspec.json.decode(_text_of(manifest.config, directory) or "{}", type=_Config)
+            config = parse_json(_text_of(manifest.config, directory) or "{}", _Config)
     except _DAMAGED as error:
         raise CheckpointError(f"Ollama's {name} is damaged ({error}): run `ollama pull {name}`") from None
     return _modelfile(name, config, texts)
@@ -190,7 +191,7 @@ def modelfile_beside(weights: Path) -> Modelfile | None:
         return None
     try:
         config_text, *texts = (decode_text(_read_small(path)) if path.exists() else "" for path in paths)
-        config = msgspec.json.decode(config_text or "{}", type=_Config)
+        config = parse_json(config_text or "{}", _Config)
     except _DAMAGED as error:
         raise CheckpointError(f"a file beside {weights} is damaged ({error}): delete it, and pull again") from None
     name = short_name_of(HubName(origin.repository, origin.tag))
@@ -222,7 +223,7 @@ def _read_small(path: Path) -> bytes:
 
 
 def _read_manifest(path: Path) -> _Manifest:
-    return msgspec.json.decode(_read_small(path), type=_Manifest)
+    return parse_json(_read_small(path), _Manifest)
 
 
 def manifests_in(directory: Path) -> dict[str, Path]:

@@ -20,6 +20,7 @@ import msgspec
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import write_whole
+from meshmoe.core.nesting import parse_json
 from meshmoe.core.system import system
 from meshmoe.model.files import local
 from meshmoe.model.files.local import JOURNAL_FILE, RECORD_FILE, STAGING, WRITTEN_FILE
@@ -66,8 +67,8 @@ def _entry(path: Path, digest: str) -> _Written:
 
 
 def _read(directory: Path) -> dict[str, _Written]:
-    with suppress(OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
-        return msgspec.json.decode((directory / WRITTEN_FILE).read_bytes(), type=dict[str, _Written])
+    with suppress(OSError, msgspec.MsgspecError, UnicodeError):
+        return parse_json((directory / WRITTEN_FILE).read_bytes(), dict[str, _Written])
     return {}
 
 

@@ -32,12 +32,12 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from meshmoe.core.errors import CapacityError, CheckpointError
-from meshmoe.core.files import require_whole
 from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.files import names
 from meshmoe.model.files.local import entry_in, read_index, require_one_revision, safetensors_in
+from meshmoe.model.files.truncation import require_whole
 from meshmoe.model.formats.open_file import OpenFile
 from meshmoe.native.matrix import GGUF_BLOCKS
 

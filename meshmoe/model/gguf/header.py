@@ -10,6 +10,8 @@ import re
 import struct
 from typing import Any, BinaryIO
 
+from meshmoe.core.nesting import DEPTH_MAX, NestingError
+
 _SCALARS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
 _STRING = 8
 _ARRAY = 9
@@ -71,12 +73,15 @@ class Header:
     def _text(self) -> str:
         return self._texts(1)[0]
 
-    def _value(self, kind: int) -> Any:
+    def _value(self, kind: int, depth: int = 0) -> Any:
+        """Read a value that lies inside ``depth`` lists."""
         if kind == _STRING:
             return self._text()
         if kind != _ARRAY:
             return self._take(_SCALARS[kind])[0]
-        return self._items(*self._list_head())
+        if depth == DEPTH_MAX:
+            raise NestingError
+        return self._items(*self._list_head(), depth + 1)
 
     def _list_head(self) -> tuple[int, int]:
         """Read the type and the number of a list's items."""
@@ -92,7 +97,7 @@ class Header:
         elif kind == _STRING:
             self._skip_texts(count)
         else:
-            self._items(kind, count)
+            self._items(kind, count, 1)
 
     def _skip_texts(self, count: int) -> None:
         """Pass over strings, each of which follows its length."""
@@ -110,12 +115,12 @@ class Header:
                 raise ValueError("a string is longer than the file")
             self._file.seek(at - len(chunk), os.SEEK_CUR)
 
-    def _items(self, kind: int, count: int) -> list[Any]:
+    def _items(self, kind: int, count: int, depth: int) -> list[Any]:
         if kind in _SCALARS:
             return list(self._take(f"{count}{_SCALARS[kind]}"))
         if kind == _STRING:
             return self._texts(count)
-        return [self._value(kind) for _ in range(count)]
+        return [self._value(kind, depth) for _ in range(count)]
 
     def _texts(self, count: int) -> list[str]:
         """Read strings in one tight loop, because a vocabulary and its merges have up to a million."""

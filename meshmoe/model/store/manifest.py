@@ -236,7 +236,7 @@ def decode_manifest(data: bytes | bytearray | memoryview, expected_digest: str |
         raise WireError(f"the manifest does not have the digest {expected_digest} that was asked for")
     try:
         manifest = _DECODER.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise WireError(f"the manifest cannot be read: {error}") from error
     problem = _find_problem(manifest)
     if problem is not None:

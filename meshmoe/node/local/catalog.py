@@ -12,11 +12,10 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.core.errors import CheckpointError, MeshmoeError
 from meshmoe.core.files import model_path
+from meshmoe.core.nesting import parse_json
 from meshmoe.encoders.embedding_files.files import kind_of
 from meshmoe.library import hub_cache
 from meshmoe.library.created import CreatedModel, read_created
@@ -234,7 +233,7 @@ def _is_language_model(entry: CatalogEntry) -> bool:
     """Tell the models that requests can use from the cache's others, such as classifiers and speech models."""
     if not (entry.path / "config.json").exists():  # GGUF
         return True
-    config: dict[str, Any] = msgspec.json.decode((entry.path / "config.json").read_text("utf-8-sig"))
+    config: dict[str, Any] = parse_json((entry.path / "config.json").read_text("utf-8-sig"))
     if entry.kind == "embed":
         return (entry.path / "modules.json").exists()
     if entry.kind == "rerank":

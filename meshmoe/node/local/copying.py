@@ -15,6 +15,7 @@ from msgspec import Meta
 
 from meshmoe.core.errors import MeshmoeError, PeerError
 from meshmoe.core.ids import NodeId
+from meshmoe.core.nesting import parse_json
 from meshmoe.library.matching import NAME_CHARS_MAX, is_taken
 from meshmoe.library.offers import RANGE_BYTES_MAX, Offer, OwnOffer, offer_of
 from meshmoe.model.files.names import LIBRARY_HOST
@@ -65,7 +66,7 @@ async def offers_of(forwarding: Forwarding, peers: Iterable[NodeId], name: str) 
     async def ask(peer: NodeId) -> None:
         try:
             if answer := await ask_member(forwarding, peer, FileRequest(name)):
-                found[peer] = msgspec.structs.replace(msgspec.json.decode(answer, type=Offer), node=peer)
+                found[peer] = msgspec.structs.replace(parse_json(answer, Offer), node=peer)
         except (MeshmoeError, msgspec.MsgspecError) as error:
             logger.warning("%s is not taken from %s: %s", name, peer, error)
 
@@ -86,7 +87,7 @@ class FileServer:
         """Answer one `FileRequest`, given the models on this node's disk."""
         status = 200
         try:
-            asked = msgspec.json.decode(body, type=FileRequest)
+            asked = parse_json(body, FileRequest)
             data = await trio.to_thread.run_sync(self._answer, entries, asked, abandon_on_cancel=True)
         except (MeshmoeError, OSError, msgspec.MsgspecError) as error:
             status = 409

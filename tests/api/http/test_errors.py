@@ -38,7 +38,7 @@ def error_of(response: httpx2.Response) -> dict[str, Any]:
         (b"{", "line 1 column 2"),
         (b'{"prompt": "\xff"}', "not UTF-8, byte 12"),
         (b'{"prompt": NaN}', "byte 11"),
-        (b'{"prompt": "a", "zz": ' + b"[" * 100_000, "nested too deeply"),
+        (b'{"prompt": "a", "zz": ' + b"[" * 100_000, "nested more than 100 levels deep"),
     ],
 )
 def test_bad_json(served: Served, body: bytes, words: str) -> None:

@@ -55,7 +55,7 @@ _OWNED_ROWS_MIN = 16
 type _Work = Annotated[int, Meta(ge=0, lt=1 << 32)]
 
 
-class GroupPass(msgspec.Struct, array_like=True, frozen=True):
+class GroupPass(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The rows of a forward pass, of which the group computes the layers from ``begin`` up to ``end``."""
 
     begin: LayerIndex
@@ -67,7 +67,7 @@ class GroupPass(msgspec.Struct, array_like=True, frozen=True):
     decode: bool
 
 
-class GroupRun(msgspec.Struct, array_like=True, frozen=True):
+class GroupRun(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Tells followers to compute a pass's layers from ``begin`` up to ``end``. With no layers, it abandons the pass."""
 
     number: int
