@@ -41,6 +41,7 @@ def test_nodes_on_two_pythons_generate_one_nodes_tokens(tmp_path_factory):
             old = mesh.add("old", *FLAGS, "--capacity", "60%")
             old.launch = launch_on_oldest
             old.start("--peer", await mesh.join_token("new"))
+            await mesh.wait_serving("new", "old")
             await mesh.wait_settled("new", "old")
             for node in (new, old):
                 status = await node.status()

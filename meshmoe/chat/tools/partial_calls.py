@@ -21,7 +21,7 @@ from typing import Any
 from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, LENIENT_JSON, Ending
 from meshmoe.core.nesting import parse_lenient_json
 
-type Parsing[_T] = Generator[None, None, _T]
+type Parsing[T] = Generator[None, None, T]
 """A step of a parser. It yields when it needs more text."""
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
