@@ -179,7 +179,8 @@ def nvfp4(*, inverse: bool = False) -> Callable[[Tensor], Packed]:
 
     def pack(weight: Tensor) -> Packed:
         factor = 2.0 ** torch.floor(torch.log2(weight.abs().max() / (6 * 448)))  # exact, also as an inverse
-        scales = (weight.reshape(len(weight), -1, 16).abs().amax(-1) / 6 / factor).to(torch.float8_e4m3fn)
+        scales = weight.reshape(len(weight), -1, 16).abs().amax(-1) / 6 / factor
+        scales = scales.clamp(max=448).to(torch.float8_e4m3fn)  # torch 2.11 converts larger values to NaN
         codes, dequantized = _fp4(weight, scales.float() * factor)
         if inverse:
             return {
