@@ -10,20 +10,17 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from llguidance import LLMatcher, LLTokenizer
 
 from meshmoe.api.http.journal import Entry, take_entries
-from meshmoe.api.prompt.request_body import decode_body, schema_of
-from meshmoe.chat.chat_body import ChatBody, FunctionTool
+from meshmoe.api.prompt.request_body import decode_body
+from meshmoe.chat.chat_body import ChatBody
 from meshmoe.chat.chat_template import render_chat
 from meshmoe.chat.defaults import Modelfile
 from meshmoe.chat.formats.go_templates import check_nesting, jinja_of
 from meshmoe.chat.formats.modelfile import parameters_of
-from meshmoe.chat.grammar import grammar
 from meshmoe.chat.tools.model_formats import MessageReader, tool_format_of
-from meshmoe.chat.tools.output_check import CheckedTool, OutputCheck
+from meshmoe.chat.tools.output_check import OutputCheck
 from meshmoe.chat.tools.partial_calls import is_valid
-from meshmoe.chat.tools.references import REFERENCED_DEPTH_MAX
 from meshmoe.cli.chat.files import read_messages
 from meshmoe.core.errors import ConfigError, MeshmoeError, WireError
 from meshmoe.core.nesting import DEPTH_MAX, NestingError
@@ -43,7 +40,7 @@ from meshmoe.model.kinds import read_json
 from meshmoe.model.tokenizer import load_tokenizer
 from tests.api.chatting import ChattingService, chat_tokenizer
 from tests.api.serving import Served
-from tests.chat.tools.format_samples import MARKS, TOOLS, model, together
+from tests.chat.tools.format_samples import TOOLS, model, together
 from tests.documents.writing import word_of
 
 FAR = 100_000
@@ -154,36 +151,6 @@ def word_file(depth, _):
     assert "Hi" in parse_document(word_of(body)).text
 
 
-def reference_chain(depth):
-    """Return a schema that is ``depth`` levels deep through its references. Its root and the last link take 5 or 6."""
-    links = (depth - 5) // 2
-    definitions = {str(at): {"type": "array", "items": {"$ref": f"#/$defs/{at + 1}"}} for at in range(links)}
-    definitions[str(links)] = {"type": "null"} if depth % 2 else {"enum": [1]}
-    return {"properties": {"a": {"$ref": "#/$defs/0"}}, "$defs": definitions}
-
-
-def compile_grammar(text):
-    compiled = LLMatcher.grammar_from_json_schema(text) if text.startswith("{") else LLMatcher.grammar_from_lark(text)
-    assert not LLMatcher(LLTokenizer("byte"), compiled, log_level=0).get_error()
-
-
-def answer_references(depth, _):
-    body = {"messages": [USER], "response_format": {"type": "json_schema", "schema": reference_chain(depth)}}
-    compile_grammar(json.dumps(schema_of(decode_body(json.dumps(body).encode(), ChatBody))))
-
-
-def tool_references(depth, _):
-    tokenizer = byte_tokenizer()
-    tokenizer.chat_template = MARKS["qwen-coder"]
-    tool = FunctionTool("f", parameters=reference_chain(depth), strict=True)
-    compile_grammar(grammar(tokenizer, tool_format_of(tokenizer), "", [tool], None, required=True, one_call=True))
-
-
-def lark_rules(depth, _):
-    rules = "".join(f'r{at}: r{at + 1} "a"\n' for at in range(depth - 2))
-    OutputCheck(tools=[CheckedTool("f", {}, False, f'start: r0\n{rules}r{depth - 2}: "a"')])
-
-
 ENTRY_POINTS = {
     "call in a request": (arguments, DEPTH_MAX),
     "JSON answer": (answer, DEPTH_MAX),
@@ -200,9 +167,6 @@ ENTRY_POINTS = {
     "Go parentheses": (go_parentheses, 32),
     "--conversation": (conversation_file, DEPTH_MAX),
     "Word file": (word_file, DEPTH_MAX),
-    "references of an answer": (answer_references, REFERENCED_DEPTH_MAX),
-    "references of a tool": (tool_references, REFERENCED_DEPTH_MAX),
-    "Lark rules": (lark_rules, 1000),
 }
 
 
@@ -210,7 +174,7 @@ ENTRY_POINTS = {
 def test_an_entry_point(name, tmp_path):
     enter, limit = ENTRY_POINTS[name]
     enter(limit, tmp_path)
-    for depth in (limit + 1, 10_000 if "references" in name else FAR):  # Either overflows llguidance's stack.
+    for depth in (limit + 1, FAR):
         with pytest.raises((MeshmoeError, UnreadableFileError, NestingError), match=f"more than {limit} "):
             enter(depth, tmp_path)
 

@@ -29,7 +29,6 @@ from meshmoe.chat.tools.alternatives import (
     unlisted_schema,
 )
 from meshmoe.chat.tools.call_syntax import GEMMA_QUOTE, ToolCallFormat
-from meshmoe.chat.tools.references import check_references
 from meshmoe.chat.tools.schemas import (
     closed,
     item_schemas,
@@ -73,9 +72,8 @@ _FIRST_CHARACTERS |= dict.fromkeys(("integer", "number"), "-0123456789")
 
 
 def arguments_grammar(lark: LarkWriter, form: ToolCallFormat, tool: FunctionTool) -> str:
-    """Match the arguments of a call, between the two parts of `ToolCallFormat.call`. Raises as `check_references`."""
+    """Match the arguments of a call, between the two parts of `ToolCallFormat.call`."""
     schema = tool.parameters or {"type": "object", "properties": {}}
-    check_references(schema, "tools", f"the schema of {tool.name}")
     if schema.get("properties") == {} and not schema.keys() & (COMBINING | UNENFORCEABLE | {"patternProperties"}):
         schema = {"additionalProperties": False, **schema}
     return _Arguments(lark, form, schema, is_strict=bool(tool.strict)).grammar()

@@ -122,10 +122,10 @@ def check_msgpack(data: bytes | bytearray) -> None:
 
 def check_value(value: Any) -> None:
     """Raise `NestingError` if the lists and dicts of a decoded value are nested too deeply."""
-    check_tree(containers_in([value]), containers_in)
+    check_tree(_containers_in([value]), _containers_in)
 
 
-def containers_in(container: list[Any] | dict[Any, Any]) -> list[Any]:
+def _containers_in(container: list[Any] | dict[Any, Any]) -> list[Any]:
     """Return the lists and dicts that are directly inside a list or dict."""
     items = container.values() if isinstance(container, dict) else container
     return [item for item in items if isinstance(item, list | dict)]

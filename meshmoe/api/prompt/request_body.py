@@ -22,7 +22,6 @@ from meshmoe.chat.fields import (
 )
 from meshmoe.chat.settings import Settings
 from meshmoe.chat.tools.output_check import CheckedTool, OutputCheck
-from meshmoe.chat.tools.references import check_references
 from meshmoe.chat.tools.schemas import closed, without_annotations
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.request_limits import STOP_STRINGS_MAX
@@ -168,13 +167,10 @@ def schema_of(body: GenerationFields) -> dict[str, Any] | None:
     """Return the schema for the output's grammar, or None. The engine checks whether it can be enforced.
 
     Raises:
-        RequestError: The format is ``json_schema`` but the schema is missing, or its references nest too deeply.
+        RequestError: The format is ``json_schema`` but the schema is missing.
     """
     schema = _sent_schema(body)
-    if schema is None:
-        return None
-    check_references(schema, "response_format", "the schema")
-    return closed(without_annotations(schema))
+    return None if schema is None else closed(without_annotations(schema))
 
 
 def output_check(body: GenerationFields, sampling: SamplingParams, tools: Sequence[CheckedTool] = ()) -> OutputCheck:

@@ -11,6 +11,7 @@ from llguidance import LLMatcher, LLTokenizer
 
 from meshmoe.chat.errors import wrong
 from meshmoe.chat.tools.alternatives import KEYWORDS, UNENFORCEABLE
+from meshmoe.chat.tools.compiling import LARK_BYTES_MAX, compile_grammar
 from meshmoe.chat.tools.partial_calls import is_valid
 from meshmoe.chat.tools.schemas import standalone
 from meshmoe.core.nesting import NestingError, parse_lenient_json
@@ -25,9 +26,6 @@ _MAPS = {"properties", "patternProperties", "dependentSchemas", "dependentRequir
 _STEPS_MAX = 100_000
 _EXPLAINING_STEPS_MAX = 1000
 """How many references are followed to check a value, and to find the reason. Either takes under 0.1 s."""
-
-_LARK_PARTS_MAX = 1000
-"""Bounds how deeply a grammar's rules can refer to each other. llguidance overflows an 8 MiB stack from about 1600."""
 
 _REASON_CHARS_MAX = 300
 
@@ -107,9 +105,9 @@ class OutputCheck:
 
 def _matcher(name: str, lark: str) -> LLMatcher:
     """Compile a tool's grammar for UTF-8 bytes. Raises `RequestError` if it is invalid."""
-    if sum(map(lark.count, ":([")) > _LARK_PARTS_MAX:
-        raise wrong("tools", f"the grammar of {name} has more than {_LARK_PARTS_MAX} rules and groups: simplify it")
-    matcher = LLMatcher(LLTokenizer("byte"), LLMatcher.grammar_from_lark(lark), log_level=0)
+    if len(lark.encode()) > LARK_BYTES_MAX:
+        raise wrong("tools", f"the grammar of {name} is larger than {LARK_BYTES_MAX >> 10} KiB: simplify it")
+    matcher = compile_grammar(LLTokenizer("byte"), LLMatcher.grammar_from_lark(lark))
     if matcher.is_error():
         reason = matcher.get_error().partition("\n")[0][:_REASON_CHARS_MAX]
         raise wrong("tools", f"the grammar of {name} is not valid Lark: {reason}")

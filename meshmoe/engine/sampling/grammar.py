@@ -30,19 +30,18 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 import trio
-from llguidance import LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper
+from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
 from llguidance.hf import from_tokenizer
 from numpy.typing import NDArray
 from torch import Tensor
 
+from meshmoe.chat.tools.compiling import SCHEMA_BYTES_MAX, compile_grammar
 from meshmoe.core.errors import RequestError
 from meshmoe.core.system import system
 
 if TYPE_CHECKING:
     from llguidance._lib import JsonCompileOptions
 
-_SCHEMA_BYTES_MAX = 256 << 10
-"""Maximum size of a schema. Coding agents send the schemas of dozens of tools at once."""
 _GRAMMARS_MAX = 16
 """The number of compiled grammars cached for later requests."""
 
@@ -206,8 +205,8 @@ class Grammars:
             raise RequestError(f"tools, response_format: {message}", param="tools", code=error.code) from None
 
     async def _constraint(self, schema: str) -> Constraint:
-        if len(schema.encode()) > _SCHEMA_BYTES_MAX:
-            raise _refusal(f"the schema is larger than {_SCHEMA_BYTES_MAX >> 10} KiB")
+        if len(schema.encode()) > SCHEMA_BYTES_MAX:
+            raise _refusal(f"the schema is larger than {SCHEMA_BYTES_MAX >> 10} KiB")
         key = hashlib.sha256(schema.encode()).digest()
         async with self._lock:  # Done once, and takes seconds for a large vocabulary.
             if self._tokenizer is None:
@@ -241,7 +240,7 @@ class Grammars:
                 grammar = LLMatcher.grammar_from_lark(schema)
         except ValueError as error:
             raise _refusal(_line(str(error))) from None
-        matcher = LLMatcher(self._tokenizer.tokenizer, grammar, log_level=0, limits=LLParserLimits())
+        matcher = compile_grammar(self._tokenizer.tokenizer, grammar)
         if matcher.is_error():
             raise _refusal(_line(matcher.get_error()))
         return matcher

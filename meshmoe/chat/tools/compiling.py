@@ -1,0 +1,36 @@
+"""Compiles grammars with llguidance, on a stack that the deepest grammar within the size limits cannot overflow.
+
+llguidance follows a schema's references and a grammar's rules by recursion. A chain of a thousand overflows a normal
+stack, which ends the process. Predicting that depth would mean resolving references exactly as llguidance does, so the
+text's size is limited instead. A compiled matcher needs no deep stack.
+"""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from llguidance import LLMatcher, LLTokenizer
+
+SCHEMA_BYTES_MAX = 256 << 10
+"""The largest schema. Coding agents send the schemas of dozens of tools at once. It can take 60 MiB of stack."""
+
+LARK_BYTES_MAX = 128 << 10
+"""The largest Lark grammar that a client may write. Nested groups take 1 KiB of stack for each byte."""
+
+_STACK_BYTES = 255 << 20
+"""The most that Python allows on Windows. Only the pages that are used take memory."""
+
+_stack_size_lock = threading.Lock()
+
+
+def compile_grammar(tokenizer: LLTokenizer, grammar: str) -> LLMatcher:
+    """Return a matcher for a result of ``LLMatcher.grammar_from_...``. Its ``is_error`` reports an invalid grammar."""
+    with ThreadPoolExecutor(1, "grammar") as pool:
+        with _stack_size_lock:  # The size applies to every thread that starts meanwhile.
+            usual_bytes = threading.stack_size(_STACK_BYTES)
+            try:
+                matcher = pool.submit(LLMatcher, tokenizer, grammar, log_level=0)
+            finally:
+                threading.stack_size(usual_bytes)
+        return matcher.result()
