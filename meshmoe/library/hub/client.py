@@ -110,7 +110,9 @@ class PatientClient(httpx2.Client):
             CheckpointError: ``stop`` was set, or the server never answered.
         """
         # $HF_HUB_ETAG_TIMEOUT may be years, which overflows the system call that waits for a connection.
-        request.extensions["timeout"] = {**request.extensions.get("timeout", {}), "connect": _TIMEOUT_S}
+        # Other requests of huggingface_hub have no timeout at all, and would wait for a silent proxy forever.
+        timeouts = request.extensions["timeout"]
+        request.extensions["timeout"] = {**timeouts, "connect": _TIMEOUT_S, "read": timeouts["read"] or _TIMEOUT_S}
         waited_s = 0.0
         tries = 0
         while True:

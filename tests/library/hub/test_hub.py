@@ -311,7 +311,7 @@ def test_any_timeout_of_the_hubs_library_connects_within_a_bound(hub: Hub, timeo
     with PatientClient(threading.Event()) as client:
         answer = client.get(f"{hub.url}/api/models/{REPO}", timeout=timeout_s)
     timeouts = answer.request.extensions["timeout"]
-    assert (answer.status_code, timeouts["connect"], timeouts["read"]) == (200, 30, timeout_s)
+    assert (answer.status_code, timeouts["connect"], timeouts["read"]) == (200, 30, timeout_s or 30)
 
 
 def test_no_answer_is_longer_than_what_hubs_send_at_once(
