@@ -25,10 +25,14 @@ class _Model(click.ParamType[Path]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         """Resolve the value, and refuse obvious mistakes before torch is imported."""
         path = value if isinstance(value, Path) else _path_of(value)
-        if not path.exists():
+        try:
+            path.stat()
+        except PermissionError as error:
+            raise CheckpointError(f"{path} cannot be read: {error.strerror}: check its directories' rights") from None
+        except (OSError, ValueError):
             raise CheckpointError(
                 f"{path} is not a directory: give the directory of a Hugging Face checkpoint, or a GGUF file"
-            )
+            ) from None
         if path.is_dir() and not (
             gguf_files(path) or any((path / name).exists() for name in ("config.json", "manifest.msgpack"))
         ):

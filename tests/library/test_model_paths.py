@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 
 import pytest
 
+from meshmoe.cli.options import MODEL
 from meshmoe.core.errors import CheckpointError
 from meshmoe.library.places import find_model, needs_download, place_for, remember, repository_of
 from meshmoe.state.paths import model_name
@@ -140,3 +142,12 @@ def test_a_path_that_is_not_utf_8_is_refused_for_what_it_is(tmp_path: Path) -> N
     place.mkdir()
     with pytest.raises(CheckpointError, match=r"mod\\xe8le' is not UTF-8 text, as the path of a model must be: rename"):
         find_model(str(place))
+
+
+def test_a_directory_that_may_not_be_entered_is_named_as_such(tmp_path, monkeypatch):
+    def refuse(*_, **__):
+        raise PermissionError(errno.EACCES, "Permission denied")
+
+    with monkeypatch.context() as patch, pytest.raises(CheckpointError, match="cannot be read: Permission denied"):
+        patch.setattr(Path, "stat", refuse)  # Root, who runs CI, may enter any directory.
+        MODEL.convert(tmp_path, None, None)
