@@ -5,6 +5,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import sysconfig
 import threading
 import zipfile
 from functools import partial
@@ -113,6 +114,20 @@ def test_make_replaces_only_an_environment_of_another_python(checkout, other):
     assert make_runtime(checkout, sys.executable).returncode == 0
     assert not (checkout / ".venv/old").exists()
     assert (checkout / ".venv/calls").read_text() == "installed\n"
+
+
+@pytest.mark.slow
+def test_an_environment_of_the_projects_python_stays_when_the_default_is_another(checkout):
+    (checkout / ".python-version").write_text(sysconfig.get_python_version())
+    assert make_runtime(checkout, sys.executable).returncode == 0
+    others = checkout / "others"
+    others.mkdir()
+    write_program(others / "python3", "echo cpython-313")
+    write_program(others / f"python{sysconfig.get_python_version()}", "exit 127")
+    environment = {"PATH": f"{others}:{os.environ['PATH']}"}
+    (checkout / ".venv/old").touch()
+    subprocess.run(["make", ".venv/runtime"], cwd=checkout, env=environment, capture_output=True, check=True)
+    assert (checkout / ".venv/old").exists()
 
 
 def test_a_python_that_is_too_old_is_refused_before_anything_is_deleted(checkout):
