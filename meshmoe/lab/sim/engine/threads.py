@@ -7,6 +7,7 @@ middle of a step, as they do on a real thread.
 
 from __future__ import annotations
 
+import os
 import random
 import sys
 import time
@@ -25,6 +26,10 @@ from trio.testing import MockClock
 
 from meshmoe.engine.runtime.job import JobLoop, Message
 from meshmoe.engine.runtime.thread import ComputeThread
+
+# trio resumes a job directly, so the C stack beyond the job's greenlet is stale, and walking it crashes. With
+# RUST_BACKTRACE=1, llguidance would walk it at the end of every grammar. It reads this variable once.
+os.environ["RUST_LIB_BACKTRACE"] = "0"
 
 _READS_MAX = 200
 """A thread gives way at least once per this many readings of the clock, so that a busy loop cannot stop time."""
