@@ -90,6 +90,9 @@ int fcntl64(int descriptor, int command, void *argument) {
     return REAL(fcntl64)(descriptor, command, argument);
 }
 
+/* A Python that was built for an older glibc calls this name. */
+int fcntl(int descriptor, int command, void *argument) { return fcntl64(descriptor, command, argument); }
+
 /* bsd/netinet/tcp_usrreq.c: a listener's segment size can only be lowered, from 512. */
 int setsockopt(int descriptor, int level, int name, const void *value, socklen_t size) {
     if (level == IPPROTO_TCP && name == TCP_MAXSEG) {
