@@ -43,6 +43,7 @@ _ON_PLAIN_SIZES: dict[str, Callable[..., object]] = {
     "guard_or_true": bool,
     "guard_size_oblivious": bool,
     "guarding_hint_or_throw": int,
+    "has_free_unbacked_symbols": lambda _: False,
     "has_guarding_hint": lambda _: True,
     "is_nested_int": lambda _: False,
     "statically_known_true": bool,
