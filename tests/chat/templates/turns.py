@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from os.path import commonprefix
+from itertools import takewhile
 from random import Random
 from typing import Any
 
@@ -109,7 +109,8 @@ class Talk:
         whole = render_chat(self._tokenizer, body).text.rpartition("Go.")[2]
         prompt = render_chat(self._tokenizer, self._body)
         asked = prompt.text.rpartition("Go.")[2]
-        shared = re.sub(r"<[^<>]*\Z", "", commonprefix([whole, asked]))  # noqa: RUF071 - these are no paths
+        equal = list(takewhile(lambda pair: pair[0] == pair[1], zip(whole, asked, strict=False)))
+        shared = re.sub(r"<[^<>]*\Z", "", whole[: len(equal)])
         begin = len(asked) - len(prompt.opening)
         if self.form.thoughts[0] in shared:
             begin = min(begin, shared.index(self.form.thoughts[0]))
