@@ -56,7 +56,7 @@ def opened(browser: Browser) -> Iterator[Callable[..., Page]]:
     def note(said: ConsoleMessage) -> None:
         is_status = "net::ERR_" in said.text and re.search(r"/mesh/(status|chats)", said.location["url"])
         if said.type in ("error", "warning") and not is_status and not NODE_IS_GONE.search(said.text):
-            problems.append(said.text)
+            problems.append(f"{said.text} at {said.location['url']}")
 
     def open_page(url: str, beside: Page | None = None, **options: Any) -> Page:
         options = {"viewport": {"width": 1280, "height": 1000}, **options}
