@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -14,27 +12,24 @@ from rich.console import Console
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.manage.pull import ProgressBars, fetched
 from meshmoe.cli.manage.served import named_or_served
-from meshmoe.cli.options import MODEL_OR_NAME, PATH, socket_option
+from meshmoe.cli.options import MODEL_OR_NAME, socket_option
 from meshmoe.cli.views.status_summary import switch_step
 from meshmoe.core.errors import (
     CheckpointError,
-    ConfigError,
     MeshmoeError,
     NoNodeError,
     RequestError,
-    WireError,
     raise_if_error,
 )
-from meshmoe.core.files import cache_dir, write_whole
+from meshmoe.core.files import cache_dir
 from meshmoe.library.places import find_named, is_short_name
 from meshmoe.mesh.switching.machine import FILES_MISSING
-from meshmoe.model.store.unit_names import TRUNK_NAME
 from meshmoe.status.schema import SwitchStatus
 
 
 @click.group()
 def model() -> None:
-    """Switch or unshare the mesh's model, or write a manifest."""
+    """Switch or unshare the mesh's model, or print a model's digest."""
 
 
 @model.command()
@@ -134,38 +129,18 @@ def _follow_switch(client: NodeClient, body: Mapping[str, object], console: Cons
 
 @model.command()
 @click.argument("directory", required=False, metavar="[MODEL]")
-@click.option("--to", "target", type=PATH, metavar="FILE", help="File to write.  [default: only print the digest]")
 @socket_option
-def manifest(directory: str | None, target: Path | None, socket_path: Path) -> None:
-    """Print a model's digest, and write its manifest for `meshmoe pull --manifest`.
+def manifest(directory: str | None, socket_path: Path) -> None:
+    """Print the digest of a model's manifest, by which nodes identify the model.
 
-    The manifest holds the digests of all parts of the model. MODEL is as for `meshmoe show`. A checkpoint is
-    read in full unless its digests are cached.
+    MODEL is as for `meshmoe show`. A checkpoint is read in full unless its digests are cached.
 
     \b
-      meshmoe model manifest ~/models/Qwen3-30B-A3B --to qwen3.manifest
+      meshmoe model manifest ~/models/Qwen3-30B-A3B
     """
     path = named_or_served(directory, socket_path)
     from meshmoe.model.store.partial import PartialStore, open_model
 
-    if target is not None:
-        _require_manifest_or_nothing(target)
     source = open_model(path, cache_dir())
     found = source.manifest if isinstance(source, PartialStore) else source.manifest(cache_dir=cache_dir())
-    if target is not None:
-        write_whole(target, found.encode())
     click.echo(found.model_digest)
-
-
-def _require_manifest_or_nothing(target: Path) -> None:
-    """Refuse to write a manifest over any other file, or over the manifest that a partial download depends on."""
-    from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, decode_manifest
-
-    for path in filter(os.path.lexists, (target, Path(f"{target}.part"))):  # the second is written first
-        with suppress(OSError, WireError):
-            is_plain = path.is_file() and not path.is_symlink() and path.stat().st_size <= MANIFEST_BYTES_MAX
-            if is_plain and not path.with_name(TRUNK_NAME).exists():
-                if content := path.read_bytes():
-                    decode_manifest(content)
-                continue
-        raise ConfigError(f"--to: {path} exists and is not replaced: delete it, or give another file")

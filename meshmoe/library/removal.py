@@ -42,7 +42,7 @@ from meshmoe.state.saved_prompts import forget_prompts
 _LOCK_FILE = "lock"
 
 _WORK_DIRECTORY = re.compile(r"\.hub-[0-9a-f]+\Z")
-"""Matches the directories that ``meshmoe pull --part`` works in."""
+"""Matches the directories in which parts of a model are downloaded."""
 
 
 class Removed(msgspec.Struct, frozen=True):

@@ -18,7 +18,6 @@ from packaging.requirements import Requirement
 
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.store.partial import PartialStore
 from tests.library.hub import hub_support
 
 ROOT = Path(__file__).parents[2]
@@ -141,7 +140,7 @@ def test_a_python_that_is_too_old_is_refused_before_anything_is_deleted(checkout
 
 
 @pytest.mark.soak
-def test_an_installation_from_the_git_url_runs_the_demo_and_pulls_a_part(tmp_path_factory):
+def test_an_installation_from_the_git_url_runs_the_demo_and_pulls_a_model(tmp_path_factory):
     """This builds the last commit, and takes the latest libraries from pip's index."""
     home = tmp_path_factory.mktemp("user")
     programs = home / "venv/bin"
@@ -151,11 +150,9 @@ def test_an_installation_from_the_git_url_runs_the_demo_and_pulls_a_part(tmp_pat
 
     repository = tmp_path_factory.mktemp("hub")
     make_tiny_checkpoint("qwen3_moe", repository)
-    part = home / "part"
+    target = home / "model"
     with hub_support.open_hub(repository) as hub:
-        command = [programs / "meshmoe", *hub_support.arguments(part, hub_support.REPO, "--part", "1/2")]
-        subprocess.run(command, cwd=home, env=hub_support.environment(hub, part), check=True)
-    whole = Checkpoint.open(repository)
-    store = PartialStore.open(part, whole.manifest().model_digest)
-    assert set() < store.stored_experts() < set(whole.experts())
+        command = [programs / "meshmoe", *hub_support.arguments(target)]
+        subprocess.run(command, cwd=home, env=hub_support.environment(hub, target), check=True)
+    assert Checkpoint.open(target).manifest() == Checkpoint.open(repository).manifest()
     shutil.rmtree(home)  # The environment can take several GB.

@@ -1,15 +1,13 @@
-"""Nodes whose --model directory has only part of a model, as `meshmoe pull --part` leaves it."""
+"""Nodes whose --model directory has only part of a model, as `meshmoe pull --part` of earlier releases left it."""
 
 import pytest
 import trio
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.library.hub.parts import experts_of_part
-from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
-from tests.model.store.stores import fill
+from tests.model.store.stores import part_of
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
 
 PROMPT = (5, 17, 40, 8)
@@ -20,16 +18,6 @@ def model(tmp_path):
     return make_tiny_checkpoint("qwen3_moe", tmp_path / "whole")
 
 
-def part_of(model, directory, part):
-    """A directory with the trunk and one part of the experts."""
-    checkpoint = Checkpoint.open(model)
-    store = PartialStore(directory, checkpoint.manifest())
-    chosen = experts_of_part(checkpoint.layout, part) if part is not None else ()
-    fill(checkpoint, store, [UnitName.of_expert(expert) for expert in sorted(chosen)])
-    store.close()
-    return directory
-
-
 def custody(node):
     return set(node.worker.custody.machine.context.book.standing())
 
@@ -37,7 +25,7 @@ def custody(node):
 @pytest.mark.slow
 def test_two_parts_make_one_model(tmp_path, model):
     """Each node claims only what it has (and got); together they write what one whole node writes."""
-    first_part, second_part = part_of(model, tmp_path / "a" / "m", (1, 1, 2)), part_of(model, tmp_path / "b", (2, 2, 2))
+    first_part, second_part = part_of(model, tmp_path / "a" / "m", 0), part_of(model, tmp_path / "b", 1)
     theirs = PartialStore.open(second_part).stored_experts()
 
     async def main():
@@ -77,7 +65,7 @@ def test_a_trunk_alone_begins_a_mesh_that_a_whole_copy_completes(tmp_path, model
 @pytest.mark.slow
 def test_experts_that_no_disk_has_are_counted(tmp_path, model):
     """One part alone: the status and a request both say what is missing, and nothing hangs."""
-    part = part_of(model, tmp_path / "part", (1, 1, 2))
+    part = part_of(model, tmp_path / "part", 0)
     missing = "no running node has 12 experts of the model"
 
     async def main():
@@ -95,7 +83,7 @@ def test_experts_that_no_disk_has_are_counted(tmp_path, model):
 
 @pytest.mark.slow
 def test_a_directory_in_use_or_incomplete_is_one_line(tmp_path, model):
-    part = part_of(model, tmp_path / "part", (1, 1, 2))
+    part = part_of(model, tmp_path / "part", 0)
 
     async def twice():
         async with open_test_mesh(tmp_path / "nodes") as mesh:
@@ -106,7 +94,7 @@ def test_a_directory_in_use_or_incomplete_is_one_line(tmp_path, model):
         trio.run(twice)
     assert caught.group_contains(CheckpointError, match="is in use by another node")
 
-    torn = part_of(model, tmp_path / "torn", (1, 1, 2))
+    torn = part_of(model, tmp_path / "torn", 0)
     (torn / "trunk.bin").unlink()
 
     async def without_trunk():
@@ -115,12 +103,12 @@ def test_a_directory_in_use_or_incomplete_is_one_line(tmp_path, model):
 
     with pytest.raises(BaseExceptionGroup) as caught:
         trio.run(without_trunk)
-    assert caught.group_contains(CheckpointError, match="lacks the trunk: run the same `meshmoe pull`")
+    assert caught.group_contains(CheckpointError, match="lacks the trunk: start without --model")
 
 
 @pytest.mark.slow
 def test_a_damaged_expert_is_not_claimed_but_fetched(tmp_path, model):
-    part = part_of(model, tmp_path / "part", (1, 1, 2))
+    part = part_of(model, tmp_path / "part", 0)
     expert = min(PartialStore.open(part).stored_experts())
     path = part / UnitName.of_expert(expert).path
     content = bytearray(path.read_bytes())

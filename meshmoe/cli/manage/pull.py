@@ -1,4 +1,4 @@
-"""``meshmoe pull``: downloads a whole model from a hub, or its trunk and some of its experts."""
+"""``meshmoe pull``: downloads a whole model from a hub to this machine."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import datetime
 import json
 import logging
 import re
-import shutil
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -35,10 +34,8 @@ from meshmoe.cli.options import PATH
 from meshmoe.cli.progress import ANSWERS
 from meshmoe.cli.settings.schema import checked_settings
 from meshmoe.cli.starting.terminal import can_ask
-from meshmoe.core.config import Capacity, parse_capacity, parse_profile
-from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, UnknownModelError, WireError
+from meshmoe.core.errors import CheckpointError, MeshmoeError, UnknownModelError
 from meshmoe.core.files import cache_dir, lock_directory, require_intact_blob
-from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.library.finding import Copy
@@ -67,19 +64,13 @@ from meshmoe.library.places import (
     warn_unsure,
 )
 from meshmoe.library.recommended import name_to_pull, recommended_model
-from meshmoe.model.files.local import has_safetensors, is_store, is_unfinished, origin_of
+from meshmoe.model.files.local import is_unfinished, origin_of
 from meshmoe.model.files.names import AmbiguousModelError, HubName, library_name, parse_hub_name
-from meshmoe.model.files.ownership import adopt, require_ours
-from meshmoe.model.store.unit_names import ORIGIN_FILE, STORE_FILES
-from meshmoe.state.paths import read_data_file
-from meshmoe.state.settings import capacity_of, default_node_name
+from meshmoe.model.files.ownership import adopt
+from meshmoe.model.store.unit_names import ORIGIN_FILE
 
 if TYPE_CHECKING:
     from meshmoe.library.hub.remote import HubModel
-    from meshmoe.model.layout import Layout
-    from meshmoe.model.store.manifest import Manifest
-
-type _Choose = Callable[["Layout"], Collection[ExpertId]]
 
 _LINE_S = 10.0
 _LINE_S_MAX = 300.0
@@ -93,29 +84,8 @@ _BAR_S = 0.5
 @click.argument("name")
 @click.option("--to", "target", type=PATH, metavar="DIR", help="Directory to download into.")
 @click.option("--revision", metavar="REV", help="Branch, tag or commit, as in NAME@REV.  [default: the main branch]")
-@click.option("--part", metavar="K/N", help="Keep the trunk and part K of N of the experts; 2-3/4 is two of four.")
-@click.option("--capacity", metavar="SIZE", help="Keep the trunk and the experts that fit SIZE, such as 6GiB or 40%.")
-@click.option("--profile", metavar="FILE", help="Like --capacity, with the capacity of this machine profile.")
-@click.option("--trunk-only", is_flag=True, help="Keep only the trunk: all weights except the routed experts.")
-@click.option(
-    "--name", "node", metavar="NAME", help="The node to choose experts for, with --capacity.  [default: the host name]"
-)
-@click.option(
-    "--manifest",
-    "manifest_file",
-    type=PATH,
-    metavar="FILE",
-    help="Digests from `meshmoe model manifest` on another machine. Avoids downloading the whole model to hash it.",
-)
 @click.option("--json", "as_json", is_flag=True, help="Print the progress and the result as lines of JSON.")
-def pull(
-    name: str,
-    target: Path | None,
-    revision: str | None,
-    manifest_file: Path | None,
-    as_json: bool = False,
-    **selection: Any,
-) -> None:
+def pull(name: str, target: Path | None, revision: str | None, as_json: bool = False) -> None:
     """Download or update a model from the Hugging Face hub or from Ollama's library.
 
     NAME is a recommended model such as gemma4:26b, a name from Ollama's library, OWNER/NAME, OWNER/NAME:TAG for one of
@@ -125,67 +95,56 @@ def pull(
     $HF_ENDPOINT selects another hub, $HF_TOKEN supplies an access token, and $MESHMOE_OLLAMA_REGISTRY selects a
     mirror of Ollama's registry.
 
-    With --part, --capacity, --profile or --trunk-only, only those weights are kept. Without --manifest, the other
-    weights are still downloaded once to compute their digests.
+    A mesh needs no whole download: `meshmoe model use NAME` has each machine download its part.
 
     \b
       meshmoe pull qwen3.5:4b
       meshmoe pull unsloth/Qwen3-30B-A3B-GGUF:Q4_K_M
       meshmoe pull Qwen/Qwen3-30B-A3B --to /srv/models/qwen3
-      meshmoe pull Qwen/Qwen3-30B-A3B --part 1/3
-      meshmoe pull Qwen/Qwen3-30B-A3B --part 2/3 --manifest qwen3.manifest
     """
     settings = checked_settings(join_parameters())  # a misspelled `storage` would fill the wrong disk
-    choose = _choice(**selection)
     asked = name.strip()
-    is_plain = not (target or revision or manifest_file or choose)
+    is_plain = not (target or revision)
     if is_plain and (found := find_in_ollama(asked)) is not None and _can_use(found):
         _report_ollamas(found, as_json=as_json)
         return
     name = _with_revision(repository_of(asked if "/" in asked else _on_hub(asked)), revision)
     directory = target or place_for(name)
     console = Console(stderr=True, highlight=False, soft_wrap=True)
-    if choose is not None and as_json:
-        raise ConfigError("--json is for whole models: omit it with --part, --capacity, --profile or --trunk-only")
-    if choose is not None:
-        _fetch_parts(name, revision, directory, choose, manifest_file, console)
-    elif manifest_file is not None:
-        raise ConfigError("--manifest is for --part, --capacity, --profile or --trunk-only: a whole model needs none")
-    else:
-        _make_directory(directory)
-        progress = _JsonLines(console) if as_json else ProgressBars(console)
-        lock_directory(directory, progress)
-        try:
-            with progress.reporting_retries():
-                path = _fetch_or_update(name, revision, directory, progress, may_move=target is None)
-        except CheckpointError:
-            if target is None:
-                with suppress(OSError):  # a misspelled name leaves no empty directory behind
-                    directory.rmdir()
-            raise
-        note_pulled(asked, path if path.is_dir() else path.parent)
-        from meshmoe.encoders.embedding_files.files import kind_of
-        from meshmoe.model.checkpoint import is_assistant
-        from meshmoe.model.kinds import ROUTES
+    _make_directory(directory)
+    progress = _JsonLines(console) if as_json else ProgressBars(console)
+    lock_directory(directory, progress)
+    try:
+        with progress.reporting_retries():
+            path = _fetch_or_update(name, revision, directory, progress, may_move=target is None)
+    except CheckpointError:
+        if target is None:
+            with suppress(OSError):  # a misspelled name leaves no empty directory behind
+                directory.rmdir()
+        raise
+    note_pulled(asked, path if path.is_dir() else path.parent)
+    from meshmoe.encoders.embedding_files.files import kind_of
+    from meshmoe.model.checkpoint import is_assistant
+    from meshmoe.model.kinds import ROUTES
 
-        kind = kind_of(path)
-        if kind == "generate" and not is_assistant(path) and target is None and settings.get("packed_copy") != "off":
-            _pack(path, settings, progress)
-        if as_json:
-            click.echo(json.dumps({"model": name, "kind": kind, "path": str(path)}))
-        elif is_assistant(path):
-            console.print("give this flag, or the setting of that name, to the node of the model that it drafts for:")
-            click.echo(f"--draft-model {system.shell_word(str(path))}")
-        elif kind == "generate" and can_ask():
-            word = system.shell_word(name if revision else asked)
-            console.print(f"chat with it: {command(f'run {word}')}", markup=False)
-            console.print(f"serve it on a mesh: {command(f'join --model {word}')}", markup=False)
-        elif kind == "generate":
-            console.print("serve it on a mesh:")
-            _print_serving_commands(path)
-        else:
-            console.print(f"a node on this machine now answers {ROUTES[kind]} for this model name:")
-            click.echo(name)
+    kind = kind_of(path)
+    if kind == "generate" and not is_assistant(path) and target is None and settings.get("packed_copy") != "off":
+        _pack(path, settings, progress)
+    if as_json:
+        click.echo(json.dumps({"model": name, "kind": kind, "path": str(path)}))
+    elif is_assistant(path):
+        console.print("give this flag, or the setting of that name, to the node of the model that it drafts for:")
+        click.echo(f"--draft-model {system.shell_word(str(path))}")
+    elif kind == "generate" and can_ask():
+        word = system.shell_word(name if revision else asked)
+        console.print(f"chat with it: {command(f'run {word}')}", markup=False)
+        console.print(f"serve it on a mesh: {command(f'join --model {word}')}", markup=False)
+    elif kind == "generate":
+        console.print("serve it on a mesh:")
+        _print_serving_commands(path)
+    else:
+        console.print(f"a node on this machine now answers {ROUTES[kind]} for this model name:")
+        click.echo(name)
 
 
 def _pack(path: Path, settings: Mapping[str, Any], progress: ProgressBars) -> None:
@@ -245,37 +204,6 @@ def _with_revision(name: str, revision: str | None) -> str:
     if not revision or parsed is None or parsed.revision:
         return name
     return str(parse_hub_name(f"{name}@{revision}") or name)
-
-
-def _choice(
-    part: str | None, capacity: str | None, profile: str | None, trunk_only: bool, node: str | None
-) -> _Choose | None:
-    """Return a function that selects the wanted experts, or None for the whole model."""
-    if (part is not None) + (capacity is not None or profile is not None) + trunk_only > 1:
-        raise ConfigError("--part, --capacity (or --profile) and --trunk-only exclude each other: give one")
-    if node is not None and capacity is None and profile is None:
-        raise ConfigError("--name requires --capacity or --profile")
-    if part is capacity is profile is None and not trunk_only:
-        return None
-    import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-    from meshmoe.library.hub.parts import experts_of_part, experts_that_fit, parse_part
-
-    if trunk_only:
-        return lambda _: ()
-    if part is not None:
-        wanted = parse_part(part)
-        return lambda layout: experts_of_part(layout, wanted)
-    size = _capacity(capacity, profile)
-    me = node_id(node) if node is not None else default_node_name()
-    return lambda layout: experts_that_fit(layout, size, me)
-
-
-def _capacity(capacity: str | None, profile: str | None) -> Capacity:
-    machine = parse_profile(*read_data_file("nodes", profile, "--profile")) if profile is not None else None
-    size = capacity_of(parse_capacity(capacity) if capacity is not None else None, machine)
-    if size is None:
-        raise ConfigError(f"--profile: {profile} does not specify a capacity: give --capacity")
-    return size
 
 
 def _make_directory(directory: Path) -> None:
@@ -456,68 +384,11 @@ def fetched(
     return path
 
 
-def _fetch_parts(
-    name: str, revision: str | None, directory: Path, choose: _Choose, manifest_file: Path | None, console: Console
-) -> None:
-    from meshmoe.library.hub.download import look_up
-    from meshmoe.library.hub.parts import fetch_headers, fetch_parts, work_dir
-    from meshmoe.model.checkpoint import Checkpoint
-    from meshmoe.model.store.partial import PartialStore
-
-    if has_safetensors(directory) or not (is_store(directory) or is_unfinished(directory)):
-        Checkpoint.open(directory)
-        raise CheckpointError(f"{directory} has the whole model already: choose another directory with --to")
-    _make_directory(directory)
-    with _resumable(), ProgressBars(console) as progress:
-        lock_directory(directory, progress)
-        manifest = _manifest_from(manifest_file)
-        if manifest is None and is_store(directory):
-            manifest = PartialStore.open(directory).manifest
-        if not is_store(directory):
-            require_ours(directory, {*STORE_FILES, *(f"experts/{one.name}" for one in directory.glob("experts/*.bin"))})
-        probe = work_dir(directory, "0")
-        shutil.rmtree(probe, ignore_errors=True)
-        probe.mkdir()
-        model = look_up(name, revision, probe, stock_for(directory))
-        _remember_unfinished(name, directory)
-        work = work_dir(directory, model.commit)
-        if work.exists():
-            shutil.rmtree(probe)
-        else:
-            probe.rename(work)
-        parts = fetch_headers(model, work, choose)
-        experts = len(parts.remote.layout.experts())
-        part = "slices" if parts.remote.architecture.dense else "experts"
-        first = "" if manifest is not None else f"; all {format_size(parts.total_bytes)} are read once for the digests"
-        console.print(
-            f"{_describe(name, model)}: trunk and {len(parts.wanted)} of {experts} {part}, "
-            f"{format_size(parts.wanted_bytes)}{first}"
-        )
-        store = fetch_parts(model, parts, directory, manifest, progress)
-    remember(name, directory)
-    here = len(store.stored_experts())
-    rest = "" if here == experts else f" of {experts}: other machines or a later fetch must supply the rest"
-    console.print(f"model {store.model_digest}: stored the trunk and {here} {part}{rest}")
-    _print_serving_commands(directory)
-
-
 def _describe(name: str, found: HubModel) -> str:
     """Describe a download for the user."""
     now = "" if found.name == re.split("[:@]", name)[0] else f", now called {found.name},"
     model = f", {found.files[0].local}" if found.is_gguf else ""
     return f"{name}{now} at {found.commit[:12]}{model}"
-
-
-def _manifest_from(path: Path | None) -> Manifest | None:
-    from meshmoe.model.store.manifest import decode_manifest
-
-    if path is None:
-        return None
-    try:
-        return decode_manifest(path.read_bytes())
-    except (WireError, OSError) as error:
-        reason = error.strerror if isinstance(error, OSError) else error
-        raise CheckpointError(f"{path} cannot be used as a manifest: {reason}") from error
 
 
 class ProgressBars:

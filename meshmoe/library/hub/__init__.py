@@ -16,8 +16,4 @@
   ``$HF_TOKEN`` gives access to private and gated models.
 - ``pull --json`` prints lines of ``{"activity", "done_bytes", "total_bytes"}``, and then ``{"model", "kind",
   "path"}``.
-
-The parts of ``--part K/N`` together cover all experts, whereas ``--capacity SIZE`` downloads as many as fit. Without
-``--manifest``, all weights are streamed once to compute their digests. Repeat the command to resume, or to add experts
-(``--part 1-2/3``). Give ``meshmoe join`` at least as much capacity as you downloaded.
 """

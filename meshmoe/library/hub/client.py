@@ -317,8 +317,8 @@ class RangeReader:
                 if _is_whole(answer):
                     next(self._content(file, answer, len(sent)), None)  # raises if it is only a page
                     raise CheckpointError(
-                        f"{self.name}: the server of {file} sends whole files only, no parts: fetch the whole model "
-                        "(without --part, --capacity, --profile, --trunk-only)"
+                        f"{self.name}: the server of {file} sends whole files only, no parts: download the whole "
+                        "model with `meshmoe pull NAME`"
                     )
                 for chunk in _after(offset_bytes + done - sent.start, self._content(file, answer, len(sent))):
                     wanted = chunk[: len(out) - done]

@@ -219,7 +219,7 @@ async def open_model(
 
 
 async def _open_store(directory: Path, cache_dir: Path) -> ModelSource:
-    """Open a directory with the trunk and some experts, as created by `meshmoe pull --part`.
+    """Open a directory with the trunk and some experts, as earlier releases downloaded them.
 
     Raises:
         CheckpointError: It is damaged, incomplete, or in use by another process.
@@ -230,7 +230,7 @@ async def _open_store(directory: Path, cache_dir: Path) -> ModelSource:
         missing = store.missing()
         if missing:
             raise CheckpointError(
-                f"{directory} lacks {missing[0]}: run the same `meshmoe pull` again to resume the download"
+                f"{directory} lacks {missing[0]}: start without --model, and share it with `meshmoe model use NAME`"
             )
         await trio.to_thread.run_sync(store.verify_trunk, cache_dir)
         return await _stored_model(store, model_name(directory), directory)

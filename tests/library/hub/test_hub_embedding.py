@@ -38,8 +38,6 @@ def test_the_steps_after_the_transformer_are_fetched_and_updated(hub, tmp_path):
         assert torch.equal(embed(find_model(REPO), TEXTS).vectors, embed(hub.directory, TEXTS).vectors)
     assert not list(find_model(REPO).glob("2_Dense*"))
     assert "an embedding model (bert, cls pooling" in CliRunner().invoke(show, [REPO]).output
-    with pytest.raises(CheckpointError, match="is an embedding model"):
-        run(REPO, "--trunk-only", "--to", tmp_path / "part")
 
 
 def test_pickled_weights_are_fetched_if_there_are_no_others(hub, tmp_path):

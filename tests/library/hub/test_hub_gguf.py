@@ -13,7 +13,6 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.library.hub.download import choose_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp_files import find_mtp, open_mtp_files
-from meshmoe.model.store.partial import PartialStore
 from tests.library.hub.hub_support import REPO, fetch, open_hub
 from tests.model.gguf.gguf_support import plain_tensors, write_gguf
 from tests.model.mtp_layers import make_assistant, split_off_mtp
@@ -94,23 +93,6 @@ def test_an_assistant_is_fetched_but_not_served(tmp_path: Path) -> None:
     assert open_mtp_files(tmp_path / "model", gemma).sliding == [True, True, False]
     with pytest.raises(CheckpointError, match="name it with --draft-model"):
         Checkpoint.open(tmp_path / "model")
-
-
-@pytest.mark.slow
-def test_a_part_of_one(tiny, tmp_path: Path) -> None:
-    repository = tmp_path / "repository"
-    repository.mkdir()
-    write_gguf(repository / "Tiny-Q8_0.gguf", plain_tensors(tiny()), split_max_tensors=20)
-    with open_hub(repository) as hub:
-        done = fetch(hub, tmp_path / "model", f"{REPO}:Q8_0", "--part", "1/2")
-    assert done.returncode == 0, done.stderr
-    store, whole = PartialStore.open(tmp_path / "model"), Checkpoint.open(next(repository.glob("*00001*")))
-    assert store.model_digest == whole.manifest().model_digest
-    assert len(store.stored_experts()) == 12
-    assert not store.missing()
-    expert = min(store.stored_experts())
-    assert store.read_expert_unit(expert) == whole.read_expert_unit(expert)
-    assert not list((tmp_path / "model").glob(".hub*"))
 
 
 def test_a_model_that_cannot_be_served_is_refused_by_its_head(

@@ -215,18 +215,8 @@ def test_a_download_of_another_revision_is_not_the_main_branch(user) -> None:
     assert not needs_download(f"{REPO}@{COMMIT[:8]}")
 
 
-@pytest.mark.parametrize("options", [(), ("--part", "1/2")])
-def test_the_users_config_is_kept_in_a_directory_without_weights(user, options: tuple[str, ...]) -> None:
+def test_the_users_config_is_kept_in_a_directory_without_weights(user) -> None:
     one = user("safetensors")
     one.mine[write(one.root / "to-0/config.json", b"{}")] = b"{}"
-    assert "config.json is not meshmoe's download" in one.pull("--to", one.root / "to-0", *options).stderr
+    assert "config.json is not meshmoe's download" in one.pull("--to", one.root / "to-0").stderr
     one.check()
-
-
-def test_a_manifest_replaces_only_a_manifest(user) -> None:
-    one = user("safetensors")
-    notes = write(one.root / "notes", b"mine")
-    assert "is not replaced" in one.run("model", "manifest", one.hub.directory, "--to", notes).stderr
-    assert notes.read_bytes() == b"mine"
-    for _ in range(2):
-        assert one.run("model", "manifest", one.hub.directory, "--to", one.root / "m").exit_code == 0

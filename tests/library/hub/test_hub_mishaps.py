@@ -15,12 +15,14 @@ from meshmoe.cli.manage.pull import fetched
 from meshmoe.cli.options import MODEL_OR_NAME
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.units import format_size
+from meshmoe.library.places import place_for
 from meshmoe.model.checkpoint import Checkpoint
 from tests.library.hub.hub_commands import hub as hub
 from tests.library.hub.hub_support import REPO
 from tests.library.hub.hub_user import GGUF, User, weights_of, write
 from tests.library.hub.hub_user import published as published
 from tests.library.hub.hub_user import user as user
+from tests.model.store.stores import part_of
 from tests.variants import slow_except
 
 type NewUser = Callable[[str], User]
@@ -237,27 +239,11 @@ def test_a_model_outlives_the_blob_that_it_was_taken_from(user: NewUser, monkeyp
     assert weights_of(joined()) == weights_of(one.hub.directory)
 
 
-@pytest.mark.parametrize("kind", slow_except(KINDS, "gguf"))
-def test_a_part_is_taken_from_a_copy_on_this_machine(user: NewUser, kind: str) -> None:
-    one = user(kind)
-    one.hf_download("main")
-    assert one.run("pull", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
-    assert not [path for method, path, _ in one.hub.asked if method == "GET" and "/resolve/" in path]
-
-
-@pytest.mark.slow
-def test_a_part_does_not_hide_the_whole_model(user: NewUser) -> None:
-    one = user("safetensors")
-    whole = joined()
-    assert one.run("pull", REPO, "--part", "1/2", "--to", one.root / "part").exit_code == 0
-    assert joined() == whole
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_whole_model_can_follow_a_part_and_rm_deletes_both(user: NewUser, kind: str) -> None:
     one = user(kind)
-    assert one.run("pull", REPO, "--part", "1/2").exit_code == 0
+    part_of(one.hub.directory, place_for(REPO), 0)
     one.pull(name=REPO)
     assert weights_of(joined()) == weights_of(one.hub.directory)
     assert one.run("rm", REPO).exit_code == 0

@@ -198,26 +198,22 @@ def test_gguf_models_share_a_directory_and_keep_their_own_encoders(hub: Hub, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [(), ("--part", "1/1")])
-def test_an_index_of_another_build_is_ignored(hub: Hub, revisions: dict[str, Path], options: tuple[str, ...]) -> None:
+def test_an_index_of_another_build_is_ignored(hub: Hub, revisions: dict[str, Path]) -> None:
     shutil.copytree(revisions["sharded"], hub.directory, dirs_exist_ok=True)
     index = hub.directory / "model.safetensors.index.json"
     index.write_text(re.sub(r"-of-\d{5}", "-of-00013", index.read_text()))
-    run(REPO, *options)
+    run(REPO)
     found = open_model(find_model(REPO))
-    assert (found.manifest if options else found.manifest()) == Checkpoint.open(revisions["sharded"]).manifest()
+    assert found.manifest() == Checkpoint.open(revisions["sharded"]).manifest()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [(), ("--part", "1/2")])
-def test_rope_factors_that_come_after_the_head_of_a_file(
-    hub: Hub, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
-) -> None:
+def test_rope_factors_that_come_after_the_head_of_a_file(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     metadata, tensors = read_gguf(SMOLVLM)
     factors = np.arange(1, metadata["llama.rope.dimension_count"] // 2 + 1, dtype=np.float32)
     file = rewrite_gguf(hub.directory / "m.gguf", metadata, tensors | {"rope_freqs.weight": factors})
     monkeypatch.setattr("meshmoe.library.hub.remote.HEAD_BYTES", file.stat().st_size - 1000)
-    run(REPO, *options)
+    run(REPO)
     assert open_model(find_model(REPO)).config.rope_parameters["long_factor"] == factors.tolist()
 
 

@@ -12,10 +12,9 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.lab.models import packers
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.files.local import is_unfinished
-from meshmoe.model.store.partial import PartialStore
 from tests.engine.backends.multimodal_models import SIGHT, WHOLES, saved
 from tests.engine.backends.variant_support import generated
-from tests.library.hub.hub_support import REPO, fetch, open_hub
+from tests.library.hub.hub_support import fetch, open_hub
 
 INDEX = "consolidated.safetensors.index.json"
 SHARD = "consolidated-00001-of-00001.safetensors"
@@ -74,12 +73,10 @@ def test_the_configured_file_comes_first_if_it_exists(models, tmp_path):
 
 
 @pytest.mark.slow
-def test_it_is_fetched_whole_and_in_part(models, tmp_path):
+def test_it_is_fetched_whole(models, tmp_path):
     _, published = models
     with open_hub(published) as hub:
-        for name, options in (("whole", ()), ("part", ("--part", "1/2"))):
-            done = fetch(hub, tmp_path / name, REPO, *options)
-            assert done.returncode == 0, done.stderr
+        done = fetch(hub, tmp_path / "whole")
+    assert done.returncode == 0, done.stderr
     digest = Checkpoint.open(published).manifest().model_digest
     assert Checkpoint.open(tmp_path / "whole").manifest().model_digest == digest
-    assert PartialStore.open(tmp_path / "part").model_digest == digest

@@ -12,6 +12,7 @@ import pytest
 from meshmoe.core.checksums import checked, with_checksum
 from meshmoe.engine import loaded_model
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
+from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
@@ -36,6 +37,16 @@ def fill(source: WeightSource, store: PartialStore, experts: Iterable[UnitName] 
     chosen = [unit for unit in store.manifest.units() if unit.kind == "expert"] if experts is None else experts
     for unit in chosen:
         receive(source, store, unit)
+
+
+def part_of(model: Path, directory: Path, half: int | None) -> Path:
+    """Make a directory with a model's trunk, and with half 0 or 1 of its experts unless that is None."""
+    checkpoint = Checkpoint.open(model)
+    store = PartialStore(directory, checkpoint.manifest())
+    chosen = [expert for expert in checkpoint.experts() if (expert.layer + expert.index) % 2 == half]
+    fill(checkpoint, store, map(UnitName.of_expert, chosen))
+    store.close()
+    return directory
 
 
 def small_gguf(path: Path, weights: str, layers: int = 2) -> Path:
