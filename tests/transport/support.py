@@ -25,7 +25,7 @@ A, B, C = node_id("a"), node_id("b"), node_id("c")
 GIGABIT = LinkShape(rtt_s=0.3e-3, rate_bytes_per_s=125e6, jitter_s=0.1e-3)
 
 LENIENT_KNOBS = replace(DEFAULT_KNOBS, heartbeat_timeout_ms=60_000, heartbeat_ttl_ms=60_000, handshake_ms_max=60_000)
-"""Pings wait behind a full queue, so with the defaults a test that is two seconds late loses its connection."""
+"""With the defaults, a test whose process stalls for two seconds loses its connections."""
 
 
 def trio_test(function: Callable[..., Awaitable[None]]) -> Callable[..., None]:

@@ -28,10 +28,6 @@ from meshmoe.transport.keyring import KeyPair, Keyring, zap_domain
 # at 1 Gbit/s, and 4 chunks of 1 MiB last 34 ms. These messages are lost if the connection breaks.
 _SEND_HWM = {Lane.CONTROL: 64, Lane.DATA: 16, Lane.BULK: 4}
 
-# Unread messages that libzmq holds from one peer (ZMQ_RCVHWM), enough for a burst of gossip. Beyond this, TCP applies
-# back-pressure.
-_RECEIVE_HWM = {Lane.CONTROL: 256, Lane.DATA: 64, Lane.BULK: 8}
-
 TUNNEL_BUFFER_BYTES = 256 << 10
 """The kernel's buffers between a socket and its tunnel. Larger ones would delay pings behind data on a slow link."""
 
@@ -48,17 +44,15 @@ class ZmqKnobs:
     """The limits and timings of a transport.
 
     Attributes:
-        heartbeat_interval_ms: Interval at which the sending side pings idle connections (ZMQ_HEARTBEAT_IVL). libzmq's
-            own thread answers, so a node answers even while its Python threads are busy.
+        heartbeat_interval_ms: Interval at which the sending side pings on the control lane (ZMQ_HEARTBEAT_IVL).
+            libzmq's own thread answers, so a node answers even while its Python threads are busy and messages wait.
         heartbeat_timeout_ms: A peer that is silent this long after a ping is disconnected (ZMQ_HEARTBEAT_TIMEOUT).
             This allows for three lost pings in a row, and detects a frozen machine after interval + timeout = 2.0 s.
             It applies only to the control lane, with which the transport ends the other two.
         data_timeout_ms: The same for the data and bulk lanes, whose pings wait behind megabytes on a slow link. It
             only ends a connection that the receiver has stopped reading for good, as after ZMQ_ROUTER_HANDOVER.
         heartbeat_ttl_ms: The timeout that the receiving side is asked to apply (ZMQ_HEARTBEAT_TTL), so that it notices
-            a failure as early as the sender. It is interval + timeout; libzmq rounds it to 100 ms. The receiver must
-            not send pings itself: if unread messages are waiting when a connection breaks, the next ping aborts the
-            process (libzmq 4.3.5, https://github.com/zeromq/libzmq/issues/4841).
+            a failure as early as the sender. It is interval + timeout; libzmq rounds it to 100 ms.
         handshake_ms_max: A connection that has not completed its handshake by then is closed (ZMQ_HANDSHAKE_IVL;
             libzmq's default is 30 s). The kernel of a frozen peer still accepts TCP connections, so only the handshake
             reveals the freeze. It also bounds how long a port scanner holds a descriptor. Ten round trips of 200 ms.
@@ -103,7 +97,6 @@ class ZmqKnobs:
             raw.set(zmq.CURVE_SERVER, 1)
             raw.set(zmq.CURVE_SECRETKEY, keyring.own.secret)
             raw.set(zmq.ZAP_DOMAIN, zap_domain(lane))
-        raw.set(zmq.RCVHWM, _RECEIVE_HWM[lane])
         raw.set(zmq.BACKLOG, self.backlog)
         # Without this, a ROUTER silently drops messages that it cannot deliver, and a request to call back would not
         # show that its connection is gone.
@@ -132,9 +125,8 @@ class ZmqKnobs:
         if system.can_limit_retransmission():
             silence_ms = self.heartbeat_interval_ms + self.heartbeat_timeout_ms
             raw.set(zmq.TCP_MAXRT, silence_ms if is_control else max(silence_ms, _UNACKNOWLEDGED_MS))
-        # Peers may write only requests to call back to a sending socket, and the transport disconnects one that writes
-        # more. Until then its messages must never wait for queue space (see `heartbeat_ttl_ms`), so they must be small.
-        raw.set(zmq.RCVHWM, 0)
+        # Peers may write only markers and requests to call back to a sending socket, and the transport disconnects one
+        # that writes more. Until then libzmq queues all of its messages, so they must be small.
         raw.set(zmq.MAXMSGSIZE, 1024 if is_control else 512)
         # Queue only on established connections. Other parcels wait in our own queue, where they can be counted and
         # dropped, instead of being delivered to any process that appears at that address an hour later.
@@ -145,6 +137,8 @@ class ZmqKnobs:
 
     def _apply_common(self, raw: zmq.Socket[bytes], lane: Lane) -> None:
         raw.set(zmq.LINGER, 0)
+        # With any limit here, a peer's ping can abort the process. `meshmoe.transport.zmq.window` limits the queue.
+        raw.set(zmq.RCVHWM, 0)
         if self.bulk_thread:
             raw.set(zmq.AFFINITY, 2 if lane is Lane.BULK else 1)
         # A longer message closes the connection that carries it, before memory is allocated for it.

@@ -13,8 +13,8 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.transport.base import (
     CALL_BACK,
+    LANE_LIMITS,
     THROUGH_MEMBERS,
-    LaneLimits,
     LinkStats,
     ParcelQueue,
     QueuedParcel,
@@ -27,6 +27,13 @@ from meshmoe.transport.tunnels import Tunnels
 from meshmoe.transport.zmq.detour import Detour
 from meshmoe.transport.zmq.dialling import Dialler, host_of
 from meshmoe.transport.zmq.socket import ZmqSocket
+from meshmoe.transport.zmq.window import Window, is_marker
+
+WRITTEN_MAX = 256
+"""The most messages, apart from markers, that a peer may write to a sending socket between two `take_written`."""
+
+_MARK_AGAIN_S = 1.0
+"""While the window is closed, a marker is sent at this interval, in case an earlier one was lost."""
 
 _REDIAL_S = 10.0
 """How long a lane may search its other addresses after libzmq has given one up. It then gets a new socket."""
@@ -53,7 +60,8 @@ class OutboundLane:
 
     Usually the queue is empty and libzmq accepts a parcel directly, without a task switch. Otherwise the parcel joins
     the queue, which a writer task drains. Order is kept because no parcel bypasses a non-empty queue, and the writer
-    removes a parcel only after libzmq has accepted it.
+    removes a parcel only after libzmq has accepted it. Parcels also wait there while the peer has a whole window of
+    them unread (`meshmoe.transport.zmq.window`).
 
     libzmq reconnects silently, so a monitor socket watches the connection. Parcels queued for a vanished peer are
     worthless, because they would be delivered late, perhaps to a restarted process. So when an established connection
@@ -67,7 +75,7 @@ class OutboundLane:
         raw: zmq.Socket[bytes],
         monitor: zmq.Socket[bytes],
         target: Target,
-        limits: LaneLimits,
+        lane: Lane,
         stats: LinkStats,
         nursery: trio.Nursery,
         on_lost: Callable[[], None],
@@ -79,7 +87,7 @@ class OutboundLane:
             raw: A DEALER with all its options set; owned from here on.
             monitor: Reports the handshakes and disconnects of ``raw``; owned from here on.
             target: The destination.
-            limits: Limits on the queue and on frames.
+            lane: The lane, which sets the limits on the queue, the window and frames.
             stats: The counters to update.
             nursery: The nursery for the writer task.
             on_lost: Called when an established connection breaks.
@@ -89,13 +97,16 @@ class OutboundLane:
             UnreachableError: One of the hosts is neither a name nor an address.
         """
         self._target = target
-        self._limits = limits
+        self._limits = LANE_LIMITS[lane]
+        self._window = Window(lane)
+        self._written: list[list[zmq.Frame]] = []
         self._stats = stats
         self._nursery = nursery
         self._on_lost = on_lost
-        self._queue = ParcelQueue(limits)
+        self._queue = ParcelQueue(self._limits)
         self._writing = False
         self._writer_scope = trio.CancelScope()
+        self._window_scope = trio.CancelScope()
         self._lost = False
         self.connected = False
         self.established = trio.Event()
@@ -112,14 +123,14 @@ class OutboundLane:
         """See `meshmoe.transport.base.Transport.reachable`."""
         return not self._lost and not self._socket.closed
 
-    @property
-    def answered(self) -> bool:
-        """Whether the peer has written to this sending socket."""
-        return self._socket.holds_message()
-
-    def take_written(self) -> list[zmq.Frame] | None:
-        """Return the next message that the peer has written to this socket, if there is one."""
-        return self._socket.recv_nowait() if self.answered else None
+    def take_written(self) -> list[list[zmq.Frame]]:
+        """Return what the peer has written to this socket, except markers: up to one more than `WRITTEN_MAX`."""
+        self._read()
+        if self._window.is_open:
+            self._window_scope.cancel()  # The writer may be waiting for a marker that was just read.
+        written = self._written
+        self._written = []
+        return written
 
     @property
     def needs_detour(self) -> bool:
@@ -172,8 +183,8 @@ class OutboundLane:
         if self._socket.closed:
             raise UnreachableError(f"{self._target.name} is disconnected")
         parcel = QueuedParcel([seal(frames)], size_bytes)
-        if not len(self._queue) and self._socket.send_nowait(parcel.frames):
-            self._count(parcel)
+        if not len(self._queue) and self._has_window() and self._socket.send_nowait(parcel.frames):
+            self._count(size_bytes)
         elif self._lost:
             raise UnreachableError(f"{self._target.name} has lost its connection, and is being reconnected")
         elif self._queue.offer(parcel):
@@ -184,10 +195,9 @@ class OutboundLane:
     def post_at_once(self, frames: Sequence[Frame]) -> bool:
         """See `meshmoe.transport.base.ThreadedTransport.post_data`; on any thread."""
         size_bytes = checked_parcel(frames, self._limits).size_bytes
-        if len(self._queue) or self._lost or not self._socket.send_at_once(seal(frames)):
+        if len(self._queue) or self._lost or not self._window.is_open or not self._socket.send_at_once(seal(frames)):
             return False
-        self._stats.sent_parcels += 1
-        self._stats.sent_bytes += size_bytes
+        self._count(size_bytes)
         return True
 
     async def send(self, frames: Sequence[Frame]) -> None:
@@ -205,9 +215,36 @@ class OutboundLane:
         self._monitor.close()
         self._socket.close(linger_ms=linger_ms)
 
-    def _count(self, parcel: QueuedParcel) -> None:
+    def _count(self, size_bytes: int) -> None:
+        """Record a parcel that libzmq has accepted, and send a marker if one is due; on any thread."""
         self._stats.sent_parcels += 1
-        self._stats.sent_bytes += parcel.size_bytes
+        self._stats.sent_bytes += size_bytes
+        self._window.count(size_bytes)
+        if self._window.needs_marker and self._socket.send_at_once(self._window.marker()):
+            self._window.note_marker()
+
+    def _has_window(self) -> bool:
+        if not self._window.is_open:
+            self._read()
+        return self._window.is_open
+
+    def _read(self) -> None:
+        """Read what the peer has written. Markers move the window, and the rest is kept for `take_written`."""
+        for _ in range(WRITTEN_MAX + 1 - len(self._written)):
+            frames = self._socket.recv_nowait() if self._socket.holds_message() else None
+            if frames is None:
+                return
+            if len(frames) == 1 and is_marker(frames[0].buffer):
+                self._window.confirm(frames[0].buffer)
+            else:
+                self._written.append(frames)
+
+    async def _wait_for_window(self) -> None:
+        while not self._has_window():
+            await self._socket.send([self._window.marker()])
+            with trio.move_on_after(_MARK_AGAIN_S) as self._window_scope:
+                while not self._has_window():
+                    await self._socket.wait_for_message()
 
     def _start_writing(self) -> None:
         if not self._writing:
@@ -219,8 +256,9 @@ class OutboundLane:
             with trio.CancelScope() as self._writer_scope:
                 while len(self._queue):
                     parcel = self._queue.head()
+                    await self._wait_for_window()
                     await self._socket.send(parcel.frames)
-                    self._count(parcel)
+                    self._count(parcel.size_bytes)
                     # The queue may have been cleared just as libzmq accepted the parcel.
                     if len(self._queue) and self._queue.head() is parcel:
                         self._queue.pop()
@@ -263,5 +301,6 @@ class OutboundLane:
         self._lost = True
         self._stats.lost_connections += 1
         self._writer_scope.cancel()
+        self._window.reset()
         self._stats.dropped_parcels += self._queue.clear()
         self._on_lost()

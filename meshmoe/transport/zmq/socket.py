@@ -49,6 +49,7 @@ from meshmoe.transport.keyring import (
     zap_domain,
 )
 from meshmoe.transport.zmq.options import connect_to_tunnel
+from meshmoe.transport.zmq.window import is_marker
 
 logger = logging.getLogger(__name__)
 
@@ -145,6 +146,13 @@ class ZmqSocket:
             frames = self._try_recv()
         self._wake_parked()
         return frames
+
+    async def wait_for_message(self) -> None:
+        """Wait until a message can be received. No other task may be waiting on the socket."""
+        await trio.lowlevel.checkpoint()
+        if self._closed:
+            raise trio.ClosedResourceError("this ZeroMQ socket is closed")
+        await self._wait_for(_IN)
 
     async def recv(self) -> list[zmq.Frame]:
         """Wait for the next message; its frames own their memory."""
@@ -274,8 +282,9 @@ class InboundLane:
     is attributed to the node that currently owns that key. A connection that declares any other name is treated as a
     rate-limited guest on the control lane, and is closed on the other lanes.
 
-    libzmq does not bound the number of frames in a message that never ends; it buffers them until the last one arrives.
-    The only defense is admission, which restricts who may connect.
+    libzmq buffers whatever arrives: the frames of a message that never ends, and the parcels of a sender that ignores
+    its window (`meshmoe.transport.zmq.window`). The defense is admission, which restricts who may connect and for how
+    many messages.
     """
 
     def __init__(
@@ -300,12 +309,19 @@ class InboundLane:
     def write_back(self, peer: NodeId, message: bytes) -> bool:
         """Write to the control connection that ``peer`` has dialed, and return whether there is one."""
         for identity in self._callers.of(peer):
-            try:
-                return self._socket.send_nowait([identity_bytes(identity), message])
-            except (zmq.ZMQError, trio.ClosedResourceError):
-                self._socket.holds_message()  # The failed call may have consumed the edge that `receive` waits for.
-                self._callers.forget(peer, identity)
+            taken = self._write_to(identity_bytes(identity), message)
+            if taken is not None:
+                return taken
+            self._callers.forget(peer, identity)
         return False
+
+    def _write_to(self, routing_id: bytes, message: bytes) -> bool | None:
+        """Write to one connection, and return whether libzmq has accepted that; None if the connection is gone."""
+        try:
+            return self._socket.send_nowait([routing_id, message])
+        except (zmq.ZMQError, trio.ClosedResourceError):
+            self._socket.holds_message()  # The failed call may have consumed the edge that `receive` waits for.
+            return None
 
     @property
     def bad_messages(self) -> int:
@@ -347,7 +363,7 @@ class InboundLane:
         self._socket.close()
 
     def accept_from(self, routing_id: bytes, frames: Sequence[zmq.Frame]) -> Parcel | None:
-        """Convert a message of at least one frame into a parcel. An invalid one is counted, and None is returned."""
+        """Convert a message of at least one frame into a parcel. Returns None for a marker or an invalid one."""
         if routing_id[:1] == b"\0":
             # A newer connection with the same identity has taken over, and libzmq has renamed this one. Its original
             # identity, if it had one, is still in the message's metadata.
@@ -363,6 +379,9 @@ class InboundLane:
                 self._refuse(f"{identity.node}: {problem}")
                 cut_off(frames[-1], self._port)
                 return None
+        if len(frames) == 1 and is_marker(frames[0].buffer):
+            self._write_to(routing_id, frames[0].bytes)
+            return None
         views = unseal(frames[0].buffer) if len(frames) == 1 else None
         if views is None:
             self._refuse(f"{identity.node}: a message of {len(frames)} frames that is no parcel")

@@ -27,7 +27,6 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.transport.base import (
     CALL_BACK,
-    LANE_LIMITS,
     THROUGH_MEMBERS,
     TUNNEL_WAYS,
     LinkStats,
@@ -46,7 +45,7 @@ from meshmoe.transport.tunnel_messages import CallBack, TunnelRequest
 from meshmoe.transport.tunnels import Tunnels
 from meshmoe.transport.zmq.dialling import address_of, host_of, is_own, literal_hosts
 from meshmoe.transport.zmq.options import DEFAULT_KNOBS, ZmqKnobs, bind_lanes, connect_to_tunnel
-from meshmoe.transport.zmq.outbound import OutboundLane, Target
+from meshmoe.transport.zmq.outbound import WRITTEN_MAX, OutboundLane, Target
 from meshmoe.transport.zmq.socket import InboundLane, InboundThread, ZapHandler
 
 logger = logging.getLogger(__name__)
@@ -59,9 +58,6 @@ _STANDSTILL_S = 1.0
 
 _ANSWERS_LOOK_S = 0.25
 """Interval between checks for what peers write to this node's sending sockets, and for lanes that need a tunnel."""
-
-_CALL_BACKS_MAX = 256
-"""The most requests to call back that a peer may send between two checks."""
 
 _PATH_CONNECT_S = 3.0
 """How long a peer has to answer at one chosen address."""
@@ -429,15 +425,13 @@ class ZmqTransport:
 
     def _read(self, peer: NodeId, lane: Lane, outbound: OutboundLane) -> bool:
         """Serve a peer's requests to call back. Returns False if it has written anything else, or too many of them."""
-        for _ in range(_CALL_BACKS_MAX):
-            frames = outbound.take_written()
-            if frames is None:
-                return True
+        written = outbound.take_written()
+        for frames in written:
             message = _call_back_in(frames) if lane is Lane.CONTROL else None
             if message is None:
                 return False
             self.tunnels.serve(peer, message)
-        return False
+        return len(written) <= WRITTEN_MAX
 
     def _lost(self, peer: NodeId, lane: Lane) -> None:
         for listener in self._listeners:
@@ -518,7 +512,7 @@ class ZmqTransport:
                 raw,
                 monitor,
                 target,
-                LANE_LIMITS[lane],
+                lane,
                 self._stats.of(peer),
                 self._nursery,
                 lost,
