@@ -86,9 +86,7 @@ class AdmissionDriver:
         self._generation = generation
         self._rng = rng
         self._seen_changes = -1
-        self._to_write = trio.Event()
         self._to_confirm = trio.Event()
-        self._writing = trio.Lock()
         self._told_at_s: dict[NodeId, float] = {}
         self._addresses = addresses
         self._stop = stop
@@ -106,7 +104,7 @@ class AdmissionDriver:
     async def run(self) -> None:
         """Compare member lists with others and keep this one on disk, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_on_disk)
+            nursery.start_soon(self.security.file.run)
             nursery.start_soon(self._confirm_keys)
             while True:
                 await next_beat(_DIGEST_INTERVAL_S)
@@ -117,6 +115,10 @@ class AdmissionDriver:
                 if others:
                     digest = MemberListDigest(digest=self.member_list.digest())
                     self._messenger.try_post(self._rng.choice(others), Lane.CONTROL, digest)
+
+    async def save(self) -> None:
+        """Make a user's change durable. Raises `MeshmoeError` if it is not yet, although it is in effect."""
+        await self.security.file.save()
 
     # -- newcomers ----------------------------------------------------------------------------------------------------
 
@@ -165,7 +167,7 @@ class AdmissionDriver:
     def met(self, node: NodeId, endpoints: Endpoints) -> None:
         """Store a member's address at once. Either node may be cut off any moment, and must find the other again."""
         self.member_list.contacts[node] = endpoints
-        self._to_write.set()
+        self.security.file.note_change()
 
     def own_record(self) -> AdmissionRecord:
         """Return this node's admission record."""
@@ -228,17 +230,20 @@ class AdmissionDriver:
             for note in self.member_list.tokens
         ]
 
-    def new_token(self, lifetime_s: int, label: str) -> TokenStatus:
-        """Issue a token that is valid for ``lifetime_s`` seconds, or forever if that is 0."""
+    async def new_token(self, lifetime_s: int, label: str) -> TokenStatus:
+        """Issue a token that is valid for ``lifetime_s`` seconds, or forever if that is 0. Raises like `save`."""
         ticket = self.new_ticket(lifetime_s, label)
         made = next(token for token in self.tokens() if token.id == ticket.token.hex())
-        return msgspec.structs.replace(made, word=self.word(ticket))
+        word = self.word(ticket)
+        await self.save()
+        return msgspec.structs.replace(made, word=word)
 
-    def revoke_token(self, token: str) -> None:
+    async def revoke_token(self, token: str) -> None:
         """Revoke the token whose id starts with ``token``. Nodes that have joined with it stay members.
 
         Raises:
             RequestError: No token matches, or several do.
+            MeshmoeError: See `save`.
         """
         found = [note for note in self.member_list.tokens if note.token.hex().startswith(token.lower())]
         if len(found) != 1:
@@ -246,6 +251,7 @@ class AdmissionDriver:
             raise RequestError(f"{problem} {token!r}: `meshmoe token list` shows them", http_status=404)
         self.member_list.note_token(msgspec.structs.replace(found[0], revoked=True))
         self._changed()
+        await self.save()
 
     # -- API keys -----------------------------------------------------------------------------------------------------
 
@@ -271,10 +277,7 @@ class AdmissionDriver:
         self._changed()
         self._to_confirm.set()
         self.security.on_keys()
-        failures = self.security.write_failures
-        await self._save()
-        if self.security.write_failures > failures:
-            raise MeshmoeError("this node has the change only in memory, because it cannot write: see its log")
+        await self.save()
 
     async def _confirm_keys(self) -> None:
         while True:
@@ -290,17 +293,19 @@ class AdmissionDriver:
 
     # -- expelling ----------------------------------------------------------------------------------------------------
 
-    def rotate_secret(self) -> None:
-        """Replace the mesh's secret. Members stay, but earlier tokens become invalid."""
+    async def rotate_secret(self) -> None:
+        """Replace the mesh's secret. Members stay, but earlier tokens become invalid. Raises like `save`."""
         self.member_list.rotate()
         logger.warning("the mesh has a new secret: earlier tokens are no longer valid")
         self._changed()
+        await self.save()
 
     async def expel(self, node: NodeId) -> None:
         """Remove a member from the list, and notify it and the other members.
 
         Raises:
             RequestError: There is no such member, or it is this node.
+            MeshmoeError: See `save`.
         """
         record = self.member_list.records.get(node)
         if record is None or node == self._membership.node:
@@ -318,6 +323,7 @@ class AdmissionDriver:
         logger.warning("%s is expelled", node)
         self._changed()
         self._membership.feed(Doubted(node))
+        await self.save()
 
     def handle_refusal(self, refusal: Refusal) -> None:
         """Handle the notice that this node was expelled: forget the mesh and stop."""
@@ -341,14 +347,14 @@ class AdmissionDriver:
             self.member_list.contacts = {
                 n: e for n, e in self.member_list.contacts.items() if n in self.member_list.records
             } | contacts
-            self._to_write.set()
+            self.security.file.note_change()
 
     def _changed(self, *, tell: bool = True) -> None:
         if self.member_list.changes == self._seen_changes:
             return
         self._seen_changes = self.member_list.changes
         self.security.update_keyring()
-        self._to_write.set()
+        self.security.file.note_change()
         if tell:
             for peer in self._others():
                 self.welcome(peer)
@@ -385,17 +391,6 @@ class AdmissionDriver:
         if now_s - self._told_at_s.get(peer, float("-inf")) >= _NEWS_INTERVAL_S:
             self._told_at_s[peer] = now_s
             self.welcome(peer)
-
-    async def _keep_on_disk(self) -> None:
-        while True:
-            await self._to_write.wait()
-            self._to_write = trio.Event()
-            await self._save()
-            await trio.sleep(0.1)
-
-    async def _save(self) -> None:
-        async with self._writing:
-            await trio.to_thread.run_sync(self.security.write)
 
 
 def _key_status(record: KeyRecord, key: str | None = None) -> KeyStatus:

@@ -234,7 +234,7 @@ class Node(MeshModel):
         self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
         if self.security is not None:
             self.security.keyring.forget_listeners()
-            await trio.to_thread.run_sync(self.security.write)
+            self.security.write()
 
     @asynccontextmanager
     async def _listen(self, rng: Random) -> AsyncIterator[tuple[Network, JoinClient, UnitServer]]:

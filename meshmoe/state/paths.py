@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from meshmoe.core.durable import RESERVE_FILE
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import at_home, cache_dir, decode_text, is_usable, path_setting, storage_dir, user_dir
 from meshmoe.core.system import system
@@ -72,6 +73,14 @@ def state_dirs() -> list[Path]:
     with suppress(ConfigError):  # a user without a home directory
         found += sorted(user_dir("state").glob("*"))
     return [state for state in dict.fromkeys(found) if state.is_dir()]
+
+
+def state_on_disk_of(path: Path) -> Path | None:
+    """Return a state directory whose reserve (`meshmoe.core.durable`) is on the disk of a file, if there is one."""
+    with suppress(OSError, ConfigError):
+        reserves = (state / RESERVE_FILE for state in state_dirs())
+        return next((one.parent for one in reserves if one.exists() and one.stat().st_dev == path.stat().st_dev), None)
+    return None
 
 
 def weight_dirs(state: Path) -> list[Path]:

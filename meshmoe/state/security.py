@@ -14,7 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.core.errors import ConfigError, MeshmoeError, should_log
+from meshmoe.core.durable import StoredFile
+from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import decode_text, write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.core.system import system
@@ -47,7 +48,8 @@ class Security:
         """
         self._node = node
         self._path = directory / MESH_FILE
-        self.write_failures = 0
+        self.file = StoredFile(self._path, self._encode)
+        """Keeps the member list on disk."""
         self.keyring = Keyring(own_key_pair(directory))
         self.member_list: MemberList | None = None
         self.on_keys: Callable[[], None] = lambda: None
@@ -84,8 +86,7 @@ class Security:
     def forget_mesh(self) -> None:
         """Delete the member list, so that the node belongs to no mesh at its next start. Blocks."""
         self.member_list = None
-        with suppress(OSError):
-            self._path.unlink(missing_ok=True)
+        self.write()
 
     def adopt(self, secret: MeshSecret, member: AdmissionRecord) -> None:
         """Apply a member's welcome: switch to its mesh, or catch up with a rotated secret."""
@@ -113,17 +114,12 @@ class Security:
         return None
 
     def write(self) -> None:
-        """Write the member list to disk. Blocks. A failure is logged, and the node then needs a token to rejoin."""
-        if self.member_list is None:
-            return
-        try:
-            write_whole(self._path, msgspec.msgpack.encode(self.member_list.state), _PRIVATE)
-        except MeshmoeError as error:
-            self.write_failures += 1
-            if should_log(self.write_failures):
-                logger.error(
-                    "the member list of the mesh cannot be kept (%d times so far): %s", self.write_failures, error
-                )
+        """Write the member list to disk. Blocks. A failure is logged, and `file` tries again."""
+        with suppress(MeshmoeError):
+            self.file.save_now()
+
+    def _encode(self) -> bytes | None:
+        return None if self.member_list is None else msgspec.msgpack.encode(self.member_list.state)
 
     def _read(self) -> MemberListState | None:
         try:

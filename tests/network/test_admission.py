@@ -130,15 +130,15 @@ def test_expired_and_revoked_tokens_admit_nobody(tmp_path, model, monkeypatch):
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
             keeper = first.keeper()
-            made = keeper.new_token(60, "for Ann")
+            made = await keeper.new_token(60, "for Ann")
             listed = {token.id: token for token in keeper.tokens()}
             assert listed[made.id].label == "for Ann" and listed[made.id].word is None
-            keeper.revoke_token(made.id[:6])
+            await keeper.revoke_token(made.id[:6])
             assert "its token was revoked" in await refused(mesh, "a", model, parse_peer(made.word))
             with pytest.raises(RequestError, match="there is no token 'ffff'"):
-                keeper.revoke_token("ffff")
+                await keeper.revoke_token("ffff")
 
-            short = parse_peer(keeper.new_token(60, "").word)
+            short = parse_peer((await keeper.new_token(60, "")).word)
             real = time.time
             monkeypatch.setattr(time, "time", lambda: real() + 120)
             assert "its token has expired" in await refused(mesh, "b", model, short)
@@ -260,7 +260,7 @@ def test_the_secret_is_rotated_while_the_mesh_works(tmp_path, model):
             first = await mesh.add("first", model, 1.0)
             second = await mesh.add("second", model, 1.0)
             before = first.join_token()
-            second.keeper().rotate_secret()
+            await second.keeper().rotate_secret()
             await until(lambda: first.security.member_list.digest() == second.security.member_list.digest())
             assert first.security.member_list.secret.epoch == 2
             assert "its proof is not one of this mesh" in await refused(mesh, "late", model, parse_peer(before))

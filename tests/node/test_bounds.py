@@ -205,8 +205,8 @@ def test_a_disk_that_fills_up_later_costs_a_line_and_not_the_node(tmp_path, capl
     security.member_list.rotate()
     for _ in range(5):
         security.write()
-    assert security.write_failures == 5
-    assert caplog.text.count("the member list of the mesh cannot be kept") == 3  # the 1st, 2nd and 4th time
+    assert security.file.failures == 5
+    assert caplog.text.count("a change is not stored yet") == 3  # the 1st, 2nd and 4th time
     assert (tmp_path / "mesh.msgpack").read_bytes() == before, "what was there stays whole"
 
 

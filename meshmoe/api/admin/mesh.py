@@ -209,19 +209,19 @@ async def tokens(request: Request) -> JsonResponse:
         body = await _body(request, NewTokenBody)
         if isinstance(node := request.app.state.service, Node):
             await node.open_to_network()
-        return JsonResponse(_keeper(request).new_token(body.lifetime_s, body.label))
+        return JsonResponse(await _keeper(request).new_token(body.lifetime_s, body.label))
     return JsonResponse({"tokens": keeper.tokens()})
 
 
 async def one_token(request: Request) -> Response:
     """Answer ``DELETE /mesh/tokens/{id}``."""
-    _keeper(request).revoke_token(request.path_params["id"])
+    await _keeper(request).revoke_token(request.path_params["id"])
     return JsonResponse({"revoked": True})
 
 
 async def rotate(request: Request) -> JsonResponse:
     """Answer ``POST /mesh/rotate``."""
-    _keeper(request).rotate_secret()
+    await _keeper(request).rotate_secret()
     return JsonResponse({"rotated": True})
 
 

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import logging
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -37,8 +36,8 @@ from meshmoe.api.callers import GUEST_KEY, OWNER, caller_of
 from meshmoe.api.chats.routes import account_of
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.prompt.json_body import decode_json
+from meshmoe.core.durable import StoredFile
 from meshmoe.core.errors import MeshmoeError, RequestError
-from meshmoe.core.files import write_whole
 
 SESSION_PATH = "/mesh/session"
 
@@ -53,8 +52,6 @@ _KEYS_FILE = "page-keys"
 
 _PLAIN_GUEST = "plain-guest-"
 """Begins the account of a guest who sends the key itself. Browsers have Web Crypto only on loopback and with HTTPS."""
-
-log = logging.getLogger(__name__)
 
 
 @dataclass
@@ -97,11 +94,17 @@ class OwnerAccess:
         self._api_keys: dict[bytes, str] = {}
         """By the digest of their session."""
         self._session_secret = secrets.token_bytes(32)
+        self._file = None if state_dir is None else StoredFile(state_dir / _KEYS_FILE, self._encode)
         if state_dir is not None:
             with suppress(OSError, ValueError):  # after damage, browsers need a new link
                 for line in (state_dir / _KEYS_FILE).read_text("ascii").splitlines():
                     digest, port, account = line.split() if " " in line else (line, "0", OWNER.id)
                     self._add(_Browser(digest, int(port), account))
+
+    async def run(self) -> None:
+        """Store the changes that could not be stored at once, until cancelled."""
+        if self._file is not None:
+            await self._file.run()
 
     @property
     def has_browsers(self) -> bool:
@@ -166,7 +169,8 @@ class OwnerAccess:
         self._deadlines_s.clear()
         self._browsers = {signed: one for signed, one in self._browsers.items() if one.account != OWNER.id}
         self._passing_keys.clear()
-        self._save()
+        if self._file is not None:
+            self._file.save_now()
 
     def recognize(self, scope: Scope) -> bool:
         """Return whether a request over TCP is the owner's.
@@ -202,15 +206,13 @@ class OwnerAccess:
             self._browsers[_digest(hmac.digest(digest, self.challenge.encode(), "sha256").hex())] = browser
 
     def _try_to_save(self) -> None:
-        try:
-            self._save()
-        except MeshmoeError as error:
-            log.warning("this browser's access ends when the node stops: %s", error)
+        """Store a new key. A failure is only logged, because the page must open for deleting chats."""
+        if self._file is not None:
+            with suppress(MeshmoeError):
+                self._file.save_now()
 
-    def _save(self) -> None:
-        if self.state_dir is not None:
-            lines = "".join(f"{one.digest} {one.port} {one.account}\n" for one in self._browsers.values())
-            write_whole(self.state_dir / _KEYS_FILE, lines.encode(), 0o600)
+    def _encode(self) -> bytes:
+        return "".join(f"{one.digest} {one.port} {one.account}\n" for one in self._browsers.values()).encode()
 
 
 def keys_in(headers: Headers) -> list[str]:

@@ -143,6 +143,7 @@ async def serve_api(
             handlers = await nursery.start(server.host_handlers)
             owner.open_port = partial(server.open_page_port, state_dir, nursery, handlers)
             nursery.start_soon(server.feed.run)
+            nursery.start_soon(owner.run)
             nursery.start_soon(server.keep_socket, socket_path, handlers)
             try:
                 task_status.started(ApiAddresses(socket_path, http_address))

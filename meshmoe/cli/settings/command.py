@@ -28,6 +28,7 @@ from meshmoe.cli.settings.schema import (
     options_by_key,
 )
 from meshmoe.cli.starting.own_mesh import leaving_warnings
+from meshmoe.core import durable
 from meshmoe.core.config import parse_settings, setting_key
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import (
@@ -40,10 +41,9 @@ from meshmoe.core.files import (
     settings_path,
     settings_text,
     start_storage,
-    write_whole,
 )
 from meshmoe.core.token import PREFIX
-from meshmoe.state.paths import state_dir, state_dirs
+from meshmoe.state.paths import state_dir, state_dirs, state_on_disk_of
 
 _HEADER = "# Each key is a flag of `meshmoe join`, which overrides it. See `meshmoe settings --help`."
 
@@ -245,5 +245,6 @@ def _replace(key: str, statement: str | None) -> None:
         del lines[taken.start : taken.stop]
     if statement is not None:
         lines.insert(old[0].start if old else len(lines), statement)
-    write_whole(path, "".join(f"{line}\n" for line in lines).encode(), 0o600)
+    reserve_in = state_on_disk_of(path) if statement is None else None
+    durable.store(path, "".join(f"{line}\n" for line in lines).encode(), reserve_in=reserve_in)
     forget_settings()

@@ -37,17 +37,17 @@ class Keeper:
     def tokens(self) -> list[TokenStatus]:
         return self._tokens
 
-    def new_token(self, lifetime_s: int, label: str) -> TokenStatus:
+    async def new_token(self, lifetime_s: int, label: str) -> TokenStatus:
         made = TokenStatus(
             id="12ab", label=label, by="a", issued_s=1, expires_s=lifetime_s, revoked=False, word="mm1-x"
         )
         self._tokens = [made]
         return made
 
-    def revoke_token(self, token: str) -> None:
+    async def revoke_token(self, token: str) -> None:
         pass
 
-    def rotate_secret(self) -> None:
+    async def rotate_secret(self) -> None:
         pass
 
     async def expel(self, node: str) -> None:
