@@ -44,6 +44,7 @@ from meshmoe.status.schema import (
     WaitStatus,
 )
 from meshmoe.status.weights import RequestRoutes, RouteStatus
+from meshmoe.transport.messages import UnitChunk
 
 _LOST_SHOWN_MAX = 64
 """The status names at most this many lost experts, but counts all of them."""
@@ -92,6 +93,7 @@ def with_network(
         links=_links(network),
         waits=_waits(network, worker),
         transfers=status.transfers + incoming,
+        weights_received_bytes=network.messenger.received_bytes[UnitChunk],
         faults=dict(network.messenger.faults),
         faults_by_peer=network.messenger.offences.by_peer(),
         loop_late_p99_ms=round(1e3 * network.membership.loop_late_p99_s(), 3),

@@ -473,6 +473,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         experts_wanted: Number of experts that placement wants resident on this node.
         custody: Experts that this node guarantees to keep; None until the model is loaded.
         loop_late_p99_ms: The 99th percentile of event loop lag over the last 30 s.
+        weights_received_bytes: The weights that peers have sent to this node since its start.
         join_command: The command that joins another machine. It contains a token, so only the Unix socket reports it,
             and ``meshmoe status`` keeps it off the screen with `without_join_token`.
         faults: Error counters: invalid messages by kind, timeouts and retries.
@@ -516,6 +517,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     faults: dict[str, int]
     custody: CustodyStatus | None = None
     loop_late_p99_ms: float = 0.0
+    weights_received_bytes: int = 0
     faults_by_peer: dict[str, dict[str, int]] = {}
     spot_checks: SpotCheckStatus | None = None
     secured: bool = True

@@ -57,6 +57,8 @@ class Messenger:
         self.offences = Offences()
         self.parted: dict[NodeId, int] = {}
         """For each node, the last generation that this node has parted from. Such a sender is treated as a guest."""
+        self.received_bytes: Counter[type[Message]] = Counter()
+        """The bytes of the messages that were handled on the trio thread, by their type."""
         self.on_ban: Callable[[NodeId, float], None] = lambda _peer, _for_s: None
         self.on_version_error: list[Callable[[Parcel, VersionError], None]] = []
         """Called for each message of another protocol version on the control lane."""
@@ -221,6 +223,7 @@ class Messenger:
             return
         if self._has_parted(parcel) and type(decoded.message) not in self._for_guests:
             return
+        self.received_bytes[type(decoded.message)] += sum(map(len, parcel.frames))
         try:
             handler(parcel, decoded)
         except Exception as error:

@@ -60,6 +60,10 @@ CASES = {
     "bench placement": ("--quick --no-optimum", {PLACEMENT + "compare.cells": 1}),
     "bench paper": ("--requests 1", {PLACEMENT + "paper_command.run_paper": 1}),
     "bench paper --grid": ("--requests 1", {PLACEMENT + "paper_grid.grid_cells": 1}),
+    "bench scale": (
+        "--nodes 2 --copies 2 --shape 2x8x32 --idle 0.5 --max-tokens 64 --directory {directory}",
+        {"meshmoe.lab.bench.servers.scale.CALM_S": 0.0},
+    ),
     "added_node": ("1", {"MESHES": 1, "TOKENS": 8, "ADAPT_S": 0.0, "NOISE": 1e9}),
     "added_node_planned": ("1 11", {"TOLERANCE": 1e9}),
     "batch_job": ("{tiny} --requests 60", {"WINDOW_S": 0.05, "PAUSE_S": 0.01, "ROUNDS": 1}),
@@ -76,7 +80,6 @@ CASES = {
     "iq_formats": ("{directory} {llama_bench} IQ2_XXS", {"LAYERS": 1, "TURNS": 1}),
     "kv_transfer": ("{bundled} --link lan --tokens 64", {}),
     "looped_model": ("{directory}", {"INKLING_LAYERS": 4, "INKLING_EXPERTS": 8, "QWEN_LAYERS": 1, "TURNS": 1}),
-    "many_experts": ("--experts 8 --idle-s 0.5", {"LAYERS": 2, "CALM_S": 0.0, "POLL_S": 0.5}),
     "membership": ("1", {"LAN_SIZES": (3,), "WAN_SIZES": (3,)}),
     "mtp": ("{directory}/model 1", {"LAYERS": 4, "TURNS": 3, "HIDDEN": 256, "VOCABULARY": 512, "EXPERTS": 8}),
     "one_way": ("--rate 200mbit", {"ROUNDS": 1}),

@@ -271,6 +271,22 @@ GGUF_SHAPES: dict[str, GgufShape] = {
 """Shapes from published configurations, keyed by the names that `meshmoe bench kernels --shape` accepts."""
 
 
+def narrow_shape(experts: int, width: int) -> GgufShape:
+    """Return Qwen3's architecture with a small trunk, and ``experts`` experts of ``width`` rows in each layer."""
+    hidden = 512
+    whole = GGUF_SHAPES["qwen3-30b"]
+    settings = {"expert_count": experts, "expert_feed_forward_length": width}
+    settings |= {"attention.head_count": 2, "attention.head_count_kv": 1}
+    return replace(
+        whole,
+        vocabulary=4096,
+        hidden=hidden,
+        settings={**whole.settings, **settings},
+        attention=_attention(hidden, 256, 128, 256) | _norms(attn_q_norm=128, attn_k_norm=128),
+        experts=_experts(experts, width, hidden) | _norms(attn_norm=hidden, ffn_norm=hidden),
+    )
+
+
 def _kind_of(name: str, shape: tuple[int, ...], layers: int, weights: str) -> str:
     """Return the type in which llama.cpp's quantizer stores a tensor, in a file of the type `weights`."""
     if len(shape) == 1 or name.endswith(("bias", "ffn_gate_inp.weight", "conv1d.weight")):

@@ -15,6 +15,7 @@ from meshmoe.cli.lab.bench.gpu_report import gpu_report, gpu_serve, gpu_split
 from meshmoe.cli.lab.bench.http import http, start
 from meshmoe.cli.lab.bench.kernels import kernels
 from meshmoe.cli.lab.bench.make_model import make_model
+from meshmoe.cli.lab.bench.scale import scale
 from meshmoe.cli.options import option
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
         click.echo("\n" + gap_table(distances))
 
 
-for command in (http, start, kernels, make_model, gpu_report, gpu_serve, gpu_split):
+for command in (http, start, scale, kernels, make_model, gpu_report, gpu_serve, gpu_split):
     bench.add_command(command)
 
 

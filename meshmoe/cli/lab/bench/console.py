@@ -9,13 +9,29 @@ from typing import Any
 
 import click
 
-from meshmoe.cli.options import option
+from meshmoe.cli.options import PATH, option
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.files import cache_dir, is_usable
 from meshmoe.lab.bench.llama_builds import LlamaBuild, find_build
 
 EXISTING = click.Path(exists=True, path_type=Path)
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
+
+directory_option = click.option(
+    "--directory",
+    type=PATH,
+    metavar="DIR",
+    help="Where to keep the logs, and for a while the nodes' files.  [default: in the cache directory]",
+)
+
+
+def usable_directory(directory: Path | None, name: str) -> Path:
+    """Return the value of ``--directory``, or else the cache's folder ``name``. Raises `ConfigError`."""
+    directory = (directory or cache_dir() / name).absolute()
+    if not is_usable(directory):
+        raise ConfigError(f"{directory} cannot be written: choose another with --directory")
+    return directory
 
 
 def turns_option[Command: Callable[..., Any]](default: int = 5) -> Callable[[Command], Command]:

@@ -21,10 +21,17 @@ import click
 import msgspec
 import trio
 
-from meshmoe.cli.lab.bench.console import EXISTING, builds_of, json_option, split_flags, turns_option
-from meshmoe.cli.options import PATH, option
+from meshmoe.cli.lab.bench.console import (
+    EXISTING,
+    builds_of,
+    directory_option,
+    json_option,
+    split_flags,
+    turns_option,
+    usable_directory,
+)
+from meshmoe.cli.options import option
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.files import cache_dir, is_usable
 from meshmoe.core.units import parse_memory_size, parse_rate
 from meshmoe.lab.bench.llama_builds import LLAMA, LlamaBuild
 from meshmoe.lab.bench.output import show_figures
@@ -42,13 +49,6 @@ _LINKS = ("loopback", "gbe", "lan", "edge", "wifi", "wan")
 _NODE = click.IntRange(1, 16)
 
 _REPLAYED_TOKENS_MAX = 128
-
-_directory_option = click.option(
-    "--directory",
-    type=PATH,
-    metavar="DIR",
-    help="Where to keep the logs, and for a while the nodes' files.  [default: in the cache directory]",
-)
 
 
 @click.command("http")
@@ -101,7 +101,7 @@ _directory_option = click.option(
 @option("--restarts", type=click.IntRange(1), default=1, help="Number of restarts or reloads. The median is reported.")
 @option("--seconds", "warm_up_s", type=click.FloatRange(0), default=10.0, help="Use each server for this long first.")
 @click.option("--alternate", is_flag=True, help="Run all servers at once, in turns. This evens out a busy computer.")
-@_directory_option
+@directory_option
 @json_option
 def http(model: Path, **options: Any) -> None:
     """Start servers for MODEL on emulated machines, and time them through HTTP as a client would.
@@ -161,7 +161,7 @@ def http(model: Path, **options: Any) -> None:
 @option("--row", "rows", type=click.Choice(_START_ROWS), multiple=True, help="Measure only this row.")
 @turns_option(3)
 @option("--seconds", "rest_s", type=click.FloatRange(0), default=5.0, help="Pause before each measurement.")
-@_directory_option
+@directory_option
 @json_option
 def start(
     model: Path,
@@ -183,7 +183,7 @@ def start(
       first use  a node starts, and has never used it
       pull       a running node has just downloaded it from a hub on loopback
     """
-    workload = Workload(rows or _START_ROWS, _usable(directory), turns, restarts=turns, rest_s=rest_s)
+    workload = Workload(rows or _START_ROWS, usable_directory(directory, "http"), turns, restarts=turns, rest_s=rest_s)
     hardware = Hardware(1, divide_cores(1, None))
     model = model.absolute()
     servers = [_mesh_server("", model, hardware, MeshOptions([split_flags("--join", join)], is_shared=False))]
@@ -209,14 +209,9 @@ def _workload(options: dict[str, Any]) -> Workload:
     except msgspec.MsgspecError as error:
         raise ConfigError(f"--fields is not a JSON object: {error}") from None
     names = "turns", "restarts", "prompt_tokens", "response_tokens", "streams", "warm_up_s", "replay_share"
-    return Workload(rows, _usable(options["directory"]), fields=fields, **{name: options[name] for name in names})
-
-
-def _usable(directory: Path | None) -> Path:
-    directory = (directory or cache_dir() / "http").absolute()
-    if not is_usable(directory):
-        raise ConfigError(f"{directory} cannot be written: choose another with --directory")
-    return directory
+    return Workload(
+        rows, usable_directory(options["directory"], "http"), fields=fields, **{name: options[name] for name in names}
+    )
 
 
 def _mesh_options(options: dict[str, Any], workload: Workload) -> MeshOptions:

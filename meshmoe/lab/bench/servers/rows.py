@@ -249,14 +249,19 @@ class Rows:
         return {("decode while a node joins", "tokens/s"): median(rates), ("that node's start", "s"): took_s}
 
     async def _crash(self, client: Client) -> Readings:
-        server = client.server
-        if not isinstance(server, MeshServer) or server.hardware.nodes == 1:
+        if not isinstance(client.server, MeshServer) or client.server.hardware.nodes == 1:
             return {}
-        prompt = client.prompt(_SHORT_PROMPT_TOKENS)
-        answer = StreamedAnswer(0.0)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(ask, server.address, prompt, self._workload.response_tokens, answer)
-            await answer.begun.wait()
-            await trio.to_thread.run_sync(server.machines[server.hardware.nodes - 1].kill)
-        client.keep(prompt, answer)
-        return {("pause after a crash", "s"): longest_pause_s([answer])}
+        return await pause_after_crash(client, self._workload.response_tokens)
+
+
+async def pause_after_crash(client: Client, response_tokens: int) -> Readings:
+    """Kill the last node of a mesh during a response, and measure the longest pause between two tokens."""
+    server = client.server
+    prompt = client.prompt(_SHORT_PROMPT_TOKENS)
+    answer = StreamedAnswer(0.0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(ask, server.address, prompt, response_tokens, answer)
+        await answer.begun.wait()
+        await trio.to_thread.run_sync(server.machines[server.hardware.nodes - 1].kill)
+    client.keep(prompt, answer)
+    return {("pause after a crash", "s"): longest_pause_s([answer])}

@@ -29,6 +29,7 @@ class Server(ABC):
         machines: Its machines, while it is `installed`.
         address: Where the requests go while it runs.
         start_s_max: How long each step of its start may take.
+        health_poll_s: The interval at which a starting program is asked for its health, which costs it CPU time.
         completion_path: The route that continues a prompt of token ids.
     """
 
@@ -41,6 +42,7 @@ class Server(ABC):
         self.machines: list[Machine] = []
         self.address = ServerAddress(self.name)
         self.start_s_max = _START_S_MAX
+        self.health_poll_s = _POLL_S
 
     @asynccontextmanager
     async def installed(self, directory: Path) -> AsyncIterator[None]:
@@ -76,7 +78,7 @@ class Server(ABC):
         logs = (machine.log.read_text("utf-8", errors="replace") for machine in self.machines)
         return [line for log in logs for line in log.splitlines() if re.search("WARN|ERROR|Traceback|start took", line)]
 
-    async def wait_for(self, condition: Callable[[], Awaitable[bool]]) -> None:
+    async def wait_for(self, condition: Callable[[], Awaitable[bool]], poll_s: float = _POLL_S) -> None:
         """Poll a condition that may fail to connect. Raises `ServerError` if a program ends, or it takes too long."""
         with trio.move_on_after(self.start_s_max):
             while True:
@@ -85,14 +87,14 @@ class Server(ABC):
                 with suppress(OSError, ServerError):
                     if await condition():
                         return
-                await trio.sleep(_POLL_S)
+                await trio.sleep(poll_s)
         raise ServerError(f"{self.name} is not ready after {self.start_s_max:.0f} s: see {self.machines[0].log}")
 
     async def _wait_until_healthy(self, address: ServerAddress) -> None:
         async def is_healthy() -> bool:
             return bool((await call(address, "/health")).get("status") == "ok")
 
-        await self.wait_for(is_healthy)
+        await self.wait_for(is_healthy, self.health_poll_s)
 
 
 def free_port() -> int:

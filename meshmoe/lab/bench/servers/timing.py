@@ -45,7 +45,7 @@ class Results(NamedTuple):
     other_tokens: list[str]
 
 
-type _Samples = dict[tuple[str, str], dict[Server, list[float]]]
+type Samples = dict[tuple[str, str], dict[Server, list[float]]]
 
 
 async def measure(servers: Sequence[Server], workload: Workload, *, alternates: bool = False) -> Results:
@@ -60,24 +60,33 @@ async def measure(servers: Sequence[Server], workload: Workload, *, alternates: 
     """
     rows = Rows(servers[0].model, workload)
     clients = [Client(server, workload.fields) for server in servers]
-    samples: _Samples = {}
+    samples: Samples = {}
     for running in [clients] if alternates else [[client] for client in clients]:
         async with AsyncExitStack() as stack:
             for client in running:
                 logs = workload.directory / str(clients.index(client) + 1)
                 show_progress(f"starting {client.server.name}; its logs are in {logs}")
                 await stack.enter_async_context(client.server.installed(logs))
-                await _measure_row(Row("first start", 1, rows.first_start), [client], samples)
+                await measure_row(Row("first start", 1, rows.first_start), [client], samples)
             for row in rows.chosen():
-                await _measure_row(row, running, samples)
+                await measure_row(row, running, samples)
             for line in (line for client in running for line in client.server.notable_lines()):
                 show_progress(line)
-    first = clients[0].outputs
-    differing = [one for one in clients if any(first.get(prompt, ids) != ids for prompt, ids in one.outputs.items())]
-    return Results(_figures(samples), [client.server.name for client in differing])
+    return summarize(clients, samples)
 
 
-async def _measure_row(row: Row, clients: Sequence[Client], samples: _Samples) -> None:
+def summarize(clients: Sequence[Client], samples: Samples) -> Results:
+    """Reduce the samples to figures, and compare the tokens of all servers that have the same model."""
+    differing = []
+    for client in clients:
+        first = next(one.outputs for one in clients if one.server.model == client.server.model)
+        if any(first.get(prompt, ids) != ids for prompt, ids in client.outputs.items()):
+            differing.append(client.server.name)
+    return Results(_figures(samples), differing)
+
+
+async def measure_row(row: Row, clients: Sequence[Client], samples: Samples) -> None:
+    """Take a row's turns on some servers, and add the readings to ``samples``."""
     for turn in range(row.turns):
         for client in clients:
             client.random.seed(f"{row.name} {turn}")
@@ -86,7 +95,7 @@ async def _measure_row(row: Row, clients: Sequence[Client], samples: _Samples) -
                 show_progress(f"  {name}: {_number(value)} {unit}")
 
 
-def _figures(samples: _Samples) -> list[HttpFigure]:
+def _figures(samples: Samples) -> list[HttpFigure]:
     figures = []
     for (name, unit), by_server in samples.items():
         medians = {server: median(values) for server, values in by_server.items()}
