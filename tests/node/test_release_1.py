@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -13,17 +12,13 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import UnitRequest
+from tests.node.stored_formats import unpack
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
-
-STORED = Path(__file__).parent / "release_1"
-"""Two nodes that share a tiny model; ``b`` had fetched its half from ``a``, which has the checkpoint."""
 
 
 @pytest.fixture
 def stored(tmp_path: Path) -> Path:
-    for name in ("model", "state"):
-        with tarfile.open(STORED / f"{name}.tar.xz") as archive:
-            archive.extractall(tmp_path, filter="data")
+    unpack("release_1/state", tmp_path)
     return tmp_path
 
 
@@ -59,9 +54,7 @@ def test_both_nodes_go_on_and_fetch_nothing_again(stored: Path) -> None:
 @pytest.mark.slow
 def test_a_node_of_the_last_release_goes_on_by_itself_first(tmp_path: Path) -> None:
     """As after a power cut: ``b`` had got the model from ``a``, which is up later."""
-    for name in ("model", "state-2"):
-        with tarfile.open(STORED / f"{name}.tar.xz") as archive:
-            archive.extractall(tmp_path, filter="data")
+    unpack("release_1/state-2", tmp_path)
     (directory,) = (tmp_path / "st-b" / "models").iterdir()
     before = {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 

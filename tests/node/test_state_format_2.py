@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tarfile
 from pathlib import Path
 
 import trio
@@ -13,20 +12,13 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.native.packed_format import origin_of
 from meshmoe.sharing.drivers.custody.driver import CustodyFile
 from tests.model.store.stores import map_small_experts
+from tests.node.stored_formats import unpack
 from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written, written_alone
-
-HERE = Path(__file__).parent
-
-
-def unpack(name: str, directory: Path) -> None:
-    for archive in (HERE / "release_1" / "model.tar.xz", HERE / "format_2" / f"{name}.tar.xz"):
-        with tarfile.open(archive) as files:
-            files.extractall(directory, filter="data")
 
 
 def test_a_switched_node_keeps_its_mesh_its_model_and_its_claims(tmp_path: Path) -> None:
     """The mesh of ``a`` and ``b`` has switched from the bundled model to ``t-qwen3``."""
-    unpack("state", tmp_path)
+    unpack("format_2/state", tmp_path)
     history, custody = read_history(tmp_path / "a"), CustodyFile(tmp_path / "a")
     switch = history.ledger.decided
     assert (switch.previous.name, switch.model.name, switch.by, switch.stage) == ("edge-12m", "t-qwen3", "a", "held")
@@ -49,7 +41,7 @@ def test_a_switched_node_keeps_its_mesh_its_model_and_its_claims(tmp_path: Path)
 def test_packed_experts_are_kept_and_get_their_origin(tmp_path: Path, monkeypatch) -> None:
     """Release 5c96c0ed wrote these directories: ``b`` has a few experts from ``a``, which has the checkpoint."""
     map_small_experts(monkeypatch)
-    unpack("packed", tmp_path)
+    unpack("format_2/packed", tmp_path)
     (directory,) = (tmp_path / "st-b" / "models").iterdir()
     files = list(directory.glob("experts/*"))
     kept = PartialStore.open(directory).stored_experts()
@@ -76,7 +68,7 @@ def test_packed_experts_are_kept_and_get_their_origin(tmp_path: Path, monkeypatc
 def test_packed_experts_with_digests_are_kept_and_give_the_recorded_tokens(tmp_path: Path, monkeypatch) -> None:
     """Release 3c902fb4 wrote these directories and generated these tokens. They also have a roster each."""
     map_small_experts(monkeypatch)
-    unpack("digests", tmp_path)
+    unpack("format_2/digests", tmp_path)
     (directory,) = (tmp_path / "st-b" / "models").iterdir()
     kept = PartialStore.open(directory).stored_experts()
     assert kept and all(map(origin_of, directory.glob("experts/*")))

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import tarfile
-from pathlib import Path
 
 import pytest
 import trio
@@ -18,6 +16,7 @@ from meshmoe.sharing.drivers.custody import spare_experts
 from meshmoe.sharing.drivers.custody.spare_experts import surplus
 from meshmoe.sharing.weights import reloader
 from tests.model.store.stores import map_small_experts, small_gguf
+from tests.node.stored_formats import unpack
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.sharing.weights.one_copy_support import PROMPT, until
 
@@ -33,9 +32,7 @@ def test_spares_with_the_most_copies_go_first_and_the_last_copy_never():
 @pytest.mark.slow
 def test_a_released_store_is_packed_and_only_its_damaged_expert_is_fetched(tmp_path, monkeypatch, caplog):
     map_small_experts(monkeypatch)
-    for name in ("model", "state"):
-        with tarfile.open(Path(__file__).parents[2] / "node" / "release_1" / f"{name}.tar.xz") as archive:
-            archive.extractall(tmp_path, filter="data")
+    unpack("release_1/state", tmp_path)
     model = tmp_path / "t-qwen3"
     (directory,) = (tmp_path / "st-b" / "models").iterdir()
     kept = PartialStore.open(directory).stored_experts()
