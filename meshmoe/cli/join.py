@@ -36,6 +36,7 @@ import trio
 import zmq
 from rich.console import Console
 
+from meshmoe.api.chats.moving import move_chats
 from meshmoe.api.http.lan import load_tls, parse_network
 from meshmoe.api.http.listeners import (
     listen_http,
@@ -266,6 +267,7 @@ def join(  # noqa: D103 - the help text stands above
     ):
         if peers:
             take_over_from_last_node(state, socket_path)
+        move_chats(state, state)  # they return if they have followed the node to another name
         if invocation is not None and isinstance(invocation.command, JoinCommand):
             warnings += dropped_flags(invocation, state, node)
         if chosen_state is not None:

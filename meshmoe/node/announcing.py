@@ -8,6 +8,7 @@ from typing import Literal
 from meshmoe import __version__
 from meshmoe.core.resources import cores, memory
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.mesh.gossip.deletions import deletions_to_publish
 from meshmoe.mesh.gossip.messages import (
     DISK_PROBLEM_CHARS_MAX,
     LINKS_MAX,
@@ -24,6 +25,7 @@ from meshmoe.mesh.memory.needs import MemoryOffer
 from meshmoe.network.network import Network
 from meshmoe.node.worker import Worker
 from meshmoe.sharing.weights.source import ModelSource
+from meshmoe.state.deleted_chats import DeletedChats
 
 type State = Literal["starting", "serving", "leaving"]
 
@@ -173,3 +175,15 @@ def _alike(now: Link, published: Link) -> bool:
     # The 10 ms offset hides the millisecond by which round trips vary on a busy machine.
     figures = ((link.rtt_us + 10_000, link.rate_bytes_per_s, link.least_us) for link in (now, published))
     return all(abs(a - b) <= _CHANGE_SHARE_MIN * max(a, b) for a, b in zip(*figures, strict=True))
+
+
+def exchange_deletions(network: Network, deleted: DeletedChats) -> None:
+    """Learn which chats have been deleted on other nodes, and publish those that no earlier node lists."""
+    own = network.peers.node
+    entries = {node: view.deletions for node, view in network.gossip.view.nodes.items() if view.deletions is not None}
+    for node, entry in entries.items():
+        if node != own:
+            deleted.hear(entry.tags)
+    news = deletions_to_publish(deleted.tags, (entry for node, entry in entries.items() if node < own))
+    if news.tags or own in entries:
+        network.gossip.publish(news)

@@ -40,7 +40,7 @@ from meshmoe.sharing.weights.loading_ahead import ExpertsAhead
 from meshmoe.sharing.weights.reloader import announce_packed_copy, conditions_of
 from meshmoe.sharing.weights.source import ModelSource
 from meshmoe.state.offers import GpuRooms, first_offer, started_offer, with_kv_limit
-from meshmoe.state.paths import KV_FILES, weight_dirs
+from meshmoe.state.paths import DELETED_CHATS, KV_FILES, weight_dirs
 from meshmoe.state.settings import NodeSettings
 
 _log = logging.getLogger(__name__)
@@ -231,7 +231,8 @@ def kv_disk_of(settings: NodeSettings, model_digest: str | None) -> KvDisk | Non
     """Return where a model saves its prompts, if anywhere. Without its digest, that waits for `KvFiles.identify`."""
     model = "" if model_digest is None else f"{model_digest} {settings.weights}"
     directory = weight_dirs(settings.state_dir)[0] / KV_FILES
-    return KvDisk(directory, model, settings.kv_disk_bytes) if settings.kv_disk_bytes else None
+    deleted_chats = settings.state_dir / DELETED_CHATS
+    return KvDisk(directory, model, settings.kv_disk_bytes, deleted_chats) if settings.kv_disk_bytes else None
 
 
 def pool_for(

@@ -44,7 +44,7 @@ from meshmoe.network.key_directory import KeyDirectory
 from meshmoe.network.network import Network, open_listening
 from meshmoe.network.returning import is_returning
 from meshmoe.node import leaving, summary
-from meshmoe.node.announcing import State, announce
+from meshmoe.node.announcing import State, announce, exchange_deletions
 from meshmoe.node.following import Follower
 from meshmoe.node.greetings import Greetings
 from meshmoe.node.handshake import JoinClient, JoinServer
@@ -59,6 +59,7 @@ from meshmoe.node.switch.handing_over import HandOver
 from meshmoe.node.table.shared import SharedDriver
 from meshmoe.sharing.drivers.custody.file import CustodyFile
 from meshmoe.sharing.weights.unit_server import UnitServer
+from meshmoe.state.deleted_chats import DeletedChats
 from meshmoe.state.phase import Phase
 from meshmoe.state.security import Security
 from meshmoe.state.settings import NodeSettings
@@ -90,6 +91,7 @@ class Node(MeshModel):
         is_open: Set once it listens for other machines; see `open_to_network`.
         is_leaving: Whether it has begun to hand its experts over.
         usage: What each API key uses of this node.
+        deleted_chats: The chats whose KV blocks it must not keep.
         network, unit_server: Its connections, and the server of its weights; None until it listens.
         hand_over: Looks after its parts of the shared models that wait for their turn; None until it listens.
         model_source: The files of the mesh's model; None until it has the trunk.
@@ -129,6 +131,7 @@ class Node(MeshModel):
         self.security: Security | None = None
         self.keys = KeyDirectory()
         self.usage = UsageBook()
+        self.deleted_chats = DeletedChats(settings.state_dir)
         self._opening = trio.Lock()
         self.is_open = trio.Event()
         if not settings.is_private:
@@ -206,6 +209,7 @@ class Node(MeshModel):
         async with trio.open_nursery() as nursery:
             await nursery.start(self.models.run)
             nursery.start_soon(self.keys.run)
+            nursery.start_soon(self.deleted_chats.run)
             nursery.start_soon(self.switcher.run)
             nursery.start_soon(self.shared.run)
             nursery.start_soon(self._history.run, lambda: [self.meters(), *self.models.table.meters.values()])
@@ -300,6 +304,7 @@ class Node(MeshModel):
         api = None if self.api_access is None else self.api_access(network.endpoints.hosts)
         announce(network, state, self.model_source, self.worker, api, self.memory.offer())
         network.gossip.publish(self.usage.news())
+        exchange_deletions(network, self.deleted_chats)
         self.models.announce()
 
     async def _announce_regularly(self) -> None:

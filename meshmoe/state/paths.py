@@ -39,6 +39,12 @@ CUSTODY_FILE = "custody.msgpack"
 CHATS_FILE = "chats.sqlite"
 """The file in the state directory with the chats of the web page (`meshmoe.api.chats`)."""
 
+PAGE_KEYS_FILE = "page-keys"
+"""The file in the state directory with the browsers that may open the page (`meshmoe.api.http.owner`)."""
+
+DELETED_CHATS = "deleted-chats"
+"""The subdirectory of the state directory with the tags of deleted chats (`meshmoe.state.deleted_chats`)."""
+
 EARLIER_CUSTODY = "custody-earlier"
 """The subdirectory of the state directory for the claims on models that the mesh has switched away from, by digest."""
 

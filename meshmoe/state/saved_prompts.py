@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from meshmoe.core.files import raise_write_error
 from meshmoe.core.system import system
 from meshmoe.state.paths import IMAGE_FILES, KV_FILES, weight_dirs
 
@@ -44,6 +45,21 @@ def forget_prompts(state: Path, model_digest: str) -> None:
         if digest in (model_digest, ""):
             with suppress(OSError):
                 system.remove(file)
+
+
+def forget_blocks(state: Path, prefixes: Iterable[bytes]) -> None:
+    """Durably delete the KV blocks of all models whose names have some prefixes. Blocks, and raises `MeshmoeError`."""
+    starts = tuple(prefix.hex() for prefix in prefixes)
+    for place in weight_dirs(state):
+        for folder in _listed(place / KV_FILES, _KV_FOLDER):
+            files = [file for file in _listed(folder, "*") if file.name.startswith(starts)]
+            try:
+                for file in files:
+                    system.remove(file)
+                if files:
+                    system.sync_directory(folder)
+            except OSError as error:
+                raise_write_error(folder, error, 0)
 
 
 def _saved_files(state: Path) -> Iterator[tuple[str, Path]]:

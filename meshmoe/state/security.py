@@ -14,7 +14,6 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.core.durable import StoredFile
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import decode_text, write_whole
 from meshmoe.core.ids import NodeId
@@ -28,6 +27,7 @@ from meshmoe.mesh.admission.member_list import (
     new_secret,
 )
 from meshmoe.state.paths import MESH_FILE
+from meshmoe.state.stored_file import StoredFile
 from meshmoe.transport.keyring import KEY_BYTES, KeyPair, Keyring, new_key_pair
 
 logger = logging.getLogger(__name__)

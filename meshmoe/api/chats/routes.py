@@ -2,7 +2,8 @@
 
 - ``GET /mesh/chats?stamp=``: the ``stamp`` of the list, and unless that is the given one, its ``chats``.
 - ``GET /mesh/chats/ID?revision=&answer_chars=&reasoning_chars=``: `ChatNews`. A tab chooses the id of a new chat.
-- ``PATCH``, ``PUT`` and ``DELETE /mesh/chats/ID``: change, import and delete a chat.
+- ``PATCH``, ``PUT`` and ``DELETE /mesh/chats/ID``: change, import and delete a chat. A deletion may have a
+  ``warning``.
 - ``POST`` and ``DELETE /mesh/chats/ID/answer``: start and stop an answer.
 - ``POST /mesh/chats/ID/files``, and ``GET`` and ``DELETE /mesh/chats/ID/files/FILE``: the attachments.
 - ``GET /mesh/chats/ID/export?format=``: the turns that are shown, as ``md`` or ``json``.
@@ -77,7 +78,7 @@ async def _list(request: Request) -> Response:
             return {"stamp": stamp}
         return {"stamp": stamp, "chats": [{"id": chat_id, "title": title} for chat_id, title in account.titles()]}
 
-    return _json(await _keeper(request).with_account(account_of(request), read))
+    return _json(await _keeper(request).read_account(account_of(request), read))
 
 
 async def _chat(request: Request) -> Response:
@@ -86,14 +87,15 @@ async def _chat(request: Request) -> Response:
     if request.method == "PATCH":
         wanted = decode_json(await request.body(), edits.Change)
         change = partial(edits.change, wanted=wanted)
-        return _json(await keeper.with_chat(key, change, if_idle=wanted.version is not None))
+        clears_draft = wanted.draft is not None and not wanted.draft.text
+        return _json(await keeper.with_chat(key, change, if_idle=wanted.version is not None, deletes=clears_draft))
     if request.method == "PUT":
         imported = decode_json(await request.body(), edits.ImportedChat)
         await keeper.with_chat(key, partial(edits.import_chat, imported=imported), if_idle=True)
         return _json({})
     if request.method == "DELETE":
-        await keeper.delete(key)
-        return _json({})
+        warning = await keeper.delete(key)
+        return _json({"warning": warning} if warning else {})
     known = Known(*(_number(name, request.query_params.get(name, "0")) for name in Known._fields))
     return _json(await keeper.news(key, known))
 
@@ -117,9 +119,9 @@ async def _file(request: Request) -> Response:
     key = _key(request)
     file_id = _number("file", request.path_params["file"])
     if request.method == "DELETE":
-        await _keeper(request).with_chat(key, partial(edits.detach, file_id=file_id))
+        await _keeper(request).with_chat(key, partial(edits.detach, file_id=file_id), deletes=True)
         return _json({})
-    return _json(await _keeper(request).with_chat(key, lambda chat: chat.file(file_id)))
+    return _json(await _keeper(request).read_chat(key, lambda chat: chat.file(file_id)))
 
 
 async def _export(request: Request) -> Response:
@@ -132,7 +134,7 @@ async def _export(request: Request) -> Response:
         markdown = markdown_of(head.title, path, head.settings, chat.file)
         return Response(markdown, media_type="text/markdown", headers=_NOT_CACHED)
 
-    return await _keeper(request).with_chat(_key(request), export)
+    return await _keeper(request).read_chat(_key(request), export)
 
 
 CHAT_ROUTES = [

@@ -1,154 +1,245 @@
-"""Keeps the chats in an SQLite file in the node's state directory. Calls block, and must not overlap."""
+"""Reads and changes the chats of each account in a `Database`. Calls block.
+
+An account is the id of a caller. Deleting a chat first replaces its head by a row without a record. Its turns and files
+follow in steps, each of which fits in the disk's reserve, and which go on after a restart.
+"""
 
 # ruff: noqa: S608 - only the names of this module's tables are formatted into queries
 
 from __future__ import annotations
 
-import os
+import secrets
 import sqlite3
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
-from functools import cached_property
+import threading
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property, partial
 from pathlib import Path
 
 import msgspec
 
 from meshmoe.api.callers import OWNER
+from meshmoe.api.chats.database import PADDING, DamagedChatError, DamagedFileError, Database
 from meshmoe.api.chats.records import FileContent, Head, Turn, title_of
+from meshmoe.core.chat_tags import tag_for
 from meshmoe.core.errors import RequestError
-from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.state.paths import CHATS_FILE
 
 ACCOUNT_BYTES_MAX = 1 << 30
-"""The most that the chats of one key may take, unless it is the owner's."""
+"""The most that one person's chats may take, unless that is the owner."""
 
 _DEFAULTS = ""
 """The id of the record with the model and the settings for an account's new chats."""
 
 _TABLES = ("chats", "turns", "files")
 
-_SCHEMA = """
-PRAGMA secure_delete = ON;
-CREATE TABLE IF NOT EXISTS chats (
-    account TEXT, chat TEXT, title TEXT, used_s REAL, revision INTEGER, record BLOB, PRIMARY KEY (account, chat));
-CREATE TABLE IF NOT EXISTS turns (account TEXT, chat TEXT, id INTEGER, record BLOB, PRIMARY KEY (account, chat, id));
-CREATE TABLE IF NOT EXISTS files (account TEXT, chat TEXT, id INTEGER, record BLOB, PRIMARY KEY (account, chat, id));
-"""
+_STEP_ROWS = {"files": 1, "turns": 32}
+"""How many rows one step of a deletion takes."""
+
+_DAMAGED_TITLE = "A damaged chat"
 
 
 class ChatStore:
-    """The chats of all accounts. An account is the id of a caller. Without a ``state_dir``, they are kept in memory."""
+    """The chats of all accounts. Without a ``state_dir``, they are kept in memory.
+
+    Its methods raise `meshmoe.api.chats.database.UnavailableError` if the file cannot be used.
+
+    Attributes:
+        database: The file.
+        counts: The number of chats of each account, once the file is open. It is replaced, and never changed.
+    """
 
     def __init__(self, state_dir: Path | None) -> None:
-        self._path = None if state_dir is None else state_dir / CHATS_FILE
-        self._connection: sqlite3.Connection | None = None
+        self.database = Database(None if state_dir is None else state_dir / CHATS_FILE, self._take_stock)
+        self.counts: dict[str, int] = {}
+        self._deleting: dict[tuple[str, str], None] = {}
+        """The account and the id of each deleted chat that may still have rows."""
+        self._lock = threading.RLock()
 
-    @contextmanager
-    def transaction(self, account: str) -> Iterator[Account]:
-        """Read or change an account's chats. If the block fails, nothing has changed.
+    @property
+    def is_tidy(self) -> bool:
+        """Whether nothing is left of what has been deleted."""
+        return self.database.is_tidy and not self._deleting
 
-        Raises:
-            RequestError: The file cannot be read or written.
-        """
+    def read[Result](self, account: str, use: Callable[[Account], Result]) -> Result:
+        """Call ``use`` with a snapshot of an account. Any number of threads may do so, even during a write."""
+        return self.database.read(lambda connection: use(Account(connection, account)))
+
+    def write[Result](self, account: str, use: Callable[[Account], Result], *, deletes: bool = False) -> Result:
+        """Call ``use`` in a transaction; see `Database.write`."""
+
+        def change(connection: sqlite3.Connection) -> tuple[Account, Result]:
+            opened = Account(connection, account, is_writing=True)
+            return opened, use(opened)
+
+        with self._lock:
+            opened, result = self.database.write(change, deletes=deletes)
+            opened.added.update(self.counts)
+            self.counts = dict(+opened.added)
+            self._deleting |= dict.fromkeys(opened.deleted)
+        return result
+
+    def tidy_step(self) -> None:
+        """Do a part of what is left to do until the store `is_tidy`."""
+        with self._lock:
+            if not self._deleting:
+                self.database.tidy()
+                return
+            with suppress(DamagedFileError):  # the rows on other pages can still be deleted
+                self.database.tidy()
+            account, chat_id = next(iter(self._deleting))
+            self._deleting[account, chat_id] = self._deleting.pop((account, chat_id))  # a damaged one blocks no other
+            if self.write(account, partial(Account.purge_step, chat_id=chat_id), deletes=True):
+                del self._deleting[account, chat_id]
+
+    def _take_stock(self, connection: sqlite3.Connection) -> None:
         try:
-            self._connection = self._connection or _connect(self._path)
-            with self._connection:
-                yield Account(self._connection, account)
-        except (sqlite3.Error, OSError, msgspec.DecodeError) as error:
-            self.close()
-            is_damaged = type(error) is sqlite3.DatabaseError or isinstance(error, msgspec.DecodeError)
-            remedy = "restore that file, or move it away" if is_damaged else "make sure that its disk can be written"
-            what = f"the node cannot keep chats in {self._path} ({error}): {remedy}"
-            raise RequestError(what, code="chats_unavailable", http_status=507) from None
-
-    def close(self) -> None:
-        """Close the file. The next transaction opens it again."""
-        if self._connection is not None:
-            self._connection.close()
-        self._connection = None
+            rows = connection.execute("SELECT account, chat, record IS NULL AND revision = 0 FROM chats").fetchall()
+        except sqlite3.DatabaseError as error:
+            _require_damage(error)
+            rows = connection.execute("SELECT account, chat, 0 FROM chats ORDER BY account, chat").fetchall()
+        self.counts = dict(Counter(account for account, chat_id, is_deleted in rows if chat_id and not is_deleted))
+        self._deleting = {(account, chat_id): None for account, chat_id, is_deleted in rows if is_deleted}
 
 
-def _connect(path: Path | None) -> sqlite3.Connection:
-    if path is not None and not path.exists():
-        system.make_private_directory(path.parent)
-        os.close(system.open_to_write(path, 0o600))
-    connection = sqlite3.connect(path or ":memory:", check_same_thread=False)
-    try:
-        connection.executescript(_SCHEMA)
-    except sqlite3.Error:
-        connection.close()
-        raise
-    return connection
-
-
-def take_over_chats(state_dir: Path, earlier_dir: Path) -> None:
-    """Give a new node a copy of the chats of the stopped node that it replaces, unless it has chats of its own."""
-    if (earlier_dir / CHATS_FILE).exists() and not (state_dir / CHATS_FILE).exists():
-        with (
-            suppress(sqlite3.Error, OSError),  # they stay in the earlier directory
-            closing(_connect(earlier_dir / CHATS_FILE)) as earlier,
-            closing(_connect(state_dir / CHATS_FILE)) as copy,
-        ):
-            earlier.backup(copy)
+def _require_damage(error: sqlite3.DatabaseError) -> None:
+    """Raise an error again, unless it says that a page is damaged. That must cost only the chats on that page."""
+    if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_CORRUPT:
+        raise error
 
 
 class Account:
-    """The chats of one account, during a transaction."""
+    """The chats of one account, during a transaction.
 
-    def __init__(self, connection: sqlite3.Connection, account: str) -> None:
+    Attributes:
+        added: By how many chats each account has grown in it.
+        deleted: The account and the id of each chat that it has deleted.
+    """
+
+    def __init__(self, connection: sqlite3.Connection, account: str, *, is_writing: bool = False) -> None:
         self._execute = connection.execute
         self._account = account
+        self._is_writing = is_writing
+        self.added: Counter[str] = Counter()
+        self.deleted: set[tuple[str, str]] = set()
 
     def chat(self, chat_id: str) -> StoredChat:
         """Return a chat. One that does not exist is empty, and has the model and the settings that were last chosen."""
+        if self._is_writing and self._is_deleted(chat_id):  # its id is used again
+            while not self.purge_step(chat_id):
+                pass
         return StoredChat(self, chat_id)
+
+    def ids(self) -> list[str]:
+        """List the ids of its chats, and that of its defaults. It may include chats that are being deleted."""
+        query = "SELECT chat FROM chats WHERE account = ? ORDER BY chat"
+        return [chat_id for (chat_id,) in self._execute(query, (self._account,))]
 
     def stamp(self) -> str:
         """Return a text that changes whenever a chat does."""
-        query = "SELECT count(*) || '-' || coalesce(max(revision), 0) FROM chats WHERE account = ?"
-        return str(self._execute(query, (self._account,)).fetchone()[0])
+        query = "SELECT count(record) || '-' || coalesce(max(revision), 0) FROM chats WHERE account = ?"
+        try:
+            return str(self._execute(query, (self._account,)).fetchone()[0])
+        except sqlite3.DatabaseError as error:
+            _require_damage(error)
+        return secrets.token_hex(8)
 
     def titles(self) -> list[tuple[str, str]]:
         """List the id and the title of each chat, the latest first."""
-        query = "SELECT chat, title FROM chats WHERE account = ? AND chat != ? ORDER BY used_s DESC"
-        return self._execute(query, (self._account, _DEFAULTS)).fetchall()
+        columns = "chat, ltrim(coalesce(title, '')), coalesce(CAST(used_s AS REAL), 0)"
+        query = f"SELECT {columns} FROM chats WHERE account = ? AND record IS NOT NULL"
+        try:
+            rows = self._execute(query, (self._account,)).fetchall()
+        except sqlite3.DatabaseError as error:
+            _require_damage(error)
+            rows = [row for chat_id in self.ids() for row in self._rows_despite_damage(query, chat_id)]
+        return [(chat_id, title) for chat_id, title, _ in sorted(rows, key=lambda row: -row[2]) if chat_id != _DEFAULTS]
+
+    def _rows_despite_damage(self, query: str, chat_id: str) -> list[tuple[str, str, float]]:
+        try:
+            return self._execute(f"{query} AND chat = ?", (self._account, chat_id)).fetchall()
+        except sqlite3.DatabaseError as error:
+            _require_damage(error)
+        return [(chat_id, _DAMAGED_TITLE, 0.0)]
+
+    def tag(self, chat_id: str, used_since_s: float = 0.0) -> bytes | None:
+        """Return the tag of a chat's KV blocks. None if it has no turns, or no message since the given time."""
+        query = "SELECT min(id) FROM turns WHERE account = ? AND chat = ?"
+        (first,) = self._execute(query, (self._account, chat_id)).fetchone()
+        query = "SELECT 1 FROM chats WHERE account = ? AND chat = ? AND used_s < ?"
+        is_old = self._execute(query, (self._account, chat_id, used_since_s)).fetchone()
+        return None if first is None or is_old else tag_for(first)
 
     def keep_defaults(self, head: Head) -> None:
         """Begin new chats with the model, the mode and the settings of this one."""
         self.put_head(_DEFAULTS, Head(model=head.model, mode=head.mode, settings=head.settings), "")
 
-    def adopt(self, other: str) -> None:
-        """Take over the chats of another account."""
-        self._execute("DELETE FROM chats WHERE account = ? AND chat = ?", (other, _DEFAULTS))
+    def pass_on(self, chat_id: str, heir: str) -> None:
+        """Give a chat to another account. It gets a new id if that has a chat with the same one."""
+        if chat_id == _DEFAULTS:
+            self.delete(chat_id)
+        if not self.has(chat_id):
+            return
+        is_taken = self._execute("SELECT 1 FROM chats WHERE account = ? AND chat = ?", (heir, chat_id)).fetchone()
+        new_id = secrets.token_hex(16) if is_taken else chat_id
         for table in _TABLES:
-            self._execute(f"UPDATE OR IGNORE {table} SET account = ? WHERE account = ?", (self._account, other))
+            query = f"UPDATE {table} SET account = ?, chat = ? WHERE account = ? AND chat = ?"
+            self._execute(query, (heir, new_id, self._account, chat_id))
+        self.added[self._account] -= 1
+        self.added[heir] += 1
 
     def require_room(self, added_bytes: int) -> None:
         """Raise `RequestError` if the account would exceed its limit."""
         if self._account == OWNER.id:
             return
-        queries = (f"SELECT total(length(record)) FROM {table} WHERE account = ?" for table in _TABLES)
-        used_bytes = sum(self._execute(query, (self._account,)).fetchone()[0] for query in queries)
+        used_bytes = 0
+        for table in _TABLES:
+            query = f"SELECT total(length(record)) FROM {table} WHERE account = ?"
+            try:
+                used_bytes += self._execute(query, (self._account,)).fetchone()[0]
+            except sqlite3.DatabaseError as error:
+                _require_damage(error)
         if used_bytes + added_bytes > ACCOUNT_BYTES_MAX:
-            what = f"the chats of one key may take {format_size(ACCOUNT_BYTES_MAX)}: delete some with large files"
+            what = f"one person's chats may take {format_size(ACCOUNT_BYTES_MAX)}: delete some with large files"
             raise RequestError(what, code="chats_full", http_status=413)
 
-    def records(self, table: str, chat_id: str, record_id: int | None = None) -> list[bytes]:
-        """Read a chat's records in one table: all of them, or the one with an id."""
-        query = f"SELECT record FROM {table} WHERE account = ? AND chat = ?"
-        if record_id is None:
-            return [record for (record,) in self._execute(query, (self._account, chat_id))]
-        return [record for (record,) in self._execute(f"{query} AND id = ?", (self._account, chat_id, record_id))]
+    def has(self, chat_id: str) -> bool:
+        """Return whether a chat is stored."""
+        query = "SELECT 1 FROM chats WHERE account = ? AND chat = ?"
+        return bool(self._execute(query, (self._account, chat_id)).fetchone()) and not self._is_deleted(chat_id)
+
+    def _is_deleted(self, chat_id: str) -> bool:
+        query = "SELECT 1 FROM chats WHERE account = ? AND chat = ? AND record IS NULL AND revision = 0"
+        return bool(self._execute(query, (self._account, chat_id)).fetchone())
+
+    def records[Record](self, table: str, chat_id: str, kind: type[Record], record_id: int = -1) -> list[Record]:
+        """Read a chat's records in one table: all of them, or the one with an id. Raises `DamagedChatError`."""
+        query = f"SELECT CAST(record AS BLOB) FROM {table} WHERE account = ? AND chat = ?"
+        try:
+            if self._is_deleted(chat_id):
+                return []
+            if record_id < 0:
+                rows = self._execute(query, (self._account, chat_id))
+            else:
+                rows = self._execute(f"{query} AND id = ?", (self._account, chat_id, record_id))
+            return [msgspec.json.decode(record or b"", type=kind) for (record,) in rows]
+        except sqlite3.DatabaseError as error:
+            _require_damage(error)
+            raise DamagedChatError(error) from None
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            raise DamagedChatError(f"a record of its {table} cannot be read") from None
 
     def put_head(self, chat_id: str, head: Head, title: str) -> None:
         """Write a chat's head, and the title under which it is listed."""
-        values = (self._account, chat_id, title, head.used_s, head.revision, msgspec.json.encode(head))
+        self.added[self._account] += chat_id != _DEFAULTS and not self.has(chat_id)
+        values = (self._account, chat_id, PADDING + title, head.used_s, head.revision, msgspec.json.encode(head))
         self._execute("INSERT OR REPLACE INTO chats VALUES (?, ?, ?, ?, ?, ?)", values)
 
     def put(self, table: str, chat_id: str, record_id: int, record: Turn | FileContent) -> None:
         """Write a turn or a file."""
-        values = (self._account, chat_id, record_id, msgspec.json.encode(record))
+        values = (self._account, chat_id, record_id, PADDING.encode() + msgspec.json.encode(record))
         self._execute(f"INSERT OR REPLACE INTO {table} VALUES (?, ?, ?, ?)", values)
 
     def remove(self, table: str, chat_id: str, record_id: int) -> None:
@@ -157,9 +248,23 @@ class Account:
         self._execute(query, (self._account, chat_id, record_id))
 
     def delete(self, chat_id: str) -> None:
-        """Delete a chat with its turns and files."""
-        for table in _TABLES:
-            self._execute(f"DELETE FROM {table} WHERE account = ? AND chat = ?", (self._account, chat_id))
+        """Delete a chat. `ChatStore.tidy_step` removes its turns and files."""
+        if self.has(chat_id):
+            self._execute("REPLACE INTO chats VALUES (?, ?, NULL, 0, 0, NULL)", (self._account, chat_id))
+            self.added[self._account] -= chat_id != _DEFAULTS
+            self.deleted.add((self._account, chat_id))
+
+    def purge_step(self, chat_id: str) -> bool:
+        """Remove some rows of a deleted chat. Returns whether none is left."""
+        if not self._is_deleted(chat_id):
+            return True
+        for table, count in _STEP_ROWS.items():
+            rows = f"SELECT rowid FROM {table} WHERE account = ? AND chat = ? LIMIT {count}"
+            query = f"DELETE FROM {table} WHERE rowid IN ({rows})"
+            if self._execute(query, (self._account, chat_id)).rowcount == count:
+                return False
+        self._execute("DELETE FROM chats WHERE account = ? AND chat = ?", (self._account, chat_id))
+        return True
 
 
 class StoredChat:
@@ -168,14 +273,22 @@ class StoredChat:
     def __init__(self, account: Account, chat_id: str) -> None:
         self.account = account
         self.id = chat_id
-        records = account.records("chats", chat_id) or account.records("chats", _DEFAULTS)
-        self.head = msgspec.json.decode(records[0], type=Head) if records else Head()
+        heads = account.records("chats", chat_id, Head)
+        with suppress(DamagedChatError):  # the next choice replaces damaged defaults
+            heads = heads or account.records("chats", _DEFAULTS, Head)
+        self.head = heads[0] if heads else Head()
 
     @cached_property
     def turns(self) -> dict[int, Turn]:
         """All of its turns by id, the oldest first."""
-        turns = [msgspec.json.decode(record, type=Turn) for record in self.account.records("turns", self.id)]
-        return {turn.id: turn for turn in sorted(turns, key=lambda turn: turn.id)}
+        turns: dict[int, Turn] = {}
+        for turn in sorted(self.account.records("turns", self.id, Turn), key=lambda turn: turn.id):
+            if turn.id <= 0 or (turn.parent and turn.parent not in turns):
+                raise DamagedChatError("a message follows one that is missing")
+            turns[turn.id] = turn
+        if self.head.last and self.head.last not in turns:
+            raise DamagedChatError("its last message is missing")
+        return turns
 
     def turn(self, turn_id: int) -> Turn:
         """Return a turn. Raises `RequestError` if there is none with this id."""
@@ -185,17 +298,18 @@ class StoredChat:
 
     def file(self, file_id: int) -> FileContent:
         """Return the content of an attachment. Raises `RequestError` if there is none with this id."""
-        records = self.account.records("files", self.id, file_id)
+        records = self.account.records("files", self.id, FileContent, file_id)
         if not records:
             raise RequestError("that file has been removed in another tab", code="not_found", http_status=404)
-        return msgspec.json.decode(records[0], type=FileContent)
+        return records[0]
 
     def put_turn(self, turn: Turn) -> None:
         """Write a new or a changed turn, in a new revision. A new one gets its id here."""
+        turns = self.turns
         turn.revision = self.head.advance()
         turn.id = turn.id or turn.revision
         self.head.turns_revision = turn.revision
-        self.turns[turn.id] = turn
+        turns[turn.id] = turn
         self.account.put("turns", self.id, turn.id, turn)
 
     def save(self) -> None:

@@ -15,7 +15,8 @@ CONTINUED_TOKENS = 32
 """Unlike an answer, a completion does not end by itself, and a small model soon repeats itself."""
 
 _UNSEEN_IMAGE = "[An image that you cannot see]\n"
-_FENCE = re.compile(r"(?P<indent> *)(?P<item>(?:[-+*]|\d+[.)]) +)?(?P<marks>`{3,}|~{3,})(?P<info>[^`]*)")
+_FENCE = re.compile(r"(?P<indent> *+)(?P<item>(?:[-+*]|\d++[.)]) ++)?(?P<marks>`{3,}+|~{3,}+)(?P<info>[^`]*+)")
+"""Its quantifiers are possessive, because backtracking over a long line takes quadratic time."""
 
 
 def request_of(
@@ -100,14 +101,16 @@ def markdown_of(title: str, path: list[Turn], settings: Settings, read: ReadFile
 
 def _with_closed_fence(text: str) -> str:
     """Close a code block that a text leaves open, or all that follows it would be code."""
-    closing = ""
+    marks = ""
+    opening_indent = 0
     for line in text.splitlines():
         if (fence := _FENCE.fullmatch(line)) is None:
             continue
         indent = len(fence["indent"]) + len(fence["item"] or "")
-        if not closing:
-            closing = " " * indent + fence["marks"]
-        elif fence["marks"].startswith(closing.lstrip()) and not fence["item"] and not fence["info"].strip():
-            is_content = indent > closing.count(" ") + 3
-            closing = closing if is_content else ""
-    return f"{text}\n{closing}" if closing else text
+        if not marks:
+            marks = fence["marks"]
+            opening_indent = indent
+        elif fence["marks"].startswith(marks) and not fence["item"] and not fence["info"].strip():
+            is_content = indent > opening_indent + 3
+            marks = marks if is_content else ""
+    return f"{text}\n{' ' * opening_indent}{marks}" if marks else text

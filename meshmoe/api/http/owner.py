@@ -36,8 +36,9 @@ from meshmoe.api.callers import GUEST_KEY, OWNER, caller_of
 from meshmoe.api.chats.routes import account_of
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.prompt.json_body import decode_json
-from meshmoe.core.durable import StoredFile
 from meshmoe.core.errors import MeshmoeError, RequestError
+from meshmoe.state.paths import PAGE_KEYS_FILE
+from meshmoe.state.stored_file import StoredFile
 
 SESSION_PATH = "/mesh/session"
 
@@ -47,16 +48,13 @@ SECRET_S_MAX = 300.0
 _KEPT_MAX = 256
 """The most secrets, and the most keys of each kind. A further one ends the oldest, unless that is a guest's."""
 
-_KEYS_FILE = "page-keys"
-"""In the state directory: a line for each `_Browser`, the oldest first. Earlier releases wrote only the digest."""
-
 _PLAIN_GUEST = "plain-guest-"
 """Begins the account of a guest who sends the key itself. Browsers have Web Crypto only on loopback and with HTTPS."""
 
 
 @dataclass
 class _Browser:
-    """A browser with a lasting key.
+    """A browser with a lasting key. `PAGE_KEYS_FILE` has a line for each; earlier releases wrote only the digest.
 
     Attributes:
         digest: The key's digest in hexadecimal.
@@ -94,10 +92,10 @@ class OwnerAccess:
         self._api_keys: dict[bytes, str] = {}
         """By the digest of their session."""
         self._session_secret = secrets.token_bytes(32)
-        self._file = None if state_dir is None else StoredFile(state_dir / _KEYS_FILE, self._encode)
+        self._file = None if state_dir is None else StoredFile(state_dir / PAGE_KEYS_FILE, self._encode)
         if state_dir is not None:
             with suppress(OSError, ValueError):  # after damage, browsers need a new link
-                for line in (state_dir / _KEYS_FILE).read_text("ascii").splitlines():
+                for line in (state_dir / PAGE_KEYS_FILE).read_text("ascii").splitlines():
                     digest, port, account = line.split() if " " in line else (line, "0", OWNER.id)
                     self._add(_Browser(digest, int(port), account))
 

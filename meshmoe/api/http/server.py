@@ -178,7 +178,7 @@ class _Server:
     ) -> None:
         self.stopping = trio.Event()
         self.feed = StatusFeed(service)
-        self.chats = ChatKeeper(None if owner is None else owner.state_dir)
+        self.chats = ChatKeeper(None if owner is None else owner.state_dir, getattr(service, "deleted_chats", None))
         app = build_app(
             service, self.feed, self.stopping, api_key, origins, networks, owner, needs_key=needs_key, chats=self.chats
         )

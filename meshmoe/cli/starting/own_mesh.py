@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.api.chats.store import take_over_chats
+from meshmoe.api.chats.moving import move_chats
 from meshmoe.api.http.page_address import take_over_address
 from meshmoe.cli.starting.records import ANSWER_FILE, last_start_s, recorded_flags
 from meshmoe.core.errors import ConfigError, MeshmoeError
@@ -66,7 +66,7 @@ def take_over_from_last_node(state: Path, socket_path: Path) -> None:
     if was_member(state) or (last := _last_state(socket_path)) is None or is_running(last):
         return
     take_over_address(state, last)
-    take_over_chats(state, last)
+    move_chats(last, state)
     with suppress(OSError, MeshmoeError):
         if not (state / ANSWER_FILE).exists():
             write_whole(state / ANSWER_FILE, (last / ANSWER_FILE).read_bytes())

@@ -28,6 +28,7 @@ from typing import NamedTuple
 
 import trio
 
+from meshmoe.core.chat_tags import is_of_deleted_chat
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.system import system
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LONG_BLOCKS, Pages
@@ -67,11 +68,13 @@ class KvDisk(NamedTuple):
         model: Identifies the model's weights: its digest, and after a space their precision. While it is empty,
             nothing is read, and sequences wait to be written.
         bytes_max: The size limit for all files in the directory, including those of other models.
+        deleted_chats: The node's directory with the tags of chats whose blocks must not be kept, if it has one.
     """
 
     directory: Path
     model: str
     bytes_max: int
+    deleted_chats: Path | None = None
 
     @property
     def model_digest(self) -> str:
@@ -319,7 +322,7 @@ class KvFiles:
         self._has_warned = True
 
     def _write(self, name: bytes, state: bool, pages: Pages, used_ns: int) -> bool:
-        """Write one block's file. Returns False if there is no space for it."""
+        """Write one block's file. Returns False if there is no space for it, or its chat has been deleted."""
         layers = sum(1 << layer for layer in pages)
         records = self._formats[state]
         file = self._file(name, layers, state)
@@ -339,6 +342,10 @@ class KvFiles:
             partial.unlink(missing_ok=True)
             raise
         self._index(file, used_ns, size_bytes)
+        # A deletion that began before this check may have missed the file, and a later one finds it.
+        if self._disk.deleted_chats is not None and is_of_deleted_chat(name, self._disk.deleted_chats):
+            self._delete(file)
+            return False
         return True
 
     def _touch(self, used_ns: dict[str, int]) -> None:

@@ -12,6 +12,8 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
 
+from meshmoe.core.chat_tags import prefix_in
+
 BLOCK_TOKENS = 32
 """The number of tokens in a KV block."""
 
@@ -64,7 +66,8 @@ def layers_in(mask: int) -> Iterator[int]:
 @lru_cache(maxsize=1 << 14)
 def block_name(long: bool, digest: bytes) -> bytes:
     """Return the name under which a block is cached and looked up. The digest cannot be recovered from it."""
-    return hashlib.blake2b(bytes([long]) + digest, digest_size=DIGEST_BYTES).digest()
+    prefix = prefix_in(digest)
+    return prefix + hashlib.blake2b(bytes([long]) + digest, digest_size=DIGEST_BYTES).digest()[len(prefix) :]
 
 
 class Prefix(NamedTuple):

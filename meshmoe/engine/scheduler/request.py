@@ -12,6 +12,7 @@ import numpy as np
 import trio
 from torch import Tensor
 
+from meshmoe.core.chat_tags import prefix_for_salt
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.generation import (
@@ -545,12 +546,14 @@ def block_digests(ids: Sequence[int], known: list[bytes], salt: str = "", is_tra
     """Append the missing digests of a sequence's full blocks to ``known``, and return it.
 
     Each covers `GenerationRequest.cache_salt` and all tokens up to the end of its block, so it identifies a prefix.
+    Those of a chat begin with its tag (`meshmoe.core.chat_tags`).
     """
     for at in range(len(known), len(ids) // BLOCK_TOKENS):
         tokens = np.array(ids[at * BLOCK_TOKENS : (at + 1) * BLOCK_TOKENS], np.int64)
         key = hashlib.sha256(salt.encode()).digest() if salt and not known else b""
         chained = (known[-1] if known else b"") + tokens.tobytes()
-        known.append(hashlib.blake2b(chained, digest_size=16, key=key).digest())
+        prefix = prefix_for_salt(salt)
+        known.append(prefix + hashlib.blake2b(chained, digest_size=16, key=key).digest()[len(prefix) :])
         if is_transient and not at:
             known[0] = TRANSIENT_MARK + known[0][len(TRANSIENT_MARK) :]
     return known

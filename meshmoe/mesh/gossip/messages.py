@@ -33,6 +33,7 @@ from meshmoe.core.messages import (
     ShortText,
 )
 from meshmoe.core.nesting import check_msgpack
+from meshmoe.mesh.gossip.deletions import Deletions
 from meshmoe.mesh.gossip.reach import Reach
 from meshmoe.mesh.gossip.usage import Usage
 from meshmoe.mesh.gossip.whereabouts import Absent, Stored, Waiting
@@ -425,6 +426,7 @@ type Value = (
     | Absent
     | Reach
     | Usage
+    | Deletions
 )
 
 _SINGLE: dict[str, type[Value]] = {
@@ -444,6 +446,7 @@ _SINGLE: dict[str, type[Value]] = {
     "absent": Absent,
     "reach": Reach,
     "usage": Usage,
+    "deletions": Deletions,
 }
 _LAYERED: dict[str, type[Holdings | Claims | Demand]] = {
     "holdings": Holdings,

@@ -25,6 +25,7 @@ import msgspec
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.mesh.gossip.config import GossipConfig
+from meshmoe.mesh.gossip.deletions import Deletions
 from meshmoe.mesh.gossip.messages import (
     ENTRIES_MAX,
     NODES_MAX,
@@ -434,7 +435,8 @@ class NodeView(msgspec.Struct, frozen=True):
         absent: Its records of the members that are not running.
         reach: How it is connected to each peer.
         sleep: Its part in letting the shared model sleep.
-        usage: What each API key uses of it.
+        usage: What each person has used of it.
+        deletions: The deleted chats that it lists for the mesh.
         waiting: Its parts of the shared models that wait for their turn.
         session: Changes whenever it closes its shared model.
     """
@@ -460,6 +462,7 @@ class NodeView(msgspec.Struct, frozen=True):
     reach: Reach | None = None
     sleep: SleepReport | None = None
     usage: Usage | None = None
+    deletions: Deletions | None = None
     waiting: Waiting | None = None
     session: int = 0
 
@@ -601,8 +604,8 @@ class View:
                 changed = msgspec.structs.replace(shown, info=value)
             case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent() | Reach() | KvEpoch():
                 changed = msgspec.structs.replace(shown, **{key_of(value): value})
-            case Usage():
-                changed = msgspec.structs.replace(shown, usage=value)
+            case Usage() | Deletions():
+                changed = msgspec.structs.replace(shown, **{key_of(value): value})
             case Waiting():
                 changed = msgspec.structs.replace(shown, waiting=value)
             case SleepReport():
@@ -658,6 +661,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "absent": {"absent": None},
     "reach": {"reach": None},
     "usage": {"usage": None},
+    "deletions": {"deletions": None},
     "waiting": {"waiting": None},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""

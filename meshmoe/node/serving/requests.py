@@ -17,6 +17,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from meshmoe.core.chat_tags import prefix_for_salt
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.draft_loading import draft_warning, drafter_weight_bytes
@@ -200,7 +201,8 @@ class Serving:
         async def encode(images: Sequence[PromptImage]) -> None:
             nonlocal images_s
             began_s = perf_counter()
-            await self.vision.read(images, is_transient=request.is_transient)
+            is_of_chat = bool(prefix_for_salt(request.cache_salt))  # a saved image would outlast the chat's deletion
+            await self.vision.read(images, is_transient=request.is_transient or is_of_chat)
             images_s += perf_counter() - began_s if images else 0.0
 
         if not self._open:

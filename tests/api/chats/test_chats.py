@@ -9,6 +9,7 @@ import pytest
 from markdown_it import MarkdownIt
 
 from meshmoe.api.chats import store
+from meshmoe.api.chats.moving import move_chats
 from meshmoe.api.chats.records import Turn
 from meshmoe.api.chats.transcript import markdown_of
 from meshmoe.api.http.owner import OwnerAccess
@@ -59,8 +60,10 @@ def test_an_answer_that_the_nodes_end_interrupts_is_there_after_a_restart(tmp_pa
         assert client.post(f"{CHAT}/answer", json={"action": "send", "text": "Twice"}).status_code == 409
     assert stat.S_IMODE((tmp_path / "chats.sqlite").stat().st_mode) == 0o600
     successor = tmp_path / "successor"
-    store.take_over_chats(successor, tmp_path)
-    for state in (tmp_path, successor):
+    successor.mkdir()
+    for state in (successor, tmp_path):
+        move_chats(tmp_path, state)
+        assert list(tmp_path.rglob("chats.sqlite*")) == [state / "chats.sqlite"]
         with node(state) as (_, client):
             (turn,) = client.get(CHAT).json()["turns"]
             assert turn["answer"].startswith("the mesh answers")
@@ -164,7 +167,7 @@ def test_bad_requests_and_a_damaged_file_get_one_line(tmp_path, monkeypatch):
         assert "max_tokens" in ask(served, client, text="Hi")[0]["note"]
     (tmp_path / "chats.sqlite").write_bytes(b"damaged" * 1000)
     with node(tmp_path) as (_, client):
-        assert "restore that file, or move it away" in client.get("/mesh/chats").json()["error"]["message"]
+        assert "move that file away" in client.get("/mesh/chats").json()["error"]["message"]
     assert (tmp_path / "chats.sqlite").read_bytes() == b"damaged" * 1000
 
 
