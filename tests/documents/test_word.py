@@ -77,6 +77,7 @@ def test_a_paragraph_reads_as_word_shows_it(text):
     assert text_of(paragraph(SHOWN[text]), styles=STYLES).strip() == text
 
 
+WHITE_LOOKS = '<w:rPr><w:color w:val="FFFFFF"/></w:rPr>'
 WHITE = run("secret", '<w:color w:val="FFFFFF"/>')
 
 
@@ -92,6 +93,13 @@ HIDDEN = {
     "blacked out": paragraph(run("secret", '<w:highlight w:val="black"/>')),
     "tiny": paragraph(run("secret", '<w:sz w:val="2"/>')),
     "in an equation": paragraph(f"<w:oMath>{run('secret', '<w:vanish/>')}</w:oMath>"),
+    "white in an equation": paragraph(f"<w:oMath><w:f><w:num>{WHITE}</w:num><w:den>{WHITE}</w:den></w:f></w:oMath>"),
+    "white after an equation's own properties": f"<w:oMathPara>{WHITE.replace('<w:r>', '<w:r><w:rPr/>')}</w:oMathPara>",
+    "by a style in an equation": paragraph(f"<w:oMath>{run('secret')}</w:oMath>", '<w:pStyle w:val="Secret"/>'),
+    "white in a field": paragraph(field(f"{WHITE_LOOKS}<w:instrText>MACROBUTTON None secret</w:instrText>")),
+    "a white link": paragraph(f"""<w:fldSimple w:instr='HYPERLINK "secret"'>{WHITE}</w:fldSimple>"""),
+    "a white hyphen": paragraph(f"<w:r>{WHITE_LOOKS}<w:noBreakHyphen/></w:r>"),
+    "a white check box": paragraph(f"<w:sdt><w:sdtPr><w:checkbox/></w:sdtPr>{WHITE}</w:sdt>"),
     "a check box": paragraph(f"<w:sdt><w:sdtPr><w:checkbox/></w:sdtPr>{run('☐', '<w:vanish/>')}</w:sdt>"),
     "in Unicode's tags": paragraph("\U000e0041\U000e0042"),
 }
@@ -338,3 +346,15 @@ def test_white_text_is_quoted_in_a_note_if_only_a_drawing_could_show_it():
     section = '<w:sectPr><w:headerReference r:id="header"/></w:sectPr>'
     document = parse_document(word_of(paragraph("700") + paragraph(WHITE) + section, header=logo))
     assert document.notes == ['This text has the color of the page, so readers may not see it: "secret"']
+
+
+def test_white_text_gets_its_note_in_an_equation_and_in_a_diagram():
+    document = parse_document(word_of(paragraph(f"<w:oMath>{run('x=7')}{WHITE}</w:oMath>")))
+    assert document.text == "x=7\n\n[Text that is tiny, or has the color of its background, has been left out.]"
+    white = '<r><rPr><solidFill><srgbClr val="FFFFFF"/></solidFill></rPr><t>faint</t></r>'
+    diagram = f'<p>{white}<r><rPr sz="100"/><t>secret</t></r></p>'
+    document = parse_document(
+        word_of(paragraph('<w:r><w:drawing><relIds r:dm="data"/></w:drawing></w:r>'), data=diagram)
+    )
+    assert "secret" not in document.text
+    assert document.notes[1].endswith('may not see it: "faint"')

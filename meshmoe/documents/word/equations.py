@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from xml.etree.ElementTree import Element
 
-from meshmoe.documents.word.looks import symbol_text
 from meshmoe.documents.word.package import is_on, setting
 
 _TEMPLATES = {
@@ -21,16 +21,16 @@ _TEMPLATES = {
 """A field is a child's name. With a capital letter, it is put in parentheses unless it is a single term."""
 
 
-def equation_text(element: Element) -> str:
-    """Return the text of an equation, or of a part of it."""
+def equation_text(element: Element, run_text: Callable[[Element], str]) -> str:
+    """Return the text of an equation, or of a part of it. ``run_text`` returns what a reader sees of a run."""
     tag = element.tag
-    if tag == "t":
-        return element.text or ""
-    if tag == "sym":
-        return symbol_text(element)
-    if tag in ("del", "moveFrom") or tag.endswith("Pr") or is_on([element], "rPr/vanish"):
+    if tag == "r":
+        return run_text(element)
+    if tag in ("del", "moveFrom", "Fallback"):
         return ""
-    children = [(child.tag, equation_text(child)) for child in element if not child.tag.endswith("Pr")]
+    children = [(child.tag, equation_text(child, run_text)) for child in element if not child.tag.endswith("Pr")]
+    if element.findtext(".//t", "").strip() and not any(text.strip() for _, text in children):
+        return ""  # the bars and brackets of hidden text
     parts = dict.fromkeys(("e", "sub", "sup", "lim", "fName", "num", "den", "deg"), "") | dict(children)
     terms = {name.capitalize(): _term(text) for name, text in parts.items()}
     texts = [text for _, text in children]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from xml.etree.ElementTree import Element
 
 from meshmoe.documents.document import TICKED, UNTICKED
@@ -17,9 +17,9 @@ UNKNOWN_NUMBER = "[Number left out]"
 
 @dataclass
 class _Field:
-    """A field whose end is yet to come."""
+    """A field whose end is yet to come. Each piece of its instruction has the function that shows its run's text."""
 
-    instruction: str = ""
+    instruction: list[tuple[str, Callable[[str], str]]] = field(default_factory=list)
     is_result: bool = False
     is_replaced: bool = False
 
@@ -39,26 +39,32 @@ class Fields:
     @property
     def hide_text(self) -> bool:
         """Whether the text at this place is part of an instruction, or of a result that `follow` has replaced."""
-        return not all(field.is_result and not field.is_replaced for field in self._open)
+        return not all(one.is_result and not one.is_replaced for one in self._open)
 
-    def follow(self, mark: Element) -> str:
-        """Take the next ``fldChar`` or ``instrText``. Returns what Word shows there, such as a form's check box."""
+    def follow(self, mark: Element, visible: Callable[[str], str]) -> str:
+        """Take the next ``fldChar`` or ``instrText``. Returns what Word shows there, such as a form's check box.
+
+        ``visible`` returns what a reader sees of a text in the mark's run.
+        """
         kind = mark.get("fldCharType")
         if kind == "begin":
-            state = _form_state(mark) if all(field.is_result for field in self._open) else ""
+            state = _form_state(mark) if all(one.is_result for one in self._open) else ""
             if mark not in self._endless:
                 self._open.append(_Field(is_replaced=bool(state)))
-            return state
+            return visible(state)
         if not self._open:
             return ""
-        field = self._open[-1]
-        field.instruction += mark.text or ""
-        field.is_result |= kind == "separate"
+        inner = self._open[-1]
+        inner.instruction.append((mark.text or "", visible))
+        inner.is_result |= kind == "separate"
         if kind != "end":
             return ""
         self._open.pop()
-        is_shown = all(outer.is_result for outer in self._open)
-        return instruction_text(field.instruction, has_result=field.is_result) if is_shown else ""
+        whole = "".join(piece for piece, _ in inner.instruction)
+        if not all(outer.is_result for outer in self._open) or not instruction_text(whole, has_result=inner.is_result):
+            return ""
+        seen = "".join(shows(piece) for piece, shows in inner.instruction)
+        return instruction_text(seen, has_result=inner.is_result)
 
 
 def _form_state(mark: Element) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
-from xml.etree.ElementTree import Element
+from xml.etree.ElementTree import Element, SubElement
 
 from meshmoe.documents.symbol_fonts import is_symbol_font, shown_text
 from meshmoe.documents.word.package import is_on, number, setting
@@ -79,6 +79,18 @@ def legibility(layers: Sequence[Element], background: Background) -> Literal["le
         return "legible"
     has_effect = any(is_on(layers, effect) for effect in _EFFECTS)
     return "illegible" if background.is_certain and not has_effect else "doubtful"
+
+
+def graphic_looks(run: Element) -> Element:
+    """Translate the size and color of a run in a chart or diagram to the properties that `legibility` reads."""
+    looks = Element("rPr")
+    if hundredths := number(setting([run], "rPr", "sz")):
+        SubElement(looks, "sz", val=str(max(1, hundredths // 50)))
+    if color := setting([run], "rPr/solidFill/srgbClr"):
+        SubElement(looks, "color", val=color)
+    if run.find("rPr/noFill") is not None:
+        SubElement(SubElement(looks, "textFill"), "noFill")
+    return looks
 
 
 def _contrast(*colors: str) -> int:

@@ -9,6 +9,7 @@ import base64
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import zip_longest
 from textwrap import shorten
 from xml.etree.ElementTree import Element
@@ -33,6 +34,7 @@ from meshmoe.documents.word.fields import UNKNOWN_NUMBER, Fields, instruction_te
 from meshmoe.documents.word.looks import (
     Background,
     drawn_text,
+    graphic_looks,
     legibility,
     page_background,
     script_of,
@@ -196,7 +198,7 @@ class _Reader:
                 blocks.append("[Embedded document]")
                 self._notes.append(_EMBEDDED_NOTE)
             elif block.tag == "oMathPara":
-                blocks.append(equation_text(block))
+                blocks.append(self._equation(block, self._layers(block)[1:]))
             elif _joins_next(block):
                 carried += self._line(block, self._layers(block))
             else:
@@ -254,41 +256,48 @@ class _Reader:
             elif child.tag == "p":  # as in the cells that WPS Office divides diagonally
                 yield Run(f"\n{self._paragraph(child, '')}\n")
             elif child.tag.startswith("oMath"):
-                self._has_words = True
-                yield Run(equation_text(child))
+                yield Run(self._equation(child, styles))
             elif child.tag == "sdt" and child.find("sdtPr/checkbox") is not None:
-                if child.find(".//t") is None or marked(self._runs(child, styles)):
+                if child.find(".//t") is None or marked(self._runs(child, styles)).strip():
                     self._has_words = True
                     yield Run(TICKED if is_on([child], "sdtPr/checkbox/checked") else UNTICKED)
             elif child.tag == "fldSimple":
                 yield from self._runs(child, styles)
                 if not self._fields.hide_text:
-                    yield Run(instruction_text(child.get("instr", ""), has_result=child.find(".//t") is not None))
+                    shown = instruction_text(child.get("instr", ""), has_result=child.find(".//t") is not None)
+                    yield Run(self._visible(shown, self._looks(next(child.iter("r"), child), styles)))
             else:
                 runs = list(self._runs(child, styles))
                 yield from runs
                 if url and url != next_url and marked(runs).strip() not in ("", url, url.removeprefix("mailto:")):
                     yield Run(f" ({url})")
 
+    def _equation(self, equation: Element, styles: Sequence[Element]) -> str:
+        return equation_text(equation, lambda run: marked(self._run(run, styles)))
+
+    def _looks(self, run: Element, styles: Sequence[Element]) -> list[Element]:
+        """Return the properties of a run and of its styles. In an equation, a run has two sets of its own."""
+        own = run.findall("rPr")
+        inherited = [*self._styles.chain(setting(own, "rStyle")), *styles]
+        return [*own, *(layer for style in inherited for layer in style.findall("rPr"))]
+
     def _run(self, run: Element, styles: Sequence[Element]) -> Iterator[Run]:
-        owners = [run, *self._styles.chain(setting([run], "rPr/rStyle")), *styles]
-        layers = [layer for owner in owners if (layer := owner.find("rPr")) is not None]
-        is_hidden = is_on(layers, "vanish")
+        layers = self._looks(run, styles)
         is_struck = is_on(layers, "strike") or is_on(layers, "dstrike")
         for child in _with_choices(run):
             if child.tag in ("fldChar", "instrText"):
-                shown = self._fields.follow(child)
-                self._has_words |= bool(shown) and not is_hidden
-                yield Run("" if is_hidden else shown)
-            elif is_hidden or self._fields.hide_text:
+                shown = self._fields.follow(child, partial(self._visible, layers=layers))
+                self._has_words |= bool(shown.strip())
+                yield Run(shown)
+            elif is_on(layers, "vanish") or self._fields.hide_text:
                 continue
             elif child.tag in ("t", "sym", "symEx"):
                 text = drawn_text(child.text or "", layers) if child.tag == "t" else symbol_text(child)
-                text = self._legible(text, layers)
+                text = self._visible(text, layers)
                 self._has_words |= bool(text.strip())
                 yield Run(text, script_of(text, layers), is_struck)
             elif child.tag in _CHARACTERS:
-                yield Run(_CHARACTERS[child.tag])
+                yield Run(self._visible(_CHARACTERS[child.tag], layers))
             elif child.tag == "ruby":
                 yield from self._runs(child, styles)
             elif child.tag.removesuffix("Reference") in self._references:
@@ -296,8 +305,10 @@ class _Reader:
             elif child.tag in ("drawing", "pict", "object", "contentPart"):
                 yield Run(self._drawing(child))
 
-    def _legible(self, text: str, layers: Sequence[Element]) -> str:
-        """Return a run's text, or a space if no reader can see it."""
+    def _visible(self, text: str, layers: Sequence[Element]) -> str:
+        """Return what a reader sees of a run's text. Every text of a run passes through here, wherever it stands."""
+        if is_on(layers, "vanish"):
+            return ""
         verdict = legibility(layers, self._background) if text.strip() else "legible"
         if verdict == "illegible":
             self._notes.append(_ILLEGIBLE_NOTE)
@@ -331,7 +342,7 @@ class _Reader:
                 pieces.append(self._text_box(part))
             elif part.tag == "textpath":
                 pieces.append(part.get("string", ""))
-            elif part.tag in ("relIds", "chart") and (text := graphic_text(self._package.parse(target), self._notes)):
+            elif part.tag in ("relIds", "chart") and (text := self._graphic(target)):
                 self._has_words = True
                 pieces.append(f"\n{text}\n")
             else:
@@ -342,6 +353,14 @@ class _Reader:
             self._pictures.append("")
             return "[Drawing]"
         return " ".join(pieces)
+
+    def _graphic(self, part: str) -> str:
+        with self._on(self._background.doubted()):
+            root = self._package.parse(part)
+            for run in root.iter("r"):
+                for text in run.findall("t"):
+                    text.text = self._visible(text.text or "", [graphic_looks(run)])
+        return graphic_text(root, self._notes)
 
     def _text_box(self, content: Element) -> str:
         outer_fields = self._fields
