@@ -5,7 +5,7 @@
 - A request has at most 2,048 inputs or documents. The limit for one input is the model's own (``max_seq_length``, which
   is 256 tokens for all-MiniLM-L6-v2), and never above 8,192 tokens. Padding that yields no tokens does not count, but
   an input is refused if its first 4 million characters are almost all padding.
-- The ``num_ctx`` of a Modelfile truncates inputs on every route, as in Ollama.
+- The ``num_ctx`` of a Modelfile truncates inputs on every route, as in Ollama, unless ``truncate`` is false.
 - ``dimensions`` keeps the leading dimensions of each vector, before normalization. That suits only models that were
   trained for it, such as Qwen3-Embedding.
 - Reranking returns ``results`` in order of relevance. Each has the document's ``index`` and a ``relevance_score`` from
@@ -57,6 +57,7 @@ _INPUTS_MAX = 2048
 type Positive = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
 _DOCUMENT_KINDS = ("document", "passage", "corpus")
+_KEPT_ADVICE = "shorten it, or leave out truncate: false"
 
 
 class EmbeddingsBody(msgspec.Struct, kw_only=True):
@@ -67,6 +68,7 @@ class EmbeddingsBody(msgspec.Struct, kw_only=True):
     dimensions: Positive | None = None
     encoding_format: Literal["float", "base64"] | None = None
     truncate_prompt_tokens: Annotated[int, Meta(ge=-1, lt=1 << 31)] | None = None
+    truncate: bool | str | None = None
     add_special_tokens: bool | None = None
     normalize: bool | None = None
     input_type: str | None = None
@@ -91,7 +93,7 @@ class OllamaEmbedBody(msgspec.Struct, kw_only=True):
     def limit(self, modelfile_tokens: int | None) -> Limit:
         """Ollama truncates long inputs unless it is told not to. The request's ``num_ctx`` replaces the Modelfile's."""
         tokens = self.options.num_ctx if self.options is not None else None
-        advice = "shorten it, or leave out truncate: false" if self.truncate is False else None
+        advice = _KEPT_ADVICE if self.truncate is False else None
         return Limit(tokens if tokens is not None and tokens > 0 else modelfile_tokens or TOKENS_MAX, advice)
 
 
@@ -113,6 +115,12 @@ class RerankBody(msgspec.Struct, kw_only=True):
     instruction: str | None = None
     return_documents: bool | None = None
     max_tokens_per_doc: Positive | None = None
+    truncate: bool | str | None = None
+
+
+def _keeps_input(truncate: bool | str | None) -> bool:
+    """Return whether a client forbids truncation. Cohere and NVIDIA write that as ``NONE``."""
+    return str(truncate).lower() in ("false", "none") and truncate is not None
 
 
 async def embeddings(request: Request) -> JsonResponse:
@@ -128,6 +136,8 @@ async def embeddings(request: Request) -> JsonResponse:
         limit = Limit(modelfile_tokens or TOKENS_MAX, None)
     else:
         limit = Limit(TOKENS_MAX, "split it into shorter texts, or send truncate_prompt_tokens: -1")
+    if _keeps_input(body.truncate):
+        limit = limit._replace(advice=limit.advice or _KEPT_ADVICE)
     embedder = await use_embedder(request, "embed")
     prompt = _prompt(body, embedder.prompts)
     raw = body.normalize is False
@@ -187,7 +197,12 @@ async def rerank(request: Request) -> JsonResponse:
     embedder = await use_embedder(request, "rerank")
     if body.instruction and not embedder.takes_instruction:
         raise unsupported("instruction", "this model takes no instruction: leave it out, or use Qwen3-Reranker")
-    score = partial(embedder.rerank, document_tokens_max=body.max_tokens_per_doc, instruction=body.instruction)
+    score = partial(
+        embedder.rerank,
+        document_tokens_max=body.max_tokens_per_doc,
+        instruction=body.instruction,
+        advice=_KEPT_ADVICE if _keeps_input(body.truncate) else None,
+    )
     logits, tokens, dropped_tokens = await _in_turn(request, partial(score, body.query, texts))
     results = []
     for index in sorted(range(len(texts)), key=lambda index: -logits[index])[: body.top_n or body.top_k or None]:

@@ -43,6 +43,7 @@ class InfillBody(GenerationFields, kw_only=True):
         n_predict: The most tokens to generate. 0 only fills the prefix cache.
         n_indent: The completion ends before a line with less indentation than this many characters.
         repeat_penalty: llama.cpp's name for ``repetition_penalty``.
+        truncate: Whether a prompt that exceeds the context is cut. Otherwise it is refused.
         samplers: Ignored. The editor plugins always send it.
         t_max_predict_ms: Ignored, so that the completion does not depend on the machine's speed.
         n_cmpl: Ignored; there is always one completion.
@@ -55,6 +56,7 @@ class InfillBody(GenerationFields, kw_only=True):
     n_predict: TokensMax | None = None
     n_indent: Annotated[int, Meta(ge=0, le=10_000)] | None = None
     repeat_penalty: Annotated[float, Meta(ge=0.01, le=10)] | None = None
+    truncate: bool | None = None
     samplers: Any = None
     t_max_predict_ms: Any = None
     n_cmpl: Any = None
@@ -72,7 +74,8 @@ async def infill(request: Request) -> ASGIApp:
     prefix = body.input_prefix + (body.prompt or "")
     encoder = encoder_of(request, model)
     files = body.input_extra or ()
-    prompt = await infill_prompt(model, encoder, prefix, body.input_suffix, files, param="model", truncate=True)
+    truncate = body.truncate is not False
+    prompt = await infill_prompt(model, encoder, prefix, body.input_suffix, files, param="model", truncate=truncate)
     fields = with_stop_tokens(body, prompt.stop_token_ids)
     fields.repetition_penalty = body.repeat_penalty or body.repetition_penalty
     if body.n_predict is not None:

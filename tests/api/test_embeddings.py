@@ -149,6 +149,21 @@ def test_a_response_says_how_many_tokens_were_cut(url, path, body):
     assert answer(TOKENS_MAX + 7)["meshmoe"]["dropped"]["tokens"] == 7 + special_tokens
 
 
+@pytest.mark.parametrize("keep", [False, "NONE"])
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/embeddings", lambda text: {"model": "vectors", "input": text, "truncate_prompt_tokens": -1}),
+        ("/v1/rerank", lambda text: {"model": "scores", "query": "node", "documents": ["a", text]}),
+        ("/v1/rerank", lambda text: {"model": "scores", "query": text, "documents": ["a"]}),
+    ],
+)
+def test_no_input_is_cut_that_the_client_wants_to_keep(url, path, body, keep):
+    assert httpx2.post(url + path, json={**body("mesh"), "truncate": keep}, timeout=60).status_code == 200
+    refused = httpx2.post(url + path, json={**body(LONG), "truncate": keep}, timeout=60)
+    assert refused.json()["error"]["code"] == "context_length_exceeded"
+
+
 def test_reranking(url, models):
     body = {"model": "scores", "query": "node", "documents": [*TEXTS, {"text": LONG}]}
     scores = [1 / (1 + math.exp(-logit)) for logit in logits(models[1], "node", [*TEXTS, LONG])]

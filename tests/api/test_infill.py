@@ -129,5 +129,7 @@ def test_what_does_not_fit_is_dropped_far_from_the_cursor(served, service, with_
     long = prompt("far\n" * 50_000 + "A", "B" + "\nfar" * 50_000)
     assert "far\nA<|fim_suffix|>B\nfar" in long and "file39" not in long
     for times in (1000, 50_000):
+        kept = post(served, "/infill", input_prefix="far\n" * times, input_suffix="b", truncate=False)
+        assert kept.json()["error"]["code"] == "context_length_exceeded"
         refused = post(served, "/v1/completions", prompt="far\n" * times, suffix="b")
         assert refused.json()["error"]["code"] == "context_length_exceeded"

@@ -222,20 +222,29 @@ class Embedder:
         *,
         document_tokens_max: int | None = None,
         instruction: str | None = None,
+        advice: str | None = None,
         line: Line | None = None,
     ) -> Scores:
-        """Score at least one document for a query. A pair that is too long is truncated. See `embed` for the rest."""
+        """Score at least one document for a query. See `embed` for the rest.
+
+        A pair that is too long is truncated, or refused with the ``advice`` if there is one.
+        """
         prompt = instruction or self._prompt
         line = line or _own_line()
         (query_ids, _) = await self._tokenize(partial(self._encoder.plain_ids, prompt + query, self.tokens_max), line)
 
         def tokenize(index: int) -> Tokens:
             if self.takes_instruction:
-                return self._encoder.templated_pair(
+                pair = self._encoder.templated_pair(
                     prompt, query, documents[index], self.tokens_max, document_tokens_max
                 )
-            (ids, _) = self._encoder.plain_ids(documents[index], self.tokens_max)
-            return self._encoder.pair(query_ids, ids, self.tokens_max, document_tokens_max)
+            else:
+                (ids, _) = self._encoder.plain_ids(documents[index], self.tokens_max)
+                pair = self._encoder.pair(query_ids, ids, self.tokens_max, document_tokens_max)
+            if pair.dropped and advice is not None:
+                what = f"documents[{index}] with the query is longer than the {len(pair.ids)} tokens that are read"
+                raise RequestError(f"{what}: {advice}", param="documents", code="context_length_exceeded")
+            return pair
 
         logits, tokens, dropped_tokens = await self._compute(tokenize, len(documents), line)
         return Scores(logits[:, 0].tolist(), tokens, dropped_tokens)
