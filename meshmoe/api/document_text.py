@@ -14,10 +14,11 @@ from starlette.requests import Request
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import while_wanted
-from meshmoe.chat.content import file_bytes, text_document
 from meshmoe.core.errors import RequestError
+from meshmoe.documents.data_urls import file_bytes, text_document
 from meshmoe.documents.document import CHARS_MAX, PAGE_IMAGES_MAX, TOO_LONG, Document, UnreadableFileError
 from meshmoe.documents.extraction import read_document
+from meshmoe.documents.plain_text import UnknownEncodingError
 from meshmoe.documents.reader import is_document
 
 
@@ -33,22 +34,22 @@ class DocumentBody(msgspec.Struct):
 
 
 async def extract_text(request: Request) -> JsonResponse:
-    """Answer ``POST /v1/documents/text`` with the fields of `Document`."""
+    """Answer ``POST /v1/documents/text`` with the fields of `Document`. ``Accept-Language`` gives the user's locale."""
     body = decode_json(await request.body(), DocumentBody)
+    language = request.headers.get("accept-language", "").strip("*")
     try:
-        data = file_bytes(body.file_data)
-        if data is None:
-            raise UnreadableFileError("is not encoded in base64")
+        data = await trio.to_thread.run_sync(file_bytes, body.file_data)
         if not is_document(data):
-            return JsonResponse(asdict(await trio.to_thread.run_sync(_usable_text, body.file_data)))
+            return JsonResponse(asdict(await trio.to_thread.run_sync(_usable_text, body.file_data, language)))
         images_max = PAGE_IMAGES_MAX if body.images else 0
         return JsonResponse(asdict(await while_wanted(request, partial(read_document, data, images_max))))
     except UnreadableFileError as error:
-        raise RequestError(f"{body.filename} {error}", param="file_data", code="invalid_file") from None
+        code = "unknown_encoding" if isinstance(error, UnknownEncodingError) else "invalid_file"
+        raise RequestError(f"{body.filename} {error}", param="file_data", code=code) from None
 
 
-def _usable_text(file_data: str) -> Document:
-    document = text_document(file_data)
+def _usable_text(file_data: str, language: str) -> Document:
+    document = text_document(file_data, language)
     if len(document.text) > CHARS_MAX:
         raise UnreadableFileError(TOO_LONG)
     if not document.text.strip():

@@ -7,14 +7,12 @@ hosted model started.
 
 from __future__ import annotations
 
-import base64
-import codecs
 import re
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from meshmoe.documents.document import Document, UnreadableFileError
-from meshmoe.documents.plain_text import read_text
+from meshmoe.documents.data_urls import file_bytes, text_document
+from meshmoe.documents.document import UnreadableFileError
 from meshmoe.documents.reader import is_document
 
 type ContentPart = dict[str, Any]
@@ -227,7 +225,7 @@ def _texts(value: Any) -> list[str | ContentPart | None]:
     if value.get("type") == "text" and isinstance(value.get("data"), str):
         found.append(value["data"])
     elif value.get("file_data") and isinstance(value["file_data"], str):
-        found.append(text_file(value["file_data"]))
+        found.append(_text_file(value["file_data"]))
     elif any(_is_set(value.get(name)) for name in _PAYLOADS):
         found.append(None)
     return found or [None]
@@ -258,37 +256,9 @@ def _is_set(value: Any) -> bool:
     return bool(value)
 
 
-def file_bytes(data: str) -> bytes | None:
-    """Decode a file given as base64 or as a data URL. Returns None if it is neither."""
+def _text_file(file_data: str) -> str | None:
+    """Return the text of a text file, or None for any other file."""
     try:
-        return base64.b64decode(data.rpartition(",")[2])
-    except ValueError:
-        return None
-
-
-_SUPERSETS = {"iso8859-1": "cp1252", "gb2312": "gb18030", "gbk": "gb18030", "shift_jis": "cp932", "euc_kr": "cp949"}
-"""The encodings that Windows uses for files with these labels, and in which browsers therefore read them."""
-
-
-def text_document(data: str) -> Document:
-    """Decode a text file, in the charset that its data URL names if it names one. Raises `UnreadableFileError`."""
-    decoded = file_bytes(data)
-    if decoded is None:
-        raise UnreadableFileError("is not encoded in base64")
-    if charset := re.search(r";\s*charset=\"?([\w-]+)", data.partition(",")[0][:200], re.IGNORECASE):
-        try:
-            encoding = codecs.lookup(charset[1]).name
-            decoded = decoded.decode(_SUPERSETS.get(encoding, encoding)).encode()
-        except (ValueError, LookupError):
-            raise UnreadableFileError(f"is not in the charset {charset[1]}: save it as UTF-8") from None
-    return read_text(decoded)
-
-
-def text_file(data: str) -> str | None:
-    """Return the text of `text_document`, or None for any other file."""
-    if is_document(file_bytes(data) or b""):
-        return None
-    try:
-        return text_document(data).text
+        return None if is_document(file_bytes(file_data)) else text_document(file_data).text
     except UnreadableFileError:
         return None

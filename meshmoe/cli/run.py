@@ -90,6 +90,12 @@ _AS_ONE_PROMPT = "To send the words as a prompt, put them in quotes and add `--m
     help="Attach a PDF, Word or text file to PROMPT. Can be repeated. Implies --chat.",
 )
 @click.option(
+    "--encoding",
+    default="",
+    metavar="NAME",
+    help="The encoding of attached or piped text that is not UTF-8, such as windows-1252 or shift_jis.",
+)
+@click.option(
     "--model",
     metavar="NAME",
     help="The model to use, as `meshmoe list` shows it.  [default: the shared or the last one]",
@@ -124,6 +130,7 @@ def run(
     system_prompt: str | None = None,
     nodes: tuple[str, ...] = (),
     files: tuple[Path, ...] = (),
+    encoding: str = "",
     **sampling: Any,
 ) -> None:
     """Generate a continuation of PROMPT, or a reply to it with --chat.
@@ -142,7 +149,7 @@ def run(
     `meshmoe run NAME` continues the chat.
     """
     client = _connect(nodes) if nodes else click.get_current_context().with_resource(FailoverClient(socket_path))
-    attachments = [open_attachment(one) for one in files]
+    attachments = [open_attachment(one, encoding) for one in files]
     has_files = bool(images or files)
     is_interactive = all(stream.isatty() for stream in (sys.stdin, sys.stdout)) and not has_files
     own_socket = None if nodes else socket_path
@@ -174,7 +181,7 @@ def run(
             model = placed(client, listed)
     elif prompt and is_named:
         model = require_model(client, prompt, own_socket)
-        piped = _piped(attachments)
+        piped = _piped(attachments, encoding)
         if piped.strip() or images or attachments:  # as in `cat question.txt | ollama run MODEL`
             prompt = ""
             chat = True
@@ -192,7 +199,7 @@ def run(
         else:
             hint(f"No model is named {prompt}, so this is a prompt. `meshmoe pull OWNER/NAME` downloads a model.")
     elif prompt and may_be_name(prompt):
-        piped = _piped(attachments)
+        piped = _piped(attachments, encoding)
         if (piped.strip() or len(attachments) > len(files)) and (model := chosen_model(client, prompt)):
             prompt = ""  # as in `cat question.txt | ollama run MODEL`
             chat = True
@@ -200,9 +207,9 @@ def run(
     if prompt is None and (has_files or not chat):
         raise click.UsageError("Missing argument 'PROMPT'")
     if prompt == "-":
-        prompt = _read_input(attachments)
+        prompt = _read_input(attachments, encoding)
     elif prompt is not None:
-        piped = _piped(attachments) if piped is None else piped
+        piped = _piped(attachments, encoding) if piped is None else piped
         prompt = "\n\n".join(filter(None, (piped.rstrip("\n"), prompt))) if chat and piped.strip() else piped + prompt
     chat = chat or bool(attachments)
     if not model and saved is None and own_socket is not None and can_ask() and not has_default(client):
@@ -215,7 +222,7 @@ def run(
     asked |= {"model": model} if model else {}
     asked["return_progress"] = sys.stderr.isatty()
     if chat:
-        talk = Conversation(client, asked, file, as_json=as_json)
+        talk = Conversation(client, asked, file, as_json=as_json, encoding=encoding)
         if saved is not None:
             talk.load(saved, {name: value for name, value in asked.items() if value != ()})
         if system_prompt is not None:
@@ -319,23 +326,23 @@ def _is_read_by_loop() -> bool:
     return has_begun or system.is_input_read_by_shell_loop()
 
 
-def _piped(attachments: list[Attachment]) -> str:
+def _piped(attachments: list[Attachment], encoding: str) -> str:
     """Read piped or redirected input, like `_read_input`. Returns an empty string if there is none."""
     if not _is_piped() or _is_read_by_loop():
         return ""
     if not system.wait_readable(sys.stdin.fileno(), _FIRST_PIPED_S):
         click.echo("nothing arrived on standard input: continuing without it (use `-` as PROMPT to wait)", err=True)
         return ""
-    return _read_input(attachments)
+    return _read_input(attachments, encoding)
 
 
-def _read_input(attachments: list[Attachment]) -> str:
+def _read_input(attachments: list[Attachment], encoding: str) -> str:
     """Return the text on standard input. A document or an image is added to ``attachments`` instead."""
     data = sys.stdin.buffer.read()
     if is_attachment(data):
         attachments.append(Attachment("standard input", data))
         return ""
-    document = decoded_text("standard input", data)
+    document = decoded_text("standard input", data, encoding)
     return document.text.removesuffix("".join(f"\n\n[{note}]" for note in document.notes))  # a prompt ends as it is
 
 

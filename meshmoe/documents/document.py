@@ -45,11 +45,13 @@ class Document:
         text: The text, which ends with the notes.
         notes: Sentences that say what the text lacks.
         images: The pages without usable text, as data URLs.
+        guessed_encoding: The encoding of a text file, if it had to be guessed.
     """
 
     text: str
     notes: list[str] = field(default_factory=list)
     images: list[str] = field(default_factory=list)
+    guessed_encoding: str = ""
 
 
 def with_notes(text: str, notes: Sequence[str], images: Sequence[str] = ()) -> Document:

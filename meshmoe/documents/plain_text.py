@@ -1,71 +1,180 @@
-"""Decodes an attached text file, whose encoding charset-normalizer identifies."""
+"""Decodes an attached text file.
+
+A byte order mark or a stated encoding decides, and so does valid UTF-8. Otherwise chardet guesses. No detector is
+always right, so its guess counts only if the user's own code page gives the same text. Otherwise the user is asked.
+
+Encodings have the names that they have in browsers: https://encoding.spec.whatwg.org/#names-and-labels
+"""
 
 from __future__ import annotations
 
-__lazy_modules__ = ["charset_normalizer"]
+__lazy_modules__ = ["chardet", "chardet.registry", "webencodings"]
 
-import math
+import codecs
+import json
+import re
+from dataclasses import replace
 
-from charset_normalizer import from_bytes
+import chardet
+import webencodings
+from chardet.registry import lookup_encoding
 
 from meshmoe.core.files import with_newlines
+from meshmoe.core.system import system
 from meshmoe.documents.document import Document, UnreadableFileError, with_notes
 
-_ENCODINGS = {
-    "ascii": "",
-    "utf_8": "",
-    "utf_16": "",
-    "utf_32": "",
-    "cp1252": "Windows-1252 (Western European)",
-    "cp1250": "Windows-1250 (Central European)",
-    "cp1251": "Windows-1251 (Cyrillic)",
-    "cp1253": "Windows-1253 (Greek)",
-    "cp1254": "Windows-1254 (Turkish)",
-    "cp1255": "Windows-1255 (Hebrew)",
-    "cp1256": "Windows-1256 (Arabic)",
-    "cp1257": "Windows-1257 (Baltic)",
-    "cp874": "Windows-874 (Thai)",
-    "cp932": "Shift JIS (Japanese)",
-    "gb18030": "GB 18030 (Simplified Chinese)",
-    "cp949": "EUC-KR (Korean)",
-    "cp950": "Big5 (Traditional Chinese)",
-    "euc_jp": "EUC-JP (Japanese)",
-    "koi8_r": "KOI8-R (Cyrillic)",
-    "utf_16_le": "UTF-16",
+_LANGUAGES = {
+    "windows-1250": "bs cs hr hu pl ro sk sl sq sr-latn",
+    "windows-1251": "ba be bg kk ky mk mn ru sr tg tt uk",
+    "windows-1252": "",
+    "windows-1253": "el",
+    "windows-1254": "az tr",
+    "windows-1255": "he",
+    "windows-1256": "ar fa ur",
+    "windows-1257": "et lt lv",
+    "windows-1258": "vi",
+    "windows-874": "th",
+    "shift_jis": "ja",
+    "euc-kr": "ko",
+    "gb18030": "zh",
+    "big5": "zh-hant zh-hk zh-mo zh-tw",
 }
-"""The candidates, most usual first, with their names in a note. Those without a name need no guess."""
+"""The code pages in which Windows saves text, and their languages. All other languages have Windows-1252."""
 
-_WIDE = ("utf_16", "utf_32", "utf_16_le")
-"""The encodings in which text has zero bytes."""
-
-_NOT_TEXT = "is not plain text, a PDF or a Word file: save it as one of these, or paste its text"
-
-
-def read_text(data: bytes) -> Document:
-    """Decode a text file. If its encoding is a guess, a note names it. Raises `UnreadableFileError`."""
-    candidates = [name for name in _ENCODINGS if b"\0" not in data or name in _WIDE]
-    # With its default threshold, the library discards UTF-8 for a text of many symbols, such as "5 €".
-    matches = from_bytes(data, threshold=math.inf, cp_isolation=candidates, preemptive_behaviour=False)
-    readings = {name: match for name in candidates for match in matches if name in match.could_be_from_charset}
-    if not readings:
-        raise UnreadableFileError(_NOT_TEXT)
-    encoding = min(readings, key=lambda name: (bool(_ENCODINGS[name]), readings[name]))
-    text = with_newlines(str(readings[encoding]))
-    if "\0" in text:
-        raise UnreadableFileError(_NOT_TEXT)
-    if name := _ENCODINGS[encoding]:
-        return with_notes(text, [_note(name, data)])
-    return Document(text)
+_DOUBLE_BYTE = ("shift_jis", "euc-kr", "gb18030", "big5")
+_BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+_NOT_ASCII = re.compile(rb"[\x80-\xff]+")
 
 
-def _note(name: str, data: bytes) -> str:
-    """Name a guessed encoding, and the first byte that has ruled out UTF-8, which may be the file's only fault."""
+class UnknownEncodingError(UnreadableFileError):
+    """A file's encoding is in doubt. The caller adds how to state one, with the ``candidates`` as examples."""
+
+    def __init__(self, doubt: str, *candidates: str) -> None:
+        super().__init__(f"{doubt}: save it as UTF-8, or state its encoding")
+        self.candidates = candidates
+
+
+def read_text(data: bytes, encoding: str = "", language: str = "") -> Document:
+    """Decode a text file. If its encoding is a guess, a note names it.
+
+    Args:
+        data: The file.
+        encoding: The encoding that the user has stated, if any.
+        language: The user's language, such as ``pl`` or ``zh-TW``. The default is this process's locale.
+
+    Raises:
+        UnreadableFileError: It is no text, or is not in the stated encoding.
+        UnknownEncodingError: The user must state its encoding.
+    """
+    unicode = json.detect_encoding(data)
+    has_mark = data.startswith(_BYTE_ORDER_MARKS)
+    if encoding:
+        return _read_as(data, unicode, unicode) if has_mark else _read_as(data, _codec(encoding), encoding)
+    text = _decoded(data, unicode)
+    if text is not None:
+        document = Document(_checked(text))
+        return document if has_mark or unicode == "utf-8" else _guessed(document.text, re.sub("-(?=.e$)", "", unicode))
+    if b"\0" in data:
+        raise _not_text(data.partition(b"\0")[0].count(b"\n") + 1)
+    return _read_legacy(data, _own_code_page(language), has_mark=has_mark)
+
+
+def _read_as(data: bytes, codec: str, name: str) -> Document:
+    """Decode a file whose encoding is known. A stray byte in UTF-8 is marked, because it changes no other character."""
+    if (text := _decoded(data, codec)) is not None:
+        return Document(_checked(text))
+    line = _first_bad_line(data, codec)
+    if codec == "utf-8-sig" or (codec == "utf-8" and _is_partly_utf8(data)):
+        return with_notes(_checked(data.decode(codec, "replace")), [f"Line {line} is the first that is not all UTF-8."])
+    raise UnknownEncodingError(f"is not in {name} in line {line}", _guess(data) or "utf-8")
+
+
+def _read_legacy(data: bytes, own: str, *, has_mark: bool) -> Document:
+    """Decode a file that is not valid UTF-8. ``own`` is the user's code page."""
+    guess = _guess(data)
+    text = _decoded(data, _codec(guess)) if guess else None
+    if has_mark or _is_partly_utf8(data, is_double_byte=own in _DOUBLE_BYTE):
+        raise UnknownEncodingError(f"is only partly UTF-8, which line {_first_bad_line(data, 'utf-8')} is not", "utf-8")
+    if text is None:
+        raise UnknownEncodingError(f"is not UTF-8 in line {_first_bad_line(data, 'utf-8')}", own)
+    own_text = _decoded(data, _codec(own))
+    if own_text == text:
+        return _guessed(with_newlines(text), own)
+    if own_text is None:
+        raise UnknownEncodingError(f"is not UTF-8, and may be in {guess}", guess)
+    lines = enumerate(zip(text.split("\n"), own_text.split("\n"), strict=True), 1)
+    line = next(number for number, (guessed, other) in lines if guessed != other)
+    raise UnknownEncodingError(f"may be in {guess} or in {own}, which differ in line {line}", guess, own)
+
+
+def _guessed(text: str, encoding: str) -> Document:
+    return replace(with_notes(text, [f"The encoding was guessed to be {encoding}."]), guessed_encoding=encoding)
+
+
+def _guess(data: bytes) -> str:
+    """Return the likeliest code page, or an empty string. chardet reads 200 kB, so a long ASCII start is skipped."""
+    first = _NOT_ASCII.search(data)
+    sample = data[max(0, first.start() - 1000) :] if first else data
+    names = {_codec(name): name for name in _LANGUAGES}
+    found = chardet.detect(sample, include_encodings=names, compat_names=False)["encoding"]
+    return names.get(codecs.lookup(found).name, "") if found else ""
+
+
+def _is_partly_utf8(data: bytes, *, is_double_byte: bool = False) -> bool:
+    """Return whether most bytes outside ASCII are valid UTF-8, or a whole sequence of them is.
+
+    In a double-byte code page, every fourth character happens to be valid UTF-8 as well, so there a sequence counts
+    only if it has a longer character.
+    """
+    ascii_bytes = len(data.decode("ascii", "ignore"))
+    valid_bytes = len(data.decode(errors="ignore").encode()) - ascii_bytes
+    if 2 * valid_bytes > len(data) - ascii_bytes:
+        return True
+    sequences = {found[0] for found in _NOT_ASCII.finditer(data)}
+    return any(_decoded(one, "utf-8") and (max(one) >= 0xE0 or not is_double_byte) for one in sequences)
+
+
+def _own_code_page(language: str) -> str:
+    """Return the code page in which Windows saves text in a language, or else in this process's locale."""
+    if not language:
+        language = system.language()
+    subtags = re.split(r"[^a-z]", language.lower())
+    code_pages = {tag: name for name, tags in _LANGUAGES.items() for tag in tags.split()}
+    return code_pages.get("-".join(subtags[:2])) or code_pages.get(subtags[0], "windows-1252")
+
+
+def _codec(label: str) -> str:
+    """Return Python's name for an encoding, given a browser's label or one of Python's own, such as ``cp850``."""
+    standard = webencodings.lookup(label)
+    name = standard.codec_info.name if standard else lookup_encoding(label)
+    if name is None or name in ("replacement", "x-user-defined"):
+        raise UnreadableFileError(f"cannot be read as {label[:40]!r}: name an encoding such as utf-8 or windows-1252")
+    return codecs.lookup("gb18030" if name == "gbk" else name).name
+
+
+def _decoded(data: bytes, codec: str) -> str | None:
     try:
-        data.decode()
+        return data.decode(codec)
+    except UnicodeDecodeError:
+        return None
+
+
+def _first_bad_line(data: bytes, codec: str) -> int:
+    try:
+        data.decode(codec)
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        return (
-            f"The encoding was guessed to be {name}, because byte 0x{data[error.start]:02X} in line {line} is not "
-            "UTF-8. If letters are wrong, remove that byte, or save the file as UTF-8."
-        )
-    return f"The encoding was guessed to be {name}. If letters are wrong, save the file as UTF-8."
+        return error.object[: error.start].decode(codec, "replace").count("\n") + 1
+    return 0
+
+
+def _checked(text: str) -> str:
+    """Return a text with normal line endings. Raises `UnreadableFileError` if it is a binary file's."""
+    if "\0" in text:
+        raise _not_text(text.partition("\0")[0].count("\n") + 1)
+    return with_newlines(text)
+
+
+def _not_text(line: int) -> UnreadableFileError:
+    return UnreadableFileError(
+        f"is not plain text (line {line} has a NUL), a PDF or a Word file: save it as one of these, or paste its text"
+    )

@@ -10,6 +10,7 @@ from meshmoe.cli.chat.files import read_messages
 from tests.api.scripted import TEXT
 from tests.browser.support import (
     answered,
+    assert_accessible,
     attach,
     chat_of,
     choose,
@@ -219,13 +220,27 @@ def sent_file(page):
 
 
 @pytest.mark.slow
-def test_a_legacy_file_is_read_and_its_encoding_is_named(opened, tmp_path):
+def test_a_guessed_encoding_can_be_changed_and_a_doubtful_one_is_asked_for(opened, tmp_path):
     table = "имя;город\nИван;Москва\nОльга;Санкт-Петербург"
     with chat_of("Yes.", path=tmp_path) as served:
-        page = opened(url_of(served))
+        page = opened(url_of(served), locale="ru-RU")
+        menu = page.get_by_label("Encoding of a.csv")
         attach(page, "a.csv", table.encode("cp1251"))
-        expect(page.get_by_text("a.csv: The encoding was guessed to be Windows-1251")).to_be_visible()
-        assert sent_file(page).startswith(table)
+        expect(page.get_by_text("a.csv: The encoding was guessed to be windows-1251")).to_be_visible()
+        menu.select_option("koi8-r")
+        expect(page.get_by_text("was guessed")).to_have_count(0)
+        assert sent_file(page) == table.encode("cp1251").decode("koi8-r")
+
+        attach(page, "a.csv", "Müller;Köln;21°C".encode("cp1252"))
+        expect(page.locator("#shown")).to_contain_text("or in windows-1251, which differ in line 1.")
+        expect(menu).to_contain_text("Western European (windows-1252): Müller;Köln;21°C")
+        send(page, "Why?")
+        expect(page.locator("#notice")).to_have_text("Choose the encoding of a.csv, or remove it.")
+        page.set_viewport_size({"width": 360, "height": 700})
+        assert_accessible(page)
+        menu.select_option("windows-1252")
+        assert sent_file(page) == "Müller;Köln;21°C"
+        assert "400" in opened.problems.pop()
 
 
 @pytest.mark.slow

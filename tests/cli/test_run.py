@@ -212,10 +212,26 @@ def test_standard_input_that_is_no_text(served: Served, invoke: Invoke) -> None:
     assert result.stderr.startswith("meshmoe: standard input is not plain text")
 
 
-def test_standard_input_in_a_legacy_encoding(served: Served, invoke: Invoke) -> None:
+def test_standard_input_in_a_legacy_encoding(served: Served, invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LC_ALL", "de_DE.UTF-8")
     result = invoke("run", "-", "--max-tokens", "1", input="Küche".encode("cp1252"))
-    assert "standard input: The encoding was guessed to be Windows-1252" in result.stderr
+    assert "standard input: The encoding was guessed to be windows-1252" in result.stderr
     assert tokenizer().decode(served.service.requests[0].prompt_ids) == "Küche"
+
+
+def test_an_ambiguous_file_needs_its_encoding(
+    served: Served, invoke: Invoke, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("LC_ALL", "de_DE.UTF-8")
+    served.service.once = True
+    (tmp_path / "a.csv").write_text("Иван;Москва", "cp1251")
+    (tmp_path / "b.csv").write_text("Köln", "utf-8")
+    files = ("--file", str(tmp_path / "a.csv"), "--file", str(tmp_path / "b.csv"))
+    assert "as with --encoding windows-1251 or --encoding windows-1252" in invoke("run", *files, "Why?").stderr
+    assert invoke("run", *files, "--encoding", "windows-1251", "Why?").exit_code == 0
+    assert invoke("run", "--chat", input=typed(f"/attach {files[1]} --encoding cp1251\nWhy?\n")).exit_code == 0
+    first, second = prompts(served)
+    assert ("Иван;Москва" in first, "Köln" in first, "Иван;Москва" in second) == (True, True, True)
 
 
 @pytest.mark.parametrize("flags", [(), ("--chat",)])

@@ -7,6 +7,7 @@ import io
 import threading
 import zlib
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import psutil
 import pypdfium2
@@ -93,34 +94,28 @@ def test_every_api_reads_a_file_once_and_refuses_a_bad_one_only_while_it_is_new(
     assert ("[a.pdf is encrypted" in served.service.prompt(), "It is so." in served.service.prompt()) == (True, True)
 
 
-def test_a_legacy_text_file_is_read_in_a_guessed_or_the_named_charset(served):
+def test_a_legacy_text_file_is_read_in_a_guessed_or_the_named_charset(served, monkeypatch):
+    monkeypatch.setenv("LC_ALL", "de_DE.UTF-8")
     path = "/v1/chat/completions"
     table = encoded("Müller;Köln;12,50 €".encode("cp1252"))
     assert chat(served, path, PARTS[path](table)).status_code == 200
-    assert "Müller;Köln;12,50 €\n\n[The encoding was guessed to be Windows-1252" in served.service.prompt()
-    (note,) = served.client().post("/v1/documents/text", json={"file_data": table}).json()["notes"]
-    assert "Windows-1252" in note
+    assert "Müller;Köln;12,50 €\n\n[The encoding was guessed to be windows-1252" in served.service.prompt()
+    post = partial(served.client().post, "/v1/documents/text", json={"file_data": table})
+    assert post().json()["guessed_encoding"] == "windows-1252"
+    question = post(headers={"accept-language": "ru-RU,ru;q=0.9"}).json()["error"]
+    assert (question["code"], ";charset=windows-125" in question["message"]) == ("unknown_encoding", True)
     data = encoded("Děkuji".encode("cp1250"))
     wrong = chat(served, path, PARTS[path](f"data:text/plain;charset=utf-8;base64,{data}"))
-    assert "a.pdf is not in the charset utf-8" in wrong.text
+    assert "a.pdf is not in utf-8 in line 1" in wrong.text
     assert chat(served, path, PARTS[path](f"data:text/plain;charset=windows-1250;base64,{data}")).status_code == 200
     assert "Děkuji" in served.service.prompt()
 
 
-@pytest.mark.parametrize(
-    ("label", "encoding", "text"),
-    [
-        ("ISO-8859-1", "cp1252", "“5 €”"),
-        ("gb2312", "gbk", "朱镕基"),
-        ("shift_jis", "cp932", "①"),
-        ("euc-kr", "cp949", "똠"),
-    ],
-)
-def test_a_charset_means_what_it_means_to_a_browser(served, label, encoding, text):
-    path = "/v1/chat/completions"
-    part = PARTS[path](f"data:text/plain;charset={label};base64,{encoded(text.encode(encoding))}")
-    assert chat(served, path, part).status_code == 200
-    assert text in served.service.prompt()
+@pytest.mark.parametrize("path", PARTS)
+def test_every_api_validates_base64(served, path):
+    assert "a.pdf is not encoded in base64" in chat(served, path, PARTS[path]("name,qty\npen,4\nink,1234")).text
+    assert chat(served, path, PARTS[path](encoded(b"It i") + encoded(b"s so."))).status_code == 200
+    assert "It is so." in served.service.prompt()
 
 
 REFUSED = {

@@ -1,11 +1,16 @@
 """Attached text files, as editors and spreadsheets save them."""
 
+import base64
+import random
+from collections import Counter
+
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from meshmoe.documents.data_urls import file_bytes, text_document
 from meshmoe.documents.document import Document, UnreadableFileError
-from meshmoe.documents.plain_text import read_text
+from meshmoe.documents.plain_text import UnknownEncodingError, read_text
 
 TEXTS = st.text(st.characters(codec="utf-8", exclude_characters="\0\r\ufeff"), max_size=40)
 
@@ -18,31 +23,141 @@ def test_unicode_is_never_misread_and_needs_no_note(text, encoding):
     assert read_text(text.encode(encoding)) == Document(text)
 
 
+CELLS = [
+    ("en-GB", "cp1252", "25 °C,3 µm,½ inch,±0.5,12 m²,£40,€15,Bolt,Washer,Steel plate"),
+    ("en-US", "cp1252", "José,Smith,Müller,Brown,Renée,Taylor,O’Neil,Jones"),
+    ("de", "cp1252", "Größe,Müller,Straße,Köln,Gebühr 5 €,Schraube,Lager"),
+    ("fr", "cp1252", "Société,Bénéfice,Hôtel,reçu,à payer,Facture,Dépôt"),
+    ("es", "cp1252", "Año,Málaga,Dirección,Muñoz,Factura,Artículo"),
+    ("pl_PL.UTF-8", "cp1250", "Łódź,Wrocław,Śruba,ilość,Gdańsk,Faktura,Dąbrowski"),
+    ("cs", "cp1250", "Příjem,Dvořák,množství,Plzeň,Faktura,šroub"),
+    ("tr", "cp1254", "İstanbul,Yılmaz,ağırlık,Şişli,Fatura,ödeme"),
+    ("ru-RU,ru;q=0.9", "cp1251", "Москва,Иванов,количество,Счёт,болт"),
+    ("el", "cp1253", "Αθήνα,ποσότητα,τιμολόγιο,βίδα"),
+    ("ja", "cp932", "東京,請求書,ボルト,数量,さとう"),
+    ("zh-CN", "gb18030", "北京,发票,螺栓,数量,王伟"),
+    ("ko", "cp949", "서울,청구서,볼트,수량,김민수"),
+]
+"""The language of a table's author, the encoding in which Excel saves it, and the values of its cells."""
+
+
+def tables():
+    chance = random.Random(1)
+    for language, encoding, values in CELLS:
+        cells = values.split(",")
+        for count in (3, 30, 1000) * 6:
+            rows = [(chance.choice(cells), chance.choice(cells), chance.randrange(9999)) for _ in range(count)]
+            lines = [f"{number};{name};{note};{amount},50\n" for number, (name, note, amount) in enumerate(rows)]
+            yield language, encoding, "".join(["id;name;note;amount\n", *lines])
+
+
+def outcome(text, encoding, language):
+    try:
+        document = read_text(text.replace("\n", "\r\n").encode(encoding), language=language)
+    except UnknownEncodingError:
+        return "asked"
+    assert bool(document.guessed_encoding) == (not text.isascii())
+    return "right" if document.text.startswith(text) else "misread"
+
+
+@pytest.mark.slow
+def test_tables_are_read_in_their_authors_locale_and_seldom_misread_in_another():
+    own = Counter(outcome(text, encoding, language) for language, encoding, text in tables())
+    assert (own["misread"], own.total()) == (0, 234)
+    assert own["right"] >= 230
+    languages = {encoding: language for language, encoding, _ in CELLS}
+    other = Counter(
+        outcome(text, encoding, language)
+        for _, encoding, text in tables()
+        for code_page, language in languages.items()
+        if code_page != encoding
+    )
+    assert other["misread"] <= 4
+
+
+@pytest.mark.parametrize("cell", ["21°C", "50 µg"])
+@pytest.mark.parametrize("ascii_rows", [0, 30_000])
+def test_units_are_read_or_asked_about(cell, ascii_rows):
+    text = "1,Leeds,20\n" * ascii_rows + f"2,York,{cell}\n" * 300
+    assert outcome(text, "cp1252", "en") in ("right", "asked")
+    assert read_text(text.encode("cp1252"), "windows-1252") == Document(text)
+
+
+def test_a_guess_is_named_and_a_question_names_both_readings():
+    data = "имя;город\nИван;Москва\n".encode("cp1251")
+    document = read_text(data, language="ru")
+    assert (document.guessed_encoding, document.notes) == (
+        "windows-1251",
+        ["The encoding was guessed to be windows-1251."],
+    )
+    with pytest.raises(UnknownEncodingError, match="may be in windows-1251 or in windows-1252, which differ in line 2"):
+        read_text(b"1\n" + data, language="en")
+    assert read_text("name\tKöln\n".encode("utf-16-le")).guessed_encoding == "utf-16le"
+
+
+def test_the_locale_stands_in_for_an_unknown_language(monkeypatch):
+    monkeypatch.setattr("meshmoe.core.system.system.language", lambda: "zh_TW.UTF-8")
+    assert read_text("姓名,城市\n張三,臺北\n李四,高雄\n".encode("big5")).guessed_encoding == "big5"
+
+
+@given(st.sampled_from(CELLS), st.integers(1, 40), st.integers(1, 40), st.sampled_from([b"", b"\xef\xbb\xbf"]))
+@example(("en", "cp1252", "café"), 120, 1, b"")
+def test_a_file_that_is_partly_utf8_is_asked_about(kind, utf8_lines, legacy_lines, mark):
+    language, encoding, line = kind
+    data = mark + f"{line}\n".encode() * utf8_lines + f"{line}\n".encode(encoding) * legacy_lines
+    with pytest.raises(UnknownEncodingError, match=f"is only partly UTF-8, which line {utf8_lines + 1} is not"):
+        read_text(data, language=language)
+    stated = read_text(data, "utf-8")
+    assert stated.text.startswith(f"{line}\n" * utf8_lines)
+    assert stated.notes[0] == f"Line {utf8_lines + 1} is the first that is not all UTF-8."
+
+
 @pytest.mark.parametrize(
-    ("encoding", "name", "text"),
+    ("label", "encoding", "text"),
     [
-        ("cp1252", "Windows-1252", "Name;Stadt;Preis\nMüller;Köln;12,50 €\nWeiß;Gießen;3,10 €\n"),
-        ("cp1252", "Windows-1252", "Nom;Prénom;Société\nDupont;Hélène;Crédit Agricole\nLefèvre;François;Générale\n"),
-        ("cp1252", "Windows-1252", "nombre;año\nMuñoz;2020\nPeña;2021\n"),
-        ("cp1252", "Windows-1252", "item,price\nTea,£3.50\nCake,£4.00\n"),
-        ("cp1250", "Windows-1250", "jméno;město\nDvořák;Plzeň\nČermák;Ústí nad Labem\n"),
-        ("cp1251", "Windows-1251", "имя;город\nИван;Москва\nОльга;Санкт-Петербург\n"),
-        ("cp932", "Shift JIS", "名前,都市\n田中,東京\nさとう,大阪\n"),
-        ("gbk", "GB 18030", "姓名,城市\n张三,北京\n李四,上海\n"),
-        ("utf-16-le", "UTF-16", "name\tcity\nMüller\tKöln\n"),
-        ("utf-16-le", "UTF-16", "name\tcity\n"),
+        ("ISO-8859-1", "cp1252", "“5 €”"),
+        ("gb2312", "gb18030", "朱镕基𠀀"),
+        ("windows-31j", "cp932", "①"),
+        ("euc-kr", "cp949", "똠"),
+        ("windows-874", "cp874", "ไทย"),
+        ("x-mac-roman", "mac-roman", "Köln"),
+        ("cp850", "cp850", "Köln"),
+        ("US-ASCII", "utf-8", "Köln"),
+        ("windows-1252", "utf-16", "Köln"),
     ],
 )
-def test_a_table_from_excel_is_read_and_its_encoding_is_named(encoding, name, text):
-    document = read_text(text.replace("\n", "\r\n").encode(encoding))
-    (note,) = document.notes
-    assert name in note
-    assert document.text == f"{text}\n\n[{note}]"
+def test_a_charset_means_what_it_means_to_a_browser(label, encoding, text):
+    url = f"data:text/plain;charset={label};base64,{base64.b64encode(text.encode(encoding)).decode()}"
+    assert text_document(url) == Document(text)
 
 
-def test_the_note_leads_to_a_stray_byte_in_utf_8():
-    (note,) = read_text("Grüße aus Köln\nPreis: 5".encode() + b"\xa0" + "€\n".encode()).notes
-    assert "because byte 0xA0 in line 2 is not UTF-8. If letters are wrong, remove that byte" in note
+@pytest.mark.parametrize("label", ["klingon", "punycode", "rot13", "iso-2022-cn"])
+def test_a_label_that_names_no_encoding_is_refused(label):
+    with pytest.raises(UnreadableFileError, match="name an encoding such as"):
+        read_text(b"a", label)
+
+
+@given(st.lists(st.binary(min_size=1, max_size=200), max_size=3), st.sampled_from(["", "data:text/csv;base64,"]))
+def test_base64_may_be_wrapped_or_joined_from_pieces(pieces, header):
+    whole = b"".join(pieces)
+    assert file_bytes(header + b"".join(map(base64.b64encode, pieces)).decode()) == whole
+    assert file_bytes(header + base64.encodebytes(whole).decode().replace("\n", "\r\n")) == whole
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "The invoice total is 450 euros net",
+        "name,qty\npen,4\nink,1234",
+        "name\nJohn\nMary\n",
+        "data:,SXQg",
+        "SX*Qg",
+        "é",
+    ],
+)
+def test_text_is_not_taken_for_base64(text):
+    with pytest.raises(UnreadableFileError, match="is not encoded in base64"):
+        file_bytes(text)
 
 
 @pytest.mark.parametrize("data", [b"\x7fELF\2\1\1" + bytes(9), b"\xff\xd8\xff\xe0\0\x10JFIF\0\1\1\0\0\1\0\1\0\0"])

@@ -18,40 +18,46 @@ from meshmoe.cli.chat.output import warn
 from meshmoe.core.errors import ConfigError
 from meshmoe.documents.document import PAGE_IMAGES_MAX, Document, UnreadableFileError, page_images_max
 from meshmoe.documents.extraction import read_document
-from meshmoe.documents.plain_text import read_text
+from meshmoe.documents.plain_text import UnknownEncodingError, read_text
 from meshmoe.documents.reader import is_document
 
 _IMAGE_STARTS = {"png": rb"\x89PNG", "jpeg": rb"\xff\xd8\xff", "gif": rb"GIF8[79]a.{0,12}\0", "webp": rb"RIFF.{4}WEBP"}
 
 
 class Attachment(NamedTuple):
-    """A file's name and bytes."""
+    """A file's name and bytes, and the value of ``--encoding``."""
 
     name: str
     data: bytes
+    encoding: str = ""
 
 
-def open_attachment(file: Path, option: str = "--file") -> Attachment:
+def open_attachment(file: Path, encoding: str, option: str = "--file") -> Attachment:
     """Read the file that the user has named with ``option``. Raises `ConfigError`."""
     try:
-        return Attachment(file.name, file.read_bytes())
+        return Attachment(file.name, file.read_bytes(), encoding)
     except OSError as error:
         raise ConfigError(f"{option} {file}: cannot read it: {error.strerror}") from None
 
 
-def typed_attachment(text: str) -> Attachment:
+def typed_attachment(text: str, encoding: str) -> Attachment:
     """Read the file of ``/attach``. Terminals quote or escape the path of a file that is dropped on them.
+
+    ``--encoding NAME`` before or after the path replaces ``encoding``.
 
     Raises:
         ConfigError: There is no such file, or it cannot be read.
     """
+    if option := re.search(r"^--encoding[ =](\S+) *| +--encoding[ =](\S+)$", text):
+        encoding = option[1] or option[2]
+        text = text[: option.start()] + text[option.end() :]
     if not text:
         raise ConfigError("write /attach FILE, with the path of a PDF, Word, text or image file")
     spellings = [text, text.strip("\"'").replace("'\\''", "'"), re.sub(r"\\(.)", r"\1", text)]
     path = next(filter(os.path.isfile, map(os.path.expanduser, spellings)), None)
     if path is None:
         raise ConfigError(f"/attach {text[:200]}: there is no such file")
-    return open_attachment(Path(path), "/attach")
+    return open_attachment(Path(path), encoding, "/attach")
 
 
 def is_attachment(data: bytes) -> bool:
@@ -69,12 +75,15 @@ def with_attachments(
     """
     urls = []
     texts = []
-    for name, data in attachments:
+    for name, data, encoding in attachments:
         if kind := _image_type(data):
             urls.append(f"data:image/{kind};base64,{base64.b64encode(data).decode()}")
             continue
-        text, images = _read_document(client, model, name, data) if is_document(data) else (_decoded(name, data), [])
-        urls += images
+        if is_document(data):
+            text, images = _read_document(client, model, name, data)
+            urls += images
+        elif not (text := decoded_text(name, data, encoding).text).strip():
+            raise ConfigError(f"{name} is empty")
         fence = "`" * (1 + max([2, *map(len, re.findall("`+", text))]))
         texts.append("\n".join([f"File: {name}", fence, text.removesuffix("\n"), fence]))
     parts = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
@@ -85,22 +94,20 @@ def _image_type(data: bytes) -> str | None:
     return next((kind for kind, start in _IMAGE_STARTS.items() if re.match(start, data, re.DOTALL)), None)
 
 
-def decoded_text(name: str, data: bytes) -> Document:
+def decoded_text(name: str, data: bytes, encoding: str) -> Document:
     """Decode a text file or piped text, and warn if its encoding is a guess. Raises `ConfigError`."""
+    # The option applies to all files of a message, so it must not garble those that are in UTF-8.
+    is_utf8 = not data.isascii() and data.decode(errors="ignore").encode() == data
     try:
-        document = read_text(data)
+        document = read_text(data, "" if is_utf8 else encoding)
+    except UnknownEncodingError as error:
+        options = " or ".join(f"--encoding {one}" for one in error.candidates)
+        raise ConfigError(f"{name} {error}, as with {options}") from None
     except UnreadableFileError as error:
         raise ConfigError(f"{name} {error}") from None
     for note in document.notes:
-        warn(f"{name}: {note}")
+        warn(f"{name}: {note}" + (" To change that, add --encoding NAME." if document.guessed_encoding else ""))
     return document
-
-
-def _decoded(name: str, data: bytes) -> str:
-    text = decoded_text(name, data).text
-    if not text.strip():
-        raise ConfigError(f"{name} is empty")
-    return text
 
 
 def _read_document(client: Client, model: str | None, name: str, data: bytes) -> tuple[str, list[str]]:

@@ -59,11 +59,14 @@ class Conversation:
         ConfigError: The file exists but does not contain a conversation.
     """
 
-    def __init__(self, client: Client, asked: dict[str, Any], file: Path | None, *, as_json: bool) -> None:
+    def __init__(
+        self, client: Client, asked: dict[str, Any], file: Path | None, *, as_json: bool, encoding: str = ""
+    ) -> None:
         self._client = client
         self._asked = asked
         self._file = file
         self._as_json = as_json
+        self._encoding = encoding
         self._messages = [] if file is None else read_messages(file)
         self._attached: list[tuple[list[dict[str, Any]], str]] = []
         """The images and the text of each file that goes with the next message."""
@@ -160,7 +163,7 @@ class Conversation:
         return True
 
     def _attach(self, path: str) -> None:
-        file = typed_attachment(path)
+        file = typed_attachment(path, self._encoding)
         self._attached.append(with_attachments(self._client, self._asked.get("model"), [file], ""))
         hint(f"Attached {file.name} to your next message.")
 

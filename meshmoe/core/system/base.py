@@ -335,6 +335,10 @@ class System(ABC):
     def cpu_flags(self) -> set[str]:
         """Return the CPU's instruction set extensions under their Linux names. Empty if they cannot be detected."""
 
+    def language(self) -> str:
+        """Return the name of the locale that determines legacy encodings, such as ``pl_PL.UTF-8``. It may be empty."""
+        return os.environ.get("LC_ALL") or os.environ.get("LC_CTYPE") or os.environ.get("LANG", "")
+
     def cpu_name(self) -> str:
         """Return the CPU's model, as its maker names it. Empty if the system does not report it."""
         return ""

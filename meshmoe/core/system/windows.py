@@ -14,6 +14,7 @@ assert sys.platform == "win32"
 import ctypes
 import errno
 import hashlib
+import locale
 import mmap
 import msvcrt
 import os
@@ -289,6 +290,9 @@ class Windows(System):
             present = (flags for code, flags in _PROCESSOR_FEATURES.items() if win32.IsProcessorFeaturePresent(code))
             return set().union(*present)
         return {_NUMPY_FLAGS.get(name, name.lower()) for name, is_present in features.items() if is_present}
+
+    def language(self) -> str:
+        return locale.windows_locale.get(ctypes.WinDLL("kernel32").GetSystemDefaultLCID(), "")
 
     def cpu_name(self) -> str:
         path = r"HARDWARE\DESCRIPTION\System\CentralProcessor\0"

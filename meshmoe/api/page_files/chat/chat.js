@@ -2,7 +2,7 @@
 
 import { repeat } from "../feed.js";
 import { element, onEnter, setText } from "../format.js";
-import { removableFile } from "./attachments.js";
+import { encodingMenu, removableFile, undecodedFile } from "./attachments.js";
 import { Conversation } from "./conversation.js";
 import { ModelPicker } from "./picker.js";
 import { Transcript } from "./transcript.js";
@@ -91,8 +91,8 @@ export class Chat {
     this.transcript = this.held.get(id) ?? this.newTranscript(id);
     this.open = this.transcript.conversation;
     for (const [heldId, { conversation, hasEditor }] of this.held) {
-      const { hasUnsaved, isSending, reading, refusals } = conversation;
-      if (!hasEditor && !hasUnsaved && !isSending && !reading.length && !refusals.length) this.held.delete(heldId);
+      const { hasUnsaved, isSending, hasFiles, refusals } = conversation;
+      if (!hasEditor && !hasUnsaved && !isSending && !hasFiles && !refusals.length) this.held.delete(heldId);
     }
     this.held.set(this.open.id, this.transcript);
     this.messages.append(this.transcript.box);
@@ -142,7 +142,7 @@ export class Chat {
 
   /** Unless the user has chosen a mode, use chat if the model has a chat template and completion if not. */
   modeOf(conversation) {
-    if (conversation.head.draft.files.length || conversation.reading.length) return "chat";
+    if (conversation.hasFiles) return "chat";
     return conversation.get("mode") || (this.picker.abilities(this.modelOf(conversation))?.chats === false ? "continue" : "chat");
   }
 
@@ -156,7 +156,7 @@ export class Chat {
 
   async say() {
     const { open, transcript } = this;
-    const hasContent = open.draftText.trim() || open.head.draft.files.length || open.reading.length;
+    const hasContent = open.draftText.trim() || open.hasFiles;
     if (open.progress || open.isSending || (!hasContent && this.mode.value === "chat")) return;
     if (this.mode.value === "chat" && COMMAND.test(open.draftText)) {
       this.prompt.setCustomValidity("This page has no commands: the settings are below. To send this text, begin it with a space.");
@@ -217,11 +217,14 @@ export class Chat {
     const { open } = this;
     const { files } = open.head.draft;
     const waiting = open.reading.map(({ name }) => `Reading ${name}${open.isSending ? " before sending" : ""}…`);
-    const shown = JSON.stringify([open.id, files.map(({ id }) => id), waiting]);
+    const shown = JSON.stringify([open.id, files.map(({ id }) => id), waiting, open.undecoded]);
     if (shown === this.shownFiles) return;
     this.shownFiles = shown;
+    const decoder = (file) => (encoding) => open.decode(file, encoding);
+    const menuOf = (file) => (open.sources.has(file.id) ? [encodingMenu(open.sources.get(file.id), decoder(file))] : []);
     this.files.replaceChildren(
-      ...files.flatMap((file) => removableFile(file, open.loadFile, () => open.detach(file))),
+      ...files.flatMap((file) => [...removableFile(file, open.loadFile, () => open.detach(file)), ...menuOf(file)]),
+      ...open.undecoded.flatMap((file) => undecodedFile(file, decoder(file), () => open.detach(file))),
       ...waiting.map((text) => element("span", { text, className: "muted", attributes: { role: "status" } })),
     );
   }

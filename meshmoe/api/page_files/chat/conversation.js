@@ -28,6 +28,8 @@ export class Conversation {
     this.sequence = 0;
     this.unsaved = {}; // of `draft`, `model`, `mode` and the settings, by name
     this.reading = []; // the files that are being read, each {name, done}
+    this.sources = new Map(); // by its id, the {file, encoding} of each file of the draft whose encoding can be changed
+    this.undecoded = []; // the files that wait for the user to choose their encoding, each {file, encoding, question}
     this.refusals = []; // why files were not attached, or why a message was not sent
     this.saveProblem = "";
     this.nodeProblem = "";
@@ -37,7 +39,11 @@ export class Conversation {
   }
 
   get isEmpty() {
-    return !this.turns.length && !this.draftText && !this.head.draft.files.length && !this.reading.length;
+    return !this.turns.length && !this.draftText && !this.hasFiles;
+  }
+
+  get hasFiles() {
+    return this.head.draft.files.length + this.reading.length + this.undecoded.length > 0;
   }
 
   get hasUnsaved() {
@@ -165,18 +171,23 @@ export class Conversation {
   };
 
   /** Add files to the draft, one after the other. `takesImages` resolves to whether the model reads images. */
-  attach(files, takesImages) {
+  attach(files, takesImages, encoding = "") {
     if (!this.reading.length) this.refusals = [];
     for (const file of files) {
       const entry = { name: file.name };
       const read = async () => {
-        const content = await contentOf(file, await takesImages);
-        const error = await this.enqueue(() => this.request("/files", "POST", content));
+        const content = await contentOf(file, await takesImages, encoding);
+        const error = await this.enqueue(async () => {
+          const { id } = await this.request("/files", "POST", content);
+          if (content.encoding) this.sources.set(id, { file, encoding: content.encoding });
+        });
         if (error) throw new Error(`cannot be attached: ${reason(error)}.`);
       };
       entry.done = Promise.resolve(this.reading.at(-1)?.done).then(read).catch((error) => {
         entry.isRefused = true;
-        this.refusals.push(`${file.name} ${error.message}`);
+        const problem = `${file.name} ${error.message}`;
+        if (error.needsEncoding) this.undecoded.push({ file, encoding: "", question: problem });
+        else this.refusals.push(problem);
       }).then(() => {
         this.reading.shift();
         this.onChange();
@@ -186,8 +197,18 @@ export class Conversation {
     this.onChange();
   }
 
+  /** Remove a file of the draft, or one that waits for its encoding. */
   detach(file) {
-    return this.act(() => this.request(`/files/${file.id}`, "DELETE"));
+    this.undecoded = this.undecoded.filter((other) => other !== file);
+    this.sources.delete(file.id);
+    return this.act(() => file.id && this.request(`/files/${file.id}`, "DELETE"));
+  }
+
+  /** Read such a file again in another encoding. */
+  decode(file, encoding) {
+    const source = this.sources.get(file.id) ?? file;
+    this.detach(file);
+    this.attach([source.file], false, encoding);
   }
 
   /**
@@ -205,6 +226,7 @@ export class Conversation {
     }
     if (!isRefused) {
       await this.act(async () => {
+        if (this.undecoded.length) throw new Error(`Choose the encoding of ${this.undecoded[0].file.name}, or remove it`);
         const question = await prepare();
         const files = this.head.draft.files.map(({ id }) => id);
         await this.request("/answer", "POST", { ...question, action: "send", turn: this.turns.at(-1)?.id ?? 0, files });

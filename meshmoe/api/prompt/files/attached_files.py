@@ -9,8 +9,9 @@ import trio
 from msgspec.structs import replace
 
 from meshmoe.chat.chat_body import ChatMessage
-from meshmoe.chat.content import ContentPart, file_bytes, text_document
+from meshmoe.chat.content import ContentPart
 from meshmoe.chat.errors import wrong
+from meshmoe.documents.data_urls import file_bytes, text_document
 from meshmoe.documents.document import CHARS_MAX, Document, UnreadableFileError
 from meshmoe.documents.extraction import read_document
 from meshmoe.documents.reader import is_document
@@ -89,8 +90,6 @@ class _Files:
     async def _read(self, encoded: str, where: str) -> Document | None:
         """Return a file's content. None if it is of another kind, such as an image."""
         data = await trio.to_thread.run_sync(file_bytes, encoded)
-        if data is None:
-            return None
         if not is_document(data):
             try:
                 return await trio.to_thread.run_sync(text_document, encoded)

@@ -19,7 +19,6 @@ What a client can expect of images, which a text-only model rejects:
 
 from __future__ import annotations
 
-import base64
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -31,6 +30,8 @@ import httpx2
 
 from meshmoe.chat.content import ContentPart
 from meshmoe.core.errors import ConfigError, RequestError
+from meshmoe.documents.data_urls import file_bytes
+from meshmoe.documents.document import UnreadableFileError
 from meshmoe.encoders.vision.images import IMAGE_BYTES_MAX
 
 _FETCH_TIMEOUT_S = 20.0
@@ -86,8 +87,9 @@ def image_file(image: ContentPart, places: Sequence[str] = ()) -> bytes:
     try:
         # The padding may be missing, and the alphabet may be the URL-safe one.
         standard = unquote(found.rpartition(",")[2]).replace("-", "+").replace("_", "/")
-        return base64.b64decode(standard + "==")
-    except ValueError:
+        joined = re.sub(r"\s*\n\s*", "", standard).strip().rstrip("=")
+        return file_bytes(joined + "=" * (-len(joined.rpartition("=")[2]) % 4))
+    except UnreadableFileError:
         raise RequestError(f"an image is not valid base64: {_SEND}") from None
 
 
