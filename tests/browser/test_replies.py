@@ -30,6 +30,9 @@ CELLS = {
     "`a || b`": "a || b",
     r"`a \| b`": "a | b",
     "$5": "$5",
+    "P(A|B)": "P(A|B)",
+    "{x | x > 0}": "{x | x > 0}",
+    "|x| or a || b": "|x| or a || b",
 }
 """What a model writes into a table's cell, and what the page shows there."""
 

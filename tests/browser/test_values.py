@@ -4,6 +4,7 @@ import random
 import re
 
 import pytest
+from playwright.sync_api import expect
 
 from tests.browser.support import store_chat
 
@@ -67,6 +68,21 @@ VERBATIM = [
     "if a:\n    b = 1\n\n    c = 2",
     "> 50% pass",
     "Ann <ann@example.org>",
+    "It costs 20$ … 100$, or 20$-30$",
+    "Price ($) and Tax ($)",
+    '$(date)-$(pwd), ${a}:${b} and "$x" or "$"',
+    "rated $$ or $$, and $$-$$$",
+    "4111-****-****-1234, ***-***-1234 and ***-**-5678",
+    "SELECT a.*, b.*",
+    "ignore **/node_modules/** and **/*.js, src/**",
+    "* * * * *",
+    "* 5 * * * backup",
+    "* / + -",
+    "*",
+    "#",
+    ">",
+    "don`t or can`t",
+    "边长**2 + 高**2",
 ]
 
 EMPHASIZED = {
@@ -79,6 +95,24 @@ EMPHASIZED = {
     r"2 \* 3 costs \$6": ("2 * 3 costs $6", []),
     "24[1](https://example.org)": ("24[1]", []),
     "这是**3**个, **bold**는": ("这是3个, bold는", ["3", "bold"]),
+    "**bold *and italic***, ***bold** and italic*": (
+        "bold and italic, bold and italic",
+        ["bold and italic", "and italic", "bold and italic", "bold"],
+    ),
+    "**/api** has **-5%**, **$5**, **`a*`**, **--flag** and ✅**it**'s": (
+        "/api has -5%, $5, a*, --flag and ✅it's",
+        ["/api", "-5%", "$5", "a*", "--flag", "it"],
+    ),
+    "**Ctrl**+**C** at **10**°C": ("Ctrl+C at 10°C", ["Ctrl", "C", "10"]),
+    "**kwargs and **use *args here**": ("**kwargs and use *args here", ["use *args here"]),
+    '*"Yes,"* she said—*twice.* A non-**bold**-like one': (
+        '"Yes," she said—twice. A non-bold-like one',
+        ['"Yes,"', "twice.", "bold"],
+    ),
+    "**注意：**Python很**快**2": ("注意：Python很**快**2", ["注意："]),
+    "- * matches *any* name\n- > is greater": ("* matches any name\n> is greater", ["any"]),
+    "* first\n* 5 * * * backup": ("first\n* 5 * * * backup", []),
+    "## Issue #": ("Issue #", []),
     "见 **「网」**和 *中*。": ("见 「网」和 中。", ["「网」", "中"]),
 }
 
@@ -122,6 +156,50 @@ MARKS = [
     *("```", "|", "\n|-|-|\n", "[", "]", "(", ")", "[ ] ", "!", "\\", "<", "<p>", "</p>", "<!--", "-->", "\n---\n"),
     *("0", "1", "007", "42", "a", "&", "&lt;", "&#49;", ";", "%", "/", "^", "\n[1]: https://example.org\n\n"),
 ]
+
+
+VALUES = [
+    *("{n}$", "${n}", "${n}.50", "US${n}", "{n} $", "$ {n}", "${n}-${n}", "{n}$/{n}$", "($)", "({n}$)", "$$", "$$$"),
+    *("$({w})", "${{{w}}}", "${w}", '"${w}"', "$?", "$@", "^{w}$", "${w}/${w}", "$({w}).$({w})"),
+    *(
+        "{w}.*",
+        "*.{w}",
+        "*.*",
+        "**/*.{w}",
+        "{w}/**",
+        "**/{w}/**",
+        "^.*$",
+        "[a-z]*",
+        "*",
+        "**",
+        "* * * * *",
+        "*/5 * * * *",
+    ),
+    *("{n}-****-****-{n}", "***-**-{n}", "****", "{w}***@{w}", "~{n}", "~/{w}", "{n}~{n}", "#{n}", "P(A|B)", "|{w}|"),
+]
+"""Prices, shell code, patterns and masked values, with places for a number and a word."""
+
+WORDS = ["and", "or", "costs", "to", "the", "then", "date", "HOME", "über", "цена"]
+
+PLACES = {
+    "{}": "{}",
+    "- {}": "{}",
+    "1. {}": "1. {}",
+    "## {}": "{}",
+    "> {}": "{}",
+    "**Note:** {}, *twice*": "Note: {}, twice",
+    "| a | b |\n|---|---|\n| {} | 7 |": "a\tb\n{}\t7",
+}
+"""Where prose stands in an answer, and what is then on the screen."""
+
+
+def prose(chance):
+    words = [chance.choice(WORDS)]
+    for _ in range(chance.randrange(2, 6)):
+        value = chance.choice(VALUES).format(n=chance.randrange(200), w=chance.choice(WORDS))
+        words.append((value if chance.random() < 0.8 else expression(chance)) + chance.choice(["", "", ",", "."]))
+        words.append(chance.choice(WORDS))
+    return " ".join(words)
 
 
 def expression(chance, depth=0):
@@ -184,3 +262,42 @@ def test_no_mixture_of_marks_loses_or_adds_a_digit_or_an_operator(show):
     texts = ["".join(chance.choices(MARKS, k=14)) for _ in range(2000)]
     pairs = zip(texts, show(*texts), strict=True)
     assert [(text, shown["text"]) for text, shown in pairs if values(shown["text"]) != values(text)] == []
+
+
+@pytest.mark.slow
+def test_prose_with_prices_code_patterns_and_arithmetic_is_shown_as_it_is(show):
+    chance = random.Random(0)
+    cases = [(chance.choice(list(PLACES)), prose(chance)) for _ in range(1500)]
+    cases = [(place, text) for place, text in cases if not (place.startswith("|") and " | " in text)]
+    shown = show(*(place.format(text) for place, text in cases))
+    pairs = [(PLACES[place].format(text), one["text"].strip()) for (place, text), one in zip(cases, shown, strict=True)]
+    assert [pair for pair in pairs if pair[0] != pair[1]] == []
+
+
+@pytest.mark.slow
+def test_an_answer_can_be_shown_as_plain_text_and_a_formula_is_copied_as_its_source(url, opened):
+    long = r"\frac{" + "+".join(f"x_{{{number}}}" for number in range(40)) + "}{2}"
+    answer = f"So $\\frac{{a}}{{b}}$ is **it**.\n\n$$x^2$$\n\nThen ${long}$ holds."
+    page = opened(url, permissions=["clipboard-read", "clipboard-write"])
+    store_chat(page, [{"text": "Why?", "answer": answer}])
+
+    def copied(selector):
+        page.locator(selector).first.evaluate("part => getSelection().selectAllChildren(part)")
+        page.keyboard.press("Control+c")
+        return page.evaluate("navigator.clipboard.readText()")
+
+    assert copied(".answer").split() == answer.replace("**", "").split()
+    assert copied(".formula mi") == r"$\frac{a}{b}$"
+    expect(page.locator(".formula math")).to_have_count(3)
+
+    page.set_viewport_size({"width": 360, "height": 700})
+    page.locator(".formula").last.hover()
+    page.mouse.wheel(5000, 0)
+    expect(page.locator(".formula mn", has_text="39")).to_be_in_viewport(ratio=0.9)
+    assert page.locator("#messages").evaluate("messages => messages.scrollWidth <= messages.clientWidth")
+
+    page.get_by_role("button", name="Plain text").click()
+    expect(page.locator(".answer")).to_be_hidden()
+    assert page.locator(".plain").inner_text() == answer
+    page.get_by_role("button", name="Formatted").click()
+    expect(page.locator(".answer strong")).to_be_visible()

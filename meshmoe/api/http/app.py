@@ -205,7 +205,6 @@ def _files() -> dict[str, _File]:
     - ``cytoscape`` 3.35.1: ``dist/cytoscape.min.js``
     - ``@highlightjs/cdn-assets`` 11.13.1: ``es/highlight.min.js``
     - ``marked`` 18.4.6: ``lib/marked.esm.js``
-    - ``marked-cjk-friendly`` 0.1.3: ``dist/index.js``, renamed to ``marked-cjk-friendly.js``
     - ``temml`` 0.14.0: ``dist/temml.min.js``, ``dist/Temml-Local.css`` and ``dist/Temml.woff2``
 
     The origin of the font ``stretching-signs.woff2`` is in its license file.

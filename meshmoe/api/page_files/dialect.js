@@ -10,11 +10,6 @@ export const DIALECT = {
   gfm: true,
   breaks: true, // poems and addresses have single line breaks
   tokenizer: {
-    /** A single tilde means a range or "about". */
-    del(source) {
-      return source.startsWith("~~") ? false : undefined; // false asks marked's own
-    },
-
     /** Models do not escape the bars within a cell, and marked would drop the cells that a row then has too many. */
     table(source) {
       const raw = this.rules.block.table.exec(source)?.[0].replace(/\n+$/, "");
@@ -35,16 +30,36 @@ function separators(row) {
 
 const cellCount = (row) => separators(row).length + 1;
 
-/** If a row has too many cells, escape the bars in its formulas and code. What is still too much joins the last cell. */
-function fitted(row, columns, isHeader) {
-  if (cellCount(row) <= columns) return row;
+const escapeBars = (text) => text.replace(BAR, (found) => (found === "|" ? "\\|" : found));
+
+function escapeInCodeAndFormulas(row) {
   let escaped = "";
   for (let rest = row; rest;) {
     const span = /^[`$\\]/.test(rest) && (CODE.exec(rest)?.[0] ?? formulaAt(rest, escaped)?.raw);
     const piece = span || /^(?:\\.|[^`$\\]+|.)/s.exec(rest)[0];
-    escaped += span ? span.replace(BAR, (found) => (found === "|" ? "\\|" : found)) : piece;
+    escaped += span ? escapeBars(span) : piece;
     rest = rest.slice(piece.length);
   }
-  const surplus = new Set(isHeader ? [] : separators(escaped).slice(columns - 1));
-  return escaped.replace(/\|/g, (bar, index) => (surplus.has(index) ? "\\|" : bar));
+  return escaped;
+}
+
+/** The ways to escape the bars that belong to a cell, the surest first: as in P(A|B), and as in |x| or a || b. */
+const ESCAPES = [
+  escapeInCodeAndFormulas,
+  (row) => row.replace(/\([^()]*\)|\[[^[\]]*\]|\{[^{}]*\}/g, escapeBars),
+  (row) => escapeSeparators(row, (index) => /\S/.test(row[index - 1] + row[index + 1])),
+];
+
+function escapeSeparators(row, isContent) {
+  const chosen = new Set(separators(row).filter(isContent));
+  return row.replace(/\|/g, (bar, index) => (chosen.has(index) ? "\\|" : bar));
+}
+
+/** Escape bars until a row has no more cells than there are columns. What is still too much joins the last cell. */
+function fitted(row, columns, isHeader) {
+  let fit = row;
+  for (const escape of ESCAPES) {
+    if (cellCount(fit) > columns && cellCount(escape(fit)) >= columns) fit = escape(fit);
+  }
+  return isHeader ? fit : escapeSeparators(fit, (_, number) => number >= columns - 1);
 }

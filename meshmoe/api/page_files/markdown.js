@@ -2,17 +2,17 @@
 // the output is never interpreted. Nothing is loaded from other hosts: images become links.
 
 import { DIALECT } from "./dialect.js";
+import { EMPHASIS } from "./emphasis.js";
 import { button, copyText, element } from "./format.js";
-import { LITERALS } from "./literals.js";
+import { LITERALS, isBullet } from "./literals.js";
 import { MATH, formula } from "./math.js";
 import hljs from "./vendor/highlight.min.js";
-import cjkFriendly from "./vendor/marked-cjk-friendly.js";
 import { Marked } from "./vendor/marked.esm.js";
 
 const DEPTH_MAX = 30;
 const COLORED_CHARS_MAX = 30_000; // longer code would take too long, because it is colored again at each update while it grows
 const ESCAPED_BY_HIGHLIGHTER = { "&amp;": "&", "&lt;": "<", "&gt;": ">", "&quot;": "\"", "&#x27;": "'" };
-const marked = new Marked(cjkFriendly(), LITERALS, MATH, DIALECT); // later options are asked first
+const marked = new Marked(EMPHASIS, LITERALS, MATH, DIALECT); // later options are asked first
 
 /** Streamed Markdown in `container`. Only its end is parsed again, which preserves the scroll position and selection. */
 export class Markdown {
@@ -122,9 +122,18 @@ function markerOf({ raw }) {
 
 /** An item keeps its marker, where a browser would count on, drop leading zeros, or show a bullet. */
 function listItem(item, depth) {
-  const made = element("li", { className: item.task && "task", children: blocks(item.tokens, depth) });
+  const made = element("li", { className: item.task && "task", children: blocks(contentOf(item), depth) });
   if (markerOf(item)) made.style.listStyleType = `"${markerOf(item)} "`;
   return made;
+}
+
+/** A line has only one marker, so a further sign is text, as in "- * matches any name". So is a star that is no bullet. */
+function contentOf({ raw, text, tokens }) {
+  const hasOwnStar = /^ *\* +[^\n]*\*/.test(raw) && !isBullet(/.*/.exec(raw)[0]);
+  if (!hasOwnStar && !/^[-+*>#][ \t]/.test(text)) return tokens;
+  const [line] = /.*/.exec(text);
+  const first = { type: "text", tokens: marked.Lexer.lexInline(hasOwnStar ? `* ${line}` : line, marked.defaults) };
+  return [first, ...partsOf(text.slice(line.length))];
 }
 
 /** Only in a cell is <br> a line break, because Markdown has no other way to write one there. */

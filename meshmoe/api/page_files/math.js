@@ -1,14 +1,19 @@
 // Formulas in a model's output: finds TeX between dollar signs or brackets, and has Temml turn it into MathML.
 
 import { element } from "./format.js";
+import { UNSPACED, isInWord, textOf } from "./words.js";
 
 const CHARS_MAX = 5000;
 
-const DISPLAYED = /^(?:\$\$((?:\\[^]|[^\\])+?)\$\$|\\\[((?:\\[^]|[^\\])+?)\\\])/;
+const DISPLAYED = /^(?:\$\$((?:\\[^]|[^\\])+?)\$\$(?!\$)|\\\[((?:\\[^]|[^\\])+?)\\\])/;
 const OPENING = /\n {0,3}(?:\$\$|\\\[) *\n/;
 // Pandoc's rule keeps prices apart from formulas: no space inside either dollar sign, and no digit after the second.
-const INLINE = /^(?:\$(?![\s$])((?:\\.|[^\\$`\n])*?(?:\\\S|[^\s\\$`]))\$(?!\w)|\\\(((?:\\[^]|[^\\])+?)\\\))/;
+// By the rule of words.js, the second also begins no other word, and neither is only mentioned in quotes or brackets.
+const INLINE = /^(?:\$(?![\s$)\]},;:?@#"'/])((?:\\.|[^\\$`\n])*?(?:\\\S|[^\s\\$`([{"/]))\$(?![\w({@#$])|\\\(((?:\\[^]|[^\\])+?)\\\))/;
 const SPACED = /^\$ ([^$`\n]+) \$(?! ?\d|[\w$])/; // as Qwen writes them
+// In a formula, a word has an operator or nothing on each side. In prose, it has a space and then another word or value.
+const WORD_IN_PROSE = /\p{L}{2}[\p{Pe}"'.,;:!?]* +(?![-+*/=<>×·÷≈≤≥≠|] )|(?<! [-+*/=<>×·÷≈≤≥≠|]) +[\p{Ps}"']*\p{L}{2}/u;
+const PRICE_AND_WORDS = new RegExp(String.raw`^\d[\d,.]*(?: +\p{L}{2}|.*(?:${UNSPACED}|…))`, "u");
 
 function token(type, pattern, source, isDisplayed) {
   const match = pattern.exec(source.slice(0, CHARS_MAX));
@@ -17,19 +22,28 @@ function token(type, pattern, source, isDisplayed) {
 
 /** Return the token of a formula at the start of `source`, if there is one. `before` is the text that precedes it. */
 export function formulaAt(source, before) {
-  if (/^\$\d[\d,.]* +\p{L}{2}/u.test(source)) return undefined; // a price with words after it
   if (/^\\\[[\w\s,.]*\\\]/.test(source)) return undefined; // escaped brackets, as around a citation
   const spaced = token("math", SPACED, source, false);
-  if (spaced) return isTex(spaced.text, before) ? spaced : undefined;
-  return token("math", DISPLAYED, source, true) ?? token("math", INLINE, source, false);
+  const found = spaced ?? token("math", DISPLAYED, source, true) ?? token("math", INLINE, source, false);
+  if (!found || before.endsWith("$")) return undefined;
+  if (isInWord(before) && !/^[\\^_]/.test(found.text)) return undefined; // 20$, but not CO$_2$
+  if (source[0] === "\\" || /\\[a-zA-Z]/.test(found.text)) return found;
+  return isProse(found.text) || (spaced && (/\d $/.test(before) || !isEquation(found.text))) ? undefined : found;
 }
 
-/** Tell a formula from the words between two prices or two shell prompts. */
-function isTex(text, before) {
-  if (/[\\^]/.test(text)) return true;
-  const words = text.replace(/\{[^}]*\}/g, "").match(/\p{L}+/gu) ?? [];
+const withoutGroups = (text) => text.replace(/(?<=[_^])\{[^}]*\}/g, "");
+
+/** Tell the words between two prices or two shell variables from a formula, which has operators between its words. */
+function isProse(text) {
+  if (!/[\p{L}\p{N}\\]|^[-+=<>]$/u.test(text) || PRICE_AND_WORDS.test(text)) return true;
+  return WORD_IN_PROSE.test(withoutGroups(text).trim()) || /^\s+\p{L}{2,}\s+$/u.test(text);
+}
+
+/** Dollar signs with spaces inside, which Pandoc would leave alone, need a power or short variables between them. */
+function isEquation(text) {
+  const words = withoutGroups(text).match(/\p{L}+/gu) ?? [];
   const lettersMax = /[=<>_+(]/.test(text) ? 2 : 1;
-  return words.length > 0 && words.every((word) => word.length <= lettersMax) && !/\d $/.test(before.slice(-2));
+  return text.includes("^") || (words.length > 0 && words.every((word) => word.length <= lettersMax));
 }
 
 /** A formula on lines of its own is a block, or its lines could pass for lists and headings. */
@@ -49,7 +63,7 @@ const extensions = [
     name: "math",
     level: "inline",
     start: (source) => /\$|\\[[(]/.exec(source)?.index,
-    tokenizer: (source, earlier) => formulaAt(source, earlier.at(-1)?.raw ?? ""),
+    tokenizer: (source, earlier) => formulaAt(source, textOf(earlier)),
   },
 ];
 
@@ -77,5 +91,22 @@ export function formula({ raw, text, isDisplayed }) {
     named.removeAttribute("href");
   }
   if (isDisplayed) made.tabIndex = 0; // it may scroll
+  made.dataset.source = raw.trim();
   return made;
+}
+
+/** Handle a copy event, so that the selected formulas are copied whole and as TeX. Their characters lack the structure. */
+export function copyWithSources(event) {
+  const selection = getSelection();
+  if (selection.isCollapsed) return;
+  const range = selection.getRangeAt(0);
+  const formulas = [...document.querySelectorAll(".formula")].filter((one) => range.intersectsNode(one));
+  if (!formulas.length) return;
+  if (formulas[0].contains(range.startContainer)) range.setStartBefore(formulas[0]);
+  if (formulas.at(-1).contains(range.endContainer)) range.setEndAfter(formulas.at(-1));
+  const typeset = formulas.map((one) => [...one.childNodes]);
+  for (const one of formulas) one.replaceChildren(element("span", { text: one.dataset.source, className: "unset" }));
+  event.clipboardData.setData("text/plain", selection.toString().trim());
+  formulas.forEach((one, i) => one.replaceChildren(...typeset[i]));
+  event.preventDefault();
 }

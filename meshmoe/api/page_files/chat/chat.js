@@ -2,6 +2,7 @@
 
 import { repeat } from "../feed.js";
 import { element, onEnter, setText } from "../format.js";
+import { copyWithSources } from "../math.js";
 import { encodingMenu, removableFile, undecodedFile } from "./attachments.js";
 import { Conversation } from "./conversation.js";
 import { ModelPicker } from "./picker.js";
@@ -37,6 +38,7 @@ export class Chat {
     this.held = new Map(); // by id, the transcripts of the open conversation and of those with something unfinished
     this.listenToForm();
     this.listenForFiles(find("view-chat"), find("attach"), find("file"));
+    root.addEventListener("copy", copyWithSources);
     const each = () => [...this.held.values()];
     addEventListener("pagehide", () => each().forEach(({ conversation }) => conversation.saveBeforeClosing()));
     addEventListener("beforeunload", (event) => each().some((one) => one.hasEditor || one.conversation.isAtRisk) && event.preventDefault());

@@ -23,6 +23,8 @@ export class Exchange {
     this.who = element("span");
     this.after = element("span", { className: "after" });
     this.copy = button("Copy", () => copyText(this.turn.answer, this.copy));
+    this.plain = element("div", { className: "plain unset", attributes: { dir: "auto", hidden: "" } });
+    this.toggle = button("Plain text", () => this.showPlain(this.plain.hidden));
     this.goOn = button("Continue", ask("continue"));
     this.again = button("Regenerate", ask("regenerate"));
     this.shorten = button("Leave out the oldest turns", ask("shorten"));
@@ -30,10 +32,10 @@ export class Exchange {
     this.divider = element("p", { className: "divider", children: [
       "The model does not get the turns above. ", button("Include them", () => actions.change({ first: 0 })),
     ] });
-    const foot = element("div", { className: "foot", children: [this.versionSwitch(), this.copy, this.goOn, this.again, this.after, this.shorten] });
+    const foot = element("div", { className: "foot", children: [this.versionSwitch(), this.copy, this.toggle, this.goOn, this.again, this.after, this.shorten] });
     if (chatting) {
       this.sent = element("div", { className: "sent", children: [sentMessage(turn, actions.loadFile), this.edit] });
-      this.parts = [this.sent, element("div", { className: "message theirs", children: [this.who, this.fold, this.answer, foot] })];
+      this.parts = [this.sent, element("div", { className: "message theirs", children: [this.who, this.fold, this.answer, this.plain, foot] })];
     } else {
       this.copy.before(this.edit);
       const alone = turn.parent ? [element("span", { text: "Completed without the turns above", className: "who" })] : [];
@@ -82,6 +84,7 @@ export class Exchange {
     this.edit.hidden = isBusy;
     this.again.hidden = isBusy;
     this.copy.hidden = isRunning || !turn.answer;
+    this.toggle.hidden = !this.markdown || !turn.answer;
     this.goOn.hidden = isBusy || !isLast || !turn.is_cut || !turn.answer || turn.is_full;
     this.shorten.hidden = isBusy || !isLast || !turn.is_full || !canShorten;
     const index = turn.versions.indexOf(turn.id);
@@ -92,12 +95,21 @@ export class Exchange {
     this.root.classList.remove("orphan");
   }
 
+  /** Show the answer as the model has written it, or else as Markdown. */
+  showPlain(isPlain) {
+    this.plain.hidden = !isPlain;
+    this.answer.hidden = isPlain;
+    setText(this.plain, isPlain ? this.turn.answer : "");
+    setText(this.toggle, isPlain ? "Formatted" : "Plain text");
+  }
+
   showText(isRunning) {
     const { answer, reasoning } = this.turn;
     this.fold.hidden = !reasoning;
     setText(this.summary, isRunning && !answer ? "Thinking" : "Reasoning");
     const hasGrown = this.thoughts.text || this.markdown?.text;
     this.thoughts.show(reasoning);
+    this.showPlain(!this.plain.hidden);
     if (this.markdown) this.markdown.show(answer);
     else setText(this.answer, answer);
     if (this.wasRunning && !isRunning && hasGrown) {
