@@ -66,6 +66,9 @@ from meshmoe.state.settings import NodeSettings
 _DECODING_S = 0.5
 """Moving weights yield for this long after a decode step for a peer."""
 
+_RESUMED_BYTES_MIN = 256 << 20
+"""Small experts of less than this in all are fetched again in moments, so their plan is not stored."""
+
 _SHARING_BYTES = 32 << 20
 """What a shared model takes beyond a local one: custody, placement, speed measurements and the servers for peers."""
 
@@ -353,8 +356,7 @@ async def open_worker(
         sizing = await plan.size_kv_cache(engine, network.peers, lambda: custody.budget.size_of(custody.wanted))
         known = replace(placement_sizes(source.source, model.dtype, model.rounded), needs=needs)
         network.peers.row_bytes = known.row_bytes
-        # Experts that are too small for files of their own are fetched again in moments.
-        is_large = min(model.expert_bytes) >= SIZE_BYTES_MIN
+        is_large = min(model.expert_bytes) >= SIZE_BYTES_MIN or known.total_bytes >= _RESUMED_BYTES_MIN
         plans = None
         if is_large or source.planned:
             fits = custody.budget.size_of(source.planned) <= custody.budget.memory_bytes

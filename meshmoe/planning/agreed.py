@@ -18,6 +18,7 @@ from meshmoe.core.virtual_clock import Clock
 from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Floats, Machine, Mask, ModelBytes, OwnUse
+from meshmoe.mesh.placement.neighborhood import SITE_RTT_S, neighborhood
 from meshmoe.mesh.placement.planner import (
     Changed,
     MessageReceived,
@@ -140,25 +141,35 @@ class PlannedMesh:
 
     def _tell_all(self) -> None:
         """Deliver the current state to every planner, as gossip would."""
-        names = list(self.planners)
-        plans = dict(self._plans)
-        for name in names:
-            self._clock.after(_DELAY_S, partial(self._see, name, names, plans))
+        for name in self.planners:
+            self._clock.after(_DELAY_S, partial(self._see, name, dict(self._plans)))
 
-    def _see(self, me: NodeId, names: list[NodeId], plans: Mapping[NodeId, Plan]) -> None:
-        self._feed(me, self._sight(me, names, plans))
+    def _see(self, me: NodeId, plans: Mapping[NodeId, Plan]) -> None:
+        if me in self.planners:
+            self._feed(me, self._sight(me, list(self.planners), plans))
 
     def _sight(self, me: NodeId, names: list[NodeId], plans: Mapping[NodeId, Plan]) -> PlannerView:
         graph: nx.Graph[NodeId] = nx.Graph()
+        neighbors = self._neighbors(me, names)
         wrong = np.random.default_rng([self._seed, 1, *me.encode()]).normal(0, self._noise, len(self._graph))
         for name, error in zip(self._graph, wrong, strict=True):
-            if name in names:
+            if name in neighbors:
                 machine: Machine = self._graph.nodes[name][MACHINE_KEY]
                 read_s = machine.read_s * (1.0 if name == me else float(np.exp(error)))
                 graph.add_node(name, **{MACHINE_KEY: replace(machine, read_s=read_s)})
-        graph.add_edges_from((a, b, link) for a, b, link in self._graph.edges(data=True) if a in graph and b in graph)
-        known_plans = {name: plan for name, plan in plans.items() if name in graph}
+        graph.add_edges_from(self._graph.subgraph(neighbors).edges(data=True))
+        known_plans = {name: plan for name, plan in plans.items() if name in names}
         return PlannerView(graph, known_plans, dict(self.demand), self._use[me], True)
+
+    def _neighbors(self, me: NodeId, names: list[NodeId]) -> set[NodeId]:
+        """Return a node's neighborhood, or all running nodes if it is connected only through others."""
+
+        def near(name: NodeId) -> list[NodeId]:
+            return [peer for peer, link in self._graph[name].items() if link["rtt_s"] < SITE_RTT_S]
+
+        capacity_bytes = {name: self._graph.nodes[name][MACHINE_KEY].memory_bytes for name in names}
+        found = neighborhood(me, capacity_bytes, self.model.total_bytes, near)
+        return set(found if nx.is_connected(self._graph.subgraph(found)) else names)
 
 
 def agreed(

@@ -178,6 +178,7 @@ class _Placement:
         self.observer = host.observer
         self.peers = peers
         self.serves = True
+        self.computes = True  # Only nodes with requests have routes here, and their pauses are short.
 
     @property
     def is_moving(self) -> bool:

@@ -59,6 +59,7 @@ from meshmoe.mesh.membership.events import (
 from meshmoe.mesh.membership.machine import Membership
 from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
 from meshmoe.mesh.placement.planner import Follow, Planner, PlannerEvent, PublishPlan, Wake
+from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 
 _WRITE_S = 0.02
 """The maximum time to write the state file."""
@@ -426,9 +427,11 @@ class PlannerPart:
         generation: int,
         model: ModelBytes,
         last: Mask | None = None,
+        before: PlannerSnapshot | None = None,
     ) -> None:
         self.model = model
-        self.planner = Planner(name, model, np.random.default_rng([generation, *name.encode()]), process.now_s, last)
+        rng = np.random.default_rng([generation, *name.encode()])
+        self.planner = Planner(name, model, rng, process.now_s, last, before)
         self._process = process
         self._node = node
         self.on_follow: Callable[[Follow], None] = lambda _: self.follow()

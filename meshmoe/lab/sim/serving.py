@@ -31,6 +31,7 @@ from meshmoe.mesh.pace import RECHECK_S, Pace, weights_share
 from meshmoe.mesh.placement.cost.inputs import Link, Machine, Mask, MeshCosts, ModelBytes, OwnUse, count_calls
 from meshmoe.mesh.placement.observer import MeshObserver
 from meshmoe.mesh.placement.planner import Follow
+from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.slowdown import Slowdown
 from meshmoe.network.transfers.transfer import PIECE_TIMEOUT_S
 from meshmoe.sharing.weights.unit_server import Readers
@@ -81,7 +82,7 @@ class ServingWorld(World):
         counts: How often each noteworthy event has happened.
         planned_s: The last time at which a plan changed.
         stalled_s: For how long requests have waited for experts.
-        last_plans: What each node resumes when it restarts.
+        last_plans, settled: What each node resumes when it restarts.
     """
 
     def __init__(self, rng: Random, model: ModelBytes, truth: Truth, say: Callable[[str], None] | None = None) -> None:
@@ -94,6 +95,7 @@ class ServingWorld(World):
         self.planned_s = 0.0
         self.stalled_s = 0.0
         self.last_plans: dict[NodeId, Mask] = {}
+        self.settled: dict[NodeId, PlannerSnapshot | None] = {}
         self.use_model(model)
 
     def use_model(self, model: ModelBytes) -> None:
@@ -198,7 +200,8 @@ class ServingNode(SimNode):
         self._inputs = CustodyInputs(self.custody.machine, self.custody.feed, maps=True)
         self.custody.is_held = True
         last = self.world.last_plans.get(self.name)
-        self.placement = PlannerPart(self.process, self, self.name, self.generation, self.world.model, last)
+        before = None if last is None else self.world.settled.get(self.name)
+        self.placement = PlannerPart(self.process, self, self.name, self.generation, self.world.model, last, before)
         self.placement.on_follow = self._take_plans
         self.process.after(1.0, self._step)
 
@@ -301,7 +304,10 @@ class ServingNode(SimNode):
         world.counts["complete"] = int(not lacking or world.counts["complete"] > 0)
 
     def _plan(self) -> None:
-        if self.placement is None or not self.observer.take_plan_news(self.use.version):
+        assert self.placement is not None
+        self.world.settled[self.name] = self.placement.planner.settled
+        is_active = not self.placement.planner.quiet or self.decodes
+        if not self.observer.take_plan_news(self.use.version, is_active=is_active):
             return
         timing = self.observer.is_timing(lambda peers: peers if self.world.truth.is_wired else ())
         self.placement.feed(self.observer.planner_view(self.use, timing=timing))

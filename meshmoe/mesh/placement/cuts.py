@@ -153,9 +153,11 @@ class StagePrices:
             for order in orders:
                 balanced = balanced_routes(home, hop_s, units_s, order, head_s)[-1]
                 found.append(np.repeat(balanced, np.diff([*begins, len(usual)])))
+        # A route without a peer has no stages to balance, and the engine has no pipeline's times for it.
+        pipelines = [route for route in (*found, *present) if (route != home).any()]
         cuts = {
             route.tobytes(): route
-            for route in (*found, *present)
+            for route in pipelines
             if (route != usual).any() and is_fit[route, np.arange(len(route))].all() and self._has_memory(route, usual)
         }
         return list(cuts.values())[:_CUTS_MAX]

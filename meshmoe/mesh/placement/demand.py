@@ -245,6 +245,8 @@ class DemandKeeper:
 
     def news(self, now: float) -> tuple[Demand, ...]:
         """Return the entries to publish. Layers whose rates have changed take turns, a few per call."""
+        if self._first_s == math.inf:  # This node has had no requests.
+            return ()
         counted = self.rates(now)
         rates = pack_rates(smoothed(counted, self._unseen())).astype(np.int16)
         off = np.abs(rates - self._told).max(axis=1) > _NEWS_STEPS

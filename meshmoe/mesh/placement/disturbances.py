@@ -6,6 +6,7 @@ once it has lasted longer than a disturbance.
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Any
 
@@ -43,10 +44,11 @@ class Disturbances:
         for one, other, link in graph.edges(data=True):
             pair = frozenset((one, other))
             if "exchange" in link:
-                offered[pair] = now, {key: link[key] for key in _GROUP_KEYS if key in link}
+                offered[pair] = math.inf, {key: link[key] for key in _GROUP_KEYS if key in link}
             elif pair in self._offered and self._offered[pair][0] > recent_s:
-                offered[pair] = self._offered[pair]
-                link.update(offered[pair][1])
+                until_s, offer = self._offered[pair]
+                offered[pair] = min(until_s, now), offer
+                link.update(offer)
         self._offered = offered
         return replace(view, graph=graph)
 

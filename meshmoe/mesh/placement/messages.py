@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 from msgspec import Meta
 
-from meshmoe.core.messages import CallMessage, NodeName
+from meshmoe.core.messages import CallMessage, Message, NodeName
 from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
 
 type Held = Annotated[bytes, Meta(max_length=16_384)]
@@ -29,14 +29,14 @@ class PlanRow(msgspec.Struct, frozen=True, array_like=True):
 class PlanProposal(CallMessage, frozen=True, tag="plan"):
     """Proposes new experts for these nodes. It is sent to each of them."""
 
-    rows: Annotated[dict[NodeName, PlanRow], Meta(max_length=64)]
+    rows: Annotated[dict[NodeName, PlanRow], Meta(max_length=256)]
 
 
 class PlanAnswer(CallMessage, frozen=True, tag="planned"):
     """The reply to a `PlanProposal`. After ``yes``, the node waits for the `PlanDecision`.
 
-    ``busy`` means that the node is considering another proposal, ``old`` that its plan has changed since, and ``loss``
-    that it sees no gain in its own view.
+    ``busy`` means that the node is considering another proposal, ``old`` that it sees other nodes or plans, and
+    ``loss`` that it sees no gain in its own view.
     """
 
     answer: Answer
@@ -48,7 +48,17 @@ class PlanDecision(CallMessage, frozen=True, tag="plan-decided"):
     done: bool
 
 
-PLAN_MESSAGES = (PlanProposal, PlanAnswer, PlanDecision)
+class SearchBegan(Message, frozen=True, tag="plan-search"):
+    """Tells a node's neighbors that it searches for a better plan, so that they need not."""
+
+
+class SearchEnded(Message, frozen=True, tag="plan-searched"):
+    """Ends a search. If it found no better plan, ``kept`` is a digest of the nodes and plans that it has covered."""
+
+    kept: Annotated[bytes, Meta(max_length=16)] | None = None
+
+
+PLAN_MESSAGES = (PlanProposal, PlanAnswer, PlanDecision, SearchBegan, SearchEnded)
 
 
 def pack_held(held: Mask) -> bytes:

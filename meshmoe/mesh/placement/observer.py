@@ -6,7 +6,7 @@ A node's drivers and the life-cycle simulator both use it, so the simulator deci
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -14,11 +14,12 @@ import numpy as np
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.mesh.gossip.messages import Grouping
 from meshmoe.mesh.gossip.store import NodeView, View
-from meshmoe.mesh.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes, OwnUse
+from meshmoe.mesh.placement.cost.inputs import UNKNOWN, Link, Mask, MeshCosts, ModelBytes, OwnUse
 from meshmoe.mesh.placement.view import MovingSignal, PlannerView, planner_view_of, resident_experts
 
 _PLAN_REFRESH_S = 10.0
-"""Interval at which the planner gets fresh link and demand figures, which change without a notification."""
+"""Interval at which the planner gets fresh link and demand figures, which change without a notification. An
+idle node whose plan has settled needs none."""
 
 ROUTE_REFRESH_S = 5.0
 GROUP_REFRESH_S = 10.0
@@ -26,6 +27,9 @@ GROUP_REFRESH_S = 10.0
 
 _MOVING_REFRESH_S = 3.0
 """Interval at which routes and groups follow arriving weights. Each pass takes time in proportion to all experts."""
+
+_LINK_FACTOR = 1.5
+"""Routes follow a link at once when its round trip or its bandwidth has changed by this factor."""
 
 
 @dataclass
@@ -69,6 +73,11 @@ class MeshObserver:
         self._plan = _Decision()
         self._routes = _Decision()
         self._group = _Decision()
+        self._routed_links: dict[NodeId, Link] = {}
+        self._layer_bits = [
+            int.from_bytes(np.packbits(row, bitorder="little").tobytes(), "little") for row in model.exists
+        ]
+        self._completeness: tuple[int | None, bool] = None, False
 
     @property
     def is_moving(self) -> bool:
@@ -83,6 +92,17 @@ class MeshObserver:
         if self.moving.lasted_s(now_s) > _MOVING_REFRESH_S:
             return -1 - int(now_s / _MOVING_REFRESH_S)
         return self._view.holders_version
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether every expert is resident on some node."""
+        if self._completeness[0] != self._view.holders_version:
+            lacking = dict(enumerate(self._layer_bits))
+            for view in self._view.nodes.values():
+                for layer, bitmap in view.holdings.items():
+                    lacking[layer] = lacking.get(layer, 0) & ~int.from_bytes(bitmap, "little")
+            self._completeness = self._view.holders_version, not any(lacking.values())
+        return self._completeness[1]
 
     def trusted_peers(self) -> list[NodeId]:
         """Return the peers that routes may use, by name."""
@@ -119,8 +139,16 @@ class MeshObserver:
 
     def planner_view(self, use: OwnUse, *, timing: bool) -> PlannerView:
         """Return a snapshot of the mesh. The arguments are the attributes of `PlannerView` that gossip lacks."""
-        view = planner_view_of(self._node, self._model, dict(self._view.nodes), self._link, use)
-        return replace(view, timing=timing, moving=self.is_moving)
+        return self.prepare_view(use, timing=timing)()
+
+    def prepare_view(self, use: OwnUse, *, timing: bool) -> Callable[[], PlannerView]:
+        """Take a snapshot, and return a function for any thread that makes a `planner_view` of it."""
+        views = dict(self._view.nodes)
+        links = {name: self._link(name) for name in views if name != self._node}
+        is_moving = self.is_moving
+        return lambda: replace(
+            planner_view_of(self._node, self._model, views, links.get, use), timing=timing, moving=is_moving
+        )
 
     def prepare_costs(
         self, use: OwnUse, nodes: Collection[NodeId], prompt_rows: float | None = None
@@ -129,31 +157,45 @@ class MeshObserver:
 
         ``nodes`` must include this node, which must serve. ``prompt_rows`` is as for `PlannerView.mesh`.
         """
-        view = self.planner_view(use, timing=False)
+        make_view = self.prepare_view(use, timing=False)
         views = dict(self._view.nodes)
 
         def compute() -> tuple[MeshCosts, Mask]:
-            mesh = view.pessimistic().mesh(self._model, prompt_rows=prompt_rows)
+            mesh = make_view().pessimistic().mesh(self._model, prompt_rows=prompt_rows)
             mesh = mesh.part([at for at, name in enumerate(mesh.nodes) if name in nodes])
             return mesh, np.stack([resident_experts(self._model, views[name]) for name in mesh.nodes])
 
         return compute
 
-    def take_plan_news(self, demand_version: int) -> bool:
-        """Return whether the planner needs a new snapshot. Checking for a change is much cheaper than a snapshot."""
+    def take_plan_news(self, demand_version: int, *, is_active: bool) -> bool:
+        """Return whether the planner needs a new snapshot. Checking for a change is much cheaper than a snapshot.
+
+        A node ``is_active`` while it computes, or while its planner has a pass ahead.
+        """
         seen = [
             (name, view.generation, view.info, view.plan and view.plan.version, view.group and view.group.links)
             for name, view in self._view.nodes.items()
         ]
-        return self._plan.renew((seen, demand_version, self.is_moving), self._clock(), _PLAN_REFRESH_S)
+        are_linked = all(self._link(name) is not None for name in self._view.nodes if name != self._node)
+        inputs = seen, are_linked, demand_version, self.is_moving
+        return self._plan.renew(inputs, self._clock(), _PLAN_REFRESH_S if is_active else math.inf)
 
-    def take_route_news(self, rtt_s: Callable[[NodeId], float]) -> bool:
-        """Return whether routes are due. Gossip changes constantly, but rarely affects them."""
+    def take_route_news(self, *, computes: bool) -> bool:
+        """Return whether routes are due. Gossip changes constantly, but rarely affects them.
+
+        Demand and measured times change without a notification, but only while this node ``computes``.
+        """
         peers = self.trusted_peers()
-        published = [view.info for view in self._view.nodes.values()]
-        distances = [round(2 * math.log2(max(rtt_s(name), 1e-6))) for name in peers]
-        inputs = self.holders_version(), peers, distances, self.groups(), published
-        return self._routes.renew(inputs, self._clock(), ROUTE_REFRESH_S)
+        # No request can be served yet: test_no_routes_are_computed_while_the_first_experts_arrive.
+        is_filling = not computes and self.is_moving and not self.is_complete
+        if is_filling and self._routes.inputs is not None and self._routed_links.keys() <= set(peers):
+            return False
+        links = {name: self._link(name) or UNKNOWN for name in peers}
+        if links.keys() != self._routed_links.keys() or _differ(links, self._routed_links):
+            self._routed_links = links
+        published = [(view.info, view.load and view.load.longest_route) for view in self._view.nodes.values()]
+        inputs = self.holders_version(), self.is_complete, self._routed_links, self.groups(), published
+        return self._routes.renew(inputs, self._clock(), ROUTE_REFRESH_S if computes else math.inf)
 
     def take_group_news(self, own_part: object, *, decodes: bool) -> bool:
         """Return whether this node's group is due. ``own_part`` changes with the node's part in groups."""
@@ -165,6 +207,11 @@ class MeshObserver:
     def retry_group(self) -> None:
         """Make the group due again, because the last decision could not be carried out."""
         self._group.inputs = None
+
+
+def _differ(links: Mapping[NodeId, Link], before: Mapping[NodeId, Link]) -> bool:
+    pairs = (pair for name, link in links.items() for pair in zip(link, before[name], strict=True))
+    return any(max(pair) > _LINK_FACTOR * min(pair) for pair in pairs)
 
 
 def _is_staying(view: NodeView) -> bool:

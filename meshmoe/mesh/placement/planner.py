@@ -1,17 +1,17 @@
 """The state machine with which nodes agree on one plan. It does no I/O, and `search.plan` does the search.
 
-    a new node    has its links timed, and takes the experts that best complement the others, without asking them
+    new nodes     have their links timed. One of them chooses the experts of all, which best complement the others'
     a restart     resumes the node's last plan, and waits for the other nodes to do the same
-    every node    in turn, after any change, searches for the best plan for its neighborhood:
-                    nothing is clearly better:   it waits for the next change
+    a change      makes the neighborhood's first node search for the best plan, or the next one if that does not:
+                    nothing is clearly better:   it tells the others (`searches`), and all wait for the next change
                     only its own experts move:   it applies the plan
                     others' experts move too:    PROPOSAL ->    each node evaluates it with its own view
                                                      <- yes     and waits; or it replies "loss", "busy" or "old"
                                                  DECISION ->    all apply it if all said yes, and otherwise none does
 
-A node plans when the members or their plans have changed, when its workload has changed or its counts have doubled,
-when the predicted time of the present plan has drifted by the margin, and every few minutes while there are requests.
-While weights move, and after a requested restart (`restart_hold`), a plan that works is left alone.
+A change is one of the members or their plans, of a node's workload, or of the present plan's predicted time by the
+margin. While there are requests, a search also follows every few minutes.
+While weights move, and after a restart (`restart_hold`), a plan that works is left alone.
 
 Plans are gossiped, so each planning pass starts from the previous result. Views differ, but a proposer must see a gain
 of the margin, and each affected node must also see a gain, so the mesh converges.
@@ -20,9 +20,9 @@ A plan only says where weights should be. Custody decides when they may be dropp
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cached_property
 
 import msgspec
 import networkx as nx
@@ -32,27 +32,34 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
 from meshmoe.mesh.gossip.messages import Plan, PlanMove
 from meshmoe.mesh.membership.events import Send
-from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes, nearest
-from meshmoe.mesh.placement.cost.request_time import Contributions, contributions, request_times
-from meshmoe.mesh.placement.cost.token_time import layers_held, worth
+from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes
+from meshmoe.mesh.placement.cost.token_time import layers_held
 from meshmoe.mesh.placement.disturbances import Disturbances
+from meshmoe.mesh.placement.judging import awaits_speeds, may_resume, move_of, sees_gain
 from meshmoe.mesh.placement.messages import (
     Answer,
     PlanAnswer,
     PlanDecision,
     PlanProposal,
     PlanRow,
+    SearchBegan,
+    SearchEnded,
     pack_held,
     unpack_held,
 )
+from meshmoe.mesh.placement.report import PlanReport
 from meshmoe.mesh.placement.restart_hold import NodeSnapshot, PlannerSnapshot, RestartHold
-from meshmoe.mesh.placement.search.plan import best_plan, cost_s, first_choice, shrunk, works
+from meshmoe.mesh.placement.search.plan import best_plan, cost_s, first_plan, shrunk, works
+from meshmoe.mesh.placement.searches import Searches
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView
 from meshmoe.mesh.rendezvous import rendezvous_scores
 
 _FOLLOW_S = 0.5
 """The minimum interval between two `Follow` effects for changes in other nodes' plans."""
+
+_AGAIN_S = 0.5
+"""A proposal is repeated after this long to a node that has not yet received the gossip that it is based on."""
 
 
 @dataclass(frozen=True)
@@ -120,13 +127,24 @@ type PlannerEffect = Send | PublishPlan | Changed | Follow
 
 @dataclass
 class _Proposal:
-    """This node's open proposal: each affected node's experts, the missing replies, its deadline and its effect."""
+    """This node's open proposal.
 
-    id: int
-    held: dict[NodeId, Mask]
+    Attributes:
+        message: What the affected nodes are sent.
+        own: This node's experts under it; None if they stay.
+        waits: The nodes that have not accepted yet.
+        move: Its effect; None for a first plan.
+        unasked, ask_s: The nodes that have not been asked yet or have replied "old", and when to ask them.
+        until_s: Its deadline, from the first time that it is sent.
+    """
+
+    message: PlanProposal
+    own: Mask | None
     waits: set[NodeId]
-    until_s: float
-    move: PlanMove
+    move: PlanMove | None
+    unasked: set[NodeId]
+    ask_s: float
+    until_s: float = np.inf
 
 
 @dataclass(frozen=True)
@@ -137,30 +155,7 @@ class _Promise:
     peer: NodeId
     held: Mask
     until_s: float
-    move: PlanMove
-
-
-@dataclass
-class PlanReport:
-    """What each node contributes under a plan. The results take a while, and are computed when they are first read."""
-
-    node: NodeId | None = None
-    mesh: MeshCosts | None = None
-    held: Mask | None = None
-
-    @cached_property
-    def worth_s(self) -> dict[NodeId, float | None]:
-        """Each node's contribution to the time per token; see `meshmoe.mesh.placement.cost.token_time.worth`."""
-        if self.mesh is None or self.held is None:
-            return {}
-        return dict(zip(self.mesh.nodes, worth(self.mesh, self.held), strict=True))
-
-    @cached_property
-    def contributions(self) -> Contributions | None:
-        """What the others contribute to the requests of ``node``. None unless the plan holds the whole model."""
-        if self.mesh is None or self.held is None or not self.mesh.is_complete(self.held):
-            return None
-        return contributions(self.mesh, self.held, self.mesh.nodes.index(self.node))
+    move: PlanMove | None
 
 
 class Planner:
@@ -183,7 +178,7 @@ class Planner:
             rng: Chooses the search's starts and the proposals' ids.
             now: Monotonic seconds.
             last: The node's experts by the last plan of its previous run, if it has about as much memory as then.
-            before: The `snapshot` of that run, if it has ended with a requested restart.
+            before: The `snapshot` of that run if it has ended with a requested restart, and otherwise its `settled`.
         """
         # The experts of the last plan are on disk already: test_a_mesh_comes_back_from_a_power_cut_as_it_was.
         self._last = last
@@ -192,6 +187,8 @@ class Planner:
         self._rng = rng
         self._began_s = now
         self._view: PlannerView | None = None
+        self._mesh: MeshCosts | None = None
+        """The costs of that view, once they have been needed."""
         self._disturbances = Disturbances()
         self._hold = RestartHold()
         if before is not None:
@@ -200,6 +197,9 @@ class Planner:
         self._wired: list[list[NodeId]] = []
         """Both are from the latest view in which this node serves."""
         self._cause: tuple[object, ...] = ()
+        self._state = b""
+        """A digest of the neighborhood's nodes and plans, which is the same on all of them."""
+        self._plans_for_others = True
         self._planned_s = -np.inf
         self._planned_cost_s: float | None = None
         """When this node last found no better plan, and the cost of the plan then. None while a pass is pending."""
@@ -209,13 +209,16 @@ class Planner:
         self._promise: _Promise | None = None
         self._rows: dict[NodeId, tuple[Plan, Mask]] = {}
         """The other nodes' published plans, each with its decoded mask."""
+        self.searches = Searches()
         self.held: Mask = np.zeros(model.expert_bytes.shape, bool)
         self.version = 0
         """Version of this node's plan; 0 without one."""
         self.quiet = False
-        """Whether this node has found no better plan since the last change."""
+        """Whether this node or a neighbor has found no better plan since the last change."""
         self.use_version = 0
         """The `OwnUse.version` with which this node last found no better plan."""
+        self.settled: PlannerSnapshot | None = None
+        """The mesh for which it last found no better plan."""
         self.last_move: tuple[float, PlanMove] | None = None
         """When this node last saw any node's plan change by agreement, and what that achieves."""
         self.report = PlanReport()
@@ -242,6 +245,8 @@ class Planner:
     def next_deadline(self) -> float:
         """When to `Wake` next."""
         ends = [each.until_s for each in (self._proposal, self._promise) if each is not None]
+        if self._proposal is not None:
+            ends.append(self._proposal.ask_s)
         return min(self._follow_s if self.version else np.inf, *ends, np.inf if ends else self._replan_s)
 
     def handle(self, event: PlannerEvent, now: float) -> list[PlannerEffect]:
@@ -261,10 +266,14 @@ class Planner:
             self._promise = None
         if self._proposal is not None and now >= self._proposal.until_s:
             self._decide(self._proposal, now, out, done=False)
+        if self._proposal is not None and now >= self._proposal.ask_s:
+            self._ask(self._proposal, now, out)
         if now >= self._replan_s and self._promise is None and self._proposal is None:
             self._replan_s = np.inf
             if self._view is not None and self._node in self._view.graph:
                 self._replan(self._view, now, out)
+        if self._proposal is None and (now < self._replan_s or self._promise is not None):
+            out += self.searches.end(self._state if self.quiet else None)
         if now >= self._follow_s and self.version:
             self._follow_s = np.inf
             out.append(self._follow())
@@ -273,14 +282,20 @@ class Planner:
     # -- when to plan ------------------------------------------------------------
 
     def _see(self, view: PlannerView, now: float) -> None:
-        before = set(self._rows)
+        gone = set() if self._view is None else set(self._view.graph) - set(view.graph)
+        has_lost_plans = not gone.isdisjoint(self._rows)
+        self.searches.forget(gone)
         self._view = view
+        self._mesh = None
         for name in [name for name in self._rows if name not in view.plans]:
             del self._rows[name]
+            self._follow_s = min(self._follow_s, now + _FOLLOW_S)
         for name, plan in view.plans.items():
             known = self._rows.get(name)
             if name != self._node and (known is None or known[0] != plan):  # versions restart with the process
-                self.report = PlanReport()  # It describes the placement before this plan.
+                self._follow_s = min(self._follow_s, now + _FOLLOW_S)
+                if name in view.graph:
+                    self.report = PlanReport()  # It describes the placement before this plan.
                 if known is not None and plan.move is not None:
                     self.last_move = now, plan.move
                 try:
@@ -289,12 +304,15 @@ class Planner:
                     self._rows[name] = plan, np.zeros_like(self.held)
         described = nx.get_node_attributes(view.graph, MACHINE_KEY)
         machines = {name: (one.memory_bytes, one.spans) for name, one in described.items()}
-        plans = {name: plan for name, (plan, _) in self._rows.items()}
+        plans = {name: plan for name, (plan, _) in self._rows.items() if name in machines}
         wired = sorted(map(sorted, nx.get_edge_attributes(view.graph, "exchange")))
         if self._node in machines:
             held = {name: plan.held for name, plan in plans.items()}
             self._nodes = {name: NodeSnapshot(*machine, held.get(name)) for name, machine in machines.items()}
             self._wired = wired
+        # A machine measures other speeds after a reboot: test_restarts_in_turn_change_no_plan.
+        if has_lost_plans and self.settled is not None and self._hold.before(now) is None:
+            self._hold.begin(self.settled, now)
         self._hold.observe(now, is_moving=view.moving)
         awaits = view.starting and self._last is not None
         timing = view.timing and not self.version
@@ -305,7 +323,8 @@ class Planner:
             self._cause = ()
             self._replan_s = np.inf
         elif cause != self._cause or (self._replan_s == np.inf and self._is_outdated(view, now)):
-            self._replan_s = now + self._wait_s(view, gone=bool(before - machines.keys()), now=now)
+            self._state = self._digest(view)
+            self._replan_s = now + self._wait_s(view, now, gone=has_lost_plans)
             self._cause = cause
             self._planned_cost_s = None
             self.quiet = False
@@ -316,6 +335,10 @@ class Planner:
         if self.version:
             nodes[self._node] = msgspec.structs.replace(nodes[self._node], held=pack_held(self.held))
         return PlannerSnapshot(nodes, self._wired, self.use_version if self.quiet else None)
+
+    def _digest(self, view: PlannerView) -> bytes:
+        state = sorted(self._present().nodes.items()), self._wired, sorted(view.unmeasured)
+        return hashlib.blake2b(msgspec.msgpack.encode(state), digest_size=16).digest()
 
     def _is_outdated(self, view: PlannerView, now: float) -> bool:
         """Return whether a pass is needed although the members and their plans are the same."""
@@ -329,34 +352,38 @@ class Planner:
             return True
         # A better plan can appear while the current one costs the same:
         # test_a_busy_mesh_plans_again_although_its_plan_costs_the_same.
-        if now >= self._planned_s + SETTINGS.review_s and any(rates.any() for rates in view.demand.values()):
+        if now >= self._planned_s + SETTINGS.review_s and _busy(view):
             return True
-        mesh, current = self._part(view.mesh(self._model))
+        mesh, current = self._placement(view)
         # A drift of the predicted time shows that speeds or the workload have changed:
         # test_a_drift_away_from_the_plan_causes_a_planning_pass.
         return SETTINGS.is_faster(*sorted([cost_s(mesh, current, current), self._planned_cost_s]))
 
-    def _wait_s(self, view: PlannerView, *, gone: bool, now: float) -> float:
+    def _is_back(self, now: float) -> bool:
+        """Return whether the nodes and plans are those from before a recent restart."""
+        before = self._hold.before(now)
+        return before is not None and before.has_same_nodes(self._present())
+
+    def _is_searched(self, view: PlannerView) -> bool:
+        """Return whether a neighbor's search has made this node's own unnecessary."""
+        # Only a node's own search sees its routing sample: test_a_node_searches_for_the_routing_that_only_it_knows.
+        if view.use.version != self.use_version and len(_busy(view)) <= 1:
+            return False
+        return self.searches.has_kept(self._state)
+
+    def _wait_s(self, view: PlannerView, now: float, *, gone: bool = False) -> float:
         """Return the delay until this node's next planning pass, if nothing else changes."""
-        names = sorted(view.graph)
-        if not self.version and self._last is not None:
-            return 0.0
         if not self.version:
-            # The first choice cannot account for unknown nodes: test_a_new_node_hears_of_the_others_before_it_chooses.
-            hears_s = 0.0 if view.whole else max(0.0, self._began_s + 3 * SETTINGS.first_choice_s - now)
-            # A group needs other experts than a pipeline:
-            # test_the_first_plan_waits_for_the_links_to_be_timed_but_not_for_ever.
-            if view.timing:
-                hears_s = max(hears_s, self._began_s + SETTINGS.timing_s_max - now)
-            # Nodes that chose at the same time would take the same layers:
-            # test_nodes_that_start_together_take_different_layers.
-            return hears_s + SETTINGS.first_choice_s * [name for name in names if name not in self._rows].index(
-                self._node
-            )
-        placed = np.any([self.held, *(held for _, held in self._rows.values())], axis=0)
-        urgent = bool((self._model.exists & ~placed).any()) and len(self._rows) + 1 == len(names)
+            return 0.0 if self._last is not None else self._first_wait_s(view, now)
+        is_back = self._is_back(now) and works(*self._placement(view))
+        if is_back or (self._is_searched(view) and not self._is_over(view)):
+            return 0.0
         # Requests wait while an expert has no holder: test_experts_without_a_holder_get_one_within_seconds.
-        if urgent:
+        urgent = bool((self._model.exists & ~self._current(view).any(axis=0)).any())
+        # Their first plan is about to change everything: test_nodes_that_start_together_get_one_first_plan.
+        if self._newcomers(view):
+            wait_s = SETTINGS.return_s
+        elif urgent:
             wait_s = SETTINGS.urgent_s
         # A node that has gone may be rebooting: test_the_copies_of_a_rebooting_peer_are_not_replaced.
         elif gone:
@@ -371,41 +398,73 @@ class Planner:
             wait_s = max(
                 wait_s, self._began_s + (SETTINGS.starting_s_max if view.starting else SETTINGS.return_s) - now
             )
+        # Nodes with requests come first, because they know most about them.
+        busy = _busy(view)
+        names = sorted(view.graph, key=lambda name: (name not in busy, name))
         # Nodes that planned at the same time would each rely on the other's old plan:
         # test_nodes_that_both_page_everything_do_not_release_the_same_experts.
-        return wait_s + SETTINGS.turn_s * names.index(self._node)
+        return max(wait_s, self.searches.wait_s(now)) + SETTINGS.turn_s * names.index(self._node)
+
+    def _first_wait_s(self, view: PlannerView, now: float) -> float:
+        # The first plan cannot account for unknown nodes: test_a_new_node_hears_of_the_others_before_it_chooses.
+        until_s = now if view.whole else self._began_s + SETTINGS.hearing_s_max
+        # A group needs other experts than a pipeline:
+        # test_the_first_plan_waits_for_the_links_to_be_timed_but_not_for_ever.
+        if view.timing:
+            until_s = self._began_s + SETTINGS.first_plan_s_max
+        # A node that stores the model loses little by a later change, and others may be waiting for it:
+        # test_a_new_node_waits_for_those_that_start_with_it_unless_it_stores_the_model.
+        if view.starting and not view.graph.nodes[self._node][MACHINE_KEY].stores_model:
+            until_s = self._began_s + SETTINGS.first_plan_s_max
+        # Nodes that chose at the same time would each search: test_nodes_that_start_together_get_one_first_plan.
+        return max(until_s - now, self.searches.wait_s(now)) + SETTINGS.turn_s * self._newcomers(view).index(self._node)
 
     # -- planning ------------------------------------------------------------
 
-    def _part(self, mesh: MeshCosts, *others: NodeId) -> tuple[MeshCosts, Mask]:
-        """Return the costs of this node's neighborhood, and its placement under the current plans."""
-        places = set(nearest(mesh, mesh.nodes.index(self._node), SETTINGS.neighbors))
-        part = mesh.part(places | {mesh.nodes.index(name) for name in others})
+    def _newcomers(self, view: PlannerView) -> list[NodeId]:
+        """Return the nodes of the neighborhood that have no plan yet, by name."""
+        versions = self._versions()
+        return sorted(name for name in view.graph if not versions.get(name))
+
+    def _current(self, view: PlannerView) -> Mask:
+        """Return the neighborhood's placement under the current plans."""
         nothing = np.zeros_like(self.held)
         rows = {name: held for name, (_, held) in self._rows.items()} | {self._node: self.held}
-        return part, np.stack([rows.get(name, nothing) for name in part.nodes])
+        return np.stack([rows.get(name, nothing) for name in view.graph])
+
+    def _placement(self, view: PlannerView) -> tuple[MeshCosts, Mask]:
+        """Return the costs of the latest view, and the `_current` placement."""
+        if self._mesh is None:
+            self._mesh = view.mesh(self._model)
+        return self._mesh, self._current(view)
+
+    def _is_over(self, view: PlannerView) -> bool:
+        """Return whether this node's plan exceeds its capacity."""
+        mesh, _ = self._placement(view)
+        return bool(self._model.expert_bytes[self.held].sum() > mesh.capacity_bytes[mesh.nodes.index(self._node)])
 
     def _versions(self) -> dict[NodeId, int]:
         return {name: plan.version for name, (plan, _) in self._rows.items()} | {self._node: self.version}
 
     def _replan(self, view: PlannerView, now: float, out: list[PlannerEffect]) -> None:
-        mesh, current = self._part(view.mesh(self._model))
+        mesh, current = self._placement(view)
         before = self._hold.before(now)
         # Another search would move weights for a restart: test_restarts_in_turn_change_no_plan.
-        if before is not None and before.has_same_nodes(self._present()) and works(mesh, current):
+        if before is not None and self._is_back(now) and works(mesh, current):
             if (before.wired, before.use_version) == (self._wired, view.use.version):
                 self._rest(view, mesh, current, now)
             return
+        if not self.version and self._last is None:
+            self._plan_first(view, now, out)
+            return
         me = mesh.nodes.index(self._node)
-        is_over = mesh.held_bytes(current)[me] > mesh.capacity_bytes[me]
-        is_unsure = _awaits_speeds(view, mesh, current)
+        is_over = self._is_over(view)
+        is_unsure = awaits_speeds(view, mesh, current)
         own = None
         # This node took on more only because its peers were late:
         # test_a_machine_that_comes_back_late_from_a_power_cut_finds_the_old_plan.
-        if self._last is not None and (not self.version or (is_over and self._may_resume(mesh, current, self._last))):
+        if self._last is not None and (not self.version or (is_over and may_resume(mesh, current, me, self._last))):
             own = self._last
-        elif not self.version:
-            own = first_choice(mesh, current, me, self._rng)
         # A new node may be slower than this one's disk: test_a_fast_machine_keeps_paging_beside_a_slow_one.
         elif is_over and not (is_unsure and works(mesh, current)):
             own = shrunk(mesh, current, me)
@@ -418,21 +477,72 @@ class Planner:
         if (view.moving or is_unsure) and works(mesh, current):
             return
         self._hold.end()
-        proposed, gain = best_plan(mesh, current, self._rng)
-        # A smaller gain may be an error of measurement: test_a_gain_that_may_be_noise_moves_no_weights.
-        if gain < SETTINGS.margin:
+        # All would find about the same: test_a_change_costs_a_search_or_two_however_many_nodes_there_are.
+        if self._is_searched(view):
             self._rest(view, mesh, current, now)
+        elif self._may_search(view, now, out):
+            proposed, gain = best_plan(mesh, current, self._rng)
+            # A smaller gain may be an error of measurement: test_a_gain_that_may_be_noise_moves_no_weights.
+            if gain < SETTINGS.margin:
+                self._rest(view, mesh, current, now)
+            else:
+                movers = np.flatnonzero((proposed != current).any(axis=(1, 2)))
+                self._propose(
+                    {mesh.nodes[at]: proposed[at] for at in movers}, move_of(mesh, current, proposed), now, out
+                )
+
+    def _plan_first(self, view: PlannerView, now: float, out: list[PlannerEffect]) -> None:
+        """Choose the first experts of this node, and propose those of the other new ones."""
+        newcomers = self._newcomers(view) if self._plans_for_others else [self._node]
+        if len(newcomers) > 1 and not self._may_search(view, now, out):
             return
-        moves = [at for at in range(len(proposed)) if (proposed[at] != current[at]).any()]
-        held = {mesh.nodes[at]: proposed[at] for at in moves}
-        others = held.keys() - {self._node}
-        number = int(self._rng.integers(1, 1 << 62))
-        self._proposal = _Proposal(number, held, set(others), now + SETTINGS.answer_s, _move(mesh, current, proposed))
+        mesh, current = self._placement(view)
+        proposed = first_plan(mesh, current, [mesh.nodes.index(name) for name in newcomers], self._rng)
+        rows = zip(mesh.nodes, proposed, current, strict=True)
+        # If they do not accept it, this node begins without them: test_a_new_node_does_not_wait_for_a_silent_one.
+        self._plans_for_others = False
+        self._propose({name: new for name, new, old in rows if name in newcomers or (new != old).any()}, None, now, out)
+        if self.version:
+            self._see(view, now)
+
+    def _may_search(self, view: PlannerView, now: float, out: list[PlannerEffect]) -> bool:
+        """Return whether the neighbors know that this node searches. If not, it tells them and goes on later."""
+        if self.searches.is_searching:
+            return True
+        messages = self.searches.begin(name for name in view.graph if name != self._node)
+        if messages:
+            out += messages
+            self._replan_s = now
+        return not messages
+
+    def _propose(
+        self, held: Mapping[NodeId, Mask], move: PlanMove | None, now: float, out: list[PlannerEffect]
+    ) -> None:
+        """Ask the nodes whose experts would change. If that is only this one, apply the plan."""
         versions = self._versions()
         rows = {str(name): PlanRow(versions.get(name, 0), pack_held(each)) for name, each in held.items()}
-        out += [Send(peer, PlanProposal(number, rows)) for peer in sorted(others)]
+        message = PlanProposal(int(self._rng.integers(1, 1 << 62)), rows)
+        others = held.keys() - {self._node}
+        # It is sent at the next event, because a search takes a while, and ``now`` is the time of its start.
+        self._proposal = _Proposal(message, held.get(self._node), set(others), move, set(others), now)
         if not others:
             self._decide(self._proposal, now, out, done=True)
+
+    def _ask(self, proposal: _Proposal, now: float, out: list[PlannerEffect]) -> None:
+        """Send a proposal unless it is outdated. Repeating it to nodes whose gossip was behind saves a search."""
+        if self._view is None or not self._is_current(self._view, proposal.message):
+            self._decide(proposal, now, out, done=False)
+            return
+        out += [Send(peer, proposal.message) for peer in sorted(proposal.unasked)]
+        proposal.unasked.clear()
+        proposal.ask_s = np.inf
+        proposal.until_s = min(proposal.until_s, now + SETTINGS.answer_s)
+
+    def _is_current(self, view: PlannerView, proposal: PlanProposal) -> bool:
+        """Return whether a proposal is based on the nodes and plans that this node sees."""
+        versions = self._versions()
+        rows = proposal.rows.items()
+        return all(name in view.graph and versions.get(NodeId(name), 0) == row.version for name, row in rows)
 
     def _rest(self, view: PlannerView, mesh: MeshCosts, current: Mask, now: float) -> None:
         """Keep the present plan until something changes, and update what the status says about it."""
@@ -441,26 +551,21 @@ class Planner:
         self._planned_cost_s = cost_s(mesh, current, current)
         self.quiet = True
         self.use_version = view.use.version
+        self.settled = self._present()
         self.report = PlanReport(self._node, mesh, current)
-
-    def _may_resume(self, mesh: MeshCosts, current: Mask, last: Mask) -> bool:
-        """Return whether this node can go back to its last run's plan, because the other nodes have come late."""
-        me = mesh.nodes.index(self._node)
-        proposed = current.copy()
-        proposed[me] = last
-        fits = self._model.expert_bytes[last].sum() <= mesh.capacity_bytes[me]
-        if not fits or (proposed.any(axis=0) < current.any(axis=0)).any():
-            return False
-        return SETTINGS.is_no_slower(cost_s(mesh, proposed, proposed), cost_s(mesh, current, current))
+        self.searches.use_results()
 
     def _decide(self, proposal: _Proposal, now: float, out: list[PlannerEffect], *, done: bool) -> None:
         """Finish this node's proposal, and send the decision to the affected nodes."""
         self._proposal = None
-        movers = sorted(proposal.held.keys() - {self._node})
-        out += [Send(peer, PlanDecision(proposal.id, done)) for peer in movers]
-        if done and self._node in proposal.held:
-            self._adopt(proposal.held[self._node], None, proposal.move, now, out)
-        self._replan_s = now + SETTINGS.calm_s + SETTINGS.turn_s * float(self._rng.uniform(0, 1 + len(self._rows)))
+        movers = sorted(proposal.message.rows.keys() - {self._node})
+        out += [Send(NodeId(peer), PlanDecision(proposal.message.id, done)) for peer in movers]
+        out += self.searches.end(None) if done else []
+        if done and proposal.own is not None:
+            self._adopt(proposal.own, None, proposal.move, now, out)
+        # Two nodes whose proposals have collided must not try again at the same time.
+        apart_s = SETTINGS.turn_s * float(self._rng.uniform(0, len(self._nodes)))
+        self._replan_s = now + (SETTINGS.calm_s + apart_s if self.version else SETTINGS.urgent_s)
 
     def _adopt(
         self, held: Mask, proposer: NodeId | None, move: PlanMove | None, now: float, out: list[PlannerEffect]
@@ -488,54 +593,64 @@ class Planner:
             case PlanProposal():
                 answer = self._answer(peer, message, now)
                 out.append(Send(peer, PlanAnswer(message.id, answer)))
-            case PlanAnswer() if self._proposal is not None and message.id == self._proposal.id:
-                self._proposal.waits.discard(peer)
-                if message.answer != "yes":
-                    self._decide(self._proposal, now, out, done=False)
-                    self._refused(message.answer, now)
-                elif not self._proposal.waits:
-                    self._decide(self._proposal, now, out, done=True)
+            case PlanAnswer() if self._proposal is not None and message.id == self._proposal.message.id:
+                self._take_answer(self._proposal, peer, message.answer, now, out)
             case PlanDecision() if (held := self._promise) is not None and (held.id, held.peer) == (message.id, peer):
                 self._promise = None
                 if message.done:
                     self._adopt(held.held, peer, held.move, now, out)
+                    self._replan_s = now + SETTINGS.calm_s  # Until then, the next view brings the others' parts.
+            case SearchBegan() | SearchEnded():
+                self.searches.hear(peer, message, now)
+                self._reschedule(now)
 
-    def _refused(self, answer: Answer, now: float) -> None:
-        """Stop proposing if a peer sees no gain, because asking again would get the same answer."""
-        if answer == "loss" and self._view is not None and self._node in self._view.graph:
-            self._rest(self._view, *self._part(self._view.mesh(self._model)), now)
+    def _reschedule(self, now: float) -> None:
+        """Move this node's next pass behind a neighbor's search, or take over its result."""
+        view = self._view
+        if view is None or not self._cause or self.searches.is_searching:
+            return
+        if self._replan_s < np.inf or self._is_searched(view):
+            self._replan_s = now + self._wait_s(view, now)
+
+    def _take_answer(
+        self, proposal: _Proposal, peer: NodeId, answer: Answer, now: float, out: list[PlannerEffect]
+    ) -> None:
+        if answer == "yes":
+            proposal.waits.discard(peer)
+            if not proposal.waits:
+                self._decide(proposal, now, out, done=True)
+        elif answer == "old":
+            proposal.unasked.add(peer)
+            proposal.ask_s = min(proposal.ask_s, now + _AGAIN_S)
+        else:
+            self._decide(proposal, now, out, done=False)
+        # Asking again would get the same answer. That peer may find a plan that all accept.
+        if answer == "loss" and self.version and self._view is not None and self._node in self._view.graph:
+            self._rest(self._view, *self._placement(self._view), now)
+            out += self.searches.end(self._state, dissenter=peer)
 
     def _answer(self, peer: NodeId, proposal: PlanProposal, now: float) -> Answer:
         """Evaluate a proposal against the current plans, using this node's own view."""
         view = self._view
         if self._promise is not None or self._proposal is not None:
             return "busy"
-        movers = [NodeId(name) for name in proposal.rows]
-        if view is None or self._node not in movers or not all(name in view.graph for name in movers):
+        if view is None or self._node not in proposal.rows or not self._is_current(view, proposal):
             return "old"
-        versions = self._versions()
-        if any(versions.get(NodeId(name), 0) != row.version for name, row in proposal.rows.items()):
-            return "old"
-        mesh, current = self._part(view.mesh(self._model), *movers)
+        mesh, current = self._placement(view)
+        movers = [mesh.nodes.index(NodeId(name)) for name in proposal.rows]
         proposed = current.copy()
         try:
-            for name, row in proposal.rows.items():
-                proposed[mesh.nodes.index(NodeId(name))] = unpack_held(row.held, self._model)
+            proposed[movers] = [unpack_held(row.held, self._model) for row in proposal.rows.values()]
         except ValueError:
             return "old"
-        is_over = mesh.held_bytes(proposed) > mesh.limit_bytes
-        if any(is_over[at] for at, name in enumerate(mesh.nodes) if name in movers):
+        if (mesh.held_bytes(proposed) > mesh.limit_bytes)[movers].any():
             return "old"
-        # The proposer's view may be wrong, and plans must not go back and forth:
-        # test_who_sees_no_gain_refuses_and_nothing_happens.
-        if cost_s(mesh, proposed, current) >= cost_s(mesh, current, current):
-            return "loss"
         me = mesh.nodes.index(self._node)
-        # The proposer would ask again after each undoing: test_a_node_fetches_no_layer_only_to_drop_it.
-        if _would_undo(mesh, current, proposed, me):
+        # A new node has nothing to lose, and needs experts before it can measure what it would judge by.
+        if self.version and not sees_gain(mesh, current, proposed, me):
             return "loss"
-        held = proposed[me]
-        self._promise = _Promise(proposal.id, peer, held, now + SETTINGS.promise_s, _move(mesh, current, proposed))
+        move = move_of(mesh, current, proposed) if self.version else None
+        self._promise = _Promise(proposal.id, peer, proposed[me].copy(), now + SETTINGS.promise_s, move)
         return "yes"
 
     # -- weights ------------------------------------------------------------
@@ -563,35 +678,9 @@ def in_order_of_succession(held: Mapping[NodeId, Mask]) -> dict[ExpertId, tuple[
     }
 
 
-def _awaits_speeds(view: PlannerView, mesh: MeshCosts, current: Mask) -> bool:
-    """Return whether a node has yet to measure its speed with the experts of its plan.
-
-    While no node has measured, all count as equal, and only a move is waited for.
-    """
-    if view.moving or view.unmeasured >= set(mesh.nodes):
-        return view.moving and bool(view.unmeasured)
-    return any(name in view.unmeasured and held.any() for name, held in zip(mesh.nodes, current, strict=True))
-
-
-def _would_undo(mesh: MeshCosts, current: Mask, proposed: Mask, node: int) -> bool:
-    """Return whether a node would shrink its part of a plan again, and thereby lose the gain over one that works."""
-    if not works(mesh, current) or mesh.held_bytes(proposed)[node] <= mesh.capacity_bytes[node]:
-        return False
-    kept = shrunk(mesh, proposed, node)
-    if kept is None:
-        return False
-    later = proposed.copy()
-    later[node] = kept
-    return not SETTINGS.is_faster(cost_s(mesh, later, current), cost_s(mesh, current, current))
-
-
-def _move(mesh: MeshCosts, current: Mask, proposed: Mask) -> PlanMove:
-    """Return what a plan achieves. If it gives an expert its first holder, the current time is only a penalty."""
-    moved_bytes = int(mesh.held_bytes(proposed & ~current).sum())
-    if (proposed.any(axis=0) & ~current.any(axis=0)).any():
-        return PlanMove(0, 0, moved_bytes)
-    before_ns, after_ns = (round(1e9 * request_times(mesh, held).mean_s(mesh)) for held in (current, proposed))
-    return PlanMove(before_ns, after_ns, moved_bytes)
+def _busy(view: PlannerView) -> set[NodeId]:
+    """Return the nodes that have had requests lately."""
+    return {name for name, rates in view.demand.items() if rates.any()}
 
 
 def _experts(mask: Mask) -> tuple[ExpertId, ...]:

@@ -34,13 +34,15 @@ class _PlacementConfig:
         urgent_s: The same while an expert has no planned holder.
         return_s: The same after a node has gone, or this node has restarted. A lower value moves weights for a reboot.
         starting_s_max: How long a restarted node keeps its plan while others are still starting.
-        turn_s: The further delay per node, so that nodes plan in turn. It must exceed the time of a planning pass.
-        first_choice_s: The delay between new nodes' first choices, in which gossip spreads each choice.
-        timing_s_max: The longest that a new node waits for its links to be timed, which decide what it fetches.
+        turn_s: The further delay per node, so that nodes plan in turn. It must exceed the delay of gossip.
+        search_s_max: The longest that a node waits for a neighbor's search. A lower value repeats a slow node's.
+        hearing_s_max: The longest that a new node waits to learn of all others before its first plan.
+        first_plan_s_max: The longest that it waits for others that are starting, and for its links to be timed. Both
+            decide what it fetches, so a lower value makes it fetch experts only to exchange them.
         review_s: The interval at which a busy node plans although nothing has changed. Each pass takes CPU time.
         answer_s: How long a proposer waits for replies.
         promise_s: How long a node that has accepted waits for the decision. It must exceed ``answer_s``.
-        neighbors: The least number of nodes that a planning pass covers. More take longer, and find better plans.
+        neighbors: The least number of nodes in a neighborhood. More take longer to plan for, and find better plans.
         group_failed_s: The first pause before a member that has failed is invited again.
         group_slow_s: The least pause before a group that has measured slow twice is tried again.
         group_retry_moves: Trying it again moves its experts. The pause is at least this many times as long as that.
@@ -59,8 +61,9 @@ class _PlacementConfig:
     return_s: float = 15.0
     starting_s_max: float = 120.0
     turn_s: float = 1.0
-    first_choice_s: float = 0.5
-    timing_s_max: float = 6.0
+    search_s_max: float = 20.0
+    hearing_s_max: float = 1.5
+    first_plan_s_max: float = 6.0
     review_s: float = 300.0
     answer_s: float = 6.0
     promise_s: float = 9.0

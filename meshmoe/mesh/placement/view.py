@@ -10,7 +10,7 @@ import networkx as nx
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.mesh.gossip.messages import RATES, Load, NodeInfo, Plan, unpack_bitmap
+from meshmoe.mesh.gossip.messages import RATES, Load, NodeInfo, Plan
 from meshmoe.mesh.gossip.reach import are_linked
 from meshmoe.mesh.gossip.store import NodeView, reaches_of
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
@@ -29,6 +29,7 @@ from meshmoe.mesh.placement.cost.inputs import (
     OwnUse,
 )
 from meshmoe.mesh.placement.cost.routing_sample import sample_of
+from meshmoe.mesh.placement.neighborhood import SITE_RTT_S, neighborhood
 from meshmoe.mesh.placement.settings import SETTINGS
 
 _UNMEASURED_SLOWER = 20.0
@@ -41,13 +42,18 @@ such as a battery's power limit."""
 _SETTLE_S_MIN = 2.0
 """Even a single expert's move is signalled for this long, so that everything that polls the signal notices it."""
 
+_SETTLE_SHARE = 0.25
+"""The signal outlasts a move by this share of its time."""
+
+_RATES = np.array(RATES)
+
 
 class MovingSignal:
     """The one signal that weights are moving somewhere in the mesh.
 
     Moving weights slows down all nodes and links, so every estimate holds still meanwhile: speeds are not measured,
-    groups are neither judged nor changed, and a plan that works is left alone. The signal outlasts a move by as long
-    as that took, up to `PlacementConfig.settle_s`.
+    groups are neither judged nor changed, and a plan that works is left alone. The signal outlasts a long move by
+    longer, up to `PlacementConfig.settle_s`.
     """
 
     def __init__(self) -> None:
@@ -63,7 +69,7 @@ class MovingSignal:
             if now >= self._until_s:
                 self._began_s = now
             # Caches stay cold for a while after a long move: test_estimates_hold_still_for_longer_after_a_long_move.
-            self._until_s = now + min(SETTINGS.settle_s, max(_SETTLE_S_MIN, now - self._began_s))
+            self._until_s = now + min(SETTINGS.settle_s, max(_SETTLE_S_MIN, _SETTLE_SHARE * (now - self._began_s)))
 
     def is_set(self, now: float) -> bool:
         """Return whether estimates must hold still at ``now`` monotonic seconds."""
@@ -80,8 +86,8 @@ class PlannerView:
     """The view of the mesh that one node plans with.
 
     Attributes:
-        graph: The serving nodes, each with its `Machine`, and their links.
-        plans: The published plans. Nodes that have not planned yet are missing.
+        graph: The serving nodes of its `neighborhood`, each with its `Machine`, and their links.
+        plans: The published plans of the whole mesh. Nodes that have not planned yet are missing.
         demand: ``[layers, experts]`` for each node, the calls/s of its own requests.
         use: This node's workload.
         whole: Whether all present nodes have published their properties, and the links to them are measured.
@@ -147,6 +153,10 @@ def planner_view_of(
 ) -> PlannerView:
     """Build one node's view from all nodes' gossip state. ``link`` returns its measurement of a link, if any."""
     serving = {name: view for name, view in views.items() if view.info is not None and view.info.state == "serving"}
+    plans = {name: view.plan for name, view in serving.items() if view.plan is not None}
+    others = serving.keys() - _neighbors(me, model, serving)
+    views = {name: view for name, view in views.items() if name not in others}
+    serving = {name: view for name, view in serving.items() if name not in others}
     infos = [view.info for view in serving.values() if view.info is not None]
     rates = [info.read_bytes_per_s for info in infos if info.read_bytes_per_s]
     usual = float(np.median(rates)) if rates else READ_BYTES_PER_S  # assumed for nodes that have not measured
@@ -166,11 +176,18 @@ def planner_view_of(
             graph.add_edge(one, other, rtt_s=rtt_s, rate_bytes_per_s=rate)
     _remove_missing_links(graph, serving)
     _add_exchanges(graph, serving)
-    plans = {name: view.plan for name, view in serving.items() if view.plan is not None}
     whole = all(view.info is not None for view in views.values()) and None not in measured.values()
     unmeasured = frozenset(name for name, view in serving.items() if view.info and not view.info.read_bytes_per_s)
     starting = any(view.info is None or view.info.state == "starting" for view in views.values())
     return PlannerView(graph, plans, demand, use, whole, starting, False, _are_weights_moving(serving), unmeasured)
+
+
+def _neighbors(me: NodeId, model: ModelBytes, serving: Mapping[NodeId, NodeView]) -> list[NodeId]:
+    def near(name: NodeId) -> list[NodeId]:
+        return [peer for peer, link in serving[name].links.items() if 0 < link.least_us < 1e6 * SITE_RTT_S]
+
+    capacity_bytes = {name: view.info.capacity_bytes for name, view in serving.items() if view.info is not None}
+    return neighborhood(me, capacity_bytes, model.total_bytes, near)
 
 
 def _remove_missing_links(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) -> None:
@@ -285,7 +302,7 @@ def _demand(model: ModelBytes, view: NodeView) -> Floats:
     demand: Floats = np.zeros(model.expert_bytes.shape)
     for layer, told in view.demand.items():
         if layer < len(demand):
-            rates = np.array(RATES)[np.frombuffer(told, np.uint8)][: demand.shape[1]]
+            rates = _RATES[np.frombuffer(told, np.uint8)][: demand.shape[1]]
             demand[layer, : len(rates)] = rates
     return np.where(model.exists, demand, 0.0)
 
@@ -304,5 +321,6 @@ def resident_experts(model: ModelBytes, view: NodeView) -> Mask:
     """Return the ``[layers, experts]`` that a node has published as resident."""
     held = np.zeros(model.expert_bytes.shape, bool)
     for layer, bitmap in view.holdings.items():
-        held[layer, list(unpack_bitmap(bitmap))] = True
+        if layer < len(held):
+            held[layer] = np.unpackbits(np.frombuffer(bitmap, np.uint8), count=held.shape[1], bitorder="little")
     return held

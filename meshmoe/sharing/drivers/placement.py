@@ -31,10 +31,10 @@ from meshmoe.mesh.placement.planner import (
     PeerRestarting,
     Planner,
     PlannerEvent,
-    PlanReport,
     PublishPlan,
     Wake,
 )
+from meshmoe.mesh.placement.report import PlanReport
 from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.placement.view import PlannerView, relative_use
 from meshmoe.network.network import Network
@@ -61,6 +61,9 @@ _OBSERVE_S = 1.0
 
 _USE_S = 10.0
 """Interval at which the status gets new figures on the experts' use. Each change is sent to all who watch it."""
+
+_COMPUTED_S = 12.0
+"""Plans and routes are refreshed for this long after a request, so that they follow what it has measured."""
 
 _VIEW_S = 0.2
 """The shortest interval at which a change of the gossip state wakes the planner."""
@@ -115,6 +118,7 @@ class PlacementDriver:
             last: Mask | None = unpack_held(held, model)
         else:
             last = None if file is None else file.read(model)
+            before = before or (file and file.read_settled())
         self.planner = Planner(node_run.node, model, rng, now_s, last, before)
         self.keeper = DemandKeeper(layers, experts, settings.demand_half_life_s, now_s)
         self.changes: deque[ExchangeStatus] = deque(maxlen=_CHANGES_KEPT)
@@ -123,6 +127,8 @@ class PlacementDriver:
         self.contributions: Contributions | None = None
         self.observer = MeshObserver(node_run.node, model, self._gossip.view, self._link, time.monotonic)
         self.is_timing: Callable[[], bool] = lambda: False
+        self._is_computing = is_computing
+        self._computed_s = -np.inf
         self._budget = PassBudget(is_computing)
         self._report_budget = PassBudget(is_computing)
         self._inbox: deque[MessageReceived] = deque()
@@ -181,6 +187,11 @@ class PlacementDriver:
         return self.observer.is_moving
 
     @property
+    def computes(self) -> bool:
+        """Whether this node computes for any node's requests, or has just done so for its own."""
+        return self._is_computing() or time.monotonic() < self._computed_s + _COMPUTED_S
+
+    @property
     def is_adapted(self) -> bool:
         """Whether this node has counted enough of its workload, and has found no better plan for it."""
         is_planned = self.planner.quiet and self.planner.use_version == self.keeper.version
@@ -205,14 +216,17 @@ class PlacementDriver:
     async def _work(self) -> None:
         planner = self.planner
         report = planner.report
+        stored = planner.version, planner.settled
         while True:
             # Gossip first: a proposal is for what nodes hold by now.
             events: list[PlannerEvent] = []
             is_postponed = self._budget.postpones(self.mesh_state()) and not self._inbox
+            is_active = not planner.quiet or self.computes
             if self._restarts.is_waiting and planner.version > 0:
                 events.append(PeerRestarting())
-            elif not is_postponed and self.observer.take_plan_news(self.keeper.version):
-                events.append(self.planner_view())
+            elif not is_postponed and self.observer.take_plan_news(self.keeper.version, is_active=is_active):
+                use = self.keeper.use(time.monotonic())
+                events.append(await self._budget.run(self.observer.prepare_view(use, timing=self.is_timing())))
             if self._inbox:
                 events.append(self._inbox.popleft())
             elif planner.next_deadline() <= time.monotonic():
@@ -231,8 +245,9 @@ class PlacementDriver:
                             self._note(effect)
                         case Follow():
                             self._follow(effect)
-                if self._file is not None and (plans := [one.plan for one in effects if isinstance(one, PublishPlan)]):
-                    await trio.to_thread.run_sync(self._file.write, plans[-1])
+                if self._file is not None and stored != (planner.version, planner.settled):
+                    stored = planner.version, planner.settled
+                    await trio.to_thread.run_sync(self._file.write, planner.held, planner.settled)
             # An empty report costs nothing, and withdraws figures about a node that has gone.
             is_affordable = planner.report.mesh is None or self._report_budget.allows_routine()
             if planner.report is not report and not self._inbox and is_affordable:
@@ -248,6 +263,7 @@ class PlacementDriver:
         while True:
             await next_beat(_OBSERVE_S)
             for routed in self._take_routed():
+                self._computed_s = routed.at_s
                 self.keeper.add(routed.sets, routed.at_s, decode=routed.decode)
                 await trio.lowlevel.checkpoint()
             self._gossip.publish(*self.keeper.news(time.monotonic()))

@@ -13,9 +13,9 @@ from meshmoe.core.checksums import checked, with_checksum
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId
-from meshmoe.mesh.gossip.messages import Plan
 from meshmoe.mesh.placement.cost.inputs import Mask, ModelBytes
-from meshmoe.mesh.placement.messages import unpack_held
+from meshmoe.mesh.placement.messages import pack_held, unpack_held
+from meshmoe.mesh.placement.restart_hold import PlannerSnapshot
 from meshmoe.mesh.placement.settings import SETTINGS
 
 _PLANS = "plans"
@@ -29,6 +29,7 @@ class _Stored(msgspec.Struct, frozen=True):
     model_digest: str
     memory_bytes: int
     held: bytes
+    settled: PlannerSnapshot | None = None
 
 
 _STORED = msgspec.msgpack.Decoder(_Stored)
@@ -56,16 +57,29 @@ class PlanFile:
             for expert in self._share:
                 held[expert] = True
             return held
+        stored = self._stored()
+        try:
+            return None if stored is None else unpack_held(stored.held, model)
+        except ValueError:
+            return None
+
+    def read_settled(self) -> PlannerSnapshot | None:
+        """Return the stored `Planner.settled` for a process without any counts of its workload, if any. Blocks."""
+        stored = self._stored()
+        settled = None if stored is None else stored.settled
+        return settled and msgspec.structs.replace(settled, use_version=0)
+
+    def _stored(self) -> _Stored | None:
         try:
             path = self._path if self._path.exists() else self._earlier_path
             stored = _STORED.decode(checked(path.read_bytes()) or b"")
-            is_alike = SETTINGS.is_same_memory(stored.memory_bytes, self._memory_bytes)
-            return unpack_held(stored.held, model) if is_alike and stored.model_digest == self._model_digest else None
         except (OSError, ValueError, msgspec.MsgspecError):
             return None
+        is_alike = SETTINGS.is_same_memory(stored.memory_bytes, self._memory_bytes)
+        return stored if is_alike and stored.model_digest == self._model_digest else None
 
-    def write(self, plan: Plan) -> None:
-        """Store a plan. Blocks."""
-        content = msgspec.msgpack.encode(_Stored(self._model_digest, self._memory_bytes, plan.held))
+    def write(self, held: Mask, settled: PlannerSnapshot | None = None) -> None:
+        """Store a node's planned experts, and its `Planner.settled`. Blocks."""
+        content = msgspec.msgpack.encode(_Stored(self._model_digest, self._memory_bytes, pack_held(held), settled))
         with suppress(MeshmoeError):
             write_whole(self._path, with_checksum(content))

@@ -83,7 +83,7 @@ class PipelineRoutes:
         if self.budget.postpones(self._placement.mesh_state()):
             return
         observer = self._placement.observer
-        if not self._placement.serves or not observer.take_route_news(self._peers.rtt_s):
+        if not self._placement.serves or not observer.take_route_news(computes=self._placement.computes):
             return
         peers = observer.trusted_peers()
         groups = observer.groups()

@@ -90,7 +90,7 @@ def model(tmp_path_factory):
         return models._load(kind, tmp_path_factory.mktemp("deep") / "model")
 
 
-def give_routes(home, line):
+def give_routes(home, line, rate_bytes_per_s):
     """Give the home node what the router finds. Its cost model differs from the simulation's, as it does from life."""
     model = ModelBytes(np.full((LAYERS, EXPERTS), 50_000), trunk_bytes=500, row_bytes=128, top_k=2, kv_bytes=1024)
     model = replace(model, head_bytes=int(HEAD_LAYERS * model.layer_bytes))
@@ -101,7 +101,7 @@ def give_routes(home, line):
         graph.nodes[name][MACHINE_KEY] = Machine(10**9, read_s, row_share=device.row_share)
         held[at, line.held[at]] = True
     nx.set_edge_attributes(graph, 2 * line.hop_s, "rtt_s")
-    nx.set_edge_attributes(graph, 125e6, "rate_bytes_per_s")
+    nx.set_edge_attributes(graph, rate_bytes_per_s, "rate_bytes_per_s")
     backend = home.engine.backend
     router = Router(home.node, backend.sizes.moe)
     routes = router.update(mesh_of(model, graph), held, [])
@@ -110,7 +110,7 @@ def give_routes(home, line):
     backend.routes = replace(table, usual=pipelines_of(home.node, routes.decode), prefill=prefill)
 
 
-def serve(model, line, arrivals):
+def serve(model, line, arrivals, rate_bytes_per_s=125e6):
     """Return the mean time from a request's arrival to its end on the simulated nodes, and the responses."""
     simulation = Simulation(0)
     limits = EngineLimits(drafts=OFF, kv_cache_bytes=2000 * model.plain.native.block_bytes)
@@ -125,7 +125,7 @@ def serve(model, line, arrivals):
         times_s.append(trio.current_time() - began_s)
 
     async def main():
-        network = Network(Random(0), line.hop_s / 1.5, 125e6)
+        network = Network(Random(0), line.hop_s / 1.5, rate_bytes_per_s)
         mesh = simulated.Mesh(simulation, network, model, Random(0))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(network.run)
@@ -134,7 +134,7 @@ def serve(model, line, arrivals):
                 machine = replace(machine, row_share=row_share, head_s=line.head_s * (at == line.home))
                 await nursery.start(simulated.Node(mesh, machine).run)
             home = mesh.members[f"n{line.home}"]
-            give_routes(home, line)
+            give_routes(home, line, rate_bytes_per_s)
             async with trio.open_nursery() as clients:
                 for seed, arrival in enumerate(arrivals):
                     clients.start_soon(ask, home.engine, seed, arrival)
@@ -168,3 +168,10 @@ def test_micro_batches_chunks_and_changes_of_the_cut_change_no_token(model):
     line = LINES["4 CPUs"]
     arrivals = come_and_go(line)
     assert serve(model, line, arrivals)[1] == serve(model, line_of((CPU, LAYERS)), arrivals)[1]
+
+
+def test_requests_succeed_if_a_burst_would_be_fastest_without_the_pipeline(model):
+    """The home node holds all layers. Its faster peer helps one response, but a burst would wait for the link."""
+    line = Line([Device(0.0002, 1 / 4), Device(0.002, 1 / 20)], [range(LAYERS - 1), range(LAYERS)], 1, 0.0, 1e-4)
+    arrivals = [Arrival(0.0, 4, 8)] * 4
+    assert serve(model, line, arrivals, 30e3)[1] == serve(model, line_of((CPU, LAYERS)), arrivals)[1]

@@ -42,24 +42,40 @@ RULES = {
     "no-plan-for-a-restart": Rule(
         "mesh/placement/planner.py", "before.has_same_nodes(self._present())", "False", "restarts_in_turn"
     ),
+    "no-plan-for-a-reboot": Rule(
+        "mesh/placement/planner.py", "if has_lost_plans and", "if False and", "restarts_in_turn"
+    ),
     "resume-last-plan": Rule("mesh/placement/planner.py", "self._last = last", "self._last = None", "power_cut"),
     "resume-after-late-peers": Rule(
         "mesh/placement/planner.py",
-        "(is_over and self._may_resume(mesh, current, self._last))",
+        "(is_over and may_resume(mesh, current, me, self._last))",
         "False",
         "comes_back_late",
     ),
     "first-plan-awaits-properties": Rule(
-        "mesh/placement/planner.py", "0.0 if view.whole else", "0.0 if True else", "hears_of_the_others"
+        "mesh/placement/planner.py", "now if view.whole else", "now if True else", "hears_of_the_others"
     ),
     "first-plan-awaits-links": Rule("mesh/placement/planner.py", "if view.timing:", "if False:", "first_plan_waits"),
     "first-plans-take-turns": Rule(
         "mesh/placement/planner.py",
-        "return hears_s + SETTINGS.first_choice_s *",
-        "return hears_s + 0 *",
-        "start_together",
+        "SETTINGS.turn_s * self._newcomers(view).index(self._node)",
+        "0",
+        "one_first_plan",
     ),
-    "missing-expert-is-urgent": Rule("mesh/placement/planner.py", "if urgent:", "if False:", "within_seconds"),
+    "first-plan-awaits-starting-nodes": Rule(
+        "mesh/placement/planner.py", "if view.starting and not", "if False and not", "that_start_with_it"
+    ),
+    "first-plan-goes-first": Rule(
+        "mesh/placement/planner.py", "if self._newcomers(view):", "if False:", "one_first_plan"
+    ),
+    "first-plan-needs-no-consent": Rule(
+        "mesh/placement/planner.py", "self._plans_for_others = False", "pass", "a_silent_one"
+    ),
+    "one-search-serves-all": Rule(
+        "mesh/placement/planner.py", "return self.searches.has_kept(self._state)", "return False", "a_search_or_two"
+    ),
+    "own-routing-is-searched-for": Rule("mesh/placement/planner.py", "len(_busy(view)) <= 1", "False", "only_it_knows"),
+    "missing-expert-is-urgent": Rule("mesh/placement/planner.py", "elif urgent:", "elif False:", "within_seconds"),
     "wait-for-a-reboot": Rule("mesh/placement/planner.py", "elif gone:", "elif False:", "a_rebooting_peer"),
     "wait-for-calm": Rule(
         "mesh/placement/planner.py", "wait_s = SETTINGS.calm_s", "wait_s = 0.0", "half_of_an_exchange"
@@ -70,19 +86,19 @@ RULES = {
     ),
     "passes-take-turns": Rule(
         "mesh/placement/planner.py",
-        "wait_s + SETTINGS.turn_s * names.index(self._node)",
-        "wait_s",
+        "SETTINGS.turn_s * names.index(self._node)",
+        "0",
         "both_page_everything",
     ),
     "plan-saves-margin": Rule("mesh/placement/planner.py", "gain < SETTINGS.margin", "gain <= 0", "may_be_noise"),
     "peers-must-see-a-gain": Rule(
-        "mesh/placement/planner.py",
+        "mesh/placement/judging.py",
         "cost_s(mesh, proposed, current) >= cost_s(mesh, current, current)",
         "False",
         "sees_no_gain",
     ),
     "no-plan-that-is-undone": Rule(
-        "mesh/placement/planner.py", "if _would_undo(mesh, current, proposed, me):", "if False:", "only_to_drop_it"
+        "mesh/placement/judging.py", "not _would_undo(mesh, current, proposed, node)", "True", "only_to_drop_it"
     ),
     "second-copy-has-worth": Rule(
         "mesh/placement/search/plan.py", "SETTINGS.second_copy_worth * once", "0", "sees_no_gain"
@@ -114,9 +130,7 @@ RULES = {
     "candidate-refills-storing-nodes": Rule(
         "mesh/placement/search/plan.py", "if storing:", "if False:", "join_a_group_together"
     ),
-    "first-plan-joins-group": Rule(
-        "mesh/placement/search/plan.py", "if fits and any(", "if False and any(", "fetches_only"
-    ),
+    "first-plan-joins-group": Rule("mesh/placement/search/plan.py", "if node in grouped]", "if False]", "fetches_only"),
     "shrinking-prepares-group": Rule(
         "mesh/placement/search/plan.py", "plans.append(_refilled(mesh, current, [node]))", "pass", "its_group_lacks"
     ),
@@ -135,7 +149,7 @@ RULES = {
     "experts-stay-with-holder": Rule("mesh/placement/search/plan.py", "STAYS, 1.0)", "1.0, 1.0)", "another_sample"),
     "signal-outlasts-move": Rule(
         "mesh/placement/view.py",
-        "min(SETTINGS.settle_s, max(_SETTLE_S_MIN, now - self._began_s))",
+        "min(SETTINGS.settle_s, max(_SETTLE_S_MIN, _SETTLE_SHARE * (now - self._began_s)))",
         "_SETTLE_S_MIN",
         "after_a_long_move",
     ),

@@ -6,7 +6,10 @@ import networkx as nx
 import numpy as np
 
 from meshmoe.core.ids import NodeId
+from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.inputs import Machine, ModelBytes
+from meshmoe.mesh.placement.messages import PlanProposal
+from meshmoe.mesh.placement.planner import Changed, Wake
 from meshmoe.planning.agreed import PlannedMesh
 
 MODELS = {  # layers, experts, top-k, bytes an expert, bytes of trunk a layer, bytes of a hidden state
@@ -49,6 +52,22 @@ def graph_of(model, machines, share, near_ms, far_ms=0.0, site=None, links=None)
         rtt_s = (near_ms if site[a] == site[b] else far_ms) / 1e3
         graph.add_edge(names[a], names[b], rtt_s=rtt_s, rate_bytes_per_s=125e6)
     return graph
+
+
+def handled(planner, event, now):
+    """Return the effects of an event, and of all steps that are due at once afterwards."""
+    effects = planner.handle(event, now)
+    while planner.next_deadline() <= now:
+        effects += planner.handle(Wake(), now)
+    return effects
+
+
+def has_proposal(effects):
+    return any(isinstance(effect, Send) and isinstance(effect.message, PlanProposal) for effect in effects)
+
+
+def has_change(effects):
+    return has_proposal(effects) or any(isinstance(effect, Changed) for effect in effects)
 
 
 def agreed_on(graph, model, **chance):

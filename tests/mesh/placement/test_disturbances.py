@@ -42,5 +42,6 @@ def test_a_group_that_was_slow_once_is_tried_again_before_weights_move():
     second_s = next_wait_s(SETTINGS.repaid_s, first_s, 100.0 + first_s, 110.0 + first_s)
     for wait_s, is_wired in ((first_s, True), (second_s, False)):
         disturbances = Disturbances()
-        disturbances.hide(view_of(exchange=(1e-5, 1e-9)), 100.0)
+        disturbances.hide(view_of(exchange=(1e-5, 1e-9)), 0.0)  # An idle node takes no further views.
+        disturbances.hide(view_of(), 100.0)
         assert ("exchange" in disturbances.hide(view_of(), 110.0 + wait_s).graph.edges["a", "b"]) == is_wired

@@ -6,16 +6,16 @@ import numpy as np
 import pytest
 
 from meshmoe.mesh.gossip.messages import Plan
-from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, ModelBytes, OwnUse
 from meshmoe.mesh.placement.cost.token_time import token_times
 from meshmoe.mesh.placement.messages import pack_held
 from meshmoe.mesh.placement.planner import Planner, Wake
-from meshmoe.mesh.placement.search.plan import first_choice, shrunk
+from meshmoe.mesh.placement.search.plan import first_plan, shrunk
 from meshmoe.mesh.placement.settings import SETTINGS
 from meshmoe.mesh.placement.view import PlannerView
 from meshmoe.planning.agreed import PlannedMesh
+from tests.mesh.placement.meshes import handled, has_proposal
 from tests.mesh.placement.wired_meshes import GBE, graph_of, skewed_calls
 
 MODEL = ModelBytes(np.full((8, 128), 2_654_208), 11_665_408, 4096, 8, 255_252_480, 1, 151_936)
@@ -59,7 +59,7 @@ def test_a_node_that_pages_everything_keeps_what_the_new_member_of_its_group_lac
     """With a range of layers instead, the new member would have to exchange the experts that it has just fetched."""
     mesh = mesh_of(MODEL, wired(2))
     held = np.stack([MODEL.exists, ~MODEL.exists])
-    held[1] = first_choice(mesh, held, 1, np.random.default_rng(0))
+    held = first_plan(mesh, held, [1], np.random.default_rng(0))
     kept = shrunk(mesh, held, 0)
     assert kept is not None
     held[0] = kept
@@ -69,13 +69,13 @@ def test_a_node_that_pages_everything_keeps_what_the_new_member_of_its_group_lac
 
 @pytest.mark.slow
 def test_the_first_plan_waits_for_the_links_to_be_timed_but_not_for_ever():
-    sight = PlannerView(wired(2), {}, {}, OwnUse(), whole=True, timing=True)
+    sight = PlannerView(wired(2), {"n01": Plan(1, pack_held(~MODEL.exists))}, {}, OwnUse(), whole=True, timing=True)
     patient, told = (Planner("n00", MODEL, np.random.default_rng(0), 0.0) for _ in range(2))
     for planner in (patient, told):
         planner.handle(sight, 0.0)
-        assert (planner.version, planner.next_deadline()) == (0, SETTINGS.timing_s_max)
+        assert (planner.version, planner.next_deadline()) == (0, SETTINGS.first_plan_s_max)
     told.handle(replace(sight, timing=False), 1.0)
-    patient.handle(Wake(), SETTINGS.timing_s_max)
+    handled(patient, Wake(), SETTINGS.first_plan_s_max)
     assert told.version == patient.version == 1
 
 
@@ -102,8 +102,8 @@ def test_what_is_measured_while_weights_move_changes_no_plan():
 
     def proposes(sight, now):
         planner.handle(sight, now)
-        effects = planner.handle(Wake(), now + SETTINGS.settle_s)
-        return any(isinstance(effect, Send) for effect in effects)
+        effects = handled(planner, Wake(), now + SETTINGS.settle_s)
+        return has_proposal(effects)
 
     assert not proposes(sight, mesh.now)
     assert proposes(replace(sight, moving=False), mesh.now + 60)

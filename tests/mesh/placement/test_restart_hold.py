@@ -1,4 +1,4 @@
-"""What a planner does after a requested restart: of a peer, or of its own node."""
+"""What a planner does after a restart or a power cut: of a peer, or of its own node."""
 
 from dataclasses import replace
 
@@ -11,7 +11,7 @@ from meshmoe.mesh.placement.cost.inputs import OwnUse
 from meshmoe.mesh.placement.messages import pack_held
 from meshmoe.mesh.placement.planner import PeerRestarting, Planner, Wake
 from meshmoe.mesh.placement.view import PlannerView
-from tests.mesh.placement.meshes import graph_of, model_of
+from tests.mesh.placement.meshes import graph_of, handled, model_of
 
 MODEL = model_of()
 FRONT = np.indices(MODEL.expert_bytes.shape)[0] < 6
@@ -42,13 +42,15 @@ class Node:
         for _ in range(0, seconds, 5):
             self.planner.handle(event, self.now_s)
             self.now_s += 5
-            self.planner.handle(Wake(), self.now_s)
+            handled(self.planner, Wake(), self.now_s)
 
     def restart(self, who):
         if who == "peer":
             self.see(PeerRestarting(), 90)
+        elif who == "crashed peer":
+            self.planner.handle(replace(view_of(), graph=graph_of(MODEL, "mini", [0.55], 0.3), plans={}), self.now_s)
         else:
-            before = self.planner.snapshot(self.now_s)
+            before = self.planner.settled if who == "power cut" else self.planner.snapshot(self.now_s)
             self.planner = Planner("n00", MODEL, np.random.default_rng(1), self.now_s, FRONT, before)
 
 
@@ -57,7 +59,10 @@ def node(monkeypatch):
     return Node(monkeypatch)
 
 
-@pytest.mark.parametrize("order", [["peer"], ["own"], ["own", "peer"], ["peer", "own", "peer"]], ids=" ".join)
+ORDERS = [["peer"], ["own"], ["own", "peer"], ["peer", "own", "peer"], ["power cut"], ["crashed peer"]]
+
+
+@pytest.mark.parametrize("order", ORDERS, ids=" ".join)
 def test_restarts_in_turn_change_no_plan(node, order):
     """The peer's plan has another version then, and its link and its default capacity measure differently."""
     for who in order:

@@ -8,7 +8,6 @@ import pytest
 
 from meshmoe.mesh.gossip.messages import Load, Plan
 from meshmoe.mesh.gossip.store import NodeView
-from meshmoe.mesh.membership.events import Send
 from meshmoe.mesh.placement.cost.from_graph import mesh_of
 from meshmoe.mesh.placement.cost.inputs import MACHINE_KEY, OwnUse
 from meshmoe.mesh.placement.cost.request_time import request_times
@@ -20,7 +19,7 @@ from meshmoe.mesh.placement.view import MovingSignal, PlannerView
 from meshmoe.planning.agreed import PlannedMesh, agreed
 from tests.mesh.placement import local_demand as locality
 from tests.mesh.placement import unequal_meshes as timed
-from tests.mesh.placement.meshes import agreed_on, graph_of, model_of
+from tests.mesh.placement.meshes import agreed_on, graph_of, handled, has_change, has_proposal, model_of
 from tests.mesh.placement.wired_meshes import skewed_calls
 
 MODEL = model_of()
@@ -114,9 +113,9 @@ def test_a_restarted_node_waits_for_a_peer_that_is_still_loading_the_model():
     last = agreed_on(graph, MODEL).held()[0]
     planner = Planner("n00", MODEL, np.random.default_rng(0), 0.0, last)
     planner.handle(PlannerView(graph.subgraph(["n00"]).copy(), {}, {}, OwnUse(), whole=True, starting=True), 0.0)
-    planner.handle(Wake(), 60.0)
+    handled(planner, Wake(), 60.0)
     assert (planner.held == last).all()
-    planner.handle(Wake(), 180.0)
+    handled(planner, Wake(), 180.0)
     assert planner.held.all()
 
 
@@ -132,8 +131,8 @@ def proposes(**fields):
     """Return whether a node with a slow plan, which works, proposes another within a minute."""
     planner = Planner("n00", MODEL, np.random.default_rng(0), 0.0, SCATTERED)
     view = PlannerView(minis(2, 0.55), {"n01": Plan(1, pack_held(~SCATTERED))}, {}, OwnUse(), whole=True, **fields)
-    effects = planner.handle(view, 0.0) + planner.handle(Wake(), 60.0)
-    return any(isinstance(effect, Send) for effect in effects)
+    effects = planner.handle(view, 0.0) + handled(planner, Wake(), 60.0)
+    return has_proposal(effects)
 
 
 def test_a_plan_that_works_is_left_alone_while_weights_move_or_a_speed_is_unknown():
@@ -155,13 +154,13 @@ def reacts(*, before, meanwhile, after, lasts_s):
 
     planner = Planner("n00", MODEL, np.random.default_rng(0), 0.0, BACK)
     planner.handle(view(before), 0.0)
-    planner.handle(Wake(), 100.0)
+    handled(planner, Wake(), 100.0)
     assert planner.quiet
     effects = planner.handle(view(meanwhile), 200.0)
-    effects += planner.handle(Wake(), 200.0 + lasts_s)
+    effects += handled(planner, Wake(), 200.0 + lasts_s)
     effects += planner.handle(view(after), 200.0 + lasts_s)
-    effects += planner.handle(Wake(), 300.0)
-    return any(isinstance(effect, Send | Changed) for effect in effects)
+    effects += handled(planner, Wake(), 300.0)
+    return has_change(effects)
 
 
 def test_half_of_an_exchange_between_peers_moves_no_weights():
@@ -224,7 +223,7 @@ def test_a_node_fetches_no_layer_only_to_drop_it(share, changes):
     effects = planner.handle(MessageReceived("b", proposal), 1.0)
     effects += planner.handle(MessageReceived("b", PlanDecision(1, True)), 1.0)
     effects += planner.handle(view, 1.0)
-    effects += planner.handle(Wake(), 60.0)
+    effects += handled(planner, Wake(), 60.0)
     assert sum(isinstance(effect, Changed) for effect in effects) == changes
 
 
@@ -241,8 +240,8 @@ def test_a_gain_that_may_be_noise_moves_no_weights(faster, is_clear):
     assert gain > 0
     planner = Planner("a", timed.MODEL, np.random.default_rng(0), 0.0, held[0])
     planner.handle(view, 0.0)
-    effects = planner.handle(view, 1.0) + planner.handle(Wake(), 60.0)
-    assert any(isinstance(effect, Send | Changed) for effect in effects) == is_clear
+    effects = planner.handle(view, 1.0) + handled(planner, Wake(), 60.0)
+    assert has_change(effects) == is_clear
 
 
 def test_another_sample_of_the_same_workload_moves_few_of_a_teams_experts():

@@ -592,10 +592,3 @@ def count_calls(model: ModelBytes, calls: NDArray[np.int16]) -> Floats:
     places = calls + experts * np.arange(layers)[:, None]
     counts = np.bincount(places[calls >= 0].ravel(), minlength=layers * experts)
     return counts.reshape(layers, experts).astype(np.float64)
-
-
-def nearest(mesh: MeshCosts, node: int, most: int) -> list[int]:
-    """Return a node and its nearest neighbors: enough to hold the model 1.5 times, and at least ``most`` nodes."""
-    order = np.argsort(mesh.ask_s[node], kind="stable")
-    enough = int(np.searchsorted(np.cumsum(mesh.capacity_bytes[order]), 1.5 * mesh.model.total_bytes)) + 1
-    return sorted(order[: max(most, min(enough, len(order)))].tolist())

@@ -252,21 +252,30 @@ def _refilled(mesh: MeshCosts, current: Mask, nodes: Sequence[int]) -> Mask:
     return filled(mesh, held, nodes, evenly=True)
 
 
-def first_choice(mesh: MeshCosts, current: Mask, node: int, rng: np.random.Generator) -> Mask:
-    """Return the ``[layers, experts]`` that a new node should take, without asking the others.
+def first_plan(mesh: MeshCosts, current: Mask, newcomers: Sequence[int], rng: np.random.Generator) -> Mask:
+    """Return the placement in which new nodes have their first experts. Others change only to complete it.
 
-    That is its part of the best plan if it is in a group there, and otherwise its `own_choice`.
+    Several new nodes take their parts of the best plan, unless that makes working nodes fetch from peers. So does one
+    that is in a group there. Each other one takes its `own_choice`.
     """
-    held = own_choice(mesh, current, node)
-    if mesh.wires is not None and np.isfinite(mesh.wires.exchange_s[node]).sum() > 1:
-        proposed, _ = best_plan(mesh, current, rng)
-        fits = 0 < mesh.held_bytes(proposed)[node] <= mesh.capacity_bytes[node]
+    is_wired = mesh.wires is not None and np.isfinite(mesh.wires.exchange_s[newcomers[0]]).sum() > 1
+    if len(newcomers) == 1 and not is_wired:
+        return own_choice(mesh, current, newcomers[0])
+    proposed, _ = best_plan(mesh, current, rng)
+    sizes = mesh.held_bytes(proposed)
+    placed = [node for node in newcomers if 0 < sizes[node] <= mesh.capacity_bytes[node]]
+    is_joint = len(placed) == len(newcomers) > 1
+    if len(newcomers) == 1 or _needs_peers(mesh, proposed, current):
         # A range of layers would have to be exchanged again for the group:
         # test_a_node_fetches_only_what_it_keeps_and_a_third_moves_nothing_between_the_others.
-        if fits and any(node in group.members for group in token_times(mesh, proposed).groups):
-            held = proposed
-    own: Mask = held[node]
-    return own
+        grouped = {node for group in token_times(mesh, proposed).groups for node in group.members}
+        placed = [node for node in placed if node in grouped]
+    held = current.copy()
+    held[placed] = proposed[placed]
+    for node in newcomers:
+        if node not in placed:
+            held = own_choice(mesh, held, node)
+    return proposed if is_joint and mesh.is_complete(proposed) and not mesh.is_complete(held) else held
 
 
 def shrunk(mesh: MeshCosts, current: Mask, node: int) -> Mask | None:
@@ -354,13 +363,9 @@ def assign_experts(
         _divide(mesh, current, held, np.array(team), some & mesh.model.exists)
     free_bytes = mesh.capacity_bytes - (held * sizes).sum(axis=(1, 2))
     for node in np.flatnonzero(free_bytes < 0):  # shares are rounded layer by layer
-        mine = np.argwhere(held[node])
-        for layer, expert in mine[np.argsort(called[mine[:, 0], mine[:, 1]], kind="stable")].tolist():
-            if free_bytes[node] < 0:
-                held[node, layer, expert] = False
-                free_bytes[node] += sizes[layer, expert]
+        free_bytes[node] += _drop(mesh, held[node], held[node], -free_bytes[node])
     if others is None:
-        _cover(mesh, held, free_bytes, called)
+        _cover(mesh, held, free_bytes)
     return held
 
 
@@ -392,24 +397,47 @@ def _divide(mesh: MeshCosts, current: Mask, held: Mask, team: Ints, some: Mask) 
         meets[at, member] += company[at, expert]
 
 
-def _cover(mesh: MeshCosts, held: Mask, free_bytes: Ints, called: Floats) -> None:
-    """Assign experts without a holder to nodes with space for them, where possible."""
+def _drop(mesh: MeshCosts, own: Mask, spare: Mask, needed_bytes: int) -> int:
+    """Free so many bytes of one node's experts, the least called of the ``spare`` ones first. Returns the bytes."""
+    layer, expert = np.nonzero(spare)
+    order = np.argsort(mesh.call_counts[layer, expert], kind="stable")
+    sizes = mesh.model.expert_bytes[layer, expert][order]
+    is_dropped = sizes.cumsum() - sizes < needed_bytes
+    own[layer[order[is_dropped]], expert[order[is_dropped]]] = False
+    return int(sizes[is_dropped].sum())
+
+
+def _cover(mesh: MeshCosts, held: Mask, free_bytes: Ints) -> None:
+    """Assign experts without a holder to nodes with space for them, where possible, and the largest first."""
     sizes = mesh.model.expert_bytes
-    missing = np.argwhere(mesh.model.exists & ~held.any(axis=0))
-    for layer, expert in missing[np.argsort(-sizes[missing[:, 0], missing[:, 1]], kind="stable")].tolist():
-        size = sizes[layer, expert]
-        able = np.flatnonzero(free_bytes >= size)
-        if not len(able):  # make space by dropping the least called expert that has a second holder
-            twice = np.argwhere(held & (held.sum(axis=0) > 1) & (sizes + free_bytes[:, None, None] >= size))
-            if not len(twice):
+    missing = mesh.model.exists & ~held.any(axis=0)
+    for layer in np.argsort(-(sizes * missing).max(axis=1), kind="stable")[: missing.any(axis=1).sum()]:
+        experts = np.flatnonzero(missing[layer])
+        experts = experts[np.argsort(-sizes[layer, experts], kind="stable")]
+        while len(experts):
+            until_bytes = sizes[layer, experts].cumsum()
+            if free_bytes.max() < until_bytes[0] and not _make_room(mesh, held, free_bytes, layer, until_bytes):
+                experts = experts[sizes[layer, experts] < until_bytes[0]]
                 continue
-            node, *other = twice[called[twice[:, 1], twice[:, 2]].argmin()].tolist()
-            held[node, other[0], other[1]] = False
-            free_bytes[node] += sizes[other[0], other[1]]
-            able = np.array([node])
-        node = max(able.tolist(), key=lambda one: (held[one, layer].sum(), free_bytes[one]))
-        held[node, layer, expert] = True
-        free_bytes[node] -= size
+            able = np.flatnonzero(free_bytes >= until_bytes[0]).tolist()
+            node = max(able, key=lambda one: (held[one, layer].sum(), free_bytes[one]))
+            count = int((until_bytes <= free_bytes[node]).sum())
+            held[node, layer, experts[:count]] = True
+            free_bytes[node] -= until_bytes[count - 1]
+            experts = experts[count:]
+
+
+def _make_room(mesh: MeshCosts, held: Mask, free_bytes: Ints, layer: int, until_bytes: Ints) -> bool:
+    """Let one node drop experts with a second holder, for those of a layer with these cumulative sizes.
+
+    Returns whether at least the first of them fits then.
+    """
+    twice = held & (held.sum(axis=0) > 1)
+    able = np.flatnonzero(free_bytes + mesh.held_bytes(twice) >= until_bytes[0]).tolist()
+    if able:
+        node = max(able, key=lambda one: held[one, layer].sum())
+        free_bytes[node] += _drop(mesh, held[node], twice[node], until_bytes[-1] - free_bytes[node])
+    return bool(able)
 
 
 def filled(mesh: MeshCosts, held: Mask, nodes: Collection[int], *, evenly: bool = False) -> Mask:

@@ -73,7 +73,7 @@ _INBOX_MAX = 4096
 _EFFECTS_AT_ONCE = 64
 """The effects that are carried out before other tasks get a turn. They take a few milliseconds."""
 
-_PLAN_S_MAX = SETTINGS.timing_s_max + 4.0
+_PLAN_S_MAX = SETTINGS.first_plan_s_max + SETTINGS.search_s_max
 """The longest that a starting node waits for its first plan."""
 
 
