@@ -337,7 +337,7 @@ _GROUPS: dict[str, tuple[_Decorator, ...]] = {
             default="auto",
             metavar="MODE",
             help="Speculative decoding, which saves round trips and never changes the output: auto, off, lookup, "
-            "serial (auto with one step at a time in a pipeline), or the number of draft tokens per pass.",
+            "or the number of draft tokens per pass.",
         ),
         click.option(
             "--draft-model",

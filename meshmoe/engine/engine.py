@@ -360,7 +360,6 @@ class Engine:
         server = LayerServer(self.backend)
         self._layer_server = server
         self._scheduler.computes_for_peers = lambda: bool(server.sequences.busy)
-        self._scheduler.serves_peers = lambda: self.serves_sequences
         self._nursery.start_soon(server.run, self.compute)
 
     def compute_layers(self, step: PeerStep) -> None:

@@ -209,7 +209,6 @@ class GenerationStats(msgspec.Struct, kw_only=True):
         decode_rounds: Network round trips during decode: layers or pipelines that had to wait for another node.
         drafted_tokens: Draft tokens that were verified.
         accepted_tokens: Draft tokens that were accepted.
-        steps_ahead: Decode steps that were sent down a pipeline on unverified draft tokens.
         prefill_rounds: Network round trips during prefill.
         expert_calls_local: (token, expert) pairs computed on this node.
         expert_calls_remote: (token, expert) pairs computed on other nodes, including their share in a group.
@@ -233,7 +232,6 @@ class GenerationStats(msgspec.Struct, kw_only=True):
     decode_rounds: int = 0
     drafted_tokens: int = 0
     accepted_tokens: int = 0
-    steps_ahead: int = 0
     prefill_rounds: int = 0
     expert_calls_local: int = 0
     expert_calls_remote: int = 0

@@ -74,12 +74,10 @@ class DraftMode(msgspec.Struct, frozen=True):
         kind: ``auto`` adapts the draft length in each step, and ``off`` never drafts. ``lookup`` (prompt lookup only)
             and ``fixed`` draft ``length`` tokens whenever a draft is available.
         length: Maximum number of draft tokens per step; 0 for ``off``.
-        pipelined: Whether ``auto`` may keep several steps in flight; see `meshmoe.engine.scheduler.run_ahead`.
     """
 
     kind: Literal["auto", "off", "fixed", "lookup"]
     length: int
-    pipelined: bool = True
 
     @property
     def uses_models(self) -> bool:
@@ -92,23 +90,21 @@ OFF = DraftMode("off", 0)
 
 
 def parse_draft_mode(text: str) -> DraftMode:
-    """Parse ``auto``, ``off``, ``lookup``, ``serial``, or a number of draft tokens per step.
+    """Parse ``auto``, ``off``, ``lookup``, or a number of draft tokens per step.
 
     Raises:
         ConfigError: The text is none of these.
     """
     match text:
-        case "auto":
+        case "auto" | "serial":  # Stored settings may have the second.
             return AUTO
-        case "serial":
-            return DraftMode("auto", DEPTH_MAX, pipelined=False)
         case "off" | "0":
             return OFF
         case "lookup":
             return DraftMode("lookup", DEPTH_MAX)
     if text.isdecimal() and len(text) < 4 and 0 < int(text) <= DEPTH_MAX:
         return DraftMode("fixed", int(text))
-    known = f"auto, off, lookup, serial, or a token count from 1 to {DEPTH_MAX}"
+    known = f"auto, off, lookup, or a token count from 1 to {DEPTH_MAX}"
     raise ConfigError(f"invalid drafts setting {text!r}; use {known}")
 
 

@@ -349,7 +349,6 @@ class ServingStatus(msgspec.Struct, kw_only=True):
         completion_tokens: Tokens generated.
         cached_tokens: Prompt tokens of finished requests that were found in a prefix cache.
         recomputed_tokens: Their tokens that were computed again after a failure, a preemption or a change of route.
-        steps_ahead: Their decode steps that were sent down a pipeline on unverified draft tokens.
         tokens_per_s: Speed of a single request, prefill time included, over the last 64 finished requests.
         decode_tokens_per_s: The same without prefill, as each response reports it.
         hit_ratio: Fraction of expert calls computed locally; None before the first call.
@@ -381,7 +380,6 @@ class ServingStatus(msgspec.Struct, kw_only=True):
     completion_tokens: int = 0
     cached_tokens: int = 0
     recomputed_tokens: int = 0
-    steps_ahead: int = 0
     tokens_per_s: float = 0.0
     decode_tokens_per_s: float = 0.0
     hit_ratio: float | None = None

@@ -12,8 +12,8 @@ pytestmark = [pytest.mark.mesh, pytest.mark.soak]
 def test_every_promise_is_kept(tmp_path):
     model = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
     image = tmp_path / "run.svg"
-    flags = ["--seed", "1", "--duration", "30s", "--nodes", "3", "--model", str(model), "--timeline", str(image)]
-    result = CliRunner().invoke(cli, ["chaos", *flags, "--run-ahead", "--join", "--weights 8bit"])
+    flags = ["--seed", "2", "--duration", "30s", "--nodes", "3", "--model", str(model), "--timeline", str(image)]
+    result = CliRunner().invoke(cli, ["chaos", *flags, "--join", "--weights 8bit"])
     assert result.exit_code == 0, result.output + result.stderr
     assert "every promise was kept" in result.output
     assert image.read_text().startswith("<svg")

@@ -69,11 +69,6 @@ def demo(model: Path | str | None, **options: Any) -> None:
 @click.option(
     "--netns", is_flag=True, help="Run each node in a network namespace, so that links can be cut. Needs root."
 )
-@click.option(
-    "--run-ahead",
-    is_flag=True,
-    help="Use slow links and let the model draft for itself, so that pipelines run ahead. Fail if none does.",
-)
 @click.option("--timeline", "image", type=PATH, metavar="FILE", help="Draw a timeline of the run into this SVG file.")
 def chaos(**options: Any) -> None:
     """Inject faults into a mesh of real processes while it serves, and check its guarantees.

@@ -373,9 +373,9 @@ class Batch(ABC):
         tokens = [row.token for row in self._rows] if pipeline[0].begin == 0 else []
         rows_max = min(LOGITS_ROWS_MAX, backend.routes.remote_head_rows.get(tuple(route), 0)) if is_last else 0
         wants_logits = backend.is_batch_invariant and 0 < sum(self._columns.logits) == len(wanted) <= rows_max
-        # The relay bypasses a leader's group, its messages can overtake others, and it carries no logits.
+        # The relay bypasses a leader's group, and it carries no logits.
         has_group = any(layers.node in backend.peer_groups for layers in pipeline)
-        may_relay = not has_group and not wants_logits and not any(one.in_order for one in lengths)
+        may_relay = not has_group and not wants_logits
         size = len(self._rows)
         return PassRows(sequences, tokens, self._decode, wanted, size, may_relay=may_relay, wants_logits=wants_logits)
 

@@ -71,11 +71,6 @@ class PeerCalls:
         self.abandoned = False
         self.waited_s = self.served_s = 0.0
 
-    @property
-    def answered(self) -> bool:
-        """Whether the awaited call has ended, so that the batch only needs the thread."""
-        return self.awaited is not None and self.awaited.done
-
     def abandon(self) -> None:
         """Abandon the awaited call and all later ones."""
         self.abandoned = True

@@ -98,7 +98,6 @@ class KvSequence:
         layers: The mask of the layers that this node computes for it.
         published: The number of its blocks that are in the prefix cache.
         name: The sequence's id on peers. It is random, because anyone who knows it can alter a peer's KV cache for it.
-        in_order: Whether its decode steps must reach peers in order, because several may be under way.
         call: For a peer's sequence, the id of its latest step.
         origin: For a peer's sequence, its home node and its name there.
         replicas: Its copies in the group that this node leads, by their first layer and one past their last.
@@ -120,7 +119,6 @@ class KvSequence:
         self.published = self.sent_from = self._sent_until = 0
         self.sent: list[torch.Tensor] = []
         self.name = random.getrandbits(62)
-        self.in_order = False
         self.call = 0
         self.origin: tuple[NodeId, int] | None = None
         self.replicas: dict[tuple[int, int], Replica] = {}

@@ -41,7 +41,6 @@ class RouteTable:
         compute_bound: The planned routes whose chunks wait only for CPUs, and so may shrink if they take too long.
         remote_head_rows: For spare routes, the most rows of a step for which their last node computes the output head.
         head_s: The time that this node takes for the output head of a decode step.
-        link_s: The estimated time that a decode step spends on the links of the usual route.
         prefill_token_s: An estimate of the prefill time per token, until requests have shown it. By default a CPU's.
         response_tokens: The expected length of a response.
         peer_tokens_max: The longest sequence with all layers that fits on each peer that has published it.
@@ -62,7 +61,6 @@ class RouteTable:
     compute_bound: Collection[Route] = ()
     remote_head_rows: Mapping[Route, int] = field(default_factory=dict)
     head_s: float = 0.0
-    link_s: float = 0.0
     prefill_token_s: float = 0.01
     response_tokens: float = RESPONSE_TOKENS
     peer_tokens_max: Mapping[NodeId, int] = field(default_factory=dict)

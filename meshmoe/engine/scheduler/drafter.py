@@ -14,7 +14,6 @@ current for kinds of tokens that are not worth a row at present.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import prod
 from time import perf_counter
 from typing import NamedTuple
 
@@ -66,7 +65,7 @@ class Drafter:
 
     Attributes:
         mtp: The request's state in the multi-token prediction layer. None if that layer is not used.
-        chain: The latest proposals that follow the verified tokens. It may be longer than what `extend` returned.
+        chain: The latest proposals that follow the verified tokens. It may be longer than what `draft` returned.
     """
 
     def __init__(self, backend: Backend, mode: DraftMode, sampler: Sampler, *, has_images: bool = False) -> None:
@@ -123,28 +122,17 @@ class Drafter:
             step_s, row_s = lengths.step_times()
             tokens_per_s = gain * (beside + 1) / (step_s + (beside + 1) * row_s)
             row_tokens = tokens_per_s * row_s
-        found = self.extend(ids, (), most, lengths, row_tokens, tokens_per_s)
+        found = self._extend(ids, most, lengths, row_tokens, tokens_per_s)
         return [one.token for one in found], found[0].source if found else 0
 
-    def best_source(self, ids: Sequence[int], lengths: DraftLengths) -> int | None:
-        """Return the source that is most often right among those that can continue the verified tokens, if any."""
-        return max(self._sources(ids, lengths)[0], key=lengths.acceptance, default=None)
-
-    def extend(
-        self,
-        ids: Sequence[int],
-        ahead: Sequence[int],
-        most: int,
-        lengths: DraftLengths,
-        row_tokens: float = 0.0,
-        tokens_per_s: float = 0.0,
+    def _extend(
+        self, ids: Sequence[int], most: int, lengths: DraftLengths, row_tokens: float, tokens_per_s: float
     ) -> list[Draft]:
-        """Continue a draft for as long as its tokens are worth their cost.
+        """Draft tokens for as long as they are worth their cost.
 
         Args:
             ids: The verified tokens. The sampler must have chosen exactly these.
-            ahead: The unverified tokens after them, which earlier calls returned.
-            most: The most tokens to add.
+            most: The most tokens to return.
             lengths: The node's measurements, which this also updates.
             row_tokens: The cost of verifying a token, in generated tokens. A token is returned only if it and all
                 drafts before it are right with a greater probability.
@@ -152,14 +140,12 @@ class Drafter:
         """
         self._catch_up(ids, lengths)
         chain = self.chain
-        tokens = list(ahead)
-        if common_length([one.token for one in chain], tokens) < len(tokens):
-            return []  # One of them was wrong.
-        alive = prod(one.acceptance for one in chain[: len(tokens)])
+        tokens = list[int]()
+        alive = 1.0
         models = list(self.models)
-        while len(tokens) < len(ahead) + most:
+        while len(tokens) < most:
             if len(chain) == len(tokens):
-                left = len(ahead) + most - len(tokens)
+                left = most - len(tokens)
                 chain += self._propose(ids, tokens, left, lengths, models, row_tokens / alive, tokens_per_s / alive)
                 if len(chain) == len(tokens):
                     break
@@ -167,7 +153,7 @@ class Drafter:
             if alive <= row_tokens:
                 break
             tokens.append(chain[len(tokens)].token)
-        return chain[len(ahead) : len(tokens)]
+        return chain[: len(tokens)]
 
     def note(self, cache: KvSequence, begin: int, hidden: Tensor, ids: Sequence[int] = ()) -> None:
         """Give `mtp` the hidden states ``[n, H]`` of the verified ``ids`` from ``begin`` on, which are in ``cache``."""

@@ -1,8 +1,7 @@
 """The steps that one request has in flight.
 
-There is usually one. In a pipeline there can be several: consecutive chunks of a prompt, or decode steps that run ahead
-on draft tokens (`meshmoe.engine.scheduler.run_ahead`). Until the last one has ended, nothing may roll the request's
-sequence back, so a failure or a wrong draft is first only recorded::
+There is usually one. In a pipeline there can be several consecutive chunks of a prompt. Until the last one has ended,
+nothing may roll the request's sequence back, so a failure is first only recorded::
 
     SETTLED --begin--> VALID --fail--> FAILED
                          |               |
@@ -13,7 +12,6 @@ sequence back, so a failure or a wrong draft is first only recorded::
 
 from __future__ import annotations
 
-from collections import deque
 from enum import Enum, auto
 
 
@@ -27,7 +25,7 @@ class Flight(Enum):
     FAILED = auto()
     """A step has failed. Earlier ones may still deliver their output, but no step may begin."""
     STALE = auto()
-    """The remaining steps rest on a wrong draft, or the request has ended. They are abandoned, and may fail unseen."""
+    """The request has ended. Its remaining steps are abandoned, and may fail unseen."""
 
 
 class StepsInFlight:
@@ -37,8 +35,7 @@ class StepsInFlight:
         state: Its state.
         count: The number of steps.
         error: The first error of a step that was not stale.
-        drafts: The draft tokens that the oldest decode step verifies, and the source of the first one.
-        ahead: The tokens of each later decode step.
+        drafts: The draft tokens that its decode step verifies, and the source of the first one.
     """
 
     def __init__(self) -> None:
@@ -46,7 +43,6 @@ class StepsInFlight:
         self.count = 0
         self.error: Exception | None = None
         self.drafts: tuple[list[int], int] = [], 0
-        self.ahead: deque[list[int]] = deque()
 
     @property
     def is_interrupted(self) -> bool:
@@ -60,21 +56,14 @@ class StepsInFlight:
             self.state = Flight.VALID
 
     def fail(self, error: Exception) -> None:
-        """Record a step's error. A stale step's is ignored: if a peer has really failed, the correction finds out."""
+        """Record a step's error. A stale step's is ignored."""
         if self.state is Flight.VALID:
             self.state = Flight.FAILED
             self.error = error
 
-    def confirm(self, token_id: int) -> bool:
-        """Make the next step the oldest, if it is valid and begins with this verified token. Returns whether it did."""
-        if self.state is not Flight.VALID or token_id != self.ahead[0][0]:
-            return False
-        self.drafts = self.ahead.popleft()[1:], self.drafts[1]
-        return True
-
     def discard(self) -> None:
         """Record that the steps after the current one, if there are any, are of no use."""
-        if self.count > 1 or self.ahead:
+        if self.count > 1:
             self.state = Flight.STALE
 
     def end(self) -> None:
@@ -86,5 +75,4 @@ class StepsInFlight:
         error = self.error
         self.state = Flight.SETTLED
         self.error = None
-        self.ahead.clear()
         return error

@@ -295,7 +295,7 @@ def _is_large_chunk_of(step: PeerStep, home: NodeId, name: int) -> bool:
 
 
 def _corrected(steps: Sequence[PeerStep]) -> list[PeerStep]:
-    """Return the decode steps whose rows a later step computes again. That is how a home node cancels wrong drafts."""
+    """Return the decode steps whose rows a later step computes again. A retry may overtake the step that it repeats."""
     found = []
     starts = dict[SequenceKey, int]()
     for step in sorted(steps, key=lambda step: -step.call):

@@ -76,7 +76,7 @@ class RemoteSequences:
         if is_new:
             sequence = KvSequence(self._pool, rows.long, layer_mask(key.begin, key.end))
             sequence.origin = key.home, key.name
-        elif call < self._idle[key].call:  # It would overwrite the correction of its wrong drafts.
+        elif call < self._idle[key].call:  # It was given up, and would overwrite what later calls have written.
             raise PipelineError("a later step of this sequence has been computed")
         else:
             sequence = self._check_out(key)

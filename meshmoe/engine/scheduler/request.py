@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 from itertools import chain, repeat
-from math import prod
 from time import perf_counter
 
 import numpy as np
@@ -35,7 +34,6 @@ from meshmoe.engine.sampling.sampler import Choice
 from meshmoe.engine.scheduler.drafter import Drafter
 from meshmoe.engine.scheduler.emitter import EVENTS_A_TOKEN_MAX, EventQueue, TokenEmitter
 from meshmoe.engine.scheduler.in_flight import Flight, StepsInFlight
-from meshmoe.engine.scheduler.run_ahead import Pace
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
 from meshmoe.engine.speculative import DraftLengths
 from meshmoe.transport.messages import LayerRange
@@ -69,7 +67,7 @@ class Request:
         resumed_tokens: The length of the cached prefix from which it last started.
         running: Whether it has been admitted to the KV cache; see `meshmoe.engine.scheduler.block_account`.
         flight: Its steps in flight. While there are any, nothing else may touch the sequence, except that the next
-            prompt chunk, or a step ahead, may follow one that waits for peers.
+            prompt chunk may follow one that waits for peers.
         turn: The serial number of its latest step.
         is_streaming: Whether its response has had a decode step without being held for other prompts.
         cancelled: Whether the client has cancelled it.
@@ -204,12 +202,6 @@ class Request:
         """
         is_under_way = self.sequence.last is not None
         return bool(self.pipelines) and is_under_way and self.pending > 0 and not self._interrupted
-
-    @property
-    def may_run_ahead(self) -> bool:
-        """Whether its route, its model and its settings allow decode steps on unverified tokens."""
-        allowed = self._mode.kind == "auto" and self._mode.pipelined and self.sequence.state is None
-        return allowed and bool(self.pipelines) and self.decoding and not self._interrupted
 
     @property
     def _interrupted(self) -> bool:
@@ -390,41 +382,13 @@ class Request:
             rows[-1] = rows[-1]._replace(logits=True)
         return rows
 
-    def decode_rows(self, lengths: DraftLengths, beside: int, most: int, pace: Pace | None = None) -> list[Row]:
-        """Return the rows for the last token and the draft tokens that follow it. With ``pace``, steps may follow."""
+    def decode_rows(self, lengths: DraftLengths, beside: int, most: int) -> list[Row]:
+        """Return the rows for the last token and the draft tokens that follow it."""
         self._sent = True  # After a restart, all earlier tokens may have been cached.
         ids = self.emitter.ids
-        most = min(most, self._draft_room())
-        if pace is not None:
-            self.sequence.in_order = True
-            found = self.drafter.extend(ids, (), min(most, pace.rows - 1), lengths, pace.row_chance)
-            self.flight.drafts = [one.token for one in found], found[0].source if found else 0
-        elif self._mode.length:
-            self.flight.drafts = self.drafter.draft(ids, lengths, beside, most)
-        return self.rows_of([ids[-1], *self.flight.drafts[0]])
-
-    def draft_ahead(self, lengths: DraftLengths, pace: Pace, is_late: Callable[[], bool]) -> list[int]:
-        """Draft the tokens of a step that follows those in flight, until it ``is_late``. There may be none."""
-        ids = self.emitter.ids
-        before = list(chain(self.flight.drafts[0], *self.flight.ahead))
-        tokens = list[int]()
-        most = min(pace.rows, self._draft_room() - len(before)) if self.sequence.in_order else 0
-        chance = pace.step_chance
-        while len(tokens) < most and not is_late():
-            if not (found := self.drafter.extend(ids, before + tokens, 1, lengths, chance)):
-                break
-            if not tokens:
-                chance = pace.row_chance * prod(one.acceptance for one in self.drafter.chain[: len(before) + 1])
-            tokens.append(found[0].token)
-        if tokens:
-            self.flight.ahead.append(tokens)
-            self.stats.drafted_tokens += 1
-            self.stats.steps_ahead += 1
-        return tokens
-
-    def rows_of(self, tokens: Sequence[int]) -> list[Row]:
-        """Return the rows of a decode step."""
-        return [Row(self.sequence, token, self.stats) for token in tokens]
+        if self._mode.length:
+            self.flight.drafts = self.drafter.draft(ids, lengths, beside, min(most, self._draft_room()))
+        return [Row(self.sequence, token, self.stats) for token in (ids[-1], *self.flight.drafts[0])]
 
     def _draft_room(self) -> int:
         """Return how many unverified tokens may follow the last one."""
@@ -434,11 +398,10 @@ class Request:
         return room
 
     def settle(self) -> Exception | None:
-        """Once no step is in flight, roll back what steps ahead have left behind, and return a step's error, if any."""
+        """Once no step is in flight, roll back what abandoned ones have left, and return a step's error, if any."""
         flight = self.flight
-        if flight.state is Flight.STALE or flight.ahead:
+        if flight.state is Flight.STALE:
             self.sequence.truncate(min(self.sequence.length, len(self.emitter.ids) - 1))
-            self.stats.drafted_tokens += sum(len(tokens) - 1 for tokens in flight.ahead)
         return flight.settle()
 
     # -- the output of a step ----------------------------------------------------------------------------------------
@@ -480,9 +443,8 @@ class Request:
             hidden: ``[n, H]``, their final hidden states, or None.
             lengths: Unused; the drafter records which of its tokens were right.
         """
-        flight = self.flight
         emitter = self.emitter
-        drafts = flight.drafts[0]
+        drafts = self.flight.drafts[0]
         events: list[GenerationEvent] = []
         count = 0
         # Each token is emitted before the next is sampled, so a response ends exactly where it would without drafts.
@@ -491,16 +453,8 @@ class Request:
             events += emitter.take(choice, last=True)
             if emitter.finished or count > len(drafts) or choice.token_id != drafts[count - 1]:
                 break
-        length = self.sequence.length + count - len(logits)
+        self.sequence.truncate(self.sequence.length + count - len(logits))
         stats = self.stats
-        if not flight.ahead:
-            self.sequence.truncate(length)
-            self.sequence.in_order = False  # Its reply shows that no earlier step is under way any more.
-        elif count == len(logits) and not emitter.finished and flight.confirm(emitter.ids[-1]):
-            stats.accepted_tokens += 1
-        else:  # The blocks stay until the steps ahead have ended, but nothing beyond this length is published.
-            self.sequence.length = length
-            flight.discard()
         if hidden is not None:
             self._note_hidden(hidden[:count])
         stats.decode_steps += 1

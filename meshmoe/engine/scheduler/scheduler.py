@@ -103,8 +103,6 @@ class Scheduler:
         self._serving = 0
         self._turns = 0
         self._draft_lengths = backend.draft_lengths
-        self.serves_peers: Callable[[], bool] = lambda: False
-        """Returns whether peers' requests are using this node, and so probably the other nodes too."""
         self.computes_for_peers: Callable[[], bool] = lambda: False
         """Returns whether a peer's step holds KV blocks on this node right now."""
         self._transfers = KvTransfers(backend, compute, nursery, self.wake_workers)
@@ -118,7 +116,6 @@ class Scheduler:
             self._account,
             self._transfers,
             wake_workers=self.wake_workers,
-            has_other_work=lambda: bool(self._arrivals) or self.serves_peers(),
         )
         self.stalls = StallWatch(backend.blocks, self._requests, self._activity, self.wake_workers)
         """Reports it if the scheduler makes no progress."""
@@ -148,11 +145,8 @@ class Scheduler:
 
     def _on_batch_wait(self) -> None:
         """Wake the workers when a batch starts to wait, unless one request decodes alone: they would only delay it."""
-        for worker in self._steps.workers:
-            if worker.step is not None and worker.step.ahead and worker.batch is not None and worker.batch.waiting:
-                worker.batch.peers.job.priority = Priority.DECODE  # Its result must interrupt the steps behind it.
         first = self._requests[0] if self._requests else None
-        if len(self._requests) > 1 or (first is not None and (not first.decoding or first.sequence.in_order)):
+        if len(self._requests) > 1 or (first is not None and not first.decoding):
             self.wake_workers()
 
     def _activity(self) -> Activity:
@@ -260,7 +254,7 @@ class Scheduler:
                 request.isolated_until = lengths[at] + (step.chunks[at] if step.chunks else 1)
                 continue
             try:
-                part = self._forward(batch, ScheduledStep([request], step.chunks[at : at + 1], ahead=()))
+                part = self._forward(batch, ScheduledStep([request], step.chunks[at : at + 1]))
             except BatchAbandonedError:
                 return
             except Exception as error:
@@ -274,8 +268,6 @@ class Scheduler:
         requests = step.requests
         if step.chunks:
             rows = [request.prefill_rows(count) for request, count in zip(requests, step.chunks, strict=True)]
-        elif step.ahead:
-            rows = [requests[0].rows_of(step.ahead)]
         else:
             rows = self._decode_rows(requests)
         counts = list(map(len, rows))
@@ -293,9 +285,8 @@ class Scheduler:
             wanted = sum(row.logits for row in own) if own[-1].logits else 0
             logits.append(found[at : at + wanted])
             at += wanted
-        if not step.chunks and not step.ahead:  # A step ahead also waits for those before it.
+        if not step.chunks:
             self._draft_lengths.took(at, batch.computed_s + batch.peers.waited_s)
-            self._steps.stage_times.took(batch.computed_s, batch.computed_s + batch.peers.waited_s)
         if not any(request.drafter.wants_hidden for request in requests):
             return _Output(step, sum(counts), logits, [None] * len(requests), began_s)
         hidden = torch.split(batch.outcome(), counts)
@@ -308,11 +299,10 @@ class Scheduler:
         """Return each request's last token, followed by the drafts for which the step and the KV cache have room."""
         rows = []
         taken = 0
-        pace = self._steps.pace()
         spare = self._account.spare(requests[0].sequence.layers)
         for rest, request in zip(range(len(requests), 0, -1), requests, strict=True):
             most = min(ROWS_MAX - taken - rest, draft_room(request, spare))
-            own = request.decode_rows(self._draft_lengths, taken + rest - 1, most, pace)
+            own = request.decode_rows(self._draft_lengths, taken + rest - 1, most)
             if len(own) > 1:
                 spare -= request.sequence.lacking(len(own)) - request.sequence.lacking(1)
             rows.append(own)
@@ -348,7 +338,7 @@ class Scheduler:
             self._compute.job_loop.defer(_deliver, events)
         step = output.step
         first = step.requests[0]
-        if output.rows == 1 and not (step.chunks or step.ahead or first.route.is_spare or first.bypasses_group):
+        if output.rows == 1 and not (step.chunks or first.route.is_spare or first.bypasses_group):
             self._backend.steps_s.append((perf_counter() - output.began_s) / passes)
 
     def _may_multi_step(self, output: _Output) -> bool:
@@ -416,8 +406,7 @@ class Scheduler:
             if request.busy:
                 continue
             if (why := request.settle()) is not None:
-                if not step.ahead:  # Earlier steps have extended the sequence since.
-                    request.sequence.truncate(min(length, request.sequence.length))
+                request.sequence.truncate(min(length, request.sequence.length))
                 self._fail(request, why)
         if len(self._requests) > len(step.requests):
             self.wake_workers()

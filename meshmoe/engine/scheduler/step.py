@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from meshmoe.engine.backends.base import Batch
 from meshmoe.engine.kvcache.remote import Route
@@ -21,14 +21,12 @@ class ScheduledStep:
         chunks: The number of prompt tokens to prefill for each request. Empty in a decode step.
         allowed: The token budget that the prefill step had.
         beside: Whether other requests decode during this prefill step.
-        ahead: The draft tokens of a decode step that follows others of the same request.
     """
 
     requests: Sequence[Request]
     chunks: Sequence[int] = ()
     allowed: int = 0
     beside: bool = False
-    ahead: Sequence[int] = field(kw_only=True)
 
     @property
     def pipelines(self) -> Route:
@@ -37,10 +35,7 @@ class ScheduledStep:
 
     @property
     def abandoned(self) -> bool:
-        """Whether all of the step's requests are cancelled, or have no use for it after a wrong draft or an error.
-
-        A step ahead that began after its predecessor had failed would put its draft tokens in that one's place.
-        """
+        """Whether all of the step's requests are cancelled, or have no use for it after an error."""
         return all(request.cancelled or request.flight.is_interrupted for request in self.requests)
 
 

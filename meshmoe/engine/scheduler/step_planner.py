@@ -10,9 +10,7 @@ which they run, so a slow one holds up no other.
 
 - On this node alone, one decode step and one prefill step compute at a time. While a worker waits for remote experts,
   another takes the idle requests.
-- In a pipeline, `meshmoe.engine.pipeline.plan` decides how many steps are in flight, and how large they are. A request
-  that has the pipeline to itself also sends decode steps *ahead*, on draft tokens
-  (`meshmoe.engine.scheduler.run_ahead`).
+- In a pipeline, `meshmoe.engine.pipeline.plan` decides how many steps are in flight, and how large they are.
 """
 
 from __future__ import annotations
@@ -33,7 +31,6 @@ from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.prefill import HELD_S_MAX, PrefillPlanner
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.route_queues import RouteQueue, RouteQueues
-from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
 from meshmoe.engine.scheduler.step import LargeStep, ScheduledStep, Worker
 from meshmoe.engine.scheduler.transfer_state import Phase
 
@@ -63,7 +60,6 @@ class StepPlanner:
     Attributes:
         workers: The scheduler's workers. The list is replaced and never changed, so any thread may read it.
         queues: The requests by their routes.
-        stage_times: The times of recent decode steps, which decide how far a request runs ahead.
     """
 
     def __init__(
@@ -75,7 +71,6 @@ class StepPlanner:
         transfers: KvTransfers,
         *,
         wake_workers: Callable[[], None],
-        has_other_work: Callable[[], bool],
     ) -> None:
         """Create a planner whose workers are idle.
 
@@ -86,20 +81,16 @@ class StepPlanner:
             account: Grants KV blocks.
             transfers: Fetches cached prefixes.
             wake_workers: Wakes the idle workers.
-            has_other_work: Returns whether requests wait for admission, or peers' requests use this node.
         """
         self._backend = backend
         self._job_loop = job_loop
-        self._requests = requests
         self._account = account
         self._prefill = PrefillPlanner(backend, account, transfers)
         self._wake_workers = wake_workers
-        self._has_other_work = has_other_work
         self._checked_s = -math.inf
         self.workers = [Worker() for _ in range(WORKERS)]
         self.queues = RouteQueues(backend, requests, transfers.uncached_tokens)
         transfers.queues = self.queues
-        self.stage_times = StageTimes()
 
     def next_step(self) -> ScheduledStep | None:
         """Choose the next step. Returns None if there is no work, or if other workers are already doing it."""
@@ -120,7 +111,7 @@ class StepPlanner:
         if decode is not None and not is_held:
             for request in decode.requests:
                 request.is_streaming = True
-        return decode or self._next_ahead()
+        return decode
 
     def check_held_responses(self) -> None:
         """Have those that are due decoded, which no worker would notice during a chunk. Safe on any thread."""
@@ -169,7 +160,7 @@ class StepPlanner:
         if not chunks:
             return None
         self._wake_workers()
-        return ScheduledStep(list(chunks), list(chunks.values()), budget.rows, beside, ahead=())
+        return ScheduledStep(list(chunks), list(chunks.values()), budget.rows, beside)
 
     def _takes(self, route: Route, workers: Sequence[Worker], *, beside: bool) -> _Takes:
         """Return which prompts may begin a step on a route, given the steps of its queue."""
@@ -213,7 +204,7 @@ class StepPlanner:
         # The nodes of a pipeline must agree on which chunks are large, or one would hold up what the others pass on.
         small_rows = max(budget.small_rows, ROWS_MAX) if next(iter(chunks)).pipelines else budget.small_rows
         kind = LargeStep if sum(chunks.values()) > small_rows else ScheduledStep
-        return kind(list(chunks), list(chunks.values()), budget.rows, beside, ahead=())
+        return kind(list(chunks), list(chunks.values()), budget.rows, beside)
 
     def _pipeline_state(self, route: Route, queue: RouteQueue, workers: Sequence[Worker]) -> PipelineState:
         costs = self.queues.costs(route)
@@ -235,7 +226,7 @@ class StepPlanner:
             return Priority.LONG_PREFILL
         if step.chunks and all(request.is_urgent for request in step.requests):
             return Priority.PEER_PREFILL  # Ahead of the batch's decode steps, which still get a fifth of the time.
-        return Priority.PREFILL if step.chunks or step.ahead else Priority.DECODE
+        return Priority.PREFILL if step.chunks else Priority.DECODE
 
     def pace_large_steps(self, queue: RouteQueue | None) -> None:
         """Give an overdue large chunk the priority of a small one, except while a short prompt overtakes it."""
@@ -276,7 +267,7 @@ class StepPlanner:
                 size = plan.next_size(len(ready), len(under_way))
             if size:
                 chosen = set(ready[:size])
-                return ScheduledStep([request for request in granted if request in chosen], ahead=())
+                return ScheduledStep([request for request in granted if request in chosen])
             waiting = [request for request in waiting if request.nodes != nodes]
         return None
 
@@ -288,34 +279,6 @@ class StepPlanner:
         here = (step for step in _computing(workers) if not step.pipelines)
         is_delayed = any(not step.chunks or (self._backend.gpu_only and not step.beside) for step in here)
         return len(own) < limit and not is_delayed
-
-    def _next_ahead(self) -> ScheduledStep | None:
-        """Draft a step that follows a single request's steps in flight."""
-        request = self._requests[0]
-        pace = self.pace()
-        if pace is None or not 0 < request.flight.count < pace.steps or _computing(self.workers):
-            return None
-        if request.flight.count >= self.queues.costs(request.pipelines).in_flight_max:
-            return None
-        if self._account.spare(request.sequence.layers) < 2:
-            return None
-
-        def has_result() -> bool:
-            return any(one.batch is not None and one.batch.peers.answered for one in self.workers)
-
-        tokens = request.draft_ahead(self._backend.draft_lengths, pace, has_result)
-        return ScheduledStep([request], ahead=tokens) if tokens else None
-
-    def pace(self) -> Pace | None:
-        """Return how far to run ahead. None unless one request has the pipeline to itself, and would gain."""
-        request = self._requests[0]
-        lengths = self._backend.draft_lengths
-        if len(self._requests) > 1 or not request.may_run_ahead or self._has_other_work():
-            return None
-        source = request.drafter.best_source(request.emitter.ids, lengths)
-        if source is None:
-            return None
-        return self.stage_times.pace(request.pipelines, self._backend.routes.link_s, lengths, source)
 
 
 def begins_on_peer(route: Route) -> bool:

@@ -5,8 +5,7 @@ The seed fixes the following, but not the timing. ``--model`` and ``--join`` ove
 - The model: the bundled one, or a tiny random one that is recurrent, has sliding windows or latent attention, or is
   plain.
 - The layout: default decisions; groups with ``--groups always`` on two or all nodes; or 20 ms links and a model that
-  drafts for itself, where nodes choose to run ahead (``--run-ahead``). Fifteen consecutive seeds cover every kind of
-  tiny model in every layout.
+  drafts for itself. Fifteen consecutive seeds cover every kind of tiny model in every layout.
 - The nodes: unequal capacities, KV caches of 700 to 9,000 tokens, draft sources, KV sharing and the on-disk prefix
   cache.
 - The requests: long prompts, shared prefixes, continued conversations, sampling, penalties, schemas, stop strings and

@@ -201,7 +201,6 @@ class Findings:
         descriptor_growth: The largest increase in open descriptors since the first minute, over all nodes.
         problems: One message per violated guarantee; empty if the run passed.
         groups: What tensor parallelism has done. None if the run failed before that could be counted.
-        steps_ahead: The decode steps that were sent on unverified draft tokens; None if they were not counted.
         reached: How often requests have taken each path that needs more than one node or a full KV cache.
         compared: The number of responses that were compared with a plain node's; None if none could be.
         lent_bytes: The KV cache that nodes still held for their peers after the faults, because a release was lost.
@@ -220,7 +219,6 @@ class Findings:
     descriptor_growth: int | None = None
     problems: list[str] = field(default_factory=list)
     groups: GroupFindings | None = None
-    steps_ahead: int | None = None
     reached: dict[str, int] = field(default_factory=dict)
     compared: int | None = None
     lent_bytes: int | None = None
@@ -259,8 +257,6 @@ def show(console: Console, findings: Findings, load: ChaosLoad) -> None:
     if findings.reached:
         paths = ", ".join(f"{count:,} {what}" for what, count in findings.reached.items())
         console.print(f"reached: {paths}", soft_wrap=True)
-    elif findings.steps_ahead is not None:
-        console.print(f"steps sent ahead on draft tokens: {findings.steps_ahead}", soft_wrap=True)
     lent = "not counted" if findings.lent_bytes is None else format_size(findings.lent_bytes)
     console.print(f"KV cache held for peers after the faults: {lent}", soft_wrap=True)
     lost = "not counted" if findings.lost_experts is None else str(findings.lost_experts)

@@ -32,7 +32,7 @@ from meshmoe.lab.chaos.report import ChaosLoad, Findings, show, timeline
 from meshmoe.lab.chaos.scenario import Scenario, draw_scenario, flag_value
 from meshmoe.lab.chaos.sleeps import KEEP_ALIVE, Sleeps
 from meshmoe.lab.chaos.switches import Switches, write_twin
-from meshmoe.lab.chaos.watch import STEPS_AHEAD, MeshWatch, describe_leak, held_bytes
+from meshmoe.lab.chaos.watch import MeshWatch, describe_leak, held_bytes
 from meshmoe.lab.chaos.waves import ComparedRequest, WaveLoad
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, open_local_mesh
 from meshmoe.lab.workload import Workload
@@ -84,7 +84,6 @@ def run_chaos(
     only: str | None,
     netns: bool,
     image: Path | None,
-    run_ahead: bool = False,
     sleeps: bool = False,
     switches: bool = False,
 ) -> None:
@@ -102,10 +101,10 @@ def run_chaos(
     logging.getLogger("meshmoe").addHandler(logging.NullHandler())  # silences the garbage sender's own transport
     findings = Findings(seed, parse_duration(duration), count)
     names = [f"n{number + 1}" for number in range(count)]
-    scenario = draw_scenario(seed, names, run_ahead=run_ahead)
+    scenario = draw_scenario(seed, names)
     console = Console(highlight=False)
     with open_namespaces(names) if netns else nullcontext() as spaces, _run_directory(console, findings) as directory:
-        options = _Options(clients, tokens, model, flags, kinds, run_ahead, image, sleeps, switches)
+        options = _Options(clients, tokens, model, flags, kinds, image, sleeps, switches)
         trio.run(_run, console, directory, findings, scenario, options, spaces)
     if findings.problems:
         raise PromisesBrokenError(f"seed {seed} broke {len(findings.problems)} promises: {findings.problems[0]}")
@@ -120,7 +119,6 @@ class _Options:
     model: Path | None
     flags: list[str]
     kinds: tuple[str, ...]
-    run_ahead: bool
     image: Path | None
     sleeps: bool
     switches: bool
@@ -336,7 +334,6 @@ class _Run:
         findings.compared = load.compared
         findings.groups = await self._watch.findings()
         findings.reached = self._watch.reached()
-        findings.steps_ahead = findings.reached.get(STEPS_AHEAD, 0)
         if self._options.sleeps:
             findings.reached["sleeps"] = self._sleeps.count
             if not findings.reached["sleeps"]:
@@ -348,8 +345,6 @@ class _Run:
         problems[:0] = _bad_requests(load)
         if flag_value("--groups", self._options.flags) == "always" and not any(findings.groups.waited_s.values()):
             problems.append("no group has computed anything, in spite of --groups always")
-        if self._options.run_ahead and not findings.steps_ahead:
-            problems.append("no step has run ahead, in spite of --run-ahead")
         for name in (*self._nodes, _ALONE):
             problems += _log_problems(name, self._mesh.nodes[NodeId(name)].log_path.read_text("utf-8", "replace"))
         if problems:

@@ -1,7 +1,7 @@
 """Draws the mesh of a chaos run from its seed: the model, the links, and each node's flags.
 
 Consecutive seeds cycle through five kinds of model and three layouts. No decision of a node is replaced. A layout only
-creates the conditions under which nodes form groups or run ahead by themselves.
+creates the conditions under which nodes form groups or draft by themselves.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
 
-type Layout = Literal["default", "groups", "run-ahead"]
+type Layout = Literal["default", "groups", "drafts"]
 
-LAYOUT_RTT_MS: dict[Layout, float] = {"default": 1.2, "groups": 0.3, "run-ahead": 20.0}
-"""The round trip of a healthy link. Running ahead pays only where a round takes much longer than a draft token."""
+LAYOUT_RTT_MS: dict[Layout, float] = {"default": 1.2, "groups": 0.3, "drafts": 20.0}
+"""The round trip of a healthy link. Drafts pay most where a round takes much longer than a draft token."""
 
 _BUNDLED = "edge-12m"
 
@@ -88,7 +88,7 @@ class Scenario:
         seed: The seed that it was drawn from.
         family: One of `FAMILIES`.
         dtype: The dtype of a tiny model's weights.
-        layout: In ``groups``, two or all nodes have ``--groups always``. ``run-ahead`` has slow links, and a draft
+        layout: In ``groups``, two or all nodes have ``--groups always``. ``drafts`` has slow links, and a draft
             model on every node.
         nodes: The settings of each node, by name.
     """
@@ -115,32 +115,29 @@ class Scenario:
         return directory
 
 
-def draw_scenario(seed: int, names: Sequence[str], *, run_ahead: bool = False) -> Scenario:
-    """Draw the mesh for at least three nodes. With ``run_ahead``, it is one in which requests can run ahead."""
+def draw_scenario(seed: int, names: Sequence[str]) -> Scenario:
+    """Draw the mesh for at least three nodes."""
     rng = Random(f"scenario {seed}")
     kind = list(FAMILIES)[seed % len(FAMILIES)]
     layout = list(LAYOUT_RTT_MS)[seed % len(LAYOUT_RTT_MS)]
-    if run_ahead:
-        layout = "run-ahead"
-        kind = "plain" if kind == "recurrent" else kind  # Recurrent models never run ahead.
     if layout == "groups" and kind == "bundled":  # Members that share cores would take a minute for a long prompt.
         kind = "plain"
     family = rng.choice(FAMILIES[kind])
     dtype = rng.choice(("float32", "bfloat16"))
-    capacities = _capacities(rng, len(names), 80 if layout == "run-ahead" else 100)
+    capacities = _capacities(rng, len(names), 80 if layout == "drafts" else 100)
     # A group ends when a member's KV cache is too small for all running requests.
     kv_tokens = rng.choice((2600, 6000) if layout == "groups" else (700, 1500, 1500, 2600))
     members = rng.sample(names, rng.choice((2, len(names))))
     nodes = {}
     for name, capacity_percent in zip(names, capacities, strict=True):
-        drafts = "auto" if layout == "run-ahead" else rng.choice(("auto", "auto", "auto", "lookup", "3"))
+        drafts = "auto" if layout == "drafts" else rng.choice(("auto", "auto", "auto", "lookup", "3"))
         groups = "always" if name in members else "off"
         nodes[name] = NodeScenario(
             capacity_percent=capacity_percent,
             kv_tokens=round(kv_tokens * rng.choice((1, 1, 1.5))),
             groups=groups if layout == "groups" else "auto",
             drafts=drafts,
-            has_draft_model=layout == "run-ahead" or (drafts != "lookup" and rng.random() < 0.5),
+            has_draft_model=layout == "drafts" or (drafts != "lookup" and rng.random() < 0.5),
             kv_sharing="on" if rng.random() < 0.85 else rng.choice(("offer", "receive", "off")),
             kv_disk=rng.choice(("64MiB", "off")),
         )

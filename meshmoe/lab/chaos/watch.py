@@ -13,8 +13,6 @@ from meshmoe.core.units import format_size
 from meshmoe.lab.chaos.groups import GroupWatch
 from meshmoe.lab.local_mesh import LocalNode
 
-STEPS_AHEAD = "steps ahead"
-
 _POLL_S = 0.2
 
 _UNKNOWN_CONTEXT_TOKENS = 64
@@ -69,7 +67,6 @@ class MeshWatch(GroupWatch):
             self._join_tokens[name, pid] = status["join_command"].split()[-1]
         sources = serving["draft_sources"]
         counts = {
-            STEPS_AHEAD: serving["steps_ahead"],
             "relay steps": serving["relay_steps"],
             "remote expert calls": sum(peer["expert_calls"] for peer in status["peers"]),
             "accepted draft tokens": sum(source["accepted"] for source in sources),

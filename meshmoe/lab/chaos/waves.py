@@ -170,7 +170,7 @@ class WaveLoad(ChaosLoad):
             for _ in range(clients if mixed else 0):
                 nursery.start_soon(self._client, (say_nothing,))
             while not self._ending:
-                # Only a request that is alone runs ahead, and only several on one node fill its KV cache.
+                # Only several requests on one node fill its KV cache.
                 homes = list(self._nodes) if rng.random() < 0.5 else [rng.choice(list(self._nodes))]
                 wave_s = rng.uniform(*_WAVE_S)
                 for _ in range(rng.choice((1, clients, clients))):

@@ -1,7 +1,7 @@
 """Runs a node whose draft model is wrong now and then, for ``meshmoe chaos``.
 
-A model that drafts for itself is almost always right, so faults would never meet steps that are being cancelled.
-Whether to draft, and whether to run ahead, remains the node's own decision.
+A model that drafts for itself is almost always right, so faults would never meet drafts that are rolled back.
+Whether to draft remains the node's own decision.
 """
 
 from __future__ import annotations
@@ -16,11 +16,8 @@ from torch import Tensor
 
 from meshmoe.engine.backends.native.drafters.draft_model import ModelSequence
 
-STEP_AHEAD = "a step runs ahead"
-"""Kept for programs that import it. A node counts such steps in its status, as ``serving.steps_ahead``."""
-
 _WRONG_SHARE = 0.03
-"""The share of draft tokens that are spoiled. With many more, running ahead would gain too little to be chosen."""
+"""The share of draft tokens that are spoiled."""
 
 _logits = ModelSequence.logits
 

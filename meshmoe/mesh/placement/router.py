@@ -95,7 +95,6 @@ class Routes(NamedTuple):
         decode: The node that computes each layer of a decode step, and of a short prompt.
         prefill: The route for long prompts, if that differs.
         token_s: The predicted time of a decode step without queues and overheads.
-        link_s: The part of it on the network.
         paging_s: The part of it in which this node reads its disk.
         long_chunks: Whether the chunks of a long prompt are larger than usual; see `Router.chunks`.
         paging: The nodes that read experts from their disks in decode steps.
@@ -104,7 +103,6 @@ class Routes(NamedTuple):
     decode: tuple[NodeId, ...] = ()
     prefill: PrefillChoice | None = None
     token_s: float = 0.0
-    link_s: float = 0.0
     paging_s: float = 0.0
     long_chunks: bool = False
     paging: frozenset[NodeId] = frozenset()
@@ -221,7 +219,6 @@ class Router:
             decode=decode,
             prefill=prefill,
             token_s=float(costs.head_s[home]) + time_of(route, home, mesh.hop_s, layer_s),
-            link_s=time_of(route, home, mesh.hop_s, np.zeros_like(layer_s)),
             paging_s=float(waits_s[home]),
             long_chunks=long_chunks,
             paging=frozenset(mesh.nodes[node] for node in np.flatnonzero(waits_s)),

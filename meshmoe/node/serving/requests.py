@@ -271,7 +271,6 @@ class Serving:
             completion_tokens=self.completion_tokens,
             cached_tokens=totals.shared_tokens,
             recomputed_tokens=totals.recomputed_tokens,
-            steps_ahead=totals.steps_ahead,
             tokens_per_s=sum(s.completion_tokens for s in recent) / busy_s if busy_s > 0 else 0.0,
             decode_tokens_per_s=decoded / decode_s if decode_s > 0 else 0.0,
             hit_ratio=sum(s.expert_calls_local for s in recent) / calls if calls else None,

@@ -119,7 +119,6 @@ class PipelineRoutes:
             prefill_decodes_slowly=router.prefill_decodes_slowly,
             remote_head_rows={self._pipelines(nodes): rows for nodes, rows in router.remote_head_rows.items()},
             head_s=router.head_s,
-            link_s=router.routes.link_s,
             peer_tokens_max={name: info.kv_tokens_max for name, info in infos.items() if info.kv_tokens_max},
             peer_kv_bytes={name: info.kv_blocks_bytes for name, info in infos.items() if info.kv_blocks_bytes},
             gpu_shares=router.gpu_shares,

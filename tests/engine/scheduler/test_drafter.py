@@ -102,17 +102,6 @@ def test_the_better_source_is_used(clock, better):
     assert sources[better].calls > 0.8 * sum(one.calls for one in sources.values())
 
 
-def test_a_chain_continues_while_its_start_is_verified(clock):
-    model, lengths = Scripted(clock, lambda at: at != 15), DraftLengths()
-    drafter = drafter_of(model)
-    first = [one.token for one in drafter.extend(TEXT[:10], [], 3, lengths)]
-    second = [one.token for one in drafter.extend(TEXT[:12], first[2:], 4, lengths)]
-    assert (first, second[:2], model.calls) == (TEXT[10:13], TEXT[13:15], 7)
-    assert drafter.extend(TEXT[:16], second[3:], 2, lengths) == [], "it follows a wrong token"
-    assert [one.token for one in drafter.extend(TEXT[:16], [], 2, lengths)] == TEXT[16:18]
-    assert (lengths.proposed["model"], lengths.accepted["model"]) == (6, 5)
-
-
 def test_a_model_whose_logits_are_not_numbers_drafts_nothing(clock):
     model = Scripted(clock, chance(1.0))
     model.logits = lambda ids, ahead: torch.full((VOCABULARY,), torch.nan)

@@ -151,7 +151,7 @@ def test_prompts_that_come_together_are_read_before_any_decodes(qwen, monkeypatc
     steps, schedule = as_on_a_card(monkeypatch), StepPlanner.next_step
 
     def when_all_have_come(self):
-        return schedule(self) if steps or len(self._requests) == 8 else None
+        return schedule(self) if steps or len(self.queues._requests) == 8 else None
 
     monkeypatch.setattr(StepPlanner, "next_step", when_all_have_come)
     written(*qwen, [LONG] * 8, 64)

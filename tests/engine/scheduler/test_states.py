@@ -200,7 +200,7 @@ def test_requests_whose_shared_steps_keep_failing_go_on_alone(model, monkeypatch
     failures = []
 
     def schedule_both(scheduler):
-        return schedule(scheduler) if failures or len(scheduler._requests) == 2 else None
+        return schedule(scheduler) if failures or len(scheduler.queues._requests) == 2 else None
 
     def fail_when_shared(scheduler, batch, step):
         output = forward(scheduler, batch, step)  # The states advance too far to go back.

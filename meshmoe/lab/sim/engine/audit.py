@@ -149,14 +149,14 @@ def wake_needlessly(engine: Engine) -> Callable[[], str]:
 
     Returns:
         A function to call before anything else happens. It describes the work that they have found, which shows that a
-        wake-up was missing, or returns an empty string. Steps ahead are optional, and do not count. Nor does work on
-        new routes, for which the scheduler polls.
+        wake-up was missing, or returns an empty string. Work on new routes, for which the scheduler polls, does not
+        count.
     """
     scheduler = engine._scheduler
     layers = engine._layer_server
     if layers is None:
         return lambda: ""
-    before = {request: (request.turn, request.stats.steps_ahead) for request in scheduler._requests}
+    before = {request: request.turn for request in scheduler._requests}
     queues = scheduler._steps.queues
     table = queues._table  # Asking `has_new_routes` would read the clock, and so let other threads run.
     avoided = queues._avoided
@@ -173,10 +173,10 @@ def wake_needlessly(engine: Engine) -> Callable[[], str]:
             return "a request to admit"
         if queues._table is not table or queues._avoided != avoided:
             return ""
-        for request, (turn, steps_ahead) in before.items():
+        for request, turn in before.items():
             if request not in scheduler._requests:
                 return "a request to release"
-            if request.turn != turn and request.stats.steps_ahead == steps_ahead:
+            if request.turn != turn:
                 return "a step to run"
         return ""
 

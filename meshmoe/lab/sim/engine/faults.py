@@ -40,7 +40,7 @@ class Focus(Enum):
     """What a seed seeks out. Independent random choices would rarely lead there."""
 
     NOTHING = auto()
-    RUNNING_AHEAD = auto()
+    DRAFTS = auto()
     """Requests come one at a time, and every node has a draft model."""
     SHARED_STAGE = auto()
     """Prompts from all nodes meet at one slow node, whose batches may fail."""
@@ -52,11 +52,11 @@ class Focus(Enum):
     """Long prompts have a route of their own, and responses last long enough to leave it."""
 
 
-_WITH_PEERS = (Focus.RUNNING_AHEAD, Focus.FAILOVER, Focus.PREFILL_ROUTE)
+_WITH_PEERS = (Focus.DRAFTS, Focus.FAILOVER, Focus.PREFILL_ROUTE)
 
 
 def draw_focus(rng: Random, model: Model) -> Focus:
-    """Draw a focus that suits the model. A recurrent one never runs ahead, and has most to lose in a failed batch."""
+    """Draw a focus that suits the model. A recurrent one has most to lose in a failed batch."""
     native = model.plain.native
     if native is None:
         return Focus.NOTHING
@@ -65,7 +65,7 @@ def draw_focus(rng: Random, model: Model) -> Focus:
 
 def draw_machines(rng: Random, model: Model, focus: Focus) -> list[Machine]:
     """Draw one to four unequal machines. Where there are several, each expert is on at least two."""
-    all_draft = focus is Focus.RUNNING_AHEAD
+    all_draft = focus is Focus.DRAFTS
     has_stage = focus is Focus.SHARED_STAGE
     sizes = (2, 3, 3) if focus in _WITH_PEERS else (1, 2, 2, 3, 3, 3, 4)
     names = [NodeId(name) for name in "abcd"[: 4 if has_stage else rng.choice(sizes)]]
@@ -148,7 +148,7 @@ class Faults:
         self._aim_chance = rng.choice((0.0, 0.05, 0.05, 0.15))
         self._last_reply = rng.randint(2, 5) if focus is Focus.FAILOVER else 0
         """The number of the wave's pipeline reply after which its sender crashes; 0 for none."""
-        self._needs_pipeline = focus in (Focus.RUNNING_AHEAD, Focus.FAILOVER)
+        self._needs_pipeline = focus in (Focus.DRAFTS, Focus.FAILOVER)
         self._prefill_route_chance = 1.0 if focus is Focus.PREFILL_ROUTE else rng.choice((0.0, 0.0, 0.5))
         self._sent = Counter[str]()
         if focus is Focus.SHARED_STAGE:
@@ -235,7 +235,6 @@ class Faults:
             places[:] = [self._rng.choice(peers)] * len(places)
         route = _route(node.node, places)
         self._say(f"route of {node.node}: {' '.join(places)}")
-        hops = sum(len(pipeline) + 1 for pipeline in route)
         backend = node.engine.backend
         offers = self._draw_offers(node, places)
         is_described = bool(route) and self._rng.random() < 0.5
@@ -243,7 +242,6 @@ class Faults:
         backend.routes = replace(
             backend.routes,
             usual=route,
-            link_s=hops * 1.5 * self._mesh.network.latency_s,
             cuts={cut: self._rng.choice((0.0, 0.0, math.inf)) for cut in cuts},
             costs={one: self._draw_costs(node, one) for one in (route, *cuts) if one and is_described},
             chunk_rows=(lambda _: GPU_ROWS_MAX) if self._rng.random() < 0.1 else None,

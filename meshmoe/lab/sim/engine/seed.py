@@ -181,7 +181,7 @@ class _Run(logging.Handler):
         for node in mesh.members.values():
             faults.reroute(node)
         step_s = len(plain.sizes.moe) * (mesh.members[NodeId("a")].machine.layer_s + mesh.network.latency_s)
-        for _ in range(rng.randint(1, 2) + (self._focus is Focus.RUNNING_AHEAD)):
+        for _ in range(rng.randint(1, 2) + (self._focus is Focus.DRAFTS)):
             spread_s = step_s * rng.choice((0, 3, 30))
             async with trio.open_nursery() as background:
                 background.start_soon(faults.run, step_s * rng.choice((3, 10, 30)))
@@ -195,7 +195,7 @@ class _Run(logging.Handler):
     def _draw_homes(self, names: list[NodeId]) -> list[NodeId]:
         """Return the node of each request of a wave."""
         rng = self._rng
-        if self._focus is Focus.RUNNING_AHEAD:
+        if self._focus is Focus.DRAFTS:
             return [rng.choice(names)]
         if self._focus is Focus.SHARED_STAGE:
             return [*names, rng.choice(names)]
@@ -279,7 +279,6 @@ class _Run(logging.Handler):
         self.counts["recomputed tokens"] += stats.recomputed_tokens
         self.counts["accepted drafts"] += stats.accepted_tokens
         self.counts["rejected drafts"] += stats.drafted_tokens - stats.accepted_tokens
-        self.counts["steps ahead"] += stats.steps_ahead
         self.counts["retries"] += stats.retries
 
     async def _watch_progress(self) -> None:

@@ -30,7 +30,6 @@ FAULTS = {
         "if not request.busy and request.has_event_capacity]",
         "if not request.busy]",
     ),
-    "wrong-step-ahead-confirmed": ("engine/scheduler/in_flight.py", " or token_id != self.ahead[0][0]:", ":"),
     "busy-request-preempted": (
         "engine/scheduler/block_account.py",
         "reversed(younger) if not one.busy)",

@@ -48,7 +48,7 @@ def test_a_node_that_exceeds_its_memory_fails_a_seed(owner, name, fault, problem
 def test_a_leak_fails_its_seed_and_the_command_says_how_to_replay_it(monkeypatch):
     monkeypatch.setattr(RemoteSequences, "release", lambda *_: None)
     monkeypatch.setattr(RemoteSequences, "expire", lambda *_: None)
-    seed = next(seed for seed in range(100) if _Run(seed, None)._focus is Focus.RUNNING_AHEAD)  # It has a pipeline.
+    seed = next(seed for seed in range(100) if _Run(seed, None)._focus is Focus.DRAFTS)  # It has a pipeline.
     result = CliRunner().invoke(cli, ["sim", "--engine", "--seed", str(seed)])
     assert result.exit_code == 1
     assert "with no request running" in result.output

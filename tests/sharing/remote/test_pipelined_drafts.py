@@ -1,4 +1,4 @@
-"""Pipelined drafts: whatever is drafted, delayed, repeated or cancelled, tokens and cached blocks are a plain run's."""
+"""Drafts in a pipeline: whatever is drafted, delayed or lost, tokens and cached blocks are a plain run's."""
 
 from __future__ import annotations
 
@@ -20,14 +20,12 @@ from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.kvcache.layout import block_name
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.engine.remote_interface import PassRows, PeerStep, PipelineError, RangeOutput
+from meshmoe.engine.remote_interface import PeerStep, PipelineError, RangeOutput
 from meshmoe.engine.runtime.job import Priority
-from meshmoe.engine.scheduler.layer_server import _corrected
 from meshmoe.engine.scheduler.request import block_digests
-from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
-from meshmoe.engine.speculative import AUTO, DRAFT_MODEL, OFF, DraftLengths, DraftSequence
+from meshmoe.engine.speculative import OFF, DraftMode, DraftSequence
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.transport.messages import LayerRange, SequenceRows
+from meshmoe.transport.messages import LayerRange
 from tests.engine.support import pool_of
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import SEEDED
@@ -36,6 +34,7 @@ from tests.sharing.remote.kv.conftest import patient  # noqa: F401
 from tests.sharing.remote.kv.support import LONG, SHORT, ask, expected, is_protected, long_model, run_mesh, until
 from tests.sharing.remote.pipelines import run_pipelines
 
+DRAFTS = DraftMode("fixed", 3)
 HOME, PEER = NodeId("home"), NodeId("peer")
 PROMPT, SAMPLING = SHORT[:27], msgspec.structs.replace(SEEDED, max_tokens=75)
 
@@ -45,13 +44,11 @@ class Guesser(DraftSequence):
 
     def __init__(self, text, vocabulary, right, rng):
         self.text, self.vocabulary, self.right, self.rng = text, vocabulary, right, rng
-        self.meanwhile = lambda: None
 
     def sequence(self):
         return self
 
     def logits(self, ids, ahead):
-        self.meanwhile()
         at, logits = len(ids) + len(ahead), torch.zeros(self.vocabulary)
         is_right = at < len(self.text) and self.rng.random() < self.right
         logits[self.text[at] if is_right else self.rng.randrange(3, 200)] = 100.0
@@ -66,21 +63,13 @@ class UnreliableLink:
 
     def __init__(self, peer, pipelines, nursery, rng, trouble):
         self.peer, self.pipelines, self.nursery, self.rng, self.trouble = peer, pipelines, nursery, rng, trouble
-        self.numbers, self.pending, self.most, self.abandoned = count(1), set(), 0, 0
+        self.numbers, self.pending = count(1), set()
         self.token, self.sent = trio.lowlevel.current_trio_token(), trio.Event()
         self.sent.set()
-        self.fail_last = lambda: None
-        self.may_reply = lambda: True
-
-    def fail_at_random(self):
-        """Fail the newest step at once. A real drafter takes long enough for that to happen while it drafts."""
-        if self.rng.random() < self.trouble:
-            self.fail_last()
 
     def run_pipeline(self, pipeline, rows, hidden, done):
         number = next(self.numbers)
         self.pending.add(number)
-        self.most = max(self.most, len(self.pending) * rows.decode)
 
         def end():
             try:
@@ -89,13 +78,8 @@ class UnreliableLink:
                 return False
             return True
 
-        def abandon():
-            self.abandoned += 1
-            return end()
-
-        self.fail_last = lambda: end() and done(PipelineError("busy"))
         self.token.run_sync_soon(self.send, number, pipeline[0], rows, hidden, lambda found: end() and done(found))
-        return abandon
+        return end
 
     def send(self, *step):
         before, self.sent = self.sent, trio.Event()
@@ -119,8 +103,6 @@ class UnreliableLink:
         sent.set()
         await arrived.wait()
         await trio.sleep(self.rng.choice((0, 0.001, 0.003)))
-        while not self.may_reply():
-            await trio.sleep(0.001)
         found = results[0]
         if isinstance(found, RangeOutput):
             found = replace(found, hidden=found.hidden[list(rows.wanted)])
@@ -152,11 +134,10 @@ def check_blocks(blocks, plain_blocks):
     return len(blocks._published)
 
 
-def check_run(plain, seed, right, trouble, begin, pace, *, slow_link=False):
-    """With ``slow_link``, no reply arrives before the home node has sent every step that it can."""
+def check_run(plain, seed, right, trouble, begin):
     model, pool, tokens, plain_blocks = plain
     text, rng, layers = [*PROMPT, *(token for token, _ in tokens)], random.Random(seed), len(model.sizes.moe)
-    limits = EngineLimits(drafts=AUTO, kv_cache_bytes=8 << 20)
+    limits = EngineLimits(drafts=DRAFTS, kv_cache_bytes=8 << 20)
 
     async def main():
         async with AsyncExitStack() as stack:
@@ -165,37 +146,22 @@ def check_run(plain, seed, right, trouble, begin, pace, *, slow_link=False):
             nursery = await stack.enter_async_context(trio.open_nursery())
             link = UnreliableLink(peer, [(LayerRange(PEER, begin, layers - seed % 2),)], nursery, rng, trouble)
             async with open_engine(model, pool, limits=limits, remote_layers=link) as home:
-                if slow_link:
-                    link.may_reply = lambda: home.compute.job_loop.idle and home.compute.job_loop._inbox.empty()
                 if home.backend.mtp is None:
                     home.backend.draft_model = Guesser(text, model.vocabulary_size, right, rng)
-                    home.backend.draft_model.meanwhile = link.fail_at_random
                 with trio.fail_after(120):
-                    try:
-                        return await ask(home, PROMPT, SAMPLING), link, (home.backend.blocks, peer.backend.blocks)
-                    finally:
-                        link.may_reply = lambda: True  # A stopped engine is never idle.
+                    return await ask(home, PROMPT, SAMPLING), (home.backend.blocks, peer.backend.blocks)
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(StageTimes, "pace", lambda *_: pace)
-        answer, link, pools = trio.run(main)
+    answer, pools = trio.run(main)
     assert answer.tokens == tokens
     names = [block_name(False, digest) for digest in block_digests(text, [])]
     assert all(blocks._published.keys() <= set(names) for blocks in pools)
     assert sum(check_blocks(blocks, plain_blocks) for blocks in pools) >= 2
     assert trouble or pools[1]._published.keys() >= set(names[:-1])
     assert pools[0].used_bytes == 0
-    return answer.stats, link
+    return answer.stats
 
 
-PACES = st.builds(Pace, st.integers(2, 4), st.integers(1, 5), st.just(0.0), st.just(0.0))
-CASES = (
-    st.integers(0, 999),
-    st.sampled_from([0.3, 0.8, 0.95]),
-    st.sampled_from([0, 0.03, 0.1]),
-    st.integers(0, 1),
-    PACES,
-)
+CASES = st.integers(0, 999), st.sampled_from([0.3, 0.8, 0.95]), st.sampled_from([0, 0.03, 0.1]), st.integers(0, 1)
 
 
 @pytest.mark.slow_after(1)
@@ -213,66 +179,15 @@ def test_many_more_runs(plain, case):
 
 
 @pytest.mark.slow
-def test_several_steps_are_in_flight_unless_the_model_is_recurrent(plain):
-    stats, link = check_run(plain, 0, 0.85, 0, 1, Pace(3, 2, 0.0, 0.0), slow_link=True)
-    if plain[0].cache.fixed_bytes:
-        assert (link.most, link.abandoned) == (1, 0)
-    else:
-        assert link.most > 1
-        assert link.abandoned > 0
-    assert stats.retries == stats.recomputed_tokens == 0
-    assert stats.accepted_tokens <= stats.drafted_tokens
-
-
-@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("seed", range(2))
-def test_a_step_that_fails_while_the_next_one_is_drafted(plain, seed):
-    stats, _ = check_run(plain, seed, 0.5, 0.1, 1, Pace(2, 1, 0.0, 0.0), slow_link=True)
-    assert stats.retries > 0 or plain[0].cache.fixed_bytes  # A recurrent model drafts with no step in flight.
+def test_an_mtp_layer_drafts_in_a_pipeline(tmp_path, seed):
+    stats = check_run(plain_run(make_with_mtp("glm4_moe", tmp_path)), seed, 0, 0, 1)
+    assert stats.drafted_tokens > 0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
-def test_an_mtp_layer_drafts_ahead_too(tmp_path, seed):
-    plain = plain_run(make_with_mtp("glm4_moe", tmp_path))
-    _, link = check_run(plain, seed, 0, 0, 1, Pace(3, 1, 0.0, 0.0), slow_link=True)
-    assert link.most > 1
-
-
-def test_a_peer_skips_queued_steps_that_a_correction_replaces():
-    def step(call, length, name=1):
-        return PeerStep(
-            HOME, 0, 1, PassRows([SequenceRows(name, length, 2)], [], True, [], 2, may_relay=True), None, 0, print, call
-        )
-
-    steps = [step(1, 10), step(2, 12), step(3, 14), step(4, 13, name=2), step(5, 12), step(6, 14)]
-    assert sorted(one.call for one in _corrected(steps)) == [2, 3]
-
-
-def pace_of(peers, token_s=0.1, row_share=0.5, right=9):
-    lengths, times = DraftLengths(), StageTimes()
-    for size in [1, 3] * 20:
-        lengths.took(size, token_s * (1 + row_share * (size - 1)))
-        lengths.guessed(1, 0.02 * token_s, DRAFT_MODEL)
-        for at in range(10):
-            lengths.checked(DRAFT_MODEL, 1, at < right)
-    times.took(token_s / (1 + peers), token_s)
-    route = (tuple(LayerRange(NodeId(f"n{at}"), at + 1, at + 2) for at in range(peers)),)
-    return times.pace(route, 0.0, lengths, DRAFT_MODEL)
-
-
-def test_the_pace_follows_the_measured_times():
-    assert [pace_of(peers).steps for peers in (1, 2, 3)] == [3, 4, 4]
-    assert pace_of(3, row_share=0.1).rows > pace_of(3).rows
-    assert pace_of(1, row_share=0.1, right=6) is None, "drafts within a step gain nearly as much"
-    assert pace_of(1, token_s=0.001) is None, "the relay is worth more"
-    assert pace_of(1, right=0) is None
-
-
-@pytest.mark.slow
-def test_real_nodes_run_ahead_with_groups_as_stages(tmp_path, monkeypatch):
+def test_real_nodes_draft_with_groups_as_stages(tmp_path, monkeypatch):
     model = long_model("qwen3_moe", tmp_path / "model", torch.bfloat16)
-    monkeypatch.setattr(StageTimes, "pace", lambda *_: Pace(3, 2, 0.0, 0.0))
     monkeypatch.setattr("meshmoe.native.exchange.PATIENCE_S", 60.0)
 
     async def case(_, a, b, c):
@@ -285,24 +200,21 @@ def test_real_nodes_run_ahead_with_groups_as_stages(tmp_path, monkeypatch):
             run_pipelines(home, ((stage,),))
             vocabulary = home.worker.model.vocabulary_size
             home.worker.engine.backend.draft_model = Guesser(text, vocabulary, 0.8, random.Random(1))
-            home.worker.engine._scheduler.serves_peers = lambda: False
             answer = await ask(home, PROMPT, SAMPLING)
             assert answer.tokens == tokens
             assert answer.stats.retries == 0
             assert groups.passes(b) - before >= answer.stats.decode_steps
-            calls = home.worker.client.pipeline_calls
-            assert calls["sent"] > calls["answered"]
+            assert 0 < answer.stats.accepted_tokens < answer.stats.drafted_tokens
             assert not home.status().faults.get("late_replies")
 
-    groups.run(tmp_path, model, case, "abc", a={"drafts": AUTO}, c={"groups": "off", "drafts": AUTO})
+    groups.run(tmp_path, model, case, "abc", a={"drafts": DRAFTS}, c={"groups": "off", "drafts": DRAFTS})
 
 
 @pytest.mark.slow
-def test_standby_copies_hold_only_verified_tokens(tmp_path, monkeypatch):
+def test_standby_copies_hold_only_verified_tokens(tmp_path):
     model = long_model("qwen3_moe", tmp_path / "model", torch.bfloat16)
     sampling = msgspec.structs.replace(SEEDED, max_tokens=300)
     loaded, _, tokens, plain_blocks = plain_run(model, LONG, sampling)
-    monkeypatch.setattr(StageTimes, "pace", lambda *_: Pace(3, 2, 0.0, 0.0))
 
     async def case(_, a, b, c):
         run_pipelines(a, ((LayerRange(NodeId("b"), 1, 3),),))
@@ -320,7 +232,5 @@ def test_standby_copies_hold_only_verified_tokens(tmp_path, monkeypatch):
                             Priority.DECODE, lambda _, own: check_blocks(own, plain_blocks), blocks
                         )
         assert found == tokens
-        calls = a.worker.client.pipeline_calls
-        assert calls["sent"] > calls["answered"]
 
-    run_mesh(tmp_path, model, case, "abc", a={"drafts": AUTO})
+    run_mesh(tmp_path, model, case, "abc", a={"drafts": DRAFTS})
