@@ -178,7 +178,8 @@ class _Placement:
         self.observer = host.observer
         self.peers = peers
         self.serves = True
-        self.computes = True  # Only nodes with requests have routes here, and their pauses are short.
+        self.has_requests = True  # Only such nodes have routes here, and their pauses are short.
+        self.computes = True
 
     @property
     def is_moving(self) -> bool:

@@ -74,6 +74,8 @@ class MeshObserver:
         self._routes = _Decision()
         self._group = _Decision()
         self._routed_links: dict[NodeId, Link] = {}
+        self._was_complete: bool | None = None
+        """Both are from the last time that routes were due."""
         self._layer_bits = [
             int.from_bytes(np.packbits(row, bitorder="little").tobytes(), "little") for row in model.exists
         ]
@@ -180,16 +182,18 @@ class MeshObserver:
         inputs = seen, are_linked, demand_version, self.is_moving
         return self._plan.renew(inputs, self._clock(), _PLAN_REFRESH_S if is_active else math.inf)
 
-    def take_route_news(self, *, computes: bool) -> bool:
+    def take_route_news(self, *, computes: bool, has_requests: bool) -> bool:
         """Return whether routes are due. Gossip changes constantly, but rarely affects them.
 
-        Demand and measured times change without a notification, but only while this node ``computes``.
+        Demand and measured times change without a notification, but only while this node ``computes`` for any node.
+        Its routes follow moving weights only while it ``has_requests`` of its own.
         """
         peers = self.trusted_peers()
-        # No request can be served yet: test_no_routes_are_computed_while_the_first_experts_arrive.
-        is_filling = not computes and self.is_moving and not self.is_complete
-        if is_filling and self._routes.inputs is not None and self._routed_links.keys() <= set(peers):
+        are_usable = self._routed_links.keys() <= set(peers) and self._was_complete == self.is_complete
+        # All nodes would route after every arrival: test_routes_follow_moving_weights_only_for_requests.
+        if self.is_moving and not has_requests and are_usable:
             return False
+        self._was_complete = self.is_complete
         links = {name: self._link(name) or UNKNOWN for name in peers}
         if links.keys() != self._routed_links.keys() or _differ(links, self._routed_links):
             self._routed_links = links

@@ -187,9 +187,14 @@ class PlacementDriver:
         return self.observer.is_moving
 
     @property
+    def has_requests(self) -> bool:
+        """Whether this node's own requests are running, or have just been."""
+        return time.monotonic() < self._computed_s + _COMPUTED_S
+
+    @property
     def computes(self) -> bool:
         """Whether this node computes for any node's requests, or has just done so for its own."""
-        return self._is_computing() or time.monotonic() < self._computed_s + _COMPUTED_S
+        return self.has_requests or self._is_computing()
 
     @property
     def is_adapted(self) -> bool:

@@ -83,7 +83,9 @@ class PipelineRoutes:
         if self.budget.postpones(self._placement.mesh_state()):
             return
         observer = self._placement.observer
-        if not self._placement.serves or not observer.take_route_news(computes=self._placement.computes):
+        if not self._placement.serves:
+            return
+        if not observer.take_route_news(computes=self._placement.computes, has_requests=self._placement.has_requests):
             return
         peers = observer.trusted_peers()
         groups = observer.groups()

@@ -12,6 +12,11 @@ from meshmoe.mesh.placement.cost.inputs import CALLS, CALLS_MAX, Floats, Ints, M
 _RARE_CALLS = 0.3
 """A layer's rarest experts together get this many calls per token. With more, a pipeline beats remote calls anyway."""
 
+_DRAWN_TOKENS = CALLS_MAX // 4
+
+_SHUFFLED_MAX = 1 << 19
+"""The most experts that are shuffled for a sample. In a large model, several tokens therefore share one order."""
+
 
 def uniform_calls(model: ModelBytes, seed: int = 0) -> NDArray[np.int16]:
     """Return a routing sample in which all experts are equally likely, for use when none is known."""
@@ -46,7 +51,7 @@ def sample_of(model: ModelBytes, use: OwnUse, demand: Floats) -> tuple[NDArray[n
     # A slow node generates few tokens, and would be routed by the calls of a fast one:
     # test_a_slow_node_is_routed_by_its_own_calls_beside_a_fast_one.
     shares = np.maximum(totals / totals.sum(), (totals > 0) / np.count_nonzero(totals) / 2)
-    counts = np.round(CALLS_MAX / 4 * shares / shares.sum()).astype(np.int64)
+    counts = np.round(_DRAWN_TOKENS * shares / shares.sum()).astype(np.int64)
     parts = [_drawn(model, rates, count, rng) for rates, count in zip(demand, counts.tolist(), strict=True) if count]
     if not parts:
         return None, None
@@ -68,11 +73,13 @@ def _drawn(model: ModelBytes, rates: Floats, count: int, rng: np.random.Generato
     share = rates / rates.sum(axis=1, keepdims=True)
     rare_first = np.argsort(share, axis=1, kind="stable")
     rarest = np.take_along_axis(share, rare_first, axis=1).cumsum(axis=1) * model.layer_top_k[:, None] <= _RARE_CALLS
-    shuffled = rng.permuted(np.tile(np.arange(experts, dtype=np.int16), (count, 1)), axis=1)
+    orders = min(count, max(1, _SHUFFLED_MAX * count // (_DRAWN_TOKENS * rates.size)))
+    shuffled = rng.permuted(np.tile(np.arange(experts, dtype=np.int16), (orders, 1)), axis=1)
     keys = np.where(rarest[:, None], np.int16(-1), shuffled)
     order = rare_first[np.arange(layers)[:, None, None], np.argsort(keys, axis=2, kind="stable")].reshape(-1, experts)
-    lines = np.arange(layers * count)[:, None]
-    until = share[lines // count, order].cumsum(axis=1) + lines  # all lines end to end
+    lines = np.arange(layers * orders)[:, None]
+    until = share[lines // orders, order].cumsum(axis=1) + lines  # all lines end to end
+    lines = lines.reshape(layers, orders)[:, np.arange(count) % orders].reshape(-1, 1)  # each token's line
     top_k = np.repeat(model.layer_top_k, count)[:, None]
     turns = np.minimum(np.arange(model.top_k), top_k - 1)
     steps = rng.permuted(np.tile(np.arange(count), (layers, 1)), axis=1)

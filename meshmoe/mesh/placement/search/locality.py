@@ -79,7 +79,14 @@ def _loss_without_holder(others: Floats, copies: int) -> Floats:
     """Return what other nodes lose by holding each expert so many times, given its value less their price."""
     if len(others) < copies:
         return np.zeros(others.shape[1])
-    loss: Floats = np.maximum(0.0, np.partition(-others, copies - 1, axis=0)[copies - 1])
+    highest = np.full((copies, others.shape[1]), -np.inf)
+    for own in others:  # faster than `np.partition` along this axis
+        lower = own
+        for best in highest:
+            higher = np.maximum(best, lower)
+            lower = np.minimum(best, lower)
+            best[:] = higher
+    loss: Floats = np.maximum(0.0, -highest[-1])
     return loss
 
 
