@@ -17,6 +17,7 @@ from playwright.sync_api import expect
 from meshmoe.api.http import dispatch
 from meshmoe.api.http.owner import OwnerAccess
 from meshmoe.chat.images import PreparedImage
+from meshmoe.cli.chat.files import read_messages
 from meshmoe.core.errors import NotReadyError
 from meshmoe.engine.generation import TokenEvent
 from meshmoe.status.schema import LocalModelStatus
@@ -26,6 +27,7 @@ from tests.browser.support import (
     answered,
     assert_accessible,
     attach,
+    choose,
     data_url,
     edit,
     limit,
@@ -243,7 +245,8 @@ def test_a_chosen_model_is_used_by_continue_and_outlasts_a_reload(url, opened, s
     with page.expect_request("**/answer") as asked:
         press(page, "Continue")
     assert asked.value.post_data_json["model"] == "Org/Small"
-    expect(page.locator(".theirs .who")).to_have_text("Org/Small")
+    expect(page.locator(".after.bad")).to_contain_text("Org/Small")
+    expect(page.locator(".theirs .who")).to_have_text("the mesh")  # the other model has added nothing
 
 
 def test_images_that_a_model_cannot_read_are_refused_before_sending(url, opened, service):
@@ -297,11 +300,12 @@ def test_the_settings_send_nothing_and_an_invalid_one_stops_every_request(url, o
     temperature.fill("5")
     press(page, "Regenerate")
     expect(temperature).to_be_focused()
-    temperature.fill("1")
+    temperature.fill("")
+    temperature.press_sequentially(".7")
     press(page, "Regenerate")
     expect(page.locator(".answer")).to_have_text("a2 b2.")
     expect(page.locator("#prompt")).to_have_value("a draft")
-    assert [request.sampling.temperature for request in service.requests[1:]] == [1]
+    assert [request.sampling.temperature for request in service.requests[1:]] == [0.7]
 
 
 def test_a_full_chat_goes_on_without_its_oldest_turns(url, opened, service):
@@ -317,8 +321,66 @@ def test_a_full_chat_goes_on_without_its_oldest_turns(url, opened, service):
     page.reload()
     expect(page.locator(".left-out .said")).to_have_text(["one " * 12])
     assert_accessible(page)
+    page.get_by_role("button", name="Regenerate").nth(1).click()
+    expect(page.locator(".answer")).to_have_text(["a1 b1.", "a4 b4."])
+    expect(page.locator(".divider:visible")).to_have_count(1)
+    assert "one" not in service.prompt()
     press(page, "Include them")
     expect(page.locator(".left-out")).to_have_count(0)
+
+
+def test_a_new_chat_keeps_its_system_prompt_and_model_whatever_another_tab_does(url, opened, service):
+    status = service.status()
+    status.local_models = [replace(LOCAL, name="Org/Small")]
+    service.status = lambda: status
+    page = opened(url)
+    page.context.route("**/api/show", lambda route: route.fulfill(json={"template": "", "capabilities": []}))
+    page.context.route("**/mesh/place", lambda route: route.fulfill(json={"place": "peer"}))
+    answered(page, "one")
+    earlier = page.url
+    new_chat(page)
+    page.select_option("#model", "Org/Small")
+    limit(page, 5)
+    page.locator("#system").fill("Be brief.")
+    expect(opened(url, beside=page).locator("#system")).to_have_value("Be brief.")
+    other = opened(earlier, beside=page)
+    limit(other, 7)
+    answered(other, "two")
+    page.locator("#prompt").fill("a draft")
+    expect(page.get_by_role("link", name="Draft: a draft")).to_be_visible()
+    page.reload()
+    expect(page.locator("#system")).to_have_value("Be brief.")
+    expect(page.locator("#model")).to_have_value("Org/Small")
+
+
+def test_each_part_of_an_answer_names_its_model(url, opened):
+    page = opened(url)
+    limit(page, 2)
+    answered(page, "Hi")
+
+    def ask_by_name(route):
+        route.continue_(post_data={**route.request.post_data_json, "model": "default"})
+
+    page.route("**/answer", ask_by_name)
+    press(page, "Continue")
+    expect(page.locator(".answer")).to_have_text("a1a2")
+    expect(page.locator(".theirs .who")).to_have_text("the mesh up to “…a1”, then default")
+
+
+def test_an_answer_that_the_nodes_end_interrupts_says_so_also_in_its_exports(opened, service, tmp_path):
+    service.mood = "waits later"
+    with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0), owner=OwnerAccess(tmp_path)) as served:
+        page = opened(url_of(served))
+        send(page, "one")
+        expect(page.locator(".answer")).to_have_text("a1")
+    with Served(service, tmp_path / "m.sock", served.addresses.http, owner=OwnerAccess(tmp_path)):
+        expect(page.locator(".after")).to_have_text("Interrupted, because the node has stopped.")
+        for export in ("Export Markdown", "Export JSON"):
+            with page.expect_download() as download:
+                choose(page, 0, export)
+            assert "Interrupted, because the node has stopped." in download.value.path().read_text()
+        assert read_messages(download.value.path())[1]["content"] == "a1"
+    opened.problems[:] = [text for text in opened.problems if "status of 401" not in text]
 
 
 def test_a_draft_waits_for_a_node_that_is_gone(opened, service, tmp_path):
@@ -354,7 +416,8 @@ class Version:
     text: str
     answer: str = ""
     followers: list = field(default_factory=list)
-    born: int = field(default_factory=itertools.count().__next__)
+    shown: "Version | None" = None
+    """The follower that was shown last."""
 
 
 class User:
@@ -428,13 +491,13 @@ class User:
 
     def _add(self, at, version):
         self.path[at - 1].followers.append(version)
-        self.path[at:] = [version]
+        self._show(at, version)
 
     def _show(self, at, version):
-        def paths(top):
-            return [[top], *([top, *rest] for follower in top.followers for rest in paths(follower))]
-
-        self.path[at:] = max(paths(version), key=lambda path: path[-1].born)
+        self.path[at - 1].shown = version
+        self.path[at:] = [version]
+        while self.path[-1].shown:
+            self.path.append(self.path[-1].shown)
 
     def _answer(self, tab, ask):
         """Ask for an answer, which may be stopped or fail. Its request must be what the other tab then shows."""

@@ -3,7 +3,7 @@
 import hashlib
 import json
 import re
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 
 import httpx2
 import pytest
@@ -12,7 +12,8 @@ from playwright.sync_api import expect
 from meshmoe.api.http.owner import OwnerAccess
 from tests.api.chatting import ChattingService
 from tests.api.serving import Served
-from tests.browser.support import answered, data_url, png, released_chat, save_in_browser, url_of
+from tests.browser.support import answered, attach, data_url, new_chat, png, released_chat, save_in_browser, url_of
+from tests.node.support import open_test_mesh
 
 pytestmark = pytest.mark.slow
 
@@ -190,3 +191,80 @@ def test_among_a_thousand_chats_one_of_a_thousand_turns_opens_from_its_end(opene
         expect(page.locator(".said").last).to_have_text("Question 999")
         expect(page.locator(".formula")).to_have_count(1000)
         expect(page.locator(".answer").last).to_be_in_viewport()
+
+
+@contextmanager
+def office(state):
+    """Yield a real node that asks for a key, a client on its socket, and the keys of Anna and Ben."""
+
+    @asynccontextmanager
+    async def opened():
+        async with open_test_mesh(state) as mesh:
+            yield await mesh.add("a", None, 1.0, no_model=True)
+
+    served = Served(None, state / "m.sock", ("127.0.0.1", 0), opened, api_key=API_KEY, owner=OwnerAccess(state))
+    with served, served.client() as admin:
+        yield served, admin, *(admin.post("/mesh/keys", json={"name": name}).json()["key"] for name in ("anna", "ben"))
+
+
+def titles_of(served, key):
+    listed = httpx2.get(f"{url_of(served)}mesh/chats", headers={"authorization": f"Bearer {key}"})
+    return [chat["title"] for chat in listed.json()["chats"]] if listed.is_success else listed.status_code
+
+
+def test_a_draft_does_not_pass_to_the_next_person(opened, tmp_path):
+    with office(tmp_path) as (served, admin, anna, ben):
+        page = opened(url_of(served))
+        sign_in(page, anna)
+        expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+        other = opened(url_of(served), beside=page)
+        expect(other.get_by_role("button", name="Sign out")).to_be_visible()
+        admin.delete("/mesh/keys/anna").raise_for_status()
+        for tab in (page, other):
+            tab.locator("#prompt").fill("Anna's secret")
+            expect(tab.locator("#notice")).to_contain_text("not saved yet")
+        sign_in(page, ben)
+        for tab in (page, other):
+            expect(tab.locator("#prompt")).to_have_value("")
+            expect(tab.get_by_role("button", name="Sign out")).to_be_visible()
+        assert titles_of(served, ben) == []
+    opened.problems[:] = [text for text in opened.problems if "status of 409" not in text]
+
+
+@pytest.mark.parametrize("who", ["owner", "key"])
+def test_signing_out_clears_the_drafts_and_ends_the_access_of_this_browser_only(opened, tmp_path, who):
+    with node(tmp_path) as served:
+        phone = opened(url_of(served))
+        sign_in(phone)
+        page = opened(link_of(served) if who == "owner" else url_of(served))
+        if who == "key":
+            sign_in(page)
+        answered(page, "Kept")
+        other = opened(page.url, beside=page)
+        expect(other.locator(".said")).to_have_text("Kept")
+        new_chat(page)
+        attach(page, "a.txt", b"secret")
+        page.locator("#prompt").fill("secret")
+        expect(phone.locator("#chats a")).to_have_text(["Draft: secret", "Kept"])
+        expect(page.locator("#shown")).to_have_text("a.txt ×")
+        (session,) = page.evaluate(READABLE)
+        page.get_by_role("button", name="Sign out").click()
+        for tab in (page, other):
+            expect(tab.locator("#key-form")).to_be_visible()
+            expect(tab.locator("#chats a, .message")).to_have_count(0)
+            expect(tab.locator("#prompt")).to_have_value("")
+        assert (page.evaluate(READABLE), titles_of(served, session)) == ([], 401)
+        expect(phone.locator("#chats a")).to_have_text(["Kept"])
+        page.context.close()  # it would go on asking without a key
+
+
+def test_a_link_that_has_been_used_says_so(opened, tmp_path):
+    with node(tmp_path) as served:
+        link = link_of(served)
+        expect(opened(link).locator("#state")).to_contain_text("serving")
+        late = opened(link)
+        expect(late.locator("#state")).to_have_text(
+            "this link has been used or has expired: run `meshmoe open` for a new one"
+        )
+        late.close()
+    opened.problems[:] = [text for text in opened.problems if "status of 403" not in text]

@@ -101,7 +101,7 @@ class Answer:
         return "encoding" if has_images else "reading"
 
     async def run(self) -> None:
-        """Generate the answer, and note in the turn how it has ended. A cancelled one keeps the note ``stopped``."""
+        """Generate the answer, and note in the turn how it has ended. If the node stops, the turn stays interrupted."""
         # The request ends by cancellation, so the event is never set.
         connection = SimpleNamespace(gone=trio.Event(), is_tcp=True)
         scope = {name: self._request.scope[name] for name in _INHERITED}
@@ -121,6 +121,9 @@ class Answer:
                     log.error("an answer for the web page: %s: %s", type(error).__name__, error)
                 self._error = self._error or msgspec.to_builtins(error_answer(error).error)
             self._conclude()
+        if self.scope.cancelled_caught:
+            self.turn.is_failed = False
+            self.turn.note = "stopped"
 
     async def _take(self, message: Message) -> None:
         """Receive a piece of the response."""
@@ -165,5 +168,6 @@ class Answer:
             turn.is_full = True
             turn.note = "Cut off, because the context is full."
         else:
+            turn.is_failed = False
             speed = self._report.get("tokens_per_s", 0)
             turn.note = f"{tokens} {'token' if tokens == 1 else 'tokens'} · {speed:.1f} tokens/s"

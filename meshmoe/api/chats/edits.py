@@ -6,6 +6,7 @@ No change replaces a message or an answer, and each raises `RequestError` if it 
 from __future__ import annotations
 
 import time
+from collections import Counter
 from typing import Literal
 
 import msgspec
@@ -16,16 +17,20 @@ from meshmoe.api.chats.records import (
     FileContent,
     Mode,
     Name,
+    Part,
     Settings,
     Text,
     Turn,
     included,
-    newest_below,
+    last_below,
     path_to,
     title_of,
 )
 from meshmoe.api.chats.store import StoredChat
 from meshmoe.core.errors import RequestError
+
+_INTERRUPTED = "Interrupted, because the node has stopped."
+_ENDING_CHARS = 30
 
 
 class DraftChange(msgspec.Struct):
@@ -71,16 +76,26 @@ def change(chat: StoredChat, wanted: Change) -> DraftReceipt:
     if wanted.settings or wanted.model is not None or wanted.mode is not None:
         chat.account.keep_defaults(head)
     if wanted.version is not None:
-        _show(chat, newest_below(chat.turns, chat.turn(wanted.version).id))
+        _show(chat, last_below(chat.turns, chat.turn(wanted.version).id, head.shown_versions))
     prepended = "" if wanted.draft is None else _write_draft(chat, wanted.draft)
     chat.save()
     return DraftReceipt(head.draft.revision, prepended)
 
 
 def _show(chat: StoredChat, last: int) -> None:
-    chat.head.last = last
-    chat.head.problem = ""
-    chat.head.branch_revision = chat.head.turns_revision = chat.head.advance()
+    """Show another path. The one that is left is remembered, and the same older turns stay left out."""
+    head = chat.head
+    versions = Counter(turn.parent for turn in chat.turns.values())
+    path = path_to(chat.turns, last)
+    for turn in (*path_to(chat.turns, head.last), *path):
+        if versions[turn.parent] > 1:
+            head.shown_versions[turn.parent] = turn.id
+    if (first := chat.turns.get(head.first)) is not None:
+        head.first = next((turn.id for turn in path if turn.parent == first.parent), first.id)
+    head.last = last
+    head.problem = ""
+    head.branch_revision = head.advance()
+    head.turns_revision = head.branch_revision
 
 
 def _write_draft(chat: StoredChat, wanted: DraftChange) -> str:
@@ -162,17 +177,17 @@ class Question(msgspec.Struct):
 
 
 def begin_answer(chat: StoredChat, question: Question) -> Turn:
-    """Show the turn that a question asks to have answered, and return it. Until `end_answer`, it counts as stopped."""
+    """Show the turn that a question asks to have answered, and return it. It is interrupted until `end_answer`."""
     head = chat.head
     chat.account.require_room(len(question.text))
     turn = _sent_turn(chat, question) if question.action == "send" else _existing_turn(chat, question)
     if question.action == "shorten":
         kept = included(path_to(chat.turns, turn.id), head.first)
         head.first = kept[len(kept) // 2].id
-    if head.last not in (turn.id, turn.parent):
-        head.branch_revision = head.advance()
-    turn = replace(turn, model=question.model, note="stopped", is_failed=False, is_cut=True, is_full=False)
+    turn = replace(_continued_by(turn, question.model), note=_INTERRUPTED, is_failed=True, is_cut=True, is_full=False)
     chat.put_turn(turn)
+    if head.last not in (turn.id, turn.parent):
+        _show(chat, turn.id)
     head.last = turn.id
     head.model = question.model
     head.title = head.title or title_of(turn.text, turn.files) or "Chat"
@@ -180,6 +195,22 @@ def begin_answer(chat: StoredChat, question: Question) -> Turn:
     head.used_s = time.time()
     chat.save()
     return turn
+
+
+def _continued_by(turn: Turn, model: str) -> Turn:
+    """Return a turn for a model to answer. What other models have written of its answer stays theirs."""
+    turn = _without_empty_part(turn)
+    if not turn.answer or turn.model == model:
+        return replace(turn, model=model)
+    part = Part(turn.model, len(turn.answer), " ".join(turn.answer[-_ENDING_CHARS:].split()))
+    return replace(turn, model=model, earlier_parts=[*turn.earlier_parts, part])
+
+
+def _without_empty_part(turn: Turn) -> Turn:
+    """Do not name a model that was asked to continue an answer, and has added nothing."""
+    if not turn.earlier_parts or turn.earlier_parts[-1].end_chars < len(turn.answer):
+        return turn
+    return replace(turn, model=turn.earlier_parts[-1].model, earlier_parts=turn.earlier_parts[:-1])
 
 
 def _sent_turn(chat: StoredChat, question: Question) -> Turn:
@@ -218,12 +249,12 @@ def end_answer(chat: StoredChat, turn: Turn, replaced: int) -> None:
     ``replaced`` is the turn that it regenerates, or 0. That one is shown again if nothing has been generated.
     """
     if replaced and not (turn.answer or turn.reasoning or turn.is_full):
+        _show(chat, last_below(chat.turns, replaced, chat.head.shown_versions))
         del chat.turns[turn.id]
         chat.account.remove("turns", chat.id, turn.id)
-        _show(chat, newest_below(chat.turns, replaced))
         chat.head.problem = turn.note if turn.is_failed else ""
     else:
-        chat.put_turn(turn)
+        chat.put_turn(_without_empty_part(turn))
     chat.save()
 
 
@@ -248,6 +279,7 @@ def import_chat(chat: StoredChat, imported: ImportedChat) -> None:
     chat.account.require_room(len(msgspec.json.encode(imported)))
     is_new = not head.last
     known = {(turn.parent, turn.text, turn.answer): turn.id for turn in chat.turns.values()}
+    count = len(chat.turns)
     last = 0
     for one in imported.turns:
         if (last, one.text, one.answer) in known:
@@ -259,6 +291,7 @@ def import_chat(chat: StoredChat, imported: ImportedChat) -> None:
         turn = replace(Turn(**fields), id=0, parent=last, files=_take_files(chat, one.file_ids))
         chat.put_turn(turn)
         last = turn.id
+    if len(chat.turns) > count:
         _show(chat, last)
     if is_new and last:
         for file in head.draft.files:  # from an import that was interrupted

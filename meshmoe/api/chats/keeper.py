@@ -272,8 +272,12 @@ class ChatKeeper:
         async with holder.lock:
             yield
 
+    def is_answering(self, key: ChatKey) -> bool:
+        """Return whether a chat has an answer that is running, or is yet to be stored."""
+        return key in self._answers
+
     def _require_idle(self, key: ChatKey) -> None:
-        if key in self._answers:
+        if self.is_answering(key):
             raise RequestError("this chat is being answered: wait, or press Stop", code="chat_busy", http_status=409)
 
     async def _run_answer(self, key: ChatKey, answer: Answer, replaced: int) -> None:

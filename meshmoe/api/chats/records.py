@@ -39,6 +39,14 @@ class Attachment(msgspec.Struct):
     notes: list[str] = []
 
 
+class Part(msgspec.Struct):
+    """A part of an answer that another model has continued. It ends after ``end_chars``, with the words ``ending``."""
+
+    model: Name
+    end_chars: int
+    ending: str
+
+
 class Turn(msgspec.Struct, kw_only=True):
     """A message and its answer.
 
@@ -46,7 +54,8 @@ class Turn(msgspec.Struct, kw_only=True):
         id: Unique in its chat. Later turns have higher ones.
         parent: The turn before it, or 0.
         revision: The chat's revision when the turn was last changed.
-        model: The model that has answered; empty for the mesh's.
+        model: The model that has written the end of the answer; empty for the mesh's.
+        earlier_parts: What other models have written before that.
         mode: Whether the text is a message, or a beginning that the model continues without the other turns.
         note: The line below the answer: its speed, or why it has ended early.
         is_failed: Whether the note is an error.
@@ -58,6 +67,7 @@ class Turn(msgspec.Struct, kw_only=True):
     parent: int = 0
     revision: int = 0
     model: Name = ""
+    earlier_parts: list[Part] = []
     mode: Mode = "chat"
     text: str = ""
     files: list[Attachment] = []
@@ -96,6 +106,7 @@ class Head(msgspec.Struct, kw_only=True):
         mode: The mode of the next message; empty to choose it by the model.
         last: The last turn that is shown, or 0.
         first: The first turn that the model gets, if older ones are left out and this one is shown.
+        shown_versions: For each turn with several versions after it, or 0, the one that was shown there last.
         problem: Why the last attempt to regenerate an answer has produced nothing.
     """
 
@@ -110,6 +121,7 @@ class Head(msgspec.Struct, kw_only=True):
     draft: Draft = msgspec.field(default_factory=Draft)
     last: int = 0
     first: int = 0
+    shown_versions: dict[int, int] = {}
     problem: str = ""
 
     def advance(self) -> int:
@@ -119,6 +131,17 @@ class Head(msgspec.Struct, kw_only=True):
         """
         self.revision = max(self.revision + 1, time.time_ns() // 1000)
         return self.revision
+
+
+class Defaults(Head):
+    """What an account's new chats begin with. ``unsent`` has, by their ids, the latest empty chats' own choices."""
+
+    unsent: dict[str, Head] = msgspec.field(default_factory=dict)
+
+
+def choices_of(head: Head) -> Head:
+    """Return the head of an empty chat with the same model, mode and settings."""
+    return Head(model=head.model, mode=head.mode, settings=dict(head.settings))
 
 
 def title_of(text: str, files: list[Attachment]) -> str:
@@ -136,13 +159,12 @@ def path_to(turns: dict[int, Turn], last: int) -> list[Turn]:
     return path[::-1]
 
 
-def newest_below(turns: dict[int, Turn], top: int) -> int:
-    """Return the newest turn that follows the turn ``top`` on any path, or that turn itself."""
-    below = {top}
-    for turn_id in sorted(turns):
-        if turns[turn_id].parent in below:
-            below.add(turn_id)
-    return max(below)
+def last_below(turns: dict[int, Turn], top: int, shown_versions: dict[int, int]) -> int:
+    """Return the end of the path that was last shown after the turn ``top``. If none was, it is the newest one."""
+    newest = {turn.parent: turn.id for turn in turns.values()}
+    while top in newest:
+        top = shown if (shown := shown_versions.get(top, 0)) in turns else newest[top]
+    return top
 
 
 def included(path: list[Turn], first: int) -> list[Turn]:

@@ -1,6 +1,7 @@
 """The routes under ``/mesh/chats``, which only the web page uses. A caller reaches its own chats and no others.
 
-- ``GET /mesh/chats?stamp=``: the ``stamp`` of the list, and unless that is the given one, its ``chats``.
+- ``GET /mesh/chats?stamp=``: the ``stamp`` of the list, and unless that is the given one, its ``chats``. A tab
+  repeats the response's ``person`` in the header ``meshmoe-person``, so that it saves no draft for the next user.
 - ``GET /mesh/chats/ID?revision=&answer_chars=&reasoning_chars=``: `ChatNews`. A tab chooses the id of a new chat.
 - ``PATCH``, ``PUT`` and ``DELETE /mesh/chats/ID``: change, import and delete a chat. A deletion may have a
   ``warning``.
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 import re
 from functools import partial
+from hashlib import sha256
 from typing import Any
 
 import msgspec
@@ -54,11 +56,24 @@ def account_of(request: Request) -> str:
     return OWNER.id if caller.id == API_KEY.id else caller.id
 
 
+def _person(request: Request) -> str:
+    """Return a mark of whose chats a request reaches. It is empty for a guest, whose chats pass to its next key."""
+    return "" if caller_of(request).is_anonymous else sha256(account_of(request).encode()).hexdigest()[:16]
+
+
+def _expected_account(request: Request) -> str:
+    """Return `account_of`. Raises `RequestError` if the tab still holds the chats and drafts of another person."""
+    account = account_of(request)
+    if request.headers.get("meshmoe-person", "") not in ("", _person(request)):
+        raise RequestError("another person has signed in: reload the page", code="person_changed", http_status=409)
+    return account
+
+
 def _key(request: Request) -> ChatKey:
     chat_id = request.path_params["id"]
     if not re.fullmatch(r"\w{1,64}", chat_id, re.ASCII):
         raise RequestError("the id of a chat has up to 64 letters and digits", code="not_found", http_status=404)
-    return ChatKey(account_of(request), chat_id)
+    return ChatKey(_expected_account(request), chat_id)
 
 
 def _number(name: str, text: str) -> int:
@@ -78,7 +93,8 @@ async def _list(request: Request) -> Response:
             return {"stamp": stamp}
         return {"stamp": stamp, "chats": [{"id": chat_id, "title": title} for chat_id, title in account.titles()]}
 
-    return _json(await _keeper(request).read_account(account_of(request), read))
+    listed = await _keeper(request).read_account(_expected_account(request), read)
+    return _json({**listed, "person": _person(request)})
 
 
 async def _chat(request: Request) -> Response:
@@ -125,11 +141,16 @@ async def _file(request: Request) -> Response:
 
 
 async def _export(request: Request) -> Response:
+    is_answering = _keeper(request).is_answering(_key(request))
+
     def export(chat: StoredChat) -> Response:
         head = chat.head
         path = path_to(chat.turns, head.last)
+        if is_answering and path:
+            path[-1].is_failed = False  # it only counts as interrupted in case the node stops
         if request.query_params.get("format") == "json":
-            text = msgspec.json.format(msgspec.json.encode(messages_of(path, head.settings, chat.file))) + b"\n"
+            messages = messages_of(path, head.settings, chat.file, has_errors=True)
+            text = msgspec.json.format(msgspec.json.encode(messages)) + b"\n"
             return Response(text, media_type="application/json", headers=_NOT_CACHED)
         markdown = markdown_of(head.title, path, head.settings, chat.file)
         return Response(markdown, media_type="text/markdown", headers=_NOT_CACHED)

@@ -21,7 +21,7 @@ import msgspec
 
 from meshmoe.api.callers import OWNER
 from meshmoe.api.chats.database import PADDING, DamagedChatError, DamagedFileError, Database
-from meshmoe.api.chats.records import FileContent, Head, Turn, title_of
+from meshmoe.api.chats.records import Defaults, FileContent, Head, Turn, choices_of, title_of
 from meshmoe.core.chat_tags import tag_for
 from meshmoe.core.errors import RequestError
 from meshmoe.core.units import format_size
@@ -32,6 +32,8 @@ ACCOUNT_BYTES_MAX = 1 << 30
 
 _DEFAULTS = ""
 """The id of the record with the model and the settings for an account's new chats."""
+
+_UNSENT_MAX = 8
 
 _TABLES = ("chats", "turns", "files")
 
@@ -172,9 +174,26 @@ class Account:
         is_old = self._execute(query, (self._account, chat_id, used_since_s)).fetchone()
         return None if first is None or is_old else tag_for(first)
 
+    def defaults(self) -> Defaults:
+        """Return what new chats begin with."""
+        with suppress(DamagedChatError):  # the next choice replaces damaged defaults
+            return next(iter(self.records("chats", _DEFAULTS, Defaults)), Defaults())
+        return Defaults()
+
     def keep_defaults(self, head: Head) -> None:
         """Begin new chats with the model, the mode and the settings of this one."""
-        self.put_head(_DEFAULTS, Head(model=head.model, mode=head.mode, settings=head.settings), "")
+        defaults = Defaults(model=head.model, mode=head.mode, settings=head.settings, unsent=self.defaults().unsent)
+        self.put_head(_DEFAULTS, defaults, "")
+
+    def keep_unsent(self, chat_id: str, head: Head | None) -> None:
+        """Keep the choices of an empty chat, so that those in another tab do not replace them. None forgets them."""
+        defaults = self.defaults()
+        unsent = {other: choices for other, choices in defaults.unsent.items() if other != chat_id}
+        if head is not None:
+            unsent[chat_id] = choices_of(head)
+        if unsent != defaults.unsent:
+            defaults.unsent = dict(list(unsent.items())[-_UNSENT_MAX:])
+            self.put_head(_DEFAULTS, defaults, "")
 
     def pass_on(self, chat_id: str, heir: str) -> None:
         """Give a chat to another account. It gets a new id if that has a chat with the same one."""
@@ -273,10 +292,11 @@ class StoredChat:
     def __init__(self, account: Account, chat_id: str) -> None:
         self.account = account
         self.id = chat_id
-        heads = account.records("chats", chat_id, Head)
-        with suppress(DamagedChatError):  # the next choice replaces damaged defaults
-            heads = heads or account.records("chats", _DEFAULTS, Head)
-        self.head = heads[0] if heads else Head()
+        if heads := account.records("chats", chat_id, Head):
+            self.head = heads[0]
+        else:
+            defaults = account.defaults()
+            self.head = choices_of(defaults.unsent.get(chat_id, defaults))
 
     @cached_property
     def turns(self) -> dict[int, Turn]:
@@ -313,10 +333,13 @@ class StoredChat:
         self.account.put("turns", self.id, turn.id, turn)
 
     def save(self) -> None:
-        """Write the head in a new revision. A chat without turns and without a draft is not kept."""
+        """Write the head in a new revision. Of a chat without turns and without a draft, only the choices are kept."""
         head = self.head
+        is_empty = not (head.last or head.draft.text or head.draft.files)
+        if is_empty or not self.account.has(self.id):
+            self.account.keep_unsent(self.id, head if is_empty else None)
         head.advance()
-        if head.last or head.draft.text or head.draft.files:
+        if not is_empty:
             title = head.title or f"Draft: {title_of(head.draft.text, head.draft.files)}"
             self.account.put_head(self.id, head, title)
         else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from meshmoe.api.chats.records import FileContent, Settings, Turn
@@ -30,8 +31,8 @@ def request_of(
     body: Json = {"stream": True, "stream_options": {"include_usage": True}, "return_progress": True}
     if last.model:
         body["model"] = last.model
-    # The API takes numbers as text too, and checks them.
-    sampling: Json = {name: text for name, text in settings.items() if text and name not in ("system", "reasoning")}
+    numbers = {name: text for name, text in settings.items() if text and name not in ("system", "reasoning")}
+    sampling: Json = {name: _number(text) for name, text in numbers.items()}
     if last.mode == "continue":
         defaults = {"max_tokens": CONTINUED_TOKENS, **({"temperature": 0} if is_greedy else {})}
         return "/v1/completions", {**body, **defaults, **sampling, "prompt": last.text + last.answer}
@@ -43,16 +44,32 @@ def request_of(
     return "/v1/chat/completions", {**body, **sampling}
 
 
-def messages_of(path: list[Turn], settings: Settings, read: ReadFile, *, takes_images: bool = True) -> list[Json]:
+def _number(text: str) -> float | str:
+    """Parse a number as browsers write it, such as ``.7``, ``007`` or ``1e3``. The API refuses any other text."""
+    with suppress(ValueError):
+        return int(text)
+    with suppress(ValueError, OverflowError):
+        number = float(text)
+        return int(number) if number == int(number) else number
+    return text
+
+
+def messages_of(
+    path: list[Turn], settings: Settings, read: ReadFile, *, takes_images: bool = True, has_errors: bool = False
+) -> list[Json]:
     """Return a path as messages in OpenAI's format, which ``meshmoe run --conversation`` reads too.
 
     A message without an answer is joined to the next one, because many chat templates require the roles to alternate.
+    With ``has_errors``, a message has the ``errors`` of the turns that end in it.
     """
     system = settings.get("system", "")
     messages: list[Json] = [{"role": "system", "content": system}] if system.strip() else []
     texts: list[str] = []
     images: list[str] = []
+    errors: list[str] = []
     for turn in path:
+        if has_errors and turn.is_failed:
+            errors.append(turn.note)
         text, own_images = _message(turn, read)
         if takes_images:
             images += own_images
@@ -65,6 +82,9 @@ def messages_of(path: list[Turn], settings: Settings, read: ReadFile, *, takes_i
             images = []
         if turn.answer:
             messages.append({"role": "assistant", "content": turn.answer})
+        if errors and not texts:
+            messages[-1]["errors"] = errors
+            errors = []
     return messages
 
 
@@ -95,7 +115,10 @@ def markdown_of(title: str, path: list[Turn], settings: Settings, read: ReadFile
     for turn in path:
         text, images = _message(turn, read)
         parts += ["## You", *(f"![attached image]({url})" for url in images), _with_closed_fence(text)]
-        parts += [f"## {turn.model or 'Assistant'}", _with_closed_fence(turn.answer)]
+        earlier = [f"{part.model or 'Assistant'} up to “…{part.ending}”" for part in turn.earlier_parts]
+        parts += ["## " + ", then ".join([*earlier, turn.model or "Assistant"]), _with_closed_fence(turn.answer)]
+        if turn.is_failed:
+            parts.append(f"**Error:** {turn.note}")
     return "\n\n".join(filter(None, parts)) + "\n"
 
 

@@ -388,7 +388,7 @@ _ROUTES = [
     Route("/mesh/status", mesh_status),
     Route("/mesh/address", mesh_address),
     Route("/mesh/page", new_link, methods=["POST", "DELETE"]),
-    Route(SESSION_PATH, new_session, methods=["GET", "POST"]),
+    Route(SESSION_PATH, new_session, methods=["GET", "POST", "DELETE"]),
     Route(f"{SESSION_PATH}/key", exchange_key, methods=["POST"]),
     *CHAT_ROUTES,
     Route("/mesh/files", member_files, methods=["POST"]),

@@ -11,7 +11,7 @@ Therefore all that a browser can hand over ends with the node's process:
 - The page imports the digest of its key into Web Crypto, from where no script can read it, and forgets the key. It
   sends the HMAC of a challenge, which is new in each process. That works until ``meshmoe open --revoke``, but only on
   the port at which the key was issued: the other user may hold that one while the node runs on another.
-- The page exchanges an API key for a session, which stands for that key until the process ends.
+- The page exchanges an API key for a session, which stands for that key until the process ends or it signs out.
 
 On a port that needs no key, a browser gets such a key as a guest. It permits nothing, and only keeps its chats apart.
 """
@@ -25,6 +25,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 import trio
@@ -91,7 +92,6 @@ class OwnerAccess:
         self._passing_keys: dict[bytes, None] = {}
         self._api_keys: dict[bytes, str] = {}
         """By the digest of their session."""
-        self._session_secret = secrets.token_bytes(32)
         self._file = None if state_dir is None else StoredFile(state_dir / PAGE_KEYS_FILE, self._encode)
         if state_dir is not None:
             with suppress(OSError, ValueError):  # after damage, browsers need a new link
@@ -157,10 +157,23 @@ class OwnerAccess:
         return key
 
     def open_session(self, api_key: str) -> str:
-        """Return the session that stands for an API key. It is the same for every call."""
-        session = hmac.digest(self._session_secret, api_key.encode(errors="replace"), "sha256").hex()
+        """Return a new session that stands for an API key. Each browser has its own, so that it can sign out alone."""
+        own = [digest for digest, key in self._api_keys.items() if key == api_key]
+        if len(own) >= _KEPT_MAX:
+            del self._api_keys[own[0]]
+        session = secrets.token_hex(32)
         self._api_keys[_digest(session)] = api_key
         return session
+
+    def sign_out(self, sent: str) -> None:
+        """End the session or the owner's key that a browser sends. A guest's stays, because its chats have no other."""
+        digest = _digest(sent)
+        self._api_keys.pop(digest, None)
+        self._passing_keys.pop(digest, None)
+        if (browser := self._browsers.get(digest)) is not None and browser.account == OWNER.id:
+            del self._browsers[digest]
+            self._passing_keys.pop(bytes.fromhex(browser.digest), None)
+            self._try_to_save()
 
     def revoke(self) -> None:
         """End the owner's secrets and keys. Raises `MeshmoeError` if a restart would bring keys back."""
@@ -233,6 +246,12 @@ class _SessionBody(msgspec.Struct):
     can_sign: bool = True
 
 
+class _SignOutBody(msgspec.Struct):
+    """All that a browser can send as its bearer."""
+
+    sessions: Annotated[list[str], msgspec.Meta(max_length=4)]
+
+
 class _ExchangeBody(msgspec.Struct):
     """``proof`` is what the browser has sent as a guest, whose chats then pass to the API key."""
 
@@ -253,8 +272,15 @@ async def new_link(request: Request) -> JsonResponse:
 
 
 async def new_session(request: Request) -> JsonResponse:
-    """Answer ``POST /mesh/session``: exchange the body's ``secret`` for a ``key``. ``GET`` gives the ``challenge``."""
+    """Answer ``POST /mesh/session``: exchange the body's ``secret`` for a ``key``. ``GET`` gives the ``challenge``.
+
+    ``DELETE`` signs a browser out.
+    """
     owner: OwnerAccess = request.app.state.owner
+    if request.method == "DELETE":
+        for sent in decode_json(await request.body(), _SignOutBody).sessions:
+            owner.sign_out(sent)
+        return JsonResponse({})
     if request.method != "POST":
         return JsonResponse({"challenge": owner.challenge}, headers={"cache-control": "no-store"})
     body = decode_json(await request.body(), _SessionBody)

@@ -7,6 +7,7 @@ const EARLIER_OWNERS_KEY = "meshmoe-owner";
 const EARLIER_API_KEY = "meshmoe-key";
 
 const canSign = Boolean(crypto.subtle);
+const signOuts = new BroadcastChannel("meshmoe-sign-out");
 const refused = new Set();
 let changing = Promise.resolve();
 
@@ -74,6 +75,7 @@ async function exchange(path, body, bearer) {
 
 /** Take over the keys that an earlier release has left readable, and prepare the first request. */
 export function resumeAccess() {
+  signOuts.addEventListener("message", startOver);
   change(async () => {
     const ownersKey = localStorage.getItem(EARLIER_OWNERS_KEY);
     if (ownersKey && canSign) await keep(ownersKey);
@@ -85,13 +87,12 @@ export function resumeAccess() {
   if (apiKey) signIn(apiKey).catch(() => {}); // the form asks again
 }
 
-/** Exchange the secret of a link from `meshmoe open` for a key, and take it out of the address. */
-export function redeemSecret() {
+/** Exchange the secret of a link from `meshmoe open` for a key, and take it out of the address. Throws if it is refused. */
+export async function redeemSecret() {
   const secret = location.hash.match(/^#secret=([\w-]+)$/)?.[1];
   if (!secret) return;
   history.replaceState(null, "", "#chat");
-  // If this fails, the next request says what to do, unless this browser has a key already.
-  change(async () => {
+  await change(async () => {
     const { key } = await exchange("mesh/session", { secret }, await proof()); // with that, a guest brings its chats
     if (canSign) await keep(key);
     setSession(canSign ? await proof() : key);
@@ -104,6 +105,30 @@ export function signIn(apiKey) {
     if (!/^[ -~]+$/.test(apiKey)) throw Object.assign(new Error("a header cannot hold this key"), { status: 401 });
     setSession((await exchange("mesh/session/key", { proof: await proof() }, apiKey)).session);
   });
+}
+
+/** End this browser's access, also if the node does not answer, and have all its tabs forget what they show. */
+export async function signOut() {
+  await change(async () => {
+    const sessions = [localStorage.getItem(SESSION), await proof().catch(() => null)].filter(Boolean);
+    setSession(null);
+    if (canSign) await withKeys("readwrite", (keys) => keys.delete("key"));
+    const request = { method: "DELETE", headers: { "content-type": "application/json" }, body: JSON.stringify({ sessions }) };
+    await fetch("mesh/session", request).catch(() => {});
+  });
+  signOuts.postMessage(null); // oxlint-disable-line unicorn/require-post-message-target-origin -- a channel has no target
+  startOver();
+}
+
+/** Whether this tab is being reloaded for another person, and so must neither save anything nor ask to stay. */
+export let isStartingOver = false;
+
+/** Forget the chats and drafts of the person who has used this tab. */
+export function startOver() {
+  isStartingOver = true;
+  document.body.hidden = true;
+  history.replaceState(null, "", "#chat");
+  location.reload();
 }
 
 /**

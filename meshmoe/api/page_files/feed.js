@@ -1,8 +1,15 @@
 // Requests to the node.
 
-import { renew, session } from "./access.js";
+import { isStartingOver, renew, session, startOver } from "./access.js";
 
 const STATUS_MS_MAX = 30_000;
+
+let person = ""; // whose chats this tab holds, as the node names them; empty for a guest
+
+/** Refuse from now on to read or write the chats of anybody but this person. */
+export function belongTo(named) {
+  person = named;
+}
 
 /** Fetch a path from the node. On failure, throws an Error with the node's message, its `status` and its `code`. */
 export async function ask(path, options = {}) {
@@ -10,11 +17,13 @@ export async function ask(path, options = {}) {
   if (storesChats && !await session()) await renew(null, true);
   while (true) {
     const bearer = await session();
-    const headers = { ...options.headers, ...(bearer ? { authorization: `Bearer ${bearer}` } : {}) };
+    if (isStartingOver) await new Promise(() => {}); // the page is about to go
+    const headers = { ...options.headers, "meshmoe-person": person, ...(bearer ? { authorization: `Bearer ${bearer}` } : {}) };
     const response = await fetch(path, { ...options, headers });
     if (response.ok) return response;
     const body = await response.json().catch(() => null);
     const code = body?.error?.code;
+    if (code === "person_changed") startOver();
     if (response.status === 401 && await renew(bearer, storesChats && code === "browser_key_needed")) continue;
     throw Object.assign(new Error(errorIn(body) ?? `the node answers with HTTP ${response.status}`), { status: response.status, code });
   }

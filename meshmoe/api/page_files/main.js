@@ -2,7 +2,7 @@
 //
 // The addresses are #chat for a new conversation, #chat/ID, #models and #mesh.
 
-import { redeemSecret, resumeAccess, signIn } from "./access.js";
+import { redeemSecret, resumeAccess, signIn, signOut } from "./access.js";
 import { Chat } from "./chat/chat.js";
 import { History } from "./chat/history.js";
 import { follow, isUnreachable, reason } from "./feed.js";
@@ -12,19 +12,23 @@ import { Models } from "./models.js";
 
 const VIEWS = ["chat", "models", "mesh"];
 const SWITCHING = ["checking", "preparing", "draining", "loading"];
+const DISCARD_MS_MAX = 5000; // a node that hangs must not keep anybody signed in
 
 const find = (id) => document.getElementById(id);
 const viewNow = () => VIEWS.find((name) => location.hash === `#${name}`) ?? "chat";
 
 let latest = null; // the last status
 let failure = null; // why there has been none since
+let linkProblem = ""; // why a link from `meshmoe open` has not let this browser in
 let routed = ""; // the address that is shown
 let listed = ""; // what the list of chats has of the open one
 
-resumeAccess();
-redeemSecret();
+const openLink = () => redeemSecret().catch((error) => { linkProblem = isUnreachable(error) ? "" : error.message; });
 
-const chats = new History(find("chats"), find("chats-problem"), (id) => {
+resumeAccess();
+openLink();
+
+const chats = new History(find("chats"), find("chats-problem"), find("sign-out"), (id) => {
   if (id === chat.open.id) chat.open.sync();
 });
 const chat = new Chat(document, showConversation);
@@ -67,6 +71,7 @@ function route() {
 function showStatus(status) {
   latest = status;
   failure = null;
+  linkProblem = "";
   document.title = `${status.node}: meshmoe`;
   find("node-name").textContent = status.node;
   find("key-form").hidden = true;
@@ -89,7 +94,8 @@ function showView() {
 function showState() {
   if (!latest && !failure) return;
   const isLoading = chat.open.progress?.stage === "loading" && latest?.serving.ready;
-  const [text, kind] = failure ? [reason(failure), "bad"] : isLoading ? ["loading the model", "warn"] : health(latest);
+  const problem = failure && ((failure.status === 401 && linkProblem) || reason(failure));
+  const [text, kind] = problem ? [problem, "bad"] : isLoading ? ["loading the model", "warn"] : health(latest);
   setText(find("state-text"), text);
   find("state").className = `state ${kind}`;
 }
@@ -108,7 +114,7 @@ function health({ peers, serving, slowdowns, coverage, phase, switch: change }) 
 
 const askForStatus = follow({ status: showStatus, lost: showFailure, pauseMs: () => (viewNow() === "mesh" ? 1000 : 2000) });
 addEventListener("hashchange", () => {
-  redeemSecret();
+  openLink();
   route();
 });
 route();
@@ -116,6 +122,10 @@ route();
 find("model").addEventListener("change", ({ target }) => target.value && models.offerSharing(target.value));
 find("menu").addEventListener("click", ({ currentTarget: menu }) => { menu.ariaExpanded = String(menu.ariaExpanded !== "true"); });
 find("side").addEventListener("click", ({ target }) => target.hash === location.hash && route());
+find("sign-out").addEventListener("click", async () => {
+  await Promise.race([chat.discardDrafts(), new Promise((resolve) => { setTimeout(resolve, DISCARD_MS_MAX); })]);
+  await signOut();
+});
 find("key-form").addEventListener("submit", async (event) => {
   event.preventDefault();
   try {

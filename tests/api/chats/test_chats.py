@@ -68,7 +68,16 @@ def test_an_answer_that_the_nodes_end_interrupts_is_there_after_a_restart(tmp_pa
             (turn,) = client.get(CHAT).json()["turns"]
             assert turn["answer"].startswith("the mesh answers")
             assert TEXT.startswith(turn["answer"])
-            assert turn["is_cut"]
+            assert (turn["is_cut"], turn["note"]) == (True, "Interrupted, because the node has stopped.")
+
+
+@pytest.mark.parametrize(("typed", "value"), [(".7", 0.7), ("00.50", 0.5), ("1e-1", 0.1), ("1.0", 1), ("-0", 0)])
+def test_a_setting_may_be_any_number_that_a_browser_accepts(tmp_path, typed, value):
+    with node(tmp_path) as (served, client):
+        client.patch(CHAT, json={"settings": {"temperature": typed, "top_k": "1e1", "seed": "09007199254740993"}})
+        ask(served, client, text="Hi")
+        sampling = served.service.requests[0].sampling
+        assert (sampling.temperature, sampling.top_k, sampling.seed) == (value, 10, 9007199254740993)
 
 
 def test_a_caller_reaches_only_its_own_chats(tmp_path):

@@ -1,5 +1,6 @@
 // The chat view: the conversation that is shown, and the form for its next message.
 
+import { isStartingOver } from "../access.js";
 import { repeat } from "../feed.js";
 import { element, onEnter, setText } from "../format.js";
 import { copyWithSources } from "../math.js";
@@ -41,7 +42,9 @@ export class Chat {
     root.addEventListener("copy", copyWithSources);
     const each = () => [...this.held.values()];
     addEventListener("pagehide", () => each().forEach(({ conversation }) => conversation.saveBeforeClosing()));
-    addEventListener("beforeunload", (event) => each().some((one) => one.hasEditor || one.conversation.isAtRisk) && event.preventDefault());
+    addEventListener("beforeunload", (event) => {
+      if (!isStartingOver && each().some((one) => one.hasEditor || one.conversation.isAtRisk)) event.preventDefault();
+    });
     this.wake = repeat(async () => {
       await Promise.all(each().map(({ conversation }) => (conversation === this.open || conversation.hasUnsaved) && conversation.sync()));
       return this.open?.progress ? RUNNING_PAUSE_MS : IDLE_PAUSE_MS;
@@ -93,8 +96,8 @@ export class Chat {
     this.transcript = this.held.get(id) ?? this.newTranscript(id);
     this.open = this.transcript.conversation;
     for (const [heldId, { conversation, hasEditor }] of this.held) {
-      const { hasUnsaved, isSending, hasFiles, refusals } = conversation;
-      if (!hasEditor && !hasUnsaved && !isSending && !hasFiles && !refusals.length) this.held.delete(heldId);
+      const { hasUnsaved, isSending, draftText, hasFiles, refusals } = conversation;
+      if (!hasEditor && !hasUnsaved && !isSending && !draftText && !hasFiles && !refusals.length) this.held.delete(heldId);
     }
     this.held.set(this.open.id, this.transcript);
     this.messages.append(this.transcript.box);
@@ -104,6 +107,11 @@ export class Chat {
     this.render();
     this.transcript.scrollToEnd();
     this.wake();
+  }
+
+  /** Delete the drafts of the conversations that have been opened in this tab. */
+  discardDrafts() {
+    return Promise.all([...this.held.values()].map(({ conversation }) => conversation.discardDraft()));
   }
 
   newTranscript(id) {

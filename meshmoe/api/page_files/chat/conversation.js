@@ -65,6 +65,7 @@ export class Conversation {
   set(name, value) {
     this.unsaved[name] = value;
     if (name === "draft") this.draftText = value;
+    if (name === "model") this.refusals = []; // they may be about what the other model cannot read
     this.onChange();
     if (this.isSaveDue) return;
     this.isSaveDue = true;
@@ -82,7 +83,9 @@ export class Conversation {
   enqueue(work) {
     this.queue = this.queue.then(async () => {
       const error = await this.save().then(work).then(() => null, (failure) => failure);
-      await this.fetchNews().catch(() => {}); // the page's header says that the node is gone
+      await this.fetchNews().catch((failure) => {
+        if (failure.status === 507) this.nodeProblem = sentence(failure.message); // the page's header has the others
+      });
       this.onChange();
       return error;
     });
@@ -239,6 +242,12 @@ export class Conversation {
   /** Have a turn answered again, or further. `question` resolves to the body of that request. */
   answer(question) {
     return this.act(async () => this.request("/answer", "POST", await question));
+  }
+
+  /** Delete the draft with its files. */
+  async discardDraft() {
+    if (this.draftText) this.set("draft", "");
+    await Promise.all([this.sync(), ...this.head.draft.files.map((file) => this.detach(file))]);
   }
 
   stop() {

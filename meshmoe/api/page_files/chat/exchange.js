@@ -40,7 +40,7 @@ export class Exchange {
       this.copy.before(this.edit);
       const alone = turn.parent ? [element("span", { text: "Completed without the turns above", className: "who" })] : [];
       const given = element("span", { text: turn.text, className: "given" });
-      this.sent = element("div", { className: "message theirs text", children: [...alone, given, this.answer, foot] });
+      this.sent = element("div", { className: "message theirs text", children: [...alone, this.who, given, this.answer, foot] });
       this.parts = [this.sent];
     }
     this.root = element("div", { className: "turn", children: [this.divider, ...this.parts] });
@@ -74,8 +74,10 @@ export class Exchange {
     const { isBusy, isLast, isLeftOut, isFirst, canShorten, status, problem } = place;
     const isRunning = isBusy && isLast;
     this.showText(isRunning);
-    setText(this.who, turn.model || "the mesh");
-    this.who.className = turn.model ? "who" : "who visually-hidden";
+    const earlier = turn.earlier_parts.map(({ model, ending }) => `${model || "the mesh"} up to “…${ending}”`);
+    setText(this.who, [...earlier, turn.model || "the mesh"].join(", then "));
+    this.who.className = turn.model || earlier.length ? "who" : "who visually-hidden";
+    this.who.hidden = !this.markdown && !turn.model && !earlier.length;
     const remedy = turn.is_full && !canShorten ? " Shorten the message, or choose a model with a longer context." : "";
     setText(this.after, isRunning ? status : problem || turn.note + remedy);
     this.after.classList.toggle("bad", !isRunning && (turn.is_failed || Boolean(problem)));

@@ -1,6 +1,6 @@
 // The list of conversations, in which each can be renamed, exported and deleted.
 
-import { ask, call, isUnreachable, reason, repeat } from "../feed.js";
+import { ask, belongTo, call, isUnreachable, reason, repeat } from "../feed.js";
 import { button, element, onEnter, sentence, setText } from "../format.js";
 import { importEarlierChats } from "./earlier.js";
 
@@ -8,11 +8,13 @@ const PAUSE_MS = 2000;
 const IMPORT_PAUSE_MS = 30_000; // after the node has refused a chat
 
 export class History {
-  /** `problem` is the element for errors. `onDeleted` is called with the id of a chat that the user has deleted. */
-  constructor(list, problem, onDeleted) {
+  /** `problem` is the element for errors, and `signOut` a button. `onDeleted` is called with the id of a chat that the user has deleted. */
+  constructor(list, problem, signOut, onDeleted) {
     this.list = list;
     this.problem = problem;
+    this.signOut = signOut;
     this.onDeleted = onDeleted;
+    this.outcome = ""; // the error or the warning of the user's last action
     this.current = "";
     this.stamp = "";
     this.rows = new Map();
@@ -26,6 +28,7 @@ export class History {
 
   /** Mark the conversation with this id as the one that is shown. */
   mark(id) {
+    if (id && id !== this.current) this.outcome = "";
     this.rows.get(this.current)?.firstElementChild.removeAttribute("aria-current");
     this.rows.get(id)?.firstElementChild.setAttribute("aria-current", "page");
     this.current = id;
@@ -33,10 +36,12 @@ export class History {
 
   async fetchList() {
     try {
-      const { stamp, chats } = await call(`mesh/chats?stamp=${this.stamp}`);
+      const { stamp, chats, person } = await call(`mesh/chats?stamp=${this.stamp}`);
       this.stamp = stamp;
+      belongTo(person);
+      this.signOut.hidden = !person; // a guest would lose its chats
       if (chats) this.show(chats);
-      setText(this.problem, this.importProblem);
+      setText(this.problem, this.outcome || this.importProblem);
       if (performance.now() >= this.importDueMs) this.importChats();
     } catch (error) {
       setText(this.problem, isUnreachable(error) || error.status === 401 ? "" : sentence(error.message)); // the header has those
@@ -94,13 +99,23 @@ export class History {
   }
 
   actions(id, link, close) {
-    const attempt = (action) => action.then(this.refresh, (error) => setText(this.problem, sentence(reason(error))));
+    const attempt = async (action) => {
+      const problem = await action.then((result) => result?.warning, (error) => !isUnreachable(error) && reason(error));
+      this.outcome = problem ? sentence(problem) : "";
+      setText(this.problem, this.outcome);
+      this.refresh();
+    };
+    const remove = async () => {
+      const result = await call(`mesh/chats/${id}`, "DELETE");
+      this.onDeleted(id);
+      return result;
+    };
     return element("div", { className: "actions", children: [
       button("Rename", () => {
         close();
         rename(link, (title) => attempt(call(`mesh/chats/${id}`, "PATCH", { title })));
       }),
-      button("Delete", () => confirm(`Delete “${link.title}”?`) && attempt(call(`mesh/chats/${id}`, "DELETE").then(() => this.onDeleted(id)))),
+      button("Delete", () => confirm(`Delete “${link.title}”?`) && attempt(remove())),
       button("Export Markdown", () => attempt(exportChat(id, link.title, "md"))),
       button("Export JSON", () => attempt(exportChat(id, link.title, "json"))),
     ] });
